@@ -18,7 +18,7 @@ use streamkeeper_cli::{ExtraCommands, Failure};
 #[expect(private_interfaces, reason = "only clap constructs the arguments")]
 pub enum Commands {
     /// Benchmark the engine, the ZooKeeper server or a cluster.
-    Bench(Box<BenchChoice>),
+    Bench(Box<BenchCommandArgs>),
     /// Estimate ZooKeeper's write latency, failover time and znode size.
     Model(model::ModelArgs),
 }
@@ -26,7 +26,7 @@ pub enum Commands {
 /// What `streamkeeper bench` is asked to do: Nexmark, if nothing else.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
-struct BenchChoice {
+struct BenchCommandArgs {
     #[command(subcommand)]
     what: Option<BenchCommand>,
     #[command(flatten)]

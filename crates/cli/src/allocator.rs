@@ -11,7 +11,7 @@ use streamkeeper_dataflow::spill::memory::when_scarce;
 const PURGE_DELAY: c_int = 15;
 
 /// The purge delay when memory is scarce: long enough for the next batch to reuse the previous one's memory.
-const SCARCE_DELAY_MS: c_long = 50;
+const LOW_MEMORY_PURGE_DELAY_MS: c_long = 50;
 
 // SAFETY: these are the signatures of mimalloc.h. Both check the number of the option, and read or write one word of a static table.
 #[expect(unsafe_code, reason = "the crate mimalloc has no function that sets an option")]
@@ -23,7 +23,7 @@ unsafe extern "C" {
 /// Has freed memory go back to the system soon, once state is short of it.
 pub(crate) fn follow_state() {
     // MIMALLOC_PURGE_DELAY may ask for less, or with -1 for never.
-    when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(SCARCE_DELAY_MS)));
+    when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(LOW_MEMORY_PURGE_DELAY_MS)));
 }
 
 /// Limits glibc's allocator to one arena. It serves only the C library here, but maps 64 MiB of address space

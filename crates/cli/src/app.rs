@@ -183,7 +183,7 @@ fn start_logging(server: bool) {
         .unwrap_or_else(|_| {
             tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
         });
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| screen::Told);
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| screen::StderrWriter);
     // Colours are for eyes; see no-color.org.
     let coloured =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());

@@ -11,10 +11,10 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVa
 use serde_json::Value;
 use streamkeeper_cluster::config::{ClusterConfig, LOGIN};
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_net::answer::Answer;
 use streamkeeper_net::blocking::{Body, Client, Method, Request};
-use streamkeeper_net::client::{ClientSettings, Tls, Unanswered, trusting};
+use streamkeeper_net::client::{ClientSettings, RequestError, Tls, trusting};
 use streamkeeper_net::proxy::Proxy;
+use streamkeeper_net::response::BufferedResponse;
 
 use crate::Failure;
 
@@ -25,7 +25,7 @@ const LOGIN_ENV: &str = "STREAMKEEPER_LOGIN";
 const HEADERS_ENV: &str = "FLINK_REST_CLIENT_HEADERS";
 
 /// The remedy for a response that requires authentication.
-pub const HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
+pub const LOGIN_HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
  security.rest.login: file:PATH";
 
 /// Timeout for establishing a connection.
@@ -36,13 +36,13 @@ const MAX_REDIRECTS: usize = 5;
 
 /// An HTTP client for JobManagers.
 #[derive(Clone)]
-pub struct Rest {
+pub struct RestClient {
     client: Client,
     headers: HeaderMap,
     scheme: &'static str,
 }
 
-impl Rest {
+impl RestClient {
     /// For requests that take no longer than `time`, and answers of at most `max_bytes`. `address`: one that is to be asked, which may begin
     /// with `https://`.
     pub fn new(
@@ -80,7 +80,7 @@ impl Rest {
         method: &Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, Unanswered> {
+    ) -> Result<BufferedResponse, RequestError> {
         let (mut url, mut headers) = (self.url(address, path), self.headers.clone());
         if body.is_some() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -89,7 +89,7 @@ impl Rest {
         for _ in 0..MAX_REDIRECTS {
             let request = Request::builder().method(method).uri(&url).body(Body::from(body.clone()));
             let mut request =
-                request.map_err(|_| Unanswered::wrong(format!("`{url}` is not a valid URL")))?;
+                request.map_err(|_| RequestError::wrong(format!("`{url}` is not a valid URL")))?;
             *request.headers_mut() = headers.clone();
             let answer = self.client.ask(request)?;
             match there(&url, method, &answer) {
@@ -99,7 +99,7 @@ impl Rest {
             // It is for the one that was named.
             headers.remove(AUTHORIZATION);
         }
-        Err(Unanswered::wrong(format!("too many redirects for {path}")))
+        Err(RequestError::wrong(format!("too many redirects for {path}")))
     }
 
     /// Where this path is at a JobManager.
@@ -112,7 +112,7 @@ impl Rest {
 }
 
 /// Where an answer sends a request.
-fn there(url: &str, method: &Method, answer: &Answer) -> Option<String> {
+fn there(url: &str, method: &Method, answer: &BufferedResponse) -> Option<String> {
     match answer.status.as_u16() {
         307 | 308 => {}
         301..=303 if *method == Method::GET => {}
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn an_address_may_say_that_it_has_tls() {
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
-        let rest = Rest::new(&config, Duration::from_secs(1), 1, None);
+        let rest = RestClient::new(&config, Duration::from_secs(1), 1, None);
         let rest = rest.map_err(|failure| failure.message).expect("a way");
         assert_eq!(rest.url("a:1", "/jobs"), "http://a:1/jobs");
         assert_eq!(rest.url("https://a:1/", "/jobs"), "https://a:1/jobs");
@@ -197,7 +197,7 @@ mod tests {
         let sent = |method: Method, status: u16, location: &str| {
             let headers = [(LOCATION, location.parse().expect("a header"))].into_iter().collect();
             let status = status.try_into().expect("a status");
-            there("http://a:1/b/c", &method, &Answer { status, headers, body: Default::default() })
+            there("http://a:1/b/c", &method, &BufferedResponse { status, headers, body: Default::default() })
         };
         assert_eq!(sent(Method::GET, 307, "https://d:2/b").as_deref(), Some("https://d:2/b"));
         assert_eq!(sent(Method::POST, 308, "/x/y").as_deref(), Some("http://a:1/x/y"));

@@ -8,7 +8,7 @@ use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Error, Options, Security, Tls};
 
 /// Timeout of each request.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of requests from which a latency is measured.
 pub const SAMPLES: usize = 20;
@@ -25,8 +25,8 @@ pub fn connect(servers: &str, session_timeout: Duration) -> Result<Client, Error
 pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security) -> Result<Client, Error> {
     let options = Options {
         timeout: session_timeout,
-        connect_timeout: PATIENCE,
-        request_timeout: PATIENCE,
+        connect_timeout: REQUEST_TIMEOUT,
+        request_timeout: REQUEST_TIMEOUT,
         security: security.clone(),
         ..Options::default()
     };
@@ -35,7 +35,7 @@ pub fn connect_by(servers: &str, session_timeout: Duration, security: &Security)
 
 /// The answer to a four-letter word.
 pub fn four_letter_word(server: &str, word: &str, tls: Option<&Tls>) -> io::Result<String> {
-    streamkeeper_zookeeper::four_letter_word_by(server, word, PATIENCE, tls)
+    streamkeeper_zookeeper::four_letter_word_by(server, word, REQUEST_TIMEOUT, tls)
 }
 
 /// Milliseconds that [`SAMPLES`] writes took, one after the other, in order of size: `setData` of an ephemeral znode below `parent`.

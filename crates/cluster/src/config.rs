@@ -18,7 +18,7 @@ use streamkeeper_zookeeper::{
     Access, ClientSettings, Login as ZooKeeperLogin, Options, Secret as Password, Security,
 };
 
-pub use self::security::{HOSTS_SECRET, LOGIN, Login, SETTINGS as SECURITY, hosts_secret, is_own};
+pub use self::security::{HOSTS_SECRET, LOGIN, RestCredentials, SETTINGS as SECURITY, hosts_secret, is_own};
 use crate::error::{Error, Result};
 use crate::journal::JournalOptions;
 use crate::rpc::Heartbeat;
@@ -394,6 +394,10 @@ fn parse_ports(text: &str) -> std::result::Result<Vec<RangeInclusive<u16>>, Stri
     });
     ports.collect()
 }
+
+#[deprecated(note = "renamed to `RestCredentials`")]
+#[doc(hidden)]
+pub use self::RestCredentials as Login;
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ use streamkeeper_coordination::jobs::JobSpec;
 
 /// The result of planning a script.
 #[derive(Debug, Default, Serialize)]
-pub struct Script {
+pub struct PlannedScript {
     /// In the order of its statements.
     pub steps: Vec<Step>,
     /// What it changes of the cluster's tables and views.
@@ -96,7 +96,7 @@ pub trait Session: Send {
         statement: &str,
         settings: &Settings,
         catalog: &Catalog,
-    ) -> Result<(Outcome, Vec<Change>), StatementError>;
+    ) -> Result<(StatementOutcome, Vec<Change>), StatementError>;
 
     /// What is set, without secrets.
     fn settings(&self) -> Settings;
@@ -123,7 +123,7 @@ impl From<String> for StatementError {
 }
 
 /// The result of executing one statement in a session.
-pub enum Outcome {
+pub enum StatementOutcome {
     /// There is no more to it.
     Done,
     /// Names of columns, and rows that are known already.
@@ -142,7 +142,7 @@ pub enum Outcome {
         /// The job.
         spec: JobSpec,
         /// How its rows are written.
-        rows: Box<dyn Rows>,
+        rows: Box<dyn RowSerializer>,
         /// They end after so many, although the input may go on.
         limit: Option<u64>,
     },
@@ -172,7 +172,7 @@ pub enum RowFormat {
 }
 
 /// Serializes a query's rows as JSON, in the format of Flink's SQL Gateway.
-pub trait Rows: Send {
+pub trait RowSerializer: Send {
     /// Names and types.
     fn columns(&self) -> &Value;
 
@@ -190,12 +190,12 @@ pub trait Rows: Send {
 }
 
 /// Plans scripts and opens SQL sessions inside a JobManager's process.
-pub trait Console: Debug + Send + Sync {
+pub trait SqlConsole: Debug + Send + Sync {
     /// Plans a script for a cluster with this catalog.
     ///
     /// # Errors
     /// Says what is wrong with it, and where.
-    fn plan(&self, script: &str, catalog: &Catalog) -> Result<Script, ScriptError>;
+    fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError>;
 
     /// A session that begins with the cluster's configuration and these settings. Those that are for a process, and not for jobs, are passed over:
     /// clients send all of theirs.
@@ -227,3 +227,16 @@ pub trait Console: Debug + Send + Sync {
     /// The connectors and formats that tables can name, with their options.
     fn connectors(&self) -> Value;
 }
+
+#[deprecated(note = "renamed to `PlannedScript`")]
+#[doc(hidden)]
+pub use self::PlannedScript as Script;
+#[deprecated(note = "renamed to `RowSerializer`")]
+#[doc(hidden)]
+pub use self::RowSerializer as Rows;
+#[deprecated(note = "renamed to `SqlConsole`")]
+#[doc(hidden)]
+pub use self::SqlConsole as Console;
+#[deprecated(note = "renamed to `StatementOutcome`")]
+#[doc(hidden)]
+pub use self::StatementOutcome as Outcome;

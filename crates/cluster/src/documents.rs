@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use streamkeeper_coordination::config::Scope;
-use streamkeeper_coordination::config::edit::{Edit, Plan, SchemaEdit, now, rollback};
+use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, WritePlan, now, rollback};
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::{Error, Result};
 use streamkeeper_zookeeper::block_on;
@@ -18,7 +18,7 @@ use crate::alerts::settings::Settings;
 /// A requested update of a document. A null field differs from an omitted one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Change {
+pub struct DocumentUpdate {
     /// The new content; left out, it stays.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub data: Option<Value>,
@@ -48,8 +48,13 @@ fn present<'de, D: Deserializer<'de>>(value: D) -> std::result::Result<Option<Va
 ///
 /// # Errors
 /// Those of [`ConfigStore::write`], and [`Error::NotFound`] when there is nothing that could stay or come back.
-pub fn write(store: &ConfigStore, scope: &Scope, change: Change, author: String) -> Result<Plan> {
-    let Change { data, rollback_to, schema, comment, expected_revision, .. } = change;
+pub fn write(
+    store: &ConfigStore,
+    scope: &Scope,
+    change: DocumentUpdate,
+    author: String,
+) -> Result<WritePlan> {
+    let DocumentUpdate { data, rollback_to, schema, comment, expected_revision, .. } = change;
     let refused = |reason: String| Error::InvalidDocument { scope: scope.to_string(), reason };
     let comment = comment.unwrap_or_default();
     let edit = if let Some(revision) = rollback_to {
@@ -84,6 +89,10 @@ pub fn write(store: &ConfigStore, scope: &Scope, change: Change, author: String)
     block_on(store.write(scope, edit, &BTreeSet::new()))
 }
 
+#[deprecated(note = "renamed to `DocumentUpdate`")]
+#[doc(hidden)]
+pub use self::DocumentUpdate as Change;
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -92,10 +101,10 @@ mod tests {
 
     #[test]
     fn null_is_not_left_out() {
-        let read = |value: Value| serde_json::from_value::<Change>(value).expect("a change");
+        let read = |value: Value| serde_json::from_value::<DocumentUpdate>(value).expect("a change");
         let change = read(json!({ "data": null, "comment": "c" }));
         assert_eq!((change.data, change.schema), (Some(Value::Null), None));
-        let change = Change { schema: Some(Value::Null), ..Change::default() };
+        let change = DocumentUpdate { schema: Some(Value::Null), ..DocumentUpdate::default() };
         assert_eq!(json!(change), json!({ "schema": null }));
         assert_eq!(read(json!(change)), change);
     }

@@ -25,20 +25,19 @@
 
 pub mod access;
 pub mod alerts;
-mod aside;
+mod cluster_key;
 pub mod config;
 pub mod console;
 pub mod documents;
 mod error;
 pub mod gc;
+mod isolated_planning;
 mod job_id;
 pub mod jobmanager;
 pub mod journal;
-mod key;
 mod lineage_owner;
 mod lock;
 pub mod logs;
-mod misfit;
 pub mod network;
 mod peer;
 mod placement;
@@ -50,15 +49,26 @@ mod sealed;
 pub mod tables;
 pub mod taskmanager;
 mod time;
+mod tls_mismatch;
 mod trends;
 
 pub use error::{Error, Result};
 pub use job_id::JobId;
 pub use jobmanager::{
-    JobManager, JobManagerHandle, JobManagerOptions, TableStatus, UpgradeState, Upgraded, Wanted,
+    JobManager, JobManagerHandle, JobManagerOptions, TableStatus, UpgradeRequest, UpgradeState, UpgradeStatus,
 };
-pub use planner::{PlanError, Planned, Planner, QUERY};
+pub use planner::{JobPlan, PlanError, Planner, QUERY};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::{Heartbeat, TaskProgress};
 pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script};
 pub use taskmanager::{TaskManager, TaskManagerOptions};
+
+#[deprecated(note = "renamed to `JobPlan`")]
+#[doc(hidden)]
+pub use self::JobPlan as Planned;
+#[deprecated(note = "renamed to `UpgradeRequest`")]
+#[doc(hidden)]
+pub use self::UpgradeRequest as Wanted;
+#[deprecated(note = "renamed to `UpgradeStatus`")]
+#[doc(hidden)]
+pub use self::UpgradeStatus as Upgraded;

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::checkpoint::storage::OWNER_FILE;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{disk, private};
 
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 
 /// The submission of a job that owns a lineage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl LineageOwner {
     }
 
     /// Reads the owner of a lineage; `None` if it has no owner file.
-    pub(crate) fn read(place: &CheckpointPlace) -> io::Result<Option<Self>> {
+    pub(crate) fn read(place: &JobCheckpointLocation) -> io::Result<Option<Self>> {
         match disk::read(&owner_file(place)) {
             Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(corrupt)?)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -54,7 +54,7 @@ impl LineageOwner {
 
     /// Claims a lineage for a job that has no checkpoints yet. Returns `false` if the lineage belongs to another submission,
     /// or holds files of an unknown one. Idempotent.
-    pub(crate) fn claim_new(&self, place: &CheckpointPlace) -> io::Result<bool> {
+    pub(crate) fn claim_new(&self, place: &JobCheckpointLocation) -> io::Result<bool> {
         let is_empty = match disk::list(&lineage_directory(place)) {
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             entries => entries?.is_empty(),
@@ -71,7 +71,7 @@ impl LineageOwner {
 
     /// Claims the lineage that the job's documents name, in case it has no owner file. Returns the owner if that is another
     /// submission.
-    pub(crate) fn claim_existing(&self, place: &CheckpointPlace) -> io::Result<Option<Self>> {
+    pub(crate) fn claim_existing(&self, place: &JobCheckpointLocation) -> io::Result<Option<Self>> {
         let found = match Self::read(place)? {
             None if self.create(place)? => None,
             None => Self::read(place)?,
@@ -81,7 +81,7 @@ impl LineageOwner {
     }
 
     /// Records that the job has ended and left checkpoints in its lineage.
-    pub(crate) fn mark_ended(&self, place: &CheckpointPlace) -> io::Result<()> {
+    pub(crate) fn mark_ended(&self, place: &JobCheckpointLocation) -> io::Result<()> {
         let text = serde_json::to_vec(&Self { has_ended: true, ..self.clone() })?;
         let path = owner_file(place);
         match is_remote(&path) {
@@ -91,7 +91,7 @@ impl LineageOwner {
     }
 
     /// Writes the owner file unless there is one. Returns whether it did.
-    fn create(&self, place: &CheckpointPlace) -> io::Result<bool> {
+    fn create(&self, place: &JobCheckpointLocation) -> io::Result<bool> {
         let (path, text) = (owner_file(place), serde_json::to_vec(self)?);
         if is_remote(&path) {
             return disk::write_object(&path, text, false);
@@ -109,18 +109,18 @@ impl LineageOwner {
 }
 
 /// Frees a lineage whose checkpoints were deleted.
-pub(crate) fn release(place: &CheckpointPlace) -> io::Result<()> {
+pub(crate) fn release(place: &JobCheckpointLocation) -> io::Result<()> {
     disk::remove_file(&owner_file(place))?;
     // It fails if files are left, which `gc` finds.
     let _ = disk::remove_directory(&lineage_directory(place));
     Ok(())
 }
 
-fn lineage_directory(place: &CheckpointPlace) -> PathBuf {
+fn lineage_directory(place: &JobCheckpointLocation) -> PathBuf {
     place.directory.join(&place.lineage)
 }
 
-fn owner_file(place: &CheckpointPlace) -> PathBuf {
+fn owner_file(place: &JobCheckpointLocation) -> PathBuf {
     lineage_directory(place).join(OWNER_FILE)
 }
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_lineage_has_one_owner_until_it_is_released() {
         let root = tempfile::tempdir().expect("a directory");
-        let place = CheckpointPlace { directory: root.path().join("c"), lineage: "a1".into() };
+        let place = JobCheckpointLocation { directory: root.path().join("c"), lineage: "a1".into() };
         let owner = |submitted_ms, cluster: &str| LineageOwner::new("a1", submitted_ms, cluster.into());
         let claims = |owner: LineageOwner| owner.claim_new(&place).expect("writable");
         let all = [owner(1, "prod"), owner(1, "prod"), owner(2, "prod"), owner(1, "staging")];
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn checkpoints_of_an_earlier_release_are_claimed_only_by_their_job() {
         let root = tempfile::tempdir().expect("a directory");
-        let place = CheckpointPlace { directory: root.path().into(), lineage: "a1".into() };
+        let place = JobCheckpointLocation { directory: root.path().into(), lineage: "a1".into() };
         std::fs::create_dir_all(root.path().join("a1/chk-3")).expect("writable");
         let owner = LineageOwner::new("a1", 1, "prod".into());
         assert!(!owner.claim_new(&place).expect("readable"));

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::key_group::range_of;
 
 /// A TaskManager on which slots can be placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct PlacementCandidate {
     /// Its id.
     pub(crate) worker: WorkerId,
     /// How many slots it has.
@@ -25,7 +25,10 @@ pub(crate) struct Candidate {
 }
 
 /// Places `current.len()` slots; `current` says where they are now. `None`: there are not enough.
-pub(crate) fn place(current: &[Option<WorkerId>], candidates: &[Candidate]) -> Option<Vec<WorkerId>> {
+pub(crate) fn place(
+    current: &[Option<WorkerId>],
+    candidates: &[PlacementCandidate],
+) -> Option<Vec<WorkerId>> {
     let mut hosts: Vec<Host<'_>> = candidates.iter().map(Host::new).collect();
     hosts.sort_by(|a, b| a.of.worker.cmp(&b.of.worker));
     let mut placed: Vec<Option<usize>> = vec![None; current.len()];
@@ -56,7 +59,7 @@ pub(crate) fn rebalance<J: Ord + Copy>(
 ) -> BTreeMap<J, Vec<WorkerId>> {
     let ids: Vec<&WorkerId> = hosts.keys().collect();
     let slots: Vec<usize> = hosts.values().copied().collect();
-    let mut balance = Balance { used: vec![0; ids.len()], slots, jobs: Vec::new() };
+    let mut balance = SlotBalance { used: vec![0; ids.len()], slots, jobs: Vec::new() };
     let mut movable = Vec::new();
     for (job, placed) in jobs {
         let known: Vec<usize> = placed.iter().filter_map(|worker| ids.binary_search(&worker).ok()).collect();
@@ -99,13 +102,13 @@ fn with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -
 
 /// Slot counts per host: total, used, and per job. Each move either evens out a job, or leaves it unchanged
 /// and evens out the hosts, so rebalancing terminates.
-struct Balance {
+struct SlotBalance {
     slots: Vec<usize>,
     used: Vec<usize>,
     jobs: Vec<Vec<usize>>,
 }
 
-impl Balance {
+impl SlotBalance {
     fn settle(&mut self) {
         // Room that a move has made may be what another job needs.
         while self.even_out_jobs() | self.even_out_hosts() {}
@@ -206,13 +209,13 @@ pub(crate) fn rescaled(
 }
 
 struct Host<'a> {
-    of: &'a Candidate,
+    of: &'a PlacementCandidate,
     /// Slots of this job.
     mine: usize,
 }
 
 impl<'a> Host<'a> {
-    fn new(of: &'a Candidate) -> Self {
+    fn new(of: &'a PlacementCandidate) -> Self {
         Self { of, mine: 0 }
     }
 
@@ -233,8 +236,8 @@ mod tests {
 
     use super::*;
 
-    fn candidate(worker: &str, slots: usize, used: usize) -> Candidate {
-        Candidate { worker: worker.into(), slots, used }
+    fn candidate(worker: &str, slots: usize, used: usize) -> PlacementCandidate {
+        PlacementCandidate { worker: worker.into(), slots, used }
     }
 
     fn counts(placed: &[WorkerId]) -> BTreeMap<&str, usize> {
@@ -306,9 +309,9 @@ mod tests {
         assert_eq!(place(&[], &[]), Some(vec![]));
     }
 
-    fn cluster() -> impl Strategy<Value = (Vec<Option<WorkerId>>, Vec<Candidate>)> {
+    fn cluster() -> impl Strategy<Value = (Vec<Option<WorkerId>>, Vec<PlacementCandidate>)> {
         let candidates = prop::collection::btree_map("[a-f]", (1usize..5, 0usize..5), 0..6).prop_map(|all| {
-            let candidate = |(worker, (slots, used)): (String, (usize, usize))| Candidate {
+            let candidate = |(worker, (slots, used)): (String, (usize, usize))| PlacementCandidate {
                 worker,
                 slots,
                 used: used.min(slots),
@@ -355,9 +358,9 @@ mod tests {
                 jobs.values().flatten().filter(|worker| *worker == host).count()
             };
             for (job, parallelism) in parallelisms.iter().enumerate() {
-                let candidates: Vec<Candidate> = hosts
+                let candidates: Vec<PlacementCandidate> = hosts
                     .iter()
-                    .map(|(host, slots)| Candidate { worker: host.clone(), slots: *slots, used: used(&jobs, host) })
+                    .map(|(host, slots)| PlacementCandidate { worker: host.clone(), slots: *slots, used: used(&jobs, host) })
                     .collect();
                 let wanted: Vec<_> = (0..*parallelism).map(|slot| Some(seed[job * 5 + slot].clone())).collect();
                 if let Some(placed) = place(&wanted, &candidates) {

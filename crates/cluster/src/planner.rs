@@ -13,8 +13,8 @@ use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 
-use crate::console::Console;
-use crate::journal::JobNotes;
+use crate::console::SqlConsole;
+use crate::journal::JobJournal;
 
 /// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
 /// Without it, the rows are printed.
@@ -26,7 +26,7 @@ pub(crate) fn is_query(details: &Value) -> bool {
 }
 
 /// A planned job: its graph and settings.
-pub struct Planned {
+pub struct JobPlan {
     /// Its name.
     pub name: String,
     /// Its tasks.
@@ -43,7 +43,7 @@ pub struct Planned {
 pub struct PlanError {
     /// What is wrong with the spec, or with what it needs.
     pub reason: String,
-    /// The same spec may be planned later: something that it needs does not answer.
+    /// Whether the error is transient: a service that planning needs is unavailable.
     pub may_pass: bool,
 }
 
@@ -77,7 +77,7 @@ pub trait Planner: Send + Sync {
     ///
     /// # Errors
     /// Says why it cannot be planned.
-    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError>;
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError>;
 
     /// Says what is wrong with tables and views, by database and name: these must not be used. A view of tables that are not there is
     /// wrong only if `complete`.
@@ -86,19 +86,24 @@ pub trait Planner: Send + Sync {
     }
 
     /// What does the command line's work for clients without one; `None`: jobs here are no SQL.
-    fn console(&self) -> Option<Arc<dyn Console>> {
+    fn console(&self) -> Option<Arc<dyn SqlConsole>> {
         None
     }
 
     /// Follows what a job reads of the configuration while it runs, until the result is dropped. What becomes of it is noted.
-    fn follow(&self, _spec: &JobSpec, _job: Reconfigurer, _notes: JobNotes) -> Option<Box<dyn Send + Sync>> {
+    fn follow(
+        &self,
+        _spec: &JobSpec,
+        _job: Reconfigurer,
+        _notes: JobJournal,
+    ) -> Option<Box<dyn Send + Sync>> {
         None
     }
 }
 
 /// The directory and lineage of a job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CheckpointPlace {
+pub(crate) struct JobCheckpointLocation {
     /// `execution.checkpointing.dir`.
     pub(crate) directory: PathBuf,
     /// The lineage within it.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::spill::machine::{self, Limit, kib, number};
+use streamkeeper_dataflow::spill::machine::{self, MemoryLimit, kib, number};
 
 /// The resource usage of a process, and the capacity of its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -27,16 +27,16 @@ pub struct ProcessStatus {
 }
 
 /// Clock ticks per second in `/proc`. The value is fixed on Linux.
-const TICKS: u64 = 100;
+const TICKS_PER_SECOND: u64 = 100;
 
 impl ProcessStatus {
     fn of_this() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let status = read("/proc/self/status");
-        let Limit { all: physical_bytes, free: free_bytes } = machine::scarcest().unwrap_or_default();
+        let MemoryLimit { all: physical_bytes, free: free_bytes } = machine::scarcest().unwrap_or_default();
         Self {
             resident_bytes: kib(&status, "VmRSS:"),
-            cpu_ms: ticks(&read("/proc/self/stat")) * 1000 / TICKS,
+            cpu_ms: ticks(&read("/proc/self/stat")) * 1000 / TICKS_PER_SECOND,
             load_permille: 0,
             threads: number(&status, "Threads:"),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
@@ -52,13 +52,13 @@ impl ProcessStatus {
 pub(crate) struct ProcessMeter(Option<(Instant, ProcessStatus)>);
 
 /// Calls that are closer together than this return the previous sample.
-const LEAST: Duration = Duration::from_secs(1);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ProcessMeter {
     /// How it is doing now, compared with the last time.
     pub(crate) fn read(&mut self) -> ProcessStatus {
         let now = Instant::now();
-        if let Some((_, status)) = self.0.filter(|(at, _)| now.duration_since(*at) < LEAST) {
+        if let Some((_, status)) = self.0.filter(|(at, _)| now.duration_since(*at) < MIN_SAMPLE_INTERVAL) {
             return status;
         }
         let mut status = ProcessStatus::of_this();

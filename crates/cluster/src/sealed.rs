@@ -17,7 +17,7 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, is_secret, names_secret, with_passwords};
 
 /// The prefix of an encrypted password.
-const MARK: &str = "streamkeeper-sealed:";
+const CIPHERTEXT_PREFIX: &str = "streamkeeper-sealed:";
 
 /// The key of this process. One that cannot be used is as good as none, and is told of once.
 fn key() -> Option<&'static Key> {
@@ -74,7 +74,7 @@ pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
 pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     let mut opened = spec.clone();
     change_job(&mut opened, &|value| open(key(), value));
-    let left = |text: &String| text.contains(MARK);
+    let left = |text: &String| text.contains(CIPHERTEXT_PREFIX);
     match opened.statements.iter().chain(opened.configuration.values()).any(left) {
         true => Err(format!(
             "cannot decrypt passwords that another process encrypted: give this process the same \
@@ -86,7 +86,8 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
 
 /// Tables and views as they are planned. What cannot be opened stays as it is: only whoever connects needs it.
 pub fn open_catalog(catalog: &Catalog) -> Catalog {
-    let sealed = catalog.objects().filter(|(_, _, object)| object.value.statement.contains(MARK));
+    let sealed =
+        catalog.objects().filter(|(_, _, object)| object.value.statement.contains(CIPHERTEXT_PREFIX));
     let changes: Vec<Change> = sealed
         .map(|(database, name, object)| {
             let mut content = object.value.clone();
@@ -107,7 +108,7 @@ pub(crate) fn shown(text: String) -> String {
 
 /// A script of SQL as it is shown. What is sealed may be seen, and goes on working where the script is submitted again.
 pub fn shown_script(script: &str) -> String {
-    with_secrets(script, &|value| (!value.starts_with(MARK)).then(|| HIDDEN.to_owned()))
+    with_secrets(script, &|value| (!value.starts_with(CIPHERTEXT_PREFIX)).then(|| HIDDEN.to_owned()))
 }
 
 /// A statement as it was given, if this process has the key of its passwords.
@@ -117,14 +118,14 @@ pub fn opened(statement: &str) -> String {
 
 /// Whether a value is one that this process could not open.
 pub fn is_sealed(value: &str) -> bool {
-    value.starts_with(MARK)
+    value.starts_with(CIPHERTEXT_PREFIX)
 }
 
 /// Whether a statement has a password that anybody can read.
 pub fn has_plain_passwords(statement: &str) -> bool {
     let is_plain = Cell::new(false);
     with_secrets(statement, &|value| {
-        is_plain.set(is_plain.get() || !value.is_empty() && !value.starts_with(MARK));
+        is_plain.set(is_plain.get() || !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX));
         None
     });
     is_plain.get()
@@ -171,13 +172,15 @@ fn changed(is_secret: bool, value: &str, change: &dyn Fn(&str) -> Option<String>
 
 /// `None`: it stays as it is.
 fn seal(key: &Key, value: &str) -> Option<String> {
-    let is_plain = !value.is_empty() && !value.starts_with(MARK);
+    let is_plain = !value.is_empty() && !value.starts_with(CIPHERTEXT_PREFIX);
     // What is too long for a secret is none.
-    is_plain.then(|| key.seal_alike(&Plain::new(value)).ok())?.map(|sealed| format!("{MARK}{sealed}"))
+    is_plain
+        .then(|| key.seal_alike(&Plain::new(value)).ok())?
+        .map(|sealed| format!("{CIPHERTEXT_PREFIX}{sealed}"))
 }
 
 fn open(key: Option<&Key>, value: &str) -> Option<String> {
-    let plain = key?.open(value.strip_prefix(MARK)?).ok()?;
+    let plain = key?.open(value.strip_prefix(CIPHERTEXT_PREFIX)?).ok()?;
     Some(plain.expose().to_owned())
 }
 
@@ -243,7 +246,10 @@ mod tests {
         for secret in ["it''s", "ü", "'b'"] {
             assert!(!sealed.contains(secret), "{sealed}");
         }
-        assert_eq!((sealed.matches(MARK).count(), sealed.matches("'password' = 'x'").count()), (3, 3));
+        assert_eq!(
+            (sealed.matches(CIPHERTEXT_PREFIX).count(), sealed.matches("'password' = 'x'").count()),
+            (3, 3)
+        );
         assert_eq!(with_secrets(statement, &|value| seal(&key, value)), sealed, "it is known again");
         assert_eq!(with_secrets(&sealed, &|value| seal(&key, value)), sealed, "it is sealed once");
         assert_eq!(with_secrets(&sealed, &|value| open(Some(&key), value)), statement);
@@ -279,7 +285,10 @@ mod tests {
             ..JobSpec::default()
         };
         change_job(&mut spec, &|value| seal(&key, value));
-        assert!(spec.configuration["s3.endpoint"].starts_with(&format!("http://al:{MARK}")), "{spec:?}");
+        assert!(
+            spec.configuration["s3.endpoint"].starts_with(&format!("http://al:{CIPHERTEXT_PREFIX}")),
+            "{spec:?}"
+        );
     }
 
     #[test]
@@ -293,7 +302,8 @@ mod tests {
             "{shown}"
         );
         assert!(!shown.contains("hunter2") && shown.contains("'password' = '******', 'a' = 'b'"), "{shown}");
-        let script = format!("WITH ('zookeeper.digest' = 'ada:x', 'password' = '{MARK}ab', 'a' = 'b')");
+        let script =
+            format!("WITH ('zookeeper.digest' = 'ada:x', 'password' = '{CIPHERTEXT_PREFIX}ab', 'a' = 'b')");
         assert_eq!(
             shown_script(&script),
             script.replace("ada:x", HIDDEN),

@@ -20,20 +20,20 @@ pub(crate) fn monotonic_ms() -> u64 {
     if let Some(now) = simulated::NOW.get() {
         return now.unsigned_abs();
     }
-    static BEGIN: OnceLock<Instant> = OnceLock::new();
-    u64::try_from(BEGIN.get_or_init(Instant::now).elapsed().as_millis()).unwrap_or(u64::MAX)
+    static START: OnceLock<Instant> = OnceLock::new();
+    u64::try_from(START.get_or_init(Instant::now).elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A reading of both clocks, passed to logic that must not read them itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Now {
+pub(crate) struct ClockReading {
     /// Milliseconds since 1970, to be shown.
     pub(crate) unix_ms: i64,
     /// Milliseconds of the clock that does not go back, to measure by.
     pub(crate) ms: u64,
 }
 
-impl Now {
+impl ClockReading {
     pub(crate) fn read() -> Self {
         Self { unix_ms: now_ms(), ms: monotonic_ms() }
     }

@@ -7,7 +7,7 @@ use streamkeeper_types::ConnectorError;
 
 use crate::api::catalog::only_options;
 pub use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// The type of a session's own in-memory catalog.
 pub const IN_MEMORY: &str = "generic_in_memory";
@@ -19,7 +19,7 @@ pub const IN_MEMORY: &str = "generic_in_memory";
 #[cfg_attr(not(feature = "iceberg"), expect(unused_variables, reason = "only Iceberg has paths"))]
 pub fn open(
     name: &str,
-    options: &Given,
+    options: &OptionMap,
     base_dir: &Path,
 ) -> Result<Option<Arc<dyn ExternalCatalog>>, ConnectorError> {
     let types = format!("'{IN_MEMORY}', 'iceberg' and 'jdbc'");

@@ -4,6 +4,17 @@
 //! listed in `registry::BUILT_IN` instead. The functions of [`table`](crate::table) find both kinds by name.
 
 pub use crate::api::connector::{
-    Connector, Create, Given, Lookup, MetadataKeys, SinkConnector, changes_by_format, takes_changes_by_format,
+    Connector, Lookup, MetadataKeys, OptionMap, SinkConnector, TableFactoryFn, changes_by_format,
+    takes_changes_by_format,
 };
-pub use crate::registry::{Described, all_names, describe, options, register};
+pub use crate::registry::{ConnectorDescription, all_names, describe, options, register};
+
+#[deprecated(note = "renamed to `ConnectorDescription`")]
+#[doc(hidden)]
+pub use self::ConnectorDescription as Described;
+#[deprecated(note = "renamed to `OptionMap`")]
+#[doc(hidden)]
+pub use self::OptionMap as Given;
+#[deprecated(note = "renamed to `TableFactoryFn`")]
+#[doc(hidden)]
+pub use self::TableFactoryFn as Create;

@@ -33,15 +33,15 @@ mod db;
 mod elasticsearch;
 mod faker;
 mod filesystem;
+mod full_cache;
 #[cfg(feature = "iceberg")]
 mod iceberg;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 pub mod openai;
-mod pace;
 mod print;
+mod rate_limit;
 mod registry;
-mod reloaded;
 mod split_queue;
 pub mod table;
 mod tls;
@@ -49,7 +49,7 @@ pub mod zookeeper;
 
 pub use api::lookup;
 #[cfg(feature = "db")]
-pub use db::postgres::cdc::unread as slots;
+pub use db::postgres::cdc::orphaned_slots as slots;
 pub use filesystem::lines::FileSource;
 pub use streamkeeper_formats::{declared, options, warnings};
 pub use streamkeeper_types::{ConnectorError, filter, record, schema, zone};

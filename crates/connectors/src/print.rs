@@ -11,7 +11,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{Declared, flag, ignored, text};
+use streamkeeper_formats::declared::{OptionSpec, flag, ignored, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_formats::print::{print_batch, spelled};
 use streamkeeper_types::ConnectorError;
@@ -23,7 +23,7 @@ use crate::api::table::{SinkRequest, TableDescriptor};
 pub(crate) const CONNECTOR: Connector =
     Connector { options: &[OPTIONS], sink: Some(SinkConnector::new(table_sink)), ..Connector::new("print") };
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text("print-identifier", "none", "prefix of each line"),
     flag("standard-error", "false", "prints to standard error instead"),
     ignored("sink.parallelism"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::config::secret;
 use streamkeeper_formats::declared::Kind;
-use streamkeeper_formats::options::Use;
+use streamkeeper_formats::options::TableUsage;
 use streamkeeper_types::ConnectorError;
 pub use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::DataType;
@@ -18,8 +18,8 @@ use crate::api::lookup::LookupSource;
 pub use crate::api::table::{
     ChangelogSupport, ScanRequest, ScanTable, SinkRequest, SinkTable, TableDescriptor, UNCHANGED_COLUMN,
 };
+use crate::full_cache::ReloadingLookupSource;
 use crate::registry::{feature_disabled, feature_of, find, names};
-use crate::reloaded::Reloaded;
 
 /// The type of what a connector knows of a row beside what is in it, by its key in `METADATA FROM`; `None`: it knows no such thing.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
@@ -91,7 +91,7 @@ pub fn create_lookup(
     let options = options(table, connector);
     let lookup: Arc<dyn LookupSource> = match connector.lookup {
         Lookup::Follows(lookup) => lookup(table, request, &options)?,
-        Lookup::Reads => Arc::new(Reloaded::new(connector, table, request)?),
+        Lookup::Reads => Arc::new(ReloadingLookupSource::new(connector, table, request)?),
         Lookup::No => {
             return Err(ConnectorError::invalid(format!(
                 "Connector '{}' (table `{}`) cannot be used for lookups; {} can",
@@ -101,7 +101,7 @@ pub fn create_lookup(
             )));
         }
     };
-    options.warn_of_ignored(Use::Lookup);
+    options.warn_of_ignored(TableUsage::Lookup);
     Ok(lookup)
 }
 

@@ -12,7 +12,7 @@ use streamkeeper_net::certificates::{self, HostCheck};
 /// Whether TLS is required, and how the server's certificate is verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(not(feature = "db"), allow(dead_code, reason = "only databases use all modes"))]
-pub(crate) enum Mode {
+pub(crate) enum SslMode {
     Disable,
     /// If it has TLS; whoever it is.
     #[default]
@@ -27,23 +27,25 @@ pub(crate) enum Mode {
 
 /// TLS client settings: the mode, the trusted CA certificates, and the client certificate and key.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Trust {
-    pub(crate) mode: Mode,
+pub(crate) struct TlsClientSettings {
+    pub(crate) mode: SslMode,
     /// PEM or DER; `None`: whom the system trusts.
     pub(crate) trusted: Option<PathBuf>,
     /// One's own certificate and its key, as PEM or DER.
     pub(crate) own: Option<(PathBuf, PathBuf)>,
 }
 
-impl Trust {
+impl TlsClientSettings {
     /// # Errors
     /// What is wrong with which file.
     pub(crate) fn config(&self) -> Result<ClientConfig, String> {
         let provider = Arc::new(ring::default_provider());
         let verifier = match self.mode {
-            Mode::Disable | Mode::Prefer | Mode::Require => certificates::any_server(provider.clone()),
-            Mode::VerifyCa | Mode::VerifyFull => {
-                let host = if self.mode == Mode::VerifyCa { HostCheck::Never } else { HostCheck::Always };
+            SslMode::Disable | SslMode::Prefer | SslMode::Require => {
+                certificates::any_server(provider.clone())
+            }
+            SslMode::VerifyCa | SslMode::VerifyFull => {
+                let host = if self.mode == SslMode::VerifyCa { HostCheck::Never } else { HostCheck::Always };
                 let file = self.trusted.clone().or_else(certificates::of_system);
                 let mut trust = certificates::Trust { host, ..Arc::new(RootCertStore::empty()).into() };
                 for certificate in certificates_of(&file.ok_or("no system CA certificates were found")?)? {

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 use crate::cluster::Cluster;
 use crate::config::Scope;
-use crate::config::follow::Followed as Settings;
+use crate::config::follow::WatchedDocument as Settings;
 use crate::document;
 use crate::election::LeaderDocument;
 use crate::error::Result;
-use crate::follow::{Fold, Followed, follow};
+use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::guard::{Guard, Write};
 
 /// Reads and writes the alert state document for the leader of one epoch.
@@ -84,7 +84,7 @@ impl AlertSettings {
     }
 }
 
-impl Fold for AlertSettings {
+impl SubtreeView for AlertSettings {
     fn observe(&mut self, _: &str, found: Option<(&[u8], &Stat)>) {
         self.0.observe(found.map(|(text, _)| text));
     }
@@ -95,7 +95,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].
-    pub async fn watch_alert_settings(&self) -> Result<Followed<AlertSettings>> {
+    pub async fn watch_alert_settings(&self) -> Result<WatchedSubtree<AlertSettings>> {
         let store = crate::config::store::ConfigStore::new(self.zookeeper().clone(), self.layout().clone());
         // The history knows the last good revision, whatever became of the znode.
         let known = store.find(&Scope::Alerts).await?.newest;

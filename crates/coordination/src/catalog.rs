@@ -12,7 +12,7 @@ use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, Stat, WatchMod
 use crate::cluster::Cluster;
 use crate::document::{Versioned, decode, encode, read};
 use crate::error::{Error, Result};
-use crate::follow::{Fold, Followed, follow};
+use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::checked;
 
 /// Maximum number of objects in one database.
@@ -22,7 +22,7 @@ pub const MAX_OBJECTS: usize = 10_000;
 pub const MAX_CHANGES: usize = 1_000;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
-const ATTEMPTS: usize = 20;
+const MAX_WRITE_ATTEMPTS: usize = 20;
 
 /// The kind of a catalog object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +118,7 @@ impl CatalogStore {
         let text = encode(&path, content)?;
         let parent = self.cluster.layout().database(database);
         let mut unsure = false;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             match self.get(database, object).await? {
                 Some(known) if unsure && known.version == 0 && known.value == *content => return Ok(()),
                 Some(_) => {
@@ -145,7 +145,7 @@ impl CatalogStore {
             }
             self.cluster.sync().await?;
         }
-        Err(Error::Contended { scope: path, attempts: ATTEMPTS })
+        Err(Error::Contended { scope: path, attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Replaces an object that has this version; gives the new one.
@@ -304,7 +304,7 @@ impl CatalogStore {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
-    pub async fn watch(&self) -> Result<Followed<Catalog>> {
+    pub async fn watch(&self) -> Result<WatchedSubtree<Catalog>> {
         let root = self.cluster.layout().catalog();
         follow(self.cluster.zookeeper(), root, WatchMode::Recursive, Catalog::default()).await
     }
@@ -407,7 +407,7 @@ impl Catalog {
     }
 }
 
-impl Fold for Catalog {
+impl SubtreeView for Catalog {
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>) {
         self.problems.remove(path);
         let problem = match path.split_once('/') {

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, ZooKeeper};
 
+use crate::blocking_errors::BlockingErrors;
 use crate::document;
 use crate::election::LeaderDocument;
 use crate::error::{Error, Result};
 use crate::layout::Layout;
-use crate::trouble::Troubles;
 
 /// Maximum number of attempts to open the cluster while other processes create the same znodes.
-const ATTEMPTS: usize = 20;
+const MAX_OPEN_ATTEMPTS: usize = 20;
 
 /// The `meta` document: the creator and creation time of the cluster. Its `v` is the version of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Meta {
+struct ClusterMetadata {
     created_ms: u64,
     created_by: String,
 }
@@ -28,7 +28,7 @@ struct Meta {
 pub struct Cluster {
     zookeeper: ZooKeeper,
     layout: Layout,
-    troubles: Arc<Troubles>,
+    troubles: Arc<BlockingErrors>,
 }
 
 impl Cluster {
@@ -48,7 +48,7 @@ impl Cluster {
         Self { zookeeper, layout, troubles: Arc::default() }
     }
 
-    pub(crate) fn troubles(&self) -> &Troubles {
+    pub(crate) fn troubles(&self) -> &BlockingErrors {
         &self.troubles
     }
 
@@ -75,10 +75,10 @@ impl Cluster {
         let (meta, epoch) = (self.layout.meta(), self.layout.epoch());
         let mut paths = self.layout.parents().to_vec();
         paths.extend([epoch.clone(), meta.clone()]);
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_OPEN_ATTEMPTS {
             let found = self.zookeeper.get_many(paths.clone()).await?;
             if let Some(Some((text, _))) = found.last() {
-                document::read::<Meta>(&meta, text)?;
+                document::read::<ClusterMetadata>(&meta, text)?;
             }
             if found.iter().all(Option::is_some) {
                 return Ok(());
@@ -93,7 +93,7 @@ impl Cluster {
             for path in paths.iter().zip(&found).filter(|(_, found)| found.is_none()).map(|(path, _)| path) {
                 let text = if *path == meta {
                     let created_by = format!("streamkeeper {}", env!("CARGO_PKG_VERSION"));
-                    document::encode(path, &Meta { created_ms: now_ms(), created_by })?
+                    document::encode(path, &ClusterMetadata { created_ms: now_ms(), created_by })?
                 } else if *path == epoch {
                     document::encode(path, &LeaderDocument::default())?
                 } else {
@@ -110,7 +110,7 @@ impl Cluster {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::Contended { scope: self.layout.base().to_owned(), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: self.layout.base().to_owned(), attempts: MAX_OPEN_ATTEMPTS })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Watches a subtree of znodes, and maintains a view of its content.
 //!
-//! Invariants: a [`Followed`] view is a consistent snapshot of ZooKeeper, unless changes arrive faster than
+//! Invariants: a [`WatchedSubtree`] view is a consistent snapshot of ZooKeeper, unless changes arrive faster than
 //! they can be read. A session is notified of a change before it can read it, so a round of reads with no
 //! notification in between is such a snapshot. The view always converges to the latest state, because
 //! everything is read again after each reconnect and after a queue overflow.
@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use streamkeeper_zookeeper::{
-    Error as ZkError, Spawned, Stat, Watch, WatchEvent, WatchMode, ZooKeeper, spawn,
+    Error as ZkError, SpawnedTask, Stat, Watch, WatchEvent, WatchMode, ZooKeeper, spawn,
 };
 use tokio::sync::watch;
 
@@ -24,20 +24,20 @@ const MAX_ZNODES: usize = 100_000;
 const MAX_ROUNDS: usize = 20;
 
 /// Number of znodes that are requested at once.
-const BATCH: usize = 256;
+const READ_BATCH_SIZE: usize = 256;
 
 /// Delay before a failed read is retried.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A view of a subtree that is updated one znode at a time.
-pub(crate) trait Fold: Clone + Send + Sync + 'static {
+pub(crate) trait SubtreeView: Clone + Send + Sync + 'static {
     /// Takes what the znode at `path`, below the root and without a leading `/`, holds; `None` when it is gone.
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>);
 }
 
 /// A continuously updated view of a subtree. It is watched in the background until the last clone is dropped.
 #[derive(Debug)]
-pub struct Followed<T> {
+pub struct WatchedSubtree<T> {
     shown: watch::Receiver<Arc<T>>,
     task: Arc<Task>,
 }
@@ -46,16 +46,16 @@ pub struct Followed<T> {
 struct Task {
     what: String,
     ended: Arc<OnceLock<String>>,
-    _spawned: Spawned,
+    _spawned: SpawnedTask,
 }
 
-impl<T> Clone for Followed<T> {
+impl<T> Clone for WatchedSubtree<T> {
     fn clone(&self) -> Self {
         Self { shown: self.shown.clone(), task: self.task.clone() }
     }
 }
 
-impl<T> Followed<T> {
+impl<T> WatchedSubtree<T> {
     /// What it holds now, as far as is known. It counts as seen.
     pub fn now(&mut self) -> Arc<T> {
         self.shown.borrow_and_update().clone()
@@ -99,16 +99,16 @@ impl<T> Followed<T> {
 }
 
 /// Follows the znode `root`, or all below it, and waits until it was read once.
-pub(crate) async fn follow<T: Fold>(
+pub(crate) async fn follow<T: SubtreeView>(
     zookeeper: &ZooKeeper,
     root: String,
     mode: WatchMode,
     empty: T,
-) -> Result<Followed<T>> {
+) -> Result<WatchedSubtree<T>> {
     let watch = zookeeper.watch(&root, mode)?;
     let (sender, mut shown) = watch::channel(Arc::new(empty.clone()));
     let ended = Arc::new(OnceLock::new());
-    let follower = Follower {
+    let follower = SubtreeWatcher {
         zookeeper: zookeeper.clone(),
         root: root.clone(),
         mode,
@@ -125,7 +125,8 @@ pub(crate) async fn follow<T: Fold>(
             let _ = why.set(error.to_string());
         }
     })?;
-    let followed = |shown| Followed { shown, task: Arc::new(Task { what: root, ended, _spawned: spawned }) };
+    let followed =
+        |shown| WatchedSubtree { shown, task: Arc::new(Task { what: root, ended, _spawned: spawned }) };
     // An error is told by `changed`, which is called at once.
     if shown.changed().await.is_err() {
         let mut followed = followed(shown);
@@ -134,7 +135,7 @@ pub(crate) async fn follow<T: Fold>(
     Ok(followed(shown))
 }
 
-struct Follower<T> {
+struct SubtreeWatcher<T> {
     zookeeper: ZooKeeper,
     root: String,
     mode: WatchMode,
@@ -148,7 +149,7 @@ struct Follower<T> {
     all: bool,
 }
 
-impl<T: Fold> Follower<T> {
+impl<T: SubtreeView> SubtreeWatcher<T> {
     async fn run(mut self, shown: &watch::Sender<Arc<T>>) -> Result<()> {
         loop {
             if self.dirty.is_empty() && !self.all {
@@ -161,7 +162,7 @@ impl<T: Fold> Follower<T> {
                 }
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
                     tracing::debug!("cannot read {}: {error}", self.root);
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -202,7 +203,7 @@ impl<T: Fold> Follower<T> {
         };
         while !level.is_empty() {
             let mut below = Vec::new();
-            for parents in level.chunks(BATCH) {
+            for parents in level.chunks(READ_BATCH_SIZE) {
                 let children = self.zookeeper.children_many(parents.to_vec()).await?;
                 for (parent, names) in parents.iter().zip(children) {
                     below.extend(names.into_iter().flatten().map(|name| format!("{parent}/{name}")));
@@ -217,7 +218,7 @@ impl<T: Fold> Follower<T> {
 
     async fn load(&mut self, paths: BTreeSet<String>) -> Result<()> {
         let paths: Vec<String> = paths.into_iter().collect();
-        for batch in paths.chunks(BATCH) {
+        for batch in paths.chunks(READ_BATCH_SIZE) {
             let found = self.zookeeper.get_many(batch.to_vec()).await?;
             for (path, found) in batch.iter().zip(found) {
                 if found.is_some() {

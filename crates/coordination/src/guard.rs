@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// Delay before a ZooKeeper request is retried.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// One write of a guarded transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Write {
 
 /// Whether a transaction whose response was lost has taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum WriteOutcome {
     /// It has.
     Done,
     /// It has not.
@@ -49,7 +49,7 @@ enum Verdict {
 }
 
 /// Judges by what the znodes of `writes` hold, data and version.
-fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> Verdict {
+fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> WriteOutcome {
     let mut done = false;
     for (write, found) in writes.iter().zip(found) {
         let evidence = match (write, found) {
@@ -70,11 +70,11 @@ fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> Verdict {
             (Write::Delete { .. }, found) => found.is_none(),
         };
         if !evidence {
-            return Verdict::NotDone;
+            return WriteOutcome::NotDone;
         }
         done = true;
     }
-    if done { Verdict::Done } else { Verdict::Overwritten }
+    if done { WriteOutcome::Done } else { WriteOutcome::Overwritten }
 }
 
 /// The fencing token of a leader's writes: its epoch, and the version of `leader/epoch`.
@@ -133,21 +133,21 @@ impl Guard {
                 match look(cluster, writes).await {
                     Ok(seen) => break seen,
                     Err(Error::ZooKeeper(error)) if error.is_transient() && began.elapsed() < patience => {
-                        tokio::time::sleep(RETRY).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     Err(_) => return Err(unresolved()),
                 }
             };
             match judge(writes, &found) {
-                Verdict::Done => return Ok(()),
-                Verdict::NotDone if epoch != Some(self.version) => return Err(deposed()),
+                WriteOutcome::Done => return Ok(()),
+                WriteOutcome::NotDone if epoch != Some(self.version) => return Err(deposed()),
                 // Nobody else leads yet: what is on its way may still happen, until somebody does.
-                Verdict::NotDone if *revoked.borrow() => return Err(unresolved()),
-                Verdict::NotDone if !lost => return Err(failed),
+                WriteOutcome::NotDone if *revoked.borrow() => return Err(unresolved()),
+                WriteOutcome::NotDone if !lost => return Err(failed),
                 // The server may refuse it just now.
-                Verdict::NotDone if began.elapsed() < patience => tokio::time::sleep(RETRY).await,
+                WriteOutcome::NotDone if began.elapsed() < patience => tokio::time::sleep(RETRY_DELAY).await,
                 // It may be overtaken by another leader, who then knows what was done.
-                Verdict::NotDone | Verdict::Overwritten => return Err(unresolved()),
+                WriteOutcome::NotDone | WriteOutcome::Overwritten => return Err(unresolved()),
             }
         }
     }
@@ -214,27 +214,27 @@ mod tests {
     #[test]
     fn a_write_is_found_by_its_text_and_version() {
         for (found, verdict) in [
-            (holds("new", 4), Verdict::Done),
-            (holds("old", 3), Verdict::NotDone),
+            (holds("new", 4), WriteOutcome::Done),
+            (holds("old", 3), WriteOutcome::NotDone),
             // It says the same, and is not ours.
-            (holds("new", 3), Verdict::NotDone),
+            (holds("new", 3), WriteOutcome::NotDone),
             // Somebody else's fourth version: ours never was.
-            (holds("other", 4), Verdict::NotDone),
-            (holds("other", 5), Verdict::Overwritten),
-            (holds("new", 5), Verdict::Overwritten),
-            (None, Verdict::Overwritten),
+            (holds("other", 4), WriteOutcome::NotDone),
+            (holds("other", 5), WriteOutcome::Overwritten),
+            (holds("new", 5), WriteOutcome::Overwritten),
+            (None, WriteOutcome::Overwritten),
         ] {
             assert_eq!(judge(&[set(3)], std::slice::from_ref(&found)), verdict, "{found:?}");
         }
         let delete = Write::Delete { path: "/c".into() };
-        assert_eq!(judge(&[create(), delete.clone()], &[holds("b", 0), None]), Verdict::Done);
-        assert_eq!(judge(&[delete], &[holds("c", 7)]), Verdict::NotDone);
-        assert_eq!(judge(&[create()], &[None]), Verdict::NotDone);
+        assert_eq!(judge(&[create(), delete.clone()], &[holds("b", 0), None]), WriteOutcome::Done);
+        assert_eq!(judge(&[delete], &[holds("c", 7)]), WriteOutcome::NotDone);
+        assert_eq!(judge(&[create()], &[None]), WriteOutcome::NotDone);
     }
 
     #[test]
     fn one_write_that_is_missing_is_enough() {
-        assert_eq!(judge(&[set(3), create()], &[holds("new", 4), None]), Verdict::NotDone);
-        assert_eq!(judge(&[set(3), create()], &[holds("newer", 9), holds("b", 0)]), Verdict::Done);
+        assert_eq!(judge(&[set(3), create()], &[holds("new", 4), None]), WriteOutcome::NotDone);
+        assert_eq!(judge(&[set(3), create()], &[holds("newer", 9), holds("b", 0)]), WriteOutcome::Done);
     }
 }

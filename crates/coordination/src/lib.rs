@@ -17,6 +17,7 @@
 //! - `trouble`: ZooKeeper errors that require an administrator's intervention
 
 pub mod alerts;
+mod blocking_errors;
 pub mod catalog;
 mod cluster;
 pub mod config;
@@ -30,12 +31,15 @@ pub mod layout;
 pub mod membership;
 mod packed;
 pub mod tree;
-mod trouble;
 
 pub use cluster::Cluster;
 pub use document::Versioned;
 pub use error::{Error, Result};
-pub use follow::Followed;
+pub use follow::WatchedSubtree;
+
+#[deprecated(note = "renamed to `WatchedSubtree`")]
+#[doc(hidden)]
+pub use self::WatchedSubtree as Followed;
 
 #[cfg(test)]
 mod tests {

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Spawned, Stat, WatchMode, spawn};
+use streamkeeper_zookeeper::{CreateMode, Error as ZkError, SpawnedTask, Stat, WatchMode, spawn};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
 use crate::document::{Versioned, decode, encode};
 use crate::error::{Error, Result};
-use crate::follow::{Fold, Followed, follow};
+use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::checked;
 
 /// The registration of a TaskManager, stored at `taskmanagers/<id>`.
@@ -45,7 +45,7 @@ pub struct Registration {
     path: String,
     document: watch::Sender<TaskManagerDocument>,
     registered: watch::Receiver<bool>,
-    task: Spawned,
+    task: SpawnedTask,
 }
 
 impl Registration {
@@ -121,7 +121,7 @@ impl Cluster {
     /// # Errors
     /// [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::ZooKeeper`].
     pub fn register_task_manager(&self, document: &TaskManagerDocument) -> Result<Registration> {
-        const WHAT: &str = "register the TaskManager";
+        const OPERATION: &str = "register the TaskManager";
         checked("TaskManager", &document.id)?;
         let path = self.layout().task_manager(&document.id);
         encode(&path, document)?;
@@ -139,12 +139,12 @@ impl Cluster {
                 loop {
                     let document = said.borrow_and_update().clone();
                     match register(&cluster, &path, &document, &sender).await {
-                        Ok(()) => break cluster.has_succeeded(WHAT),
+                        Ok(()) => break cluster.has_succeeded(OPERATION),
                         Err(Error::ZooKeeper(ZkError::Closed)) => return,
                         Err(error @ Error::InvalidName { .. }) => {
                             break tracing::error!("cannot register the TaskManager: {error}");
                         }
-                        Err(error) => tokio::time::sleep(cluster.has_failed(WHAT, &error)).await,
+                        Err(error) => tokio::time::sleep(cluster.has_failed(OPERATION, &error)).await,
                     }
                 }
             }
@@ -156,7 +156,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
-    pub async fn watch_task_managers(&self) -> Result<Followed<TaskManagers>> {
+    pub async fn watch_task_managers(&self) -> Result<WatchedSubtree<TaskManagers>> {
         follow(self.zookeeper(), self.layout().task_managers(), WatchMode::Recursive, TaskManagers::default())
             .await
     }
@@ -236,7 +236,7 @@ impl FromIterator<TaskManagerDocument> for TaskManagers {
     }
 }
 
-impl Fold for TaskManagers {
+impl SubtreeView for TaskManagers {
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>) {
         if path.is_empty() || path.contains('/') {
             return;

@@ -20,8 +20,8 @@ pub(crate) const MAX_TEXT_BYTES: usize = 4 << 20;
 /// in the same request.
 const MAX_PACKED_BYTES: usize = 900 << 10;
 
-const BEGIN: &str = r#"{"v":2,"gzip":""#;
-const END: &str = r#""}"#;
+const ENVELOPE_PREFIX: &str = r#"{"v":2,"gzip":""#;
+const ENVELOPE_SUFFIX: &str = r#""}"#;
 
 /// What the znode is to hold instead of `text`.
 ///
@@ -33,7 +33,7 @@ pub(crate) fn pack(text: &[u8]) -> Result<Vec<u8>, String> {
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     let packed = encoder.write_all(text).and_then(|()| encoder.finish()).map_err(|e| e.to_string())?;
-    let packed = format!("{BEGIN}{}{END}", STANDARD.encode(packed));
+    let packed = format!("{ENVELOPE_PREFIX}{}{ENVELOPE_SUFFIX}", STANDARD.encode(packed));
     if packed.len() > MAX_PACKED_BYTES {
         return Err(format!(
             "it has {} bytes ({} when they are compressed), and the limit is {MAX_PACKED_BYTES}; \
@@ -50,7 +50,9 @@ pub(crate) fn pack(text: &[u8]) -> Result<Vec<u8>, String> {
 /// # Errors
 /// When it is damaged or too large.
 pub(crate) fn unpack(document: &[u8]) -> Result<Option<Vec<u8>>, String> {
-    let packed = document.strip_prefix(BEGIN.as_bytes()).and_then(|rest| rest.strip_suffix(END.as_bytes()));
+    let packed = document
+        .strip_prefix(ENVELOPE_PREFIX.as_bytes())
+        .and_then(|rest| rest.strip_suffix(ENVELOPE_SUFFIX.as_bytes()));
     let Some(packed) = packed else { return Ok(None) };
     if document.len() > MAX_PACKED_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_PACKED_BYTES}", document.len()));
@@ -90,7 +92,10 @@ mod tests {
         };
         let noise: Vec<u8> = (0..1 << 20).map(|_| next()).collect();
         assert!(pack(&noise).expect_err("too large").contains("when they are compressed"));
-        let bomb = format!("{BEGIN}{}{END}", STANDARD.encode(gzip(&vec![0; MAX_TEXT_BYTES + 1])));
+        let bomb = format!(
+            "{ENVELOPE_PREFIX}{}{ENVELOPE_SUFFIX}",
+            STANDARD.encode(gzip(&vec![0; MAX_TEXT_BYTES + 1]))
+        );
         assert!(unpack(bomb.as_bytes()).expect_err("too large").contains("more than 4194304"));
     }
 

@@ -8,16 +8,16 @@ use crate::time::{Clock, Timestamp};
 
 /// The deadline of an operator's next timer, on both the wall clock and the monotonic clock.
 #[derive(Debug, Default)]
-pub(crate) struct Alarm(Option<Set>);
+pub(crate) struct TimerAlarm(Option<TimerDeadline>);
 
 #[derive(Debug, Clone, Copy)]
-struct Set {
+struct TimerDeadline {
     due: Timestamp,
     /// The same by the steady clock.
     steady_ms: i64,
 }
 
-impl Alarm {
+impl TimerAlarm {
     /// Milliseconds until the next timer, which is due at `due`, fires; none are left if it does now.
     pub(crate) fn left_ms(&mut self, due: Option<Timestamp>, clock: &dyn Clock) -> Option<i64> {
         let Some(due) = due else {
@@ -27,7 +27,9 @@ impl Alarm {
         let (now_ms, steady_ms) = (clock.now_ms(), clock.steady_ms());
         let left_ms = due.saturating_sub(now_ms);
         let known = self.0.filter(|set| set.due == due);
-        let set = *self.0.insert(known.unwrap_or(Set { due, steady_ms: steady_ms.saturating_add(left_ms) }));
+        let set = *self
+            .0
+            .insert(known.unwrap_or(TimerDeadline { due, steady_ms: steady_ms.saturating_add(left_ms) }));
         Some(left_ms.min(set.steady_ms.saturating_sub(steady_ms)))
     }
 
@@ -49,7 +51,7 @@ mod tests {
     #[test]
     fn a_timer_has_its_time_whoever_sets_the_clock() {
         let clock = ManualClock::new(10 * HOUR);
-        let mut alarm = Alarm::default();
+        let mut alarm = TimerAlarm::default();
         let due = Some(10 * HOUR + 100);
         assert_eq!(alarm.left_ms(due, &clock), Some(100));
         clock.set(10 * HOUR + 40);
@@ -70,7 +72,7 @@ mod tests {
     #[test]
     fn extreme_times_are_no_special_case() {
         let clock = ManualClock::new(5);
-        let mut alarm = Alarm::default();
+        let mut alarm = TimerAlarm::default();
         assert_eq!(alarm.fires(Some(Timestamp::MIN), &clock), Some(5));
         clock.set(10);
         assert_eq!(alarm.fires(Some(Timestamp::MIN), &clock), Some(10));

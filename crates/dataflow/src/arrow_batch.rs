@@ -93,7 +93,7 @@ fn texts(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, Ope
     let length: usize = texts.iter().map(|text| text.len()).sum();
     i32::try_from(length).map_err(|_| ArrowError::OffsetOverflowError(length))?;
     let mut bytes = Vec::with_capacity(length);
-    for texts in texts.chunks(read_ahead::ROWS) {
+    for texts in texts.chunks(read_ahead::PREFETCH_ROWS) {
         for text in texts {
             black_box((text.first().copied(), text.last().copied()));
         }

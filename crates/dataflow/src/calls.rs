@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use crate::channel::lock;
 
 /// Minimum duration of a call that is reported as long-running, in milliseconds.
-const LEAST_MS: u64 = 1_000;
+const MIN_LONG_CALL_MS: u64 = 1_000;
 
 /// The reason for which an operator or a source is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Purpose {
+pub enum CallPurpose {
     /// To read from the outside.
     Read,
     /// To take rows.
@@ -33,23 +33,29 @@ pub enum Purpose {
     Answer,
 }
 
-const PURPOSES: [Purpose; 6] =
-    [Purpose::Read, Purpose::Rows, Purpose::Time, Purpose::Checkpoint, Purpose::Commit, Purpose::Answer];
+const PURPOSES: [CallPurpose; 6] = [
+    CallPurpose::Read,
+    CallPurpose::Rows,
+    CallPurpose::Time,
+    CallPurpose::Checkpoint,
+    CallPurpose::Commit,
+    CallPurpose::Answer,
+];
 
 /// An operator call that has been running for a long time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastingCall {
+pub struct LongRunningCall {
     /// Which operator of the task's chain, counted from 0. In a source, that is the source itself.
     pub operator: u16,
     /// What for.
-    pub purpose: Purpose,
+    pub purpose: CallPurpose,
     /// How long, in milliseconds.
     pub ms: u64,
 }
 
 /// Tracks a task's operator calls: the current call, the number of calls, and their duration.
 #[derive(Debug)]
-pub struct Calls {
+pub struct CallTracker {
     /// Bits 0 to 15: the operator; 16 to 19: the purpose; above: a count, which tells one call from the next.
     now: AtomicU64,
     /// When that began, in nanoseconds since `begin`; [`PAUSED`]: the task waits, or does not run.
@@ -63,7 +69,7 @@ pub struct Calls {
 
 const PAUSED: u64 = u64::MAX;
 
-impl Default for Calls {
+impl Default for CallTracker {
     fn default() -> Self {
         Self::of(1)
     }
@@ -71,11 +77,11 @@ impl Default for Calls {
 
 /// The caller's position, which is restored when a nested operator call returns.
 #[derive(Debug, Clone, Copy)]
-pub struct Place(u64);
+pub struct CallSite(u64);
 
-const PLACE_BITS: u32 = 20;
+const CALL_SITE_BITS: u32 = 20;
 
-impl Calls {
+impl CallTracker {
     /// Of a task with so many operators.
     pub(crate) fn of(operators: usize) -> Self {
         Self {
@@ -88,24 +94,24 @@ impl Calls {
     }
 
     /// The task calls an operator. Only the task itself does this. Gives where it was.
-    pub fn enter(&self, operator: u16, purpose: Purpose) -> Place {
+    pub fn enter(&self, operator: u16, purpose: CallPurpose) -> CallSite {
         let before = self.now.load(Ordering::Relaxed);
         self.go(before, u64::from(operator) | (purpose as u64) << 16);
-        Place(before)
+        CallSite(before)
     }
 
     /// As [`Self::enter`], unless it is there already.
-    pub fn stay(&self, operator: u16, purpose: Purpose) {
+    pub fn stay(&self, operator: u16, purpose: CallPurpose) {
         let (before, place) =
             (self.now.load(Ordering::Relaxed), u64::from(operator) | (purpose as u64) << 16);
-        if before & ((1 << PLACE_BITS) - 1) != place {
+        if before & ((1 << CALL_SITE_BITS) - 1) != place {
             self.go(before, place);
         }
     }
 
     /// The call is over, and the operator that made it goes on.
-    pub fn back_to(&self, place: Place) {
-        self.go(self.now.load(Ordering::Relaxed), place.0 & ((1 << PLACE_BITS) - 1));
+    pub fn back_to(&self, place: CallSite) {
+        self.go(self.now.load(Ordering::Relaxed), place.0 & ((1 << CALL_SITE_BITS) - 1));
     }
 
     fn go(&self, before: u64, place: u64) {
@@ -114,7 +120,8 @@ impl Calls {
             self.count(before, at);
         }
         // Nobody else writes. Readers look at these in the opposite order.
-        self.now.store(((before >> PLACE_BITS).wrapping_add(1) << PLACE_BITS) | place, Ordering::Release);
+        self.now
+            .store(((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | place, Ordering::Release);
     }
 
     fn nanos(&self) -> u64 {
@@ -158,16 +165,29 @@ impl Calls {
     }
 
     /// The call that lasts at a time, if the task is busy and has made no other since somebody last asked.
-    pub(crate) fn lasting(&self, is_busy: bool, at: Instant) -> Option<LastingCall> {
+    pub(crate) fn lasting(&self, is_busy: bool, at: Instant) -> Option<LongRunningCall> {
         let now = self.now.load(Ordering::Relaxed);
         let mut seen = lock(&self.seen);
         let known = seen.filter(|(before, _)| is_busy && *before == now);
         let (_, since) = *seen.insert(known.unwrap_or((now, at)));
         let ms = u64::try_from(at.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
         let purpose = *PURPOSES.get((now >> 16) as usize & 0xf)?;
-        (ms >= LEAST_MS).then_some(LastingCall { operator: now as u16, purpose, ms })
+        (ms >= MIN_LONG_CALL_MS).then_some(LongRunningCall { operator: now as u16, purpose, ms })
     }
 }
+
+#[deprecated(note = "renamed to `CallPurpose`")]
+#[doc(hidden)]
+pub use self::CallPurpose as Purpose;
+#[deprecated(note = "renamed to `CallSite`")]
+#[doc(hidden)]
+pub use self::CallSite as Place;
+#[deprecated(note = "renamed to `CallTracker`")]
+#[doc(hidden)]
+pub use self::CallTracker as Calls;
+#[deprecated(note = "renamed to `LongRunningCall`")]
+#[doc(hidden)]
+pub use self::LongRunningCall as LastingCall;
 
 #[cfg(test)]
 mod tests {
@@ -177,7 +197,7 @@ mod tests {
 
     #[test]
     fn time_goes_to_the_operator_that_works_and_not_to_who_calls_it() {
-        let calls = Calls::of(2);
+        let calls = CallTracker::of(2);
         let spent = || calls.spent_ms().collect::<Vec<_>>();
         let work = |least: i64, operator: usize| {
             let (before, begun) = (spent()[operator], Instant::now());
@@ -188,11 +208,11 @@ mod tests {
                 );
             }
         };
-        calls.enter(0, Purpose::Rows);
+        calls.enter(0, CallPurpose::Rows);
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(spent(), [0, 0], "the task has not begun");
         calls.resume();
-        let outer = calls.enter(1, Purpose::Rows);
+        let outer = calls.enter(1, CallPurpose::Rows);
         work(20, 1);
         calls.back_to(outer);
         assert!(spent()[0] < spent()[1], "{:?}", spent());
@@ -203,28 +223,28 @@ mod tests {
         assert_eq!(spent(), ended);
         // Where nobody counts.
         calls.resume();
-        calls.enter(9, Purpose::Rows);
+        calls.enter(9, CallPurpose::Rows);
         calls.back_to(outer);
     }
 
     #[test]
     fn a_call_lasts_until_there_is_another_or_the_task_waits() {
-        let (calls, begin) = (Calls::default(), Instant::now());
+        let (calls, begin) = (CallTracker::default(), Instant::now());
         let look = |is_busy, second| calls.lasting(is_busy, begin + Duration::from_secs(second));
-        let lasting = |operator, purpose, ms| Some(LastingCall { operator, purpose, ms });
-        let outer = calls.enter(1, Purpose::Rows);
-        calls.enter(2, Purpose::Commit);
-        assert_eq!((look(true, 0), look(true, 60)), (None, lasting(2, Purpose::Commit, 60_000)));
+        let lasting = |operator, purpose, ms| Some(LongRunningCall { operator, purpose, ms });
+        let outer = calls.enter(1, CallPurpose::Rows);
+        calls.enter(2, CallPurpose::Commit);
+        assert_eq!((look(true, 0), look(true, 60)), (None, lasting(2, CallPurpose::Commit, 60_000)));
         calls.back_to(outer);
-        assert_eq!((look(true, 61), look(true, 65)), (None, lasting(0, Purpose::Read, 4_000)));
-        calls.enter(1, Purpose::Rows);
-        let inner = calls.enter(2, Purpose::Rows);
+        assert_eq!((look(true, 61), look(true, 65)), (None, lasting(0, CallPurpose::Read, 4_000)));
+        calls.enter(1, CallPurpose::Rows);
+        let inner = calls.enter(2, CallPurpose::Rows);
         calls.back_to(inner);
-        assert_eq!((look(true, 70), look(true, 72)), (None, lasting(1, Purpose::Rows, 2_000)));
+        assert_eq!((look(true, 70), look(true, 72)), (None, lasting(1, CallPurpose::Rows, 2_000)));
         assert_eq!((look(false, 80), look(true, 80)), (None, None), "it has waited for input");
-        calls.stay(0, Purpose::Answer);
+        calls.stay(0, CallPurpose::Answer);
         assert_eq!(look(true, 90), None);
-        calls.stay(0, Purpose::Answer);
-        assert_eq!(look(true, 95), lasting(0, Purpose::Answer, 5_000));
+        calls.stay(0, CallPurpose::Answer);
+        assert_eq!(look(true, 95), lasting(0, CallPurpose::Answer, 5_000));
     }
 }

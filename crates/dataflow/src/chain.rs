@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::alarm::Alarm;
+use crate::alarm::TimerAlarm;
 use crate::batch::Batch;
-use crate::calls::{Place, Purpose};
+use crate::calls::{CallPurpose, CallSite};
 use crate::element::CheckpointId;
 use crate::error::OperatorResult;
 use crate::graph::OperatorNode;
@@ -17,7 +17,7 @@ use crate::state::SnapshotFn;
 use crate::time::{Clock, Timestamp};
 
 /// An operator in a chain, with the uid under which its state is stored.
-pub(crate) struct Link<I, O> {
+pub(crate) struct ChainLink<I, O> {
     pub(crate) uid: String,
     /// Ids of the operators that are fused into it.
     pub(crate) parts: Vec<String>,
@@ -27,10 +27,10 @@ pub(crate) struct Link<I, O> {
     /// Of its task, and which operator of that it is.
     pub(crate) task: (Arc<TaskMetrics>, u16),
     /// For the next of the operator's timers.
-    pub(crate) alarm: Alarm,
+    pub(crate) alarm: TimerAlarm,
 }
 
-impl<I, O> Link<I, O> {
+impl<I, O> ChainLink<I, O> {
     /// Makes and opens the operator; `context` is the task's, and becomes the operator's own.
     pub(crate) fn open(node: &OperatorNode<I, O>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut operator = (node.factory)();
@@ -43,7 +43,7 @@ impl<I, O> Link<I, O> {
             operator,
             metrics,
             task: (context.metrics.clone(), context.metrics.place_of(&node.uid)),
-            alarm: Alarm::default(),
+            alarm: TimerAlarm::default(),
         })
     }
 
@@ -57,29 +57,29 @@ impl<I, O> Link<I, O> {
     }
 
     /// Notes that it is about to be called. Gives where the task was before.
-    pub(crate) fn enter(&self, purpose: Purpose) -> Place {
+    pub(crate) fn enter(&self, purpose: CallPurpose) -> CallSite {
         self.task.0.calls.enter(self.task.1, purpose)
     }
 
     /// Notes that whoever has called it goes on.
-    pub(crate) fn leave(&self, to: Place) {
+    pub(crate) fn leave(&self, to: CallSite) {
         self.task.0.calls.back_to(to);
     }
 
     /// Counts a batch that it is about to get.
-    pub(crate) fn count(&self, rows: usize) -> Place {
+    pub(crate) fn count(&self, rows: usize) -> CallSite {
         if let Some(metrics) = &self.metrics {
             metrics.num_records_in.add(rows as u64);
         }
-        self.enter(Purpose::Rows)
+        self.enter(CallPurpose::Rows)
     }
 
     /// Keeps the watermark that it is about to get.
-    pub(crate) fn note_watermark(&self, watermark: Timestamp) -> Place {
+    pub(crate) fn note_watermark(&self, watermark: Timestamp) -> CallSite {
         if let Some(metrics) = &self.metrics {
             metrics.current_input_watermark.set(watermark);
         }
-        self.enter(Purpose::Time)
+        self.enter(CallPurpose::Time)
     }
 
     /// Milliseconds until its next timer.
@@ -90,7 +90,7 @@ impl<I, O> Link<I, O> {
     /// The processing time that its operator is told, if a timer is due.
     pub(crate) fn timer_fires(&mut self, clock: &dyn Clock) -> Option<Timestamp> {
         let fires = self.alarm.fires(self.operator.next_processing_time(), clock)?;
-        self.enter(Purpose::Time);
+        self.enter(CallPurpose::Time);
         Some(fires)
     }
 
@@ -104,12 +104,12 @@ impl<I, O> Link<I, O> {
 }
 
 /// Passes what an operator emits to the rest of its chain.
-pub(crate) struct Tail<'a, O> {
-    pub(crate) rest: &'a mut [Link<O, O>],
+pub(crate) struct ChainOutput<'a, O> {
+    pub(crate) rest: &'a mut [ChainLink<O, O>],
     pub(crate) out: &'a mut dyn Output<O>,
 }
 
-impl<O: Batch> Output<O> for Tail<'_, O> {
+impl<O: Batch> Output<O> for ChainOutput<'_, O> {
     fn emit(&mut self, batch: O) -> OperatorResult<()> {
         interrupt::check()?;
         if batch.num_rows() == 0 {
@@ -119,7 +119,7 @@ impl<O: Batch> Output<O> for Tail<'_, O> {
             None => self.out.emit(batch),
             Some((first, rest)) => {
                 let from = first.count(batch.num_rows());
-                first.operator.on_batch(0, batch, &mut Tail { rest, out: self.out })?;
+                first.operator.on_batch(0, batch, &mut ChainOutput { rest, out: self.out })?;
                 first.leave(from);
                 Ok(())
             }
@@ -131,7 +131,7 @@ impl<O: Batch> Output<O> for Tail<'_, O> {
             None => self.out.watermark(watermark),
             Some((first, rest)) => {
                 let from = first.note_watermark(watermark);
-                let mut tail = Tail { rest, out: self.out };
+                let mut tail = ChainOutput { rest, out: self.out };
                 let forward = first.operator.on_watermark(watermark, &mut tail)?;
                 tail.watermark(forward)?;
                 first.leave(from);
@@ -142,24 +142,24 @@ impl<O: Batch> Output<O> for Tail<'_, O> {
 }
 
 /// The part of a chain in which the type does not change.
-pub(crate) struct Chain<O>(pub(crate) Vec<Link<O, O>>);
+pub(crate) struct Chain<O>(pub(crate) Vec<ChainLink<O, O>>);
 
 impl<O: Batch> Chain<O> {
     /// Calls `step` on each operator in order, with the output that leads to the operators behind it.
     fn each(
         &mut self,
         out: &mut dyn Output<O>,
-        mut step: impl FnMut(&mut Link<O, O>, &mut Tail<'_, O>) -> OperatorResult<()>,
+        mut step: impl FnMut(&mut ChainLink<O, O>, &mut ChainOutput<'_, O>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         for i in 0..self.0.len() {
             let (head, rest) = self.0.split_at_mut(i + 1);
-            step(&mut head[i], &mut Tail { rest, out })?;
+            step(&mut head[i], &mut ChainOutput { rest, out })?;
         }
         Ok(())
     }
 
-    pub(crate) fn tail<'a>(&'a mut self, out: &'a mut dyn Output<O>) -> Tail<'a, O> {
-        Tail { rest: &mut self.0, out }
+    pub(crate) fn tail<'a>(&'a mut self, out: &'a mut dyn Output<O>) -> ChainOutput<'a, O> {
+        ChainOutput { rest: &mut self.0, out }
     }
 
     /// Returns the watermark to forward.
@@ -192,14 +192,14 @@ impl<O: Batch> Chain<O> {
 
     pub(crate) fn flush(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
         self.each(out, |link, tail| {
-            link.enter(Purpose::Checkpoint);
+            link.enter(CallPurpose::Checkpoint);
             link.operator.flush(tail)
         })
     }
 
     pub(crate) fn finish(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
         self.each(out, |link, tail| {
-            link.enter(Purpose::Time);
+            link.enter(CallPurpose::Time);
             link.operator.finish(tail)
         })
     }
@@ -214,7 +214,7 @@ impl<O: Batch> Chain<O> {
         into: &mut Vec<(String, SnapshotFn)>,
     ) -> OperatorResult<()> {
         self.0.iter_mut().try_for_each(|link| {
-            link.enter(Purpose::Checkpoint);
+            link.enter(CallPurpose::Checkpoint);
             link.operator.snapshot_parts(&link.uid, checkpoint, into)
         })
     }
@@ -225,7 +225,7 @@ impl<O: Batch> Chain<O> {
 
     pub(crate) fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
         self.0.iter_mut().try_for_each(|link| {
-            link.enter(Purpose::Commit);
+            link.enter(CallPurpose::Commit);
             link.operator.on_checkpoint_complete(checkpoint)
         })
     }

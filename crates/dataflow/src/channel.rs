@@ -97,7 +97,7 @@ struct Queue<B> {
     in_flight: InFlight,
 }
 
-struct Shared<B> {
+struct SharedChannel<B> {
     queue: Mutex<Queue<B>>,
     producer: Arc<Signal>,
     consumer: Arc<Signal>,
@@ -111,12 +111,12 @@ pub fn in_memory<B: Rows + Send>(
 ) -> (Box<dyn Sender<B>>, Box<dyn Receiver<B>>) {
     let in_flight = InFlight::new(capacity_bytes as u64);
     let queue = Mutex::new(Queue { elements: VecDeque::new(), in_flight });
-    let shared = Arc::new(Shared { queue, producer, consumer });
+    let shared = Arc::new(SharedChannel { queue, producer, consumer });
     (Box::new(MemorySender(shared.clone())), Box::new(MemoryReceiver(shared)))
 }
 
-struct MemorySender<B>(Arc<Shared<B>>);
-struct MemoryReceiver<B>(Arc<Shared<B>>);
+struct MemorySender<B>(Arc<SharedChannel<B>>);
+struct MemoryReceiver<B>(Arc<SharedChannel<B>>);
 
 fn cost<B: Rows>(element: &Element<B>) -> u64 {
     let bytes = match element {

@@ -32,10 +32,10 @@ impl OperatorError {
         Self::new(message, false)
     }
 
-    /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart strategy decides, if it [may
-    /// pass](may_pass).
+    /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart strategy decides, if it is
+    /// [transient](is_transient).
     pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
-        Self::new(format_args!("{what}: {error}"), may_pass(error))
+        Self::new(format_args!("{what}: {error}"), is_transient(error))
     }
 
     /// Whether the restart strategy is asked at all.
@@ -44,10 +44,14 @@ impl OperatorError {
     }
 }
 
-/// Whether what the operating system refuses may succeed later, though nobody changes the job. A disk or a quota is full (ENOSPC, EDQUOT),
-/// a device fails or has become read-only (EIO, EROFS), files are too many (EMFILE, ENFILE), a shared directory is away (ESTALE, ENOENT,
-/// ETIMEDOUT, …): all of that passes, or is mended while the job waits. What the job itself names wrongly is not.
-pub fn may_pass(error: &io::Error) -> bool {
+#[deprecated(note = "renamed to `is_transient`")]
+#[doc(hidden)]
+pub use self::is_transient as may_pass;
+
+/// Whether a retry can cure this I/O error without a change to the job: a full disk or quota (ENOSPC, EDQUOT),
+/// a failing or read-only device (EIO, EROFS), too many open files (EMFILE, ENFILE), or an unavailable shared
+/// directory (ESTALE, ENOENT, ETIMEDOUT, …). An invalid path or invalid data is permanent.
+pub fn is_transient(error: &io::Error) -> bool {
     !matches!(
         error.kind(),
         ErrorKind::PermissionDenied
@@ -119,7 +123,7 @@ impl Error {
         match self {
             Self::Task { source, .. } => source.is_recoverable(),
             Self::CheckpointWrite { .. } | Self::CheckpointRead { .. } => true,
-            Self::CheckpointDirectory { reason, .. } => may_pass(reason),
+            Self::CheckpointDirectory { reason, .. } => is_transient(reason),
             Self::InvalidJob(_) => false,
         }
     }

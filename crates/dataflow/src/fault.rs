@@ -18,7 +18,7 @@ mod imp {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     static FAULT: OnceLock<Option<(String, u64)>> = OnceLock::new();
-    static PASSED: AtomicU64 = AtomicU64::new(0);
+    static FAULT_POINT_HITS: AtomicU64 = AtomicU64::new(0);
 
     pub(super) fn point(name: &str) {
         let fault = FAULT.get_or_init(|| {
@@ -28,7 +28,7 @@ mod imp {
         });
         if let Some((point, count)) = fault
             && point == name
-            && PASSED.fetch_add(1, Ordering::SeqCst) + 1 == *count
+            && FAULT_POINT_HITS.fetch_add(1, Ordering::SeqCst) + 1 == *count
         {
             std::process::abort();
         }

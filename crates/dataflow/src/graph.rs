@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use crate::batch::{Batch, Either, Rows};
 use crate::channel::Receiver;
-use crate::checkpoint::inherit::Meaning;
+use crate::checkpoint::inherit::StateSemantics;
 use crate::element::Element;
 use crate::error::{Error, OperatorError, OperatorResult};
 pub use crate::exchange::Exchange;
 use crate::exchange::{EdgeEnds, EdgeInput, EdgeSetup, connect};
-use crate::hot_key::Sampled;
+use crate::hot_key::SamplingReceiver;
 use crate::key_group::MAX_MAX_PARALLELISM;
 use crate::metrics::TaskMetrics;
 use crate::operator::OperatorFactory;
@@ -109,10 +109,10 @@ impl<X: Batch> Input<X> {
                     .map_err(|_| OperatorError::fatal("type mismatch between an edge and its consumer"))?;
                 let converted = channels.into_iter().map(|(producer, channel)| {
                     let channel = match &keys {
-                        Some(keys) => Sampled::boxed(channel, keys.clone(), metrics.clone()),
+                        Some(keys) => SamplingReceiver::boxed(channel, keys.clone(), metrics.clone()),
                         None => channel,
                     };
-                    (producer, Box::new(Converted(channel, convert)) as Box<dyn Receiver<I>>)
+                    (producer, Box::new(ConvertingReceiver(channel, convert)) as Box<dyn Receiver<I>>)
                 });
                 Ok(converted.collect())
             }),
@@ -120,9 +120,9 @@ impl<X: Batch> Input<X> {
     }
 }
 
-struct Converted<X, I>(Box<dyn Receiver<X>>, fn(X) -> I);
+struct ConvertingReceiver<X, I>(Box<dyn Receiver<X>>, fn(X) -> I);
 
-impl<X, I> Receiver<I> for Converted<X, I> {
+impl<X, I> Receiver<I> for ConvertingReceiver<X, I> {
     fn receive(&mut self) -> OperatorResult<Option<Element<I>>> {
         Ok(self.0.receive()?.map(|element| match element {
             Element::Batch(batch) => Element::Batch((self.1)(batch)),
@@ -224,7 +224,7 @@ pub(crate) type EnumeratorFactory =
 
 /// The uid and name of an operator in a chain. Fused operators count as one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chained {
+pub struct ChainedOperator {
     /// Its uid.
     pub uid: String,
     /// Its name.
@@ -245,7 +245,7 @@ pub struct Vertex {
     /// Uids of all its operators, in order.
     pub operators: Vec<String>,
     /// The operators that its name names, in order.
-    pub chain: Vec<Chained>,
+    pub chain: Vec<ChainedOperator>,
     /// Its channels are read in the order of their watermarks, so that which records are late depends on nobody's speed. Only for
     /// inputs that end, since rows wait for those of other channels, and where all operators before it pass each
     /// watermark on as it comes, or nothing else reads what they read: else tasks could wait for each other for ever.
@@ -265,7 +265,7 @@ impl Vertex {
     pub(crate) fn new(uid: String, name: String, parallelism: usize) -> Self {
         Self {
             operators: vec![uid.clone()],
-            chain: vec![Chained { uid: uid.clone(), name: name.clone() }],
+            chain: vec![ChainedOperator { uid: uid.clone(), name: name.clone() }],
             uid,
             name,
             parallelism,
@@ -285,7 +285,7 @@ impl Vertex {
     fn append<I, O>(&mut self, node: &OperatorNode<I, O>) {
         self.name.push_str(" -> ");
         self.name.push_str(&node.name);
-        self.chain.push(Chained { uid: node.uid.clone(), name: node.name.clone() });
+        self.chain.push(ChainedOperator { uid: node.uid.clone(), name: node.name.clone() });
         self.operators.push(node.uid.clone());
         self.operators.extend(node.parts.iter().cloned());
         self.committers.extend(node.committer.clone().map(|committer| (node.uid.clone(), committer)));
@@ -293,7 +293,7 @@ impl Vertex {
 
     /// The uids of an operator of its chain: its own, and those of operators that are fused into it.
     pub fn uids_of(&self, operator: usize) -> &[String] {
-        let place = |chained: &Chained| self.operators.iter().position(|uid| *uid == chained.uid);
+        let place = |chained: &ChainedOperator| self.operators.iter().position(|uid| *uid == chained.uid);
         let begin = self.chain.get(operator).and_then(place).unwrap_or(self.operators.len());
         let end = self.chain.get(operator + 1).and_then(place).unwrap_or(self.operators.len());
         self.operators.get(begin..end).unwrap_or_default()
@@ -323,7 +323,7 @@ pub struct JobGraph {
     /// Number of key groups.
     pub max_parallelism: u16,
     /// By uid, what the state of an operator means: by this an operator whose uid is another one finds it again. Others need none.
-    pub meanings: BTreeMap<String, Meaning>,
+    pub meanings: BTreeMap<String, StateSemantics>,
     /// By uid, what an operator does, for people: its keys, conditions and columns.
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
@@ -533,3 +533,7 @@ impl JobGraph {
         region
     }
 }
+
+#[deprecated(note = "renamed to `ChainedOperator`")]
+#[doc(hidden)]
+pub use self::ChainedOperator as Chained;

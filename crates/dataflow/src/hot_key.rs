@@ -15,23 +15,23 @@ use crate::metrics::TaskMetrics;
 
 /// At most one in this many rows of a channel is sampled, and at most one per elapsed sampling interval, so
 /// the cost is negligible.
-const EVERY_ROWS: usize = 16;
-const PAUSE: Duration = Duration::from_millis(10);
+const ROWS_PER_SAMPLE: usize = 16;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum number of keys that are counted at a time.
-const COUNTED: usize = 8;
+const MAX_TRACKED_KEYS: usize = 8;
 
 /// Minimum number of samples before a hot key is reported.
-const LEAST: u32 = 32;
+const MIN_SAMPLES: u32 = 32;
 
 /// Number of samples after which the older counts are halved.
-const MANY: u32 = 1_024;
+const DECAY_SAMPLES: u32 = 1_024;
 
 /// Minimum share of the samples for a key to be reported, in percent.
-const LEAST_PERCENT: u32 = 20;
+const MIN_HOT_KEY_PERCENT: u32 = 20;
 
 /// Maximum length of a displayed key, in characters.
-const MAX_KEY: usize = 80;
+const MAX_KEY_CHARS: usize = 80;
 
 /// A key with many rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,10 +44,10 @@ pub struct HotKey {
 
 /// Approximate counts of a subtask's most frequent keys.
 #[derive(Debug, Default)]
-pub struct HotKeys(Mutex<Counts>);
+pub struct HotKeys(Mutex<KeyCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct KeyCounts {
     samples: u32,
     keys: Vec<(String, u32)>,
 }
@@ -55,23 +55,23 @@ struct Counts {
 impl HotKeys {
     /// Takes the key of a row, of some that are chosen without regard to it.
     pub(crate) fn sample(&self, mut key: String) {
-        if let Some((end, _)) = key.char_indices().nth(MAX_KEY) {
+        if let Some((end, _)) = key.char_indices().nth(MAX_KEY_CHARS) {
             key.truncate(end);
             key.push('…');
         }
         let mut counts = lock(&self.0);
-        let Counts { samples, keys } = &mut *counts;
+        let KeyCounts { samples, keys } = &mut *counts;
         *samples += 1;
         match keys.iter().position(|(known, _)| *known == key) {
             Some(at) => keys[at].1 += 1,
-            None if keys.len() < COUNTED => keys.push((key, 1)),
+            None if keys.len() < MAX_TRACKED_KEYS => keys.push((key, 1)),
             // What is seldom goes, and what is frequent stays (Misra and Gries).
             None => {
                 keys.iter_mut().for_each(|(_, count)| *count -= 1);
                 keys.retain(|(_, count)| *count > 0);
             }
         }
-        if *samples >= MANY {
+        if *samples >= DECAY_SAMPLES {
             *samples /= 2;
             keys.iter_mut().for_each(|(_, count)| *count = count.div_ceil(2));
         }
@@ -82,13 +82,13 @@ impl HotKeys {
         let counts = lock(&self.0);
         let (key, count) = counts.keys.iter().max_by_key(|(_, count)| *count)?;
         let percent = (count * 100 / counts.samples.max(1)).min(100);
-        let is_hot = counts.samples >= LEAST && percent >= LEAST_PERCENT;
+        let is_hot = counts.samples >= MIN_SAMPLES && percent >= MIN_HOT_KEY_PERCENT;
         is_hot.then(|| HotKey { key: key.clone(), percent: percent as u8 })
     }
 }
 
 /// A channel receiver that samples the keys of its rows.
-pub(crate) struct Sampled<B> {
+pub(crate) struct SamplingReceiver<B> {
     channel: Box<dyn Receiver<B>>,
     keys: Arc<dyn KeySelector<B>>,
     metrics: Arc<TaskMetrics>,
@@ -97,7 +97,7 @@ pub(crate) struct Sampled<B> {
     last: Option<Instant>,
 }
 
-impl<B: Batch> Sampled<B> {
+impl<B: Batch> SamplingReceiver<B> {
     pub(crate) fn boxed(
         channel: Box<dyn Receiver<B>>,
         keys: Arc<dyn KeySelector<B>>,
@@ -108,12 +108,12 @@ impl<B: Batch> Sampled<B> {
 
     fn look(&mut self, batch: &B) {
         self.passed += batch.num_rows();
-        if self.passed < EVERY_ROWS {
+        if self.passed < ROWS_PER_SAMPLE {
             return;
         }
         let now = Instant::now();
         let waited = self.last.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
-        if waited < PAUSE {
+        if waited < SAMPLE_INTERVAL {
             return;
         }
         for key in rows(batch.num_rows(), self.passed, waited).filter_map(|row| self.keys.show(batch, row)) {
@@ -125,13 +125,13 @@ impl<B: Batch> Sampled<B> {
 
 /// Which rows of a batch are looked at. A subtask that is slow gets few batches, and it is the one whose key people ask for: so one batch may tell it.
 fn rows(of_batch: usize, passed: usize, waited: Duration) -> impl Iterator<Item = usize> {
-    let pauses = (waited.as_millis() / PAUSE.as_millis()).min(LEAST.into()) as usize;
-    let count = pauses.min(passed / EVERY_ROWS).min(of_batch);
+    let pauses = (waited.as_millis() / SAMPLE_INTERVAL.as_millis()).min(MIN_SAMPLES.into()) as usize;
+    let count = pauses.min(passed / ROWS_PER_SAMPLE).min(of_batch);
     // Each is of another part of the batch, and not always its first: keys may come in turns.
     (0..count).map(move |part| part * of_batch / count + (passed + part * 7) % (of_batch / count))
 }
 
-impl<B: Batch> Receiver<B> for Sampled<B> {
+impl<B: Batch> Receiver<B> for SamplingReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
         let element = self.channel.receive()?;
         if let Some(Element::Batch(batch)) = &element {
@@ -150,7 +150,7 @@ mod tests {
         let looked =
             |of_batch, waited| rows(of_batch, of_batch, Duration::from_millis(waited)).collect::<Vec<_>>();
         let slow = looked(1_000, 5_000);
-        assert_eq!(slow.len(), LEAST as usize);
+        assert_eq!(slow.len(), MIN_SAMPLES as usize);
         assert!(
             slow.is_sorted_by(|a, b| a < b) && slow[0] < 32 && (968..1_000).contains(&slow[31]),
             "{slow:?}"
@@ -174,6 +174,6 @@ mod tests {
         rows("x", 1);
         assert_eq!(keys.hottest(), None);
         rows(&"y".repeat(100), u32::MAX);
-        assert_eq!(keys.hottest().map(|hot| hot.key.chars().count()), Some(MAX_KEY + 1));
+        assert_eq!(keys.hottest().map(|hot| hot.key.chars().count()), Some(MAX_KEY_CHARS + 1));
     }
 }

@@ -2,7 +2,7 @@
 //! the time.
 //!
 //! A barrier has to wait for all data in flight before it. A channel therefore holds only as much as its
-//! consumer processes in [`WITHIN`]: its full capacity while the consumer is fast, and one batch at a time if
+//! consumer processes in [`DEBLOAT_TARGET`]: its full capacity while the consumer is fast, and one batch at a time if
 //! it is very slow. The consumer's rate is estimated from each element that it takes: how long the element
 //! was queued, and how much was queued with it.
 //!
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The target time in which a consumer drains the data in flight. It is long enough that the consumer never
 /// waits for the producer to wake up.
-const WITHIN: Duration = Duration::from_millis(200);
+const DEBLOAT_TARGET: Duration = Duration::from_millis(200);
 
 /// Accounts for the bytes in flight on a channel.
 #[derive(Debug)]
@@ -21,11 +21,11 @@ pub struct InFlight {
     capacity: u64,
     limit: u64,
     bytes: u64,
-    sent: VecDeque<Piece>,
+    sent: VecDeque<InFlightElement>,
 }
 
 #[derive(Debug)]
-struct Piece {
+struct InFlightElement {
     /// Of it, what was not taken yet.
     left: u64,
     /// What was in flight once it was sent, with it.
@@ -52,7 +52,7 @@ impl InFlight {
     /// The producer has sent a piece.
     pub fn sent(&mut self, bytes: u64, now: Instant) {
         self.bytes += bytes;
-        self.sent.push_back(Piece { left: bytes, with: self.bytes, at: now });
+        self.sent.push_back(InFlightElement { left: bytes, with: self.bytes, at: now });
     }
 
     /// The consumer has taken so many bytes of what is in flight. Returns whether there is room again.
@@ -75,7 +75,7 @@ impl InFlight {
 
     /// What the consumer takes within the time, if it has taken this much in that.
     fn limit_by(&self, taken: u64, time: Duration) -> u64 {
-        let within = u128::from(taken) * WITHIN.as_nanos() / time.as_nanos().max(1);
+        let within = u128::from(taken) * DEBLOAT_TARGET.as_nanos() / time.as_nanos().max(1);
         u64::try_from(within).unwrap_or(u64::MAX).min(self.capacity)
     }
 }

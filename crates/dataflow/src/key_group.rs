@@ -28,7 +28,7 @@ pub const DEFAULT_MAX_PARALLELISM: u16 = 128;
 /// Largest number of key groups (Flink's bound).
 pub const MAX_MAX_PARALLELISM: u16 = 1 << 15;
 
-const FOLD: u64 = 0x9E37_79B9_7F4A_7C15;
+const HASH_FOLD_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Hash of one integer-like value.
 #[inline]
@@ -84,7 +84,7 @@ pub fn hash_map(entries: &[u64]) -> u64 {
 /// Adds the hash of the next column to that of the columns before it.
 #[inline]
 pub fn fold(so_far: u64, column: u64) -> u64 {
-    so_far.wrapping_mul(FOLD).wrapping_add(column)
+    so_far.wrapping_mul(HASH_FOLD_MULTIPLIER).wrapping_add(column)
 }
 
 /// The key group of a key with this hash.

@@ -50,7 +50,6 @@ pub mod network;
 pub mod notice;
 pub mod operator;
 mod output;
-pub mod own_metrics;
 pub mod print;
 pub mod queryable;
 pub mod read_ahead;
@@ -70,5 +69,10 @@ pub mod task;
 pub mod time;
 #[doc(hidden)]
 pub mod timers;
+pub mod user_metrics;
 
 pub use error::{Error, OperatorError, OperatorResult};
+
+#[deprecated(note = "renamed to `user_metrics`")]
+#[doc(hidden)]
+pub use self::user_metrics as own_metrics;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::calls::{Calls, LastingCall};
+use crate::calls::{CallTracker, LongRunningCall};
 use crate::channel::lock;
 use crate::hot_key::HotKeys;
-use crate::own_metrics::OwnMetrics;
 use crate::time::MIN_WATERMARK;
+use crate::user_metrics::UserMetrics;
 
 /// A monotonically increasing metric.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl Gauge {
 
 /// The current activity of a task: busy, idle or backpressured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doing {
+pub enum TaskActivity {
     /// It works, or waits for somebody outside, such as a database.
     Busy,
     /// It waits for input.
@@ -63,17 +63,17 @@ pub enum Doing {
 /// Accumulates the time that a task spends in each activity. The current activity is included while it lasts,
 /// so a task that never waits, or is stuck, is reported as such.
 #[derive(Debug, Default)]
-pub struct TimeSpent(Mutex<Spent>);
+pub struct TimeSpent(Mutex<ActivityTotals>);
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Spent {
+struct ActivityTotals {
     /// By what was done.
     total: [Duration; 3],
     /// `None`: the task has not begun, or has ended.
-    now: Option<(Doing, Instant)>,
+    now: Option<(TaskActivity, Instant)>,
 }
 
-impl Spent {
+impl ActivityTotals {
     fn until(mut self, now: Instant) -> Self {
         if let Some((doing, since)) = self.now {
             self.total[doing as usize] += now.saturating_duration_since(since);
@@ -84,20 +84,20 @@ impl Spent {
 
 impl TimeSpent {
     /// From now on the task does this; `None`: nothing any more.
-    pub fn turn_to(&self, doing: Option<Doing>) {
+    pub fn turn_to(&self, doing: Option<TaskActivity>) {
         let now = Instant::now();
         let mut spent = lock(&self.0);
-        *spent = Spent { now: doing.map(|doing| (doing, now)), ..spent.until(now) };
+        *spent = ActivityTotals { now: doing.map(|doing| (doing, now)), ..spent.until(now) };
     }
 
     /// All the time that went to this until now.
-    pub fn on(&self, doing: Doing) -> Duration {
+    pub fn on(&self, doing: TaskActivity) -> Duration {
         let spent = *lock(&self.0);
         spent.until(Instant::now()).total[doing as usize]
     }
 
     /// The time that went to everything, in milliseconds, and what the task does.
-    fn so_far(&self) -> ([i64; 3], Option<Doing>) {
+    fn so_far(&self) -> ([i64; 3], Option<TaskActivity>) {
         let spent = *lock(&self.0);
         let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         (spent.until(Instant::now()).total.map(ms), spent.now.map(|(doing, _)| doing))
@@ -116,7 +116,7 @@ pub struct ChainedMetrics {
 
 /// The row counts and busy time of one operator in a chain, excluding its downstream operators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OperatorUse {
+pub struct OperatorStats {
     /// Rows that it has taken.
     pub rows_in: i64,
     /// Rows that it has given on.
@@ -149,11 +149,11 @@ pub struct TaskMetrics {
     /// `busyTimeMsPerSecond`, `idleTimeMsPerSecond` and `backPressuredTimeMsPerSecond` are its rates; `isBackPressured`: it waits for room now.
     pub time: TimeSpent,
     /// Where it is at a time.
-    pub calls: Calls,
+    pub calls: CallTracker,
     /// The keys that it gets many rows of.
     pub keys: HotKeys,
     /// What its functions measure themselves.
-    pub own: OwnMetrics,
+    pub own: UserMetrics,
     chained: Vec<Arc<ChainedMetrics>>,
 }
 
@@ -170,9 +170,9 @@ impl Default for TaskMetrics {
             current_input_watermark: Gauge::new(MIN_WATERMARK),
             current_output_watermark: Gauge::new(MIN_WATERMARK),
             time: TimeSpent::default(),
-            calls: Calls::default(),
+            calls: CallTracker::default(),
             keys: HotKeys::default(),
-            own: OwnMetrics::default(),
+            own: UserMetrics::default(),
             chained: Vec::new(),
         }
     }
@@ -204,12 +204,12 @@ impl TaskMetrics {
             current_input_watermark: Gauge::new(MIN_WATERMARK),
         };
         let chained: Vec<_> = uids.into_iter().map(new).map(Arc::new).collect();
-        Self { calls: Calls::of(chained.len() + 1), chained, ..Self::default() }
+        Self { calls: CallTracker::of(chained.len() + 1), chained, ..Self::default() }
     }
 
     /// What the task does from now on; `None`: nothing any more.
-    pub(crate) fn turn_to(&self, doing: Option<Doing>) {
-        if doing == Some(Doing::Busy) {
+    pub(crate) fn turn_to(&self, doing: Option<TaskActivity>) {
+        if doing == Some(TaskActivity::Busy) {
             self.calls.resume()
         } else {
             self.calls.pause()
@@ -224,9 +224,9 @@ impl TaskMetrics {
     }
 
     /// What the task is doing, if that has lasted for a while: a write to a table that hangs, say.
-    pub fn lasting_call(&self) -> Option<LastingCall> {
+    pub fn lasting_call(&self) -> Option<LongRunningCall> {
         let (_, doing) = self.time.so_far();
-        self.calls.lasting(doing == Some(Doing::Busy), Instant::now())
+        self.calls.lasting(doing == Some(TaskActivity::Busy), Instant::now())
     }
 
     /// Those of a chained operator.
@@ -246,13 +246,13 @@ impl TaskMetrics {
     }
 
     /// Of each operator of the chain, the first included: what it takes in, the one before it has given out.
-    pub fn operators(&self) -> Vec<OperatorUse> {
+    pub fn operators(&self) -> Vec<OperatorStats> {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
         let rows = [total(&self.num_records_in)].into_iter();
         let rows = rows.chain(self.chained.iter().map(|chained| total(&chained.num_records_in)));
         let rows: Vec<i64> = rows.chain([total(&self.num_records_out)]).collect();
         let uses = rows.windows(2).zip(self.calls.spent_ms());
-        uses.map(|(rows, busy_ms)| OperatorUse { rows_in: rows[0], rows_out: rows[1], busy_ms }).collect()
+        uses.map(|(rows, busy_ms)| OperatorStats { rows_in: rows[0], rows_out: rows[1], busy_ms }).collect()
     }
 
     /// Each metric under Flink's name. The times are totals in milliseconds; a reader that keeps the previous totals
@@ -272,10 +272,17 @@ impl TaskMetrics {
             ("accumulateBusyTimeMs", busy),
             ("accumulateIdleTimeMs", idle),
             ("accumulateBackPressuredTimeMs", back_pressured),
-            ("isBackPressured", (doing == Some(Doing::BackPressured)).into()),
+            ("isBackPressured", (doing == Some(TaskActivity::BackPressured)).into()),
         ]
     }
 }
+
+#[deprecated(note = "renamed to `OperatorStats`")]
+#[doc(hidden)]
+pub use self::OperatorStats as OperatorUse;
+#[deprecated(note = "renamed to `TaskActivity`")]
+#[doc(hidden)]
+pub use self::TaskActivity as Doing;
 
 #[cfg(test)]
 mod tests {
@@ -285,13 +292,13 @@ mod tests {
     fn time_counts_while_it_passes_and_not_after_the_end() {
         let time = TimeSpent::default();
         assert_eq!(time.so_far(), ([0; 3], None));
-        time.turn_to(Some(Doing::Busy));
+        time.turn_to(Some(TaskActivity::Busy));
         let begun = Instant::now();
-        while time.on(Doing::Busy) < Duration::from_millis(5) {
+        while time.on(TaskActivity::Busy) < Duration::from_millis(5) {
             assert!(begun.elapsed() < Duration::from_secs(60), "a task that never waits is busy");
         }
-        time.turn_to(Some(Doing::BackPressured));
-        assert_eq!(time.so_far().1, Some(Doing::BackPressured));
+        time.turn_to(Some(TaskActivity::BackPressured));
+        assert_eq!(time.so_far().1, Some(TaskActivity::BackPressured));
         time.turn_to(None);
         let ended = time.so_far();
         std::thread::sleep(Duration::from_millis(5));

@@ -24,10 +24,10 @@ pub const MAX_TEXTS: usize = 32;
 const MAX_TEXT_BYTES: usize = 1_024;
 
 /// A repeated notice is reported again when its count has doubled, or after this interval.
-const AGAIN: Duration = Duration::from_secs(10);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The text that replaces all notices beyond [`MAX_TEXTS`] distinct texts.
-const OTHERS: &str = "more warnings occurred than are listed; see the log";
+const OVERFLOW_TEXT: &str = "more warnings occurred than are listed; see the log";
 
 /// The category of a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -107,7 +107,7 @@ pub(crate) fn held_back(source: &str, split: &str) {
 }
 
 /// Receives notices in order, on the threads that raise them.
-pub type Tell = Box<dyn Fn(Notice) + Send + Sync>;
+pub type NoticeListener = Box<dyn Fn(Notice) + Send + Sync>;
 
 /// The handle through which a job's notices are raised. Clones refer to the same job.
 #[derive(Clone)]
@@ -116,8 +116,8 @@ pub struct Notices(Arc<Inner>);
 struct Inner {
     /// The job's id in the log; `None`: the process has one job.
     job: Option<String>,
-    said: Mutex<Said>,
-    tell: Option<Tell>,
+    said: Mutex<NoticeCounts>,
+    tell: Option<NoticeListener>,
 }
 
 thread_local! {
@@ -127,18 +127,18 @@ thread_local! {
 }
 
 /// The handle for notices that belong to no job. They are only logged.
-static NOBODY: LazyLock<Notices> = LazyLock::new(|| Notices::new(None, None));
+static LOG_ONLY_NOTICES: LazyLock<Notices> = LazyLock::new(|| Notices::new(None, None));
 
 impl Notices {
     /// Those of a job with this id in the log. `tell` gets each when it is said first, and its numbers now and then.
     #[doc(hidden)]
-    pub fn new(job: Option<String>, tell: Option<Tell>) -> Self {
-        Self(Arc::new(Inner { job, said: Mutex::new(Said::new(crate::job::random())), tell }))
+    pub fn new(job: Option<String>, tell: Option<NoticeListener>) -> Self {
+        Self(Arc::new(Inner { job, said: Mutex::new(NoticeCounts::new(crate::job::random())), tell }))
     }
 
     /// Those of this thread's job, for another thread.
     pub fn current() -> Self {
-        CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| NOBODY.clone())
+        CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| LOG_ONLY_NOTICES.clone())
     }
 
     /// What is said on this thread from now on is said of this job.
@@ -208,19 +208,19 @@ pub(crate) fn committing<T>(commit: impl FnOnce() -> T) -> T {
 }
 
 /// The number of occurrences of each notice. It is pure: the caller supplies the time.
-struct Said {
+struct NoticeCounts {
     source: u64,
-    counts: BTreeMap<(Kind, String), Count>,
+    counts: BTreeMap<(Kind, String), NoticeCount>,
 }
 
-struct Count {
+struct NoticeCount {
     times: u64,
     rows: u64,
     /// How often it had been said when it was told last, and when that was.
     told: (u64, Instant),
 }
 
-impl Said {
+impl NoticeCounts {
     fn new(source: u64) -> Self {
         Self { source, counts: BTreeMap::new() }
     }
@@ -229,12 +229,13 @@ impl Said {
     fn add(&mut self, kind: Kind, rows: u64, text: &str, now: Instant) -> Option<Notice> {
         let mut key = (kind, cut(text).to_owned());
         if !self.counts.contains_key(&key) && self.counts.len() >= MAX_TEXTS {
-            OTHERS.clone_into(&mut key.1);
+            OVERFLOW_TEXT.clone_into(&mut key.1);
         }
-        let count = self.counts.entry(key.clone()).or_insert(Count { times: 0, rows: 0, told: (0, now) });
+        let count =
+            self.counts.entry(key.clone()).or_insert(NoticeCount { times: 0, rows: 0, told: (0, now) });
         count.times += 1;
         count.rows = count.rows.saturating_add(rows);
-        let is_due = count.times >= 2 * count.told.0 || now.duration_since(count.told.1) >= AGAIN;
+        let is_due = count.times >= 2 * count.told.0 || now.duration_since(count.told.1) >= REPEAT_INTERVAL;
         is_due.then(|| {
             count.told = (count.times, now);
             notice(self.source, &key, count)
@@ -255,7 +256,7 @@ impl Said {
     }
 }
 
-fn notice(source: u64, (kind, text): &(Kind, String), count: &Count) -> Notice {
+fn notice(source: u64, (kind, text): &(Kind, String), count: &NoticeCount) -> Notice {
     Notice { source, kind: *kind, text: text.clone(), times: count.times, rows: count.rows }
 }
 
@@ -264,6 +265,10 @@ fn cut(text: &str) -> &str {
     let end = (0..=text.len().min(MAX_TEXT_BYTES)).rev().find(|at| text.is_char_boundary(*at));
     &text[..end.unwrap_or_default()]
 }
+
+#[deprecated(note = "renamed to `NoticeListener`")]
+#[doc(hidden)]
+pub use self::NoticeListener as Tell;
 
 #[cfg(test)]
 mod tests {
@@ -312,7 +317,7 @@ mod tests {
 
     #[test]
     fn texts_are_bounded_in_length_and_number_and_nothing_is_uncounted() {
-        let (mut known, now) = (Said::new(1), Instant::now());
+        let (mut known, now) = (NoticeCounts::new(1), Instant::now());
         let first = known.add(Kind::Warning, 0, &"ä".repeat(MAX_TEXT_BYTES), now).expect("told");
         assert_eq!(first.text.len(), MAX_TEXT_BYTES);
         for n in 0..10 * MAX_TEXTS {
@@ -321,9 +326,9 @@ mod tests {
         let all = known.all();
         assert!(all.len() <= MAX_TEXTS + 2, "{}", all.len());
         assert_eq!(all.iter().map(|notice| notice.rows).sum::<u64>(), 30 * MAX_TEXTS as u64);
-        assert!(all.iter().any(|notice| notice.text == OTHERS));
+        assert!(all.iter().any(|notice| notice.text == OVERFLOW_TEXT));
         assert!(
-            known.add(Kind::Warning, 0, &"ä".repeat(600), now + AGAIN).is_some(),
+            known.add(Kind::Warning, 0, &"ä".repeat(600), now + REPEAT_INTERVAL).is_some(),
             "told again after a while"
         );
     }

@@ -228,7 +228,7 @@ pub trait Operator<I, O> {
     }
 
     /// The next [`Operator::snapshot`] may leave out what has not changed since this checkpoint, which is complete, and say so by
-    /// [`Increments`](crate::checkpoint::increment::Increments); 0: there is none, but later ones may leave out what the next one has. Not called where
+    /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker); 0: there is none, but later ones may leave out what the next one has. Not called where
     /// a snapshot has to stand by itself.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;

@@ -15,7 +15,7 @@ use crate::element::Control;
 use crate::error::{OperatorError, OperatorResult};
 use crate::exchange::EdgeOutput;
 use crate::interrupt;
-use crate::metrics::{Doing, TaskMetrics};
+use crate::metrics::{TaskActivity, TaskMetrics};
 use crate::operator::Output;
 use crate::side_output::{SideOutput, SideOutputs};
 use crate::stall::{Wait, WaitReason};
@@ -194,10 +194,10 @@ impl<B: Batch> TaskOutput<B> {
             self.broadcast(&Control::Active)?;
         }
         self.flush()?;
-        self.metrics.turn_to(Some(Doing::BackPressured));
+        self.metrics.turn_to(Some(TaskActivity::BackPressured));
         let describe = || Wait::new(WaitReason::Capacity, self.edges.full_channels());
         let waited = interrupt::block_until(|| self.edges.has_room(), describe);
-        self.metrics.turn_to(Some(Doing::Busy));
+        self.metrics.turn_to(Some(TaskActivity::Busy));
         waited
     }
 

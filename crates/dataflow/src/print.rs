@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 
 use streamkeeper_text::Visible;
 
-type Copy = Box<dyn Fn(&str, &[u8]) + Send + Sync>;
+type PrintListener = Box<dyn Fn(&str, &[u8]) + Send + Sync>;
 
-static COPY: OnceLock<Copy> = OnceLock::new();
+static PRINT_LISTENER: OnceLock<PrintListener> = OnceLock::new();
 
 thread_local! {
     static JOB: RefCell<String> = const { RefCell::new(String::new()) };
@@ -18,7 +18,7 @@ thread_local! {
 /// Has everything that is printed from now on copied, in the order in which it is printed, with the id of the job that prints it; empty: no
 /// job does. Only the first call counts.
 pub fn copy_to(copy: impl Fn(&str, &[u8]) + Send + Sync + 'static) {
-    let _ = COPY.set(Box::new(copy));
+    let _ = PRINT_LISTENER.set(Box::new(copy));
 }
 
 /// What this thread prints from now on is this job's.
@@ -32,7 +32,7 @@ pub(crate) fn is_of(job: &str) {
 /// What standard output says.
 pub fn print(lines: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    if let Some(copy) = COPY.get() {
+    if let Some(copy) = PRINT_LISTENER.get() {
         JOB.with_borrow(|job| copy(job, lines));
     }
     // A terminal would obey what others have written.

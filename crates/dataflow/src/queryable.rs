@@ -44,7 +44,7 @@ pub struct Version {
 /// The schema that a reader expects. Each column is given by name and type, so that a changed table is never
 /// read with its old schema.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct ExpectedSchema {
     /// Those that it reads.
     pub columns: Vec<String>,
     /// Those that tell rows apart; none: the reader does not care.
@@ -53,14 +53,14 @@ pub struct Wanted {
 
 /// The kind of read that is requested from a shard.
 #[derive(Debug, Clone)]
-pub enum Question {
-    /// Nothing but its [`Head`].
+pub enum ShardQuery {
+    /// Nothing but its [`ShardHeader`].
     Status,
     /// The rows of these keys, which differ. One that has none comes with a count of 0.
     Keys(RecordBatch),
     /// All rows.
     All,
-    /// All rows, [`Piece::Whole`], and then the rows of all keys that change.
+    /// All rows, [`ShardChunk::Whole`], and then the rows of all keys that change.
     Follow,
 }
 
@@ -68,16 +68,16 @@ pub enum Question {
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
     /// The columns of the answer.
-    pub wanted: &'a Wanted,
+    pub wanted: &'a ExpectedSchema,
     /// The latest that another shard has shown: its checkpoint is complete, whether this one has heard so or not.
     pub seen: Option<Version>,
     /// What is asked.
-    pub question: Question,
+    pub question: ShardQuery,
 }
 
 /// The header of a shard's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct ShardHeader {
     /// Of its rows.
     pub version: Version,
     /// How many shards there are.
@@ -96,7 +96,7 @@ pub struct Head {
 
 /// An item of a shard's response after the header.
 #[derive(Debug)]
-pub enum Piece {
+pub enum ShardChunk {
     /// The wanted columns, and behind them how often each row is there: an `Int64`.
     Rows(RecordBatch),
     /// All rows have come, and changes follow. It is said again while there are none.
@@ -105,7 +105,7 @@ pub enum Piece {
 
 /// Why a table cannot be read, with a human-readable message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Trouble {
+pub enum ShardError {
     /// It may pass by itself.
     #[error("{0}")]
     Passing(String),
@@ -123,29 +123,29 @@ pub trait Shard: Send + Sync {
     ///
     /// # Errors
     /// When it cannot be asked.
-    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn Answer>, Trouble>;
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError>;
 }
 
 /// A shard's streaming response.
-pub trait Answer: Send {
+pub trait ShardResponse: Send {
     /// Waits for its head. It is asked for once, before all else.
     ///
     /// # Errors
     /// When there is none.
-    fn head(&mut self) -> Result<Head, Trouble>;
+    fn head(&mut self) -> Result<ShardHeader, ShardError>;
 
     /// Gives the rest to `each`, until that has had enough: false.
     ///
     /// # Errors
     /// When it breaks off.
-    fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble>;
+    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError>;
 }
 
 /// A response whose header has been received.
-pub type Begun = (Head, Box<dyn Answer>);
+pub type OpenShardResponse = (ShardHeader, Box<dyn ShardResponse>);
 
 /// The shards of a table, and metadata that is cached while the table stays at this location.
-pub struct Location {
+pub struct TableLocation {
     /// By subtask.
     pub shards: Vec<Arc<dyn Shard>>,
     /// How many key groups they have, once one has said so.
@@ -153,7 +153,7 @@ pub struct Location {
     seen: Mutex<Option<Version>>,
 }
 
-impl Location {
+impl TableLocation {
     /// Of these shards.
     pub fn new(shards: Vec<Arc<dyn Shard>>) -> Self {
         Self { shards, max_parallelism: OnceLock::new(), seen: Mutex::default() }
@@ -163,7 +163,12 @@ impl Location {
     ///
     /// # Errors
     /// As [`Shard::ask`].
-    pub fn ask(&self, shard: usize, wanted: &Wanted, question: Question) -> Result<Box<dyn Answer>, Trouble> {
+    pub fn ask(
+        &self,
+        shard: usize,
+        wanted: &ExpectedSchema,
+        question: ShardQuery,
+    ) -> Result<Box<dyn ShardResponse>, ShardError> {
         let seen = *lock(&self.seen);
         self.shards[shard].ask(&Request { wanted, seen, question })
     }
@@ -172,10 +177,10 @@ impl Location {
     ///
     /// # Errors
     /// When there is none, or the table has other shards by now.
-    pub fn head(&self, answer: &mut dyn Answer) -> Result<Head, Trouble> {
+    pub fn head(&self, answer: &mut dyn ShardResponse) -> Result<ShardHeader, ShardError> {
         let head = answer.head()?;
         if head.parallelism != self.shards.len() {
-            return Err(Trouble::Passing("its job is being rescaled".into()));
+            return Err(ShardError::Passing("its job is being rescaled".into()));
         }
         self.max_parallelism.get_or_init(|| head.max_parallelism);
         let mut seen = lock(&self.seen);
@@ -187,7 +192,11 @@ impl Location {
     ///
     /// # Errors
     /// When one does not answer.
-    pub fn ask_all(&self, wanted: &Wanted, question: &Question) -> Result<Vec<Begun>, Trouble> {
+    pub fn ask_all(
+        &self,
+        wanted: &ExpectedSchema,
+        question: &ShardQuery,
+    ) -> Result<Vec<OpenShardResponse>, ShardError> {
         let asked = (0..self.shards.len()).map(|shard| self.ask(shard, wanted, question.clone()));
         let asked = asked.collect::<Result<Vec<_>, _>>()?;
         asked.into_iter().map(|mut answer| Ok((self.head(&mut *answer)?, answer))).collect()
@@ -200,7 +209,7 @@ pub trait Directory: Send + Sync {
     ///
     /// # Errors
     /// When it is nowhere.
-    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<Location>, Trouble>;
+    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError>;
 }
 
 static DIRECTORIES: Mutex<Vec<Weak<dyn Directory>>> = Mutex::new(Vec::new());
@@ -216,9 +225,9 @@ pub fn look_in(directory: &Arc<dyn Directory>) {
 ///
 /// # Errors
 /// When it is of no cluster.
-pub fn directory() -> Result<Arc<dyn Directory>, Trouble> {
+pub fn directory() -> Result<Arc<dyn Directory>, ShardError> {
     let none = || {
-        Trouble::Unfit(
+        ShardError::Unfit(
             "it is stored in a cluster, and this process is not connected to one; use `streamkeeper \
              sql -m HOST:PORT`"
                 .into(),
@@ -230,33 +239,33 @@ pub fn directory() -> Result<Arc<dyn Directory>, Trouble> {
 /// By lineage and subtask.
 type Shards = BTreeMap<String, BTreeMap<usize, Arc<dyn Shard>>>;
 
-static SERVED: Mutex<Shards> = Mutex::new(BTreeMap::new());
+static SERVED_SHARDS: Mutex<Shards> = Mutex::new(BTreeMap::new());
 
 /// A guard that keeps a shard served by this process until it is dropped.
-pub struct Served {
+pub struct ShardRegistration {
     lineage: String,
     subtask: usize,
     shard: Arc<dyn Shard>,
 }
 
 /// Serves the shard of a subtask, in the place of that of an earlier attempt.
-pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> Served {
-    lock(&SERVED).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
-    Served { lineage: lineage.to_owned(), subtask, shard }
+pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> ShardRegistration {
+    lock(&SERVED_SHARDS).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
+    ShardRegistration { lineage: lineage.to_owned(), subtask, shard }
 }
 
 /// The shard that this process serves of a subtask.
 ///
 /// # Errors
 /// When there is none.
-pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, Trouble> {
-    let found = lock(&SERVED).get(lineage).and_then(|shards| shards.get(&subtask).cloned());
-    found.ok_or_else(|| Trouble::Passing("its job is being started or restored".into()))
+pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, ShardError> {
+    let found = lock(&SERVED_SHARDS).get(lineage).and_then(|shards| shards.get(&subtask).cloned());
+    found.ok_or_else(|| ShardError::Passing("its job is being started or restored".into()))
 }
 
-impl Drop for Served {
+impl Drop for ShardRegistration {
     fn drop(&mut self) {
-        let mut all = lock(&SERVED);
+        let mut all = lock(&SERVED_SHARDS);
         let Some(shards) = all.get_mut(&self.lineage) else { return };
         if shards.get(&self.subtask).is_some_and(|shard| Arc::ptr_eq(shard, &self.shard)) {
             shards.remove(&self.subtask);
@@ -266,3 +275,31 @@ impl Drop for Served {
         }
     }
 }
+
+#[deprecated(note = "renamed to `ExpectedSchema`")]
+#[doc(hidden)]
+pub use self::ExpectedSchema as Wanted;
+#[deprecated(note = "renamed to `OpenShardResponse`")]
+#[doc(hidden)]
+pub use self::OpenShardResponse as Begun;
+#[deprecated(note = "renamed to `ShardChunk`")]
+#[doc(hidden)]
+pub use self::ShardChunk as Piece;
+#[deprecated(note = "renamed to `ShardError`")]
+#[doc(hidden)]
+pub use self::ShardError as Trouble;
+#[deprecated(note = "renamed to `ShardHeader`")]
+#[doc(hidden)]
+pub use self::ShardHeader as Head;
+#[deprecated(note = "renamed to `ShardQuery`")]
+#[doc(hidden)]
+pub use self::ShardQuery as Question;
+#[deprecated(note = "renamed to `ShardRegistration`")]
+#[doc(hidden)]
+pub use self::ShardRegistration as Served;
+#[deprecated(note = "renamed to `ShardResponse`")]
+#[doc(hidden)]
+pub use self::ShardResponse as Answer;
+#[deprecated(note = "renamed to `TableLocation`")]
+#[doc(hidden)]
+pub use self::TableLocation as Location;

@@ -7,7 +7,7 @@ use std::hint::black_box;
 
 /// Number of rows whose values are prefetched at a time. It is small enough that they are still in the L1
 /// cache when they are used.
-pub const ROWS: usize = 128;
+pub const PREFETCH_ROWS: usize = 128;
 
 /// Whether a vector is too large to be in the caches anyway.
 #[inline]
@@ -37,8 +37,12 @@ pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {
     ids.iter().map(|id| *id as usize)
 }
 
-/// For a loop over rows: the ids to fetch for before this row, at every [`ROWS`]th.
+/// For a loop over rows: the ids to fetch for before this row, at every [`PREFETCH_ROWS`]th.
 #[inline]
 pub fn from_here(ids: &[u32], row: usize) -> Option<&[u32]> {
-    row.is_multiple_of(ROWS).then(|| &ids[row..ids.len().min(row + ROWS)])
+    row.is_multiple_of(PREFETCH_ROWS).then(|| &ids[row..ids.len().min(row + PREFETCH_ROWS)])
 }
+
+#[deprecated(note = "renamed to `PREFETCH_ROWS`")]
+#[doc(hidden)]
+pub use self::PREFETCH_ROWS as ROWS;

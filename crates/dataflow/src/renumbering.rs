@@ -7,19 +7,19 @@
 /// Maps the retained ids to their new values.
 #[derive(Debug)]
 pub struct Renumbering {
-    /// By old id; [`GONE`] where the id does not stay.
+    /// By old id; [`REMOVED_ID`] where the id does not stay.
     new: Vec<u32>,
     len: usize,
 }
 
-const GONE: u32 = u32::MAX;
+const REMOVED_ID: u32 = u32::MAX;
 
 impl Renumbering {
     /// Of the ids `0..stays.len()` those for which `stays` is true.
     pub fn new(stays: impl IntoIterator<Item = bool>) -> Self {
         let mut next = 0;
         let number = |stays| {
-            let id = if stays { next } else { GONE };
+            let id = if stays { next } else { REMOVED_ID };
             next += u32::from(stays);
             id
         };
@@ -30,7 +30,7 @@ impl Renumbering {
     /// The new id of `old`; `None` when it is gone.
     #[inline]
     pub fn get(&self, old: u32) -> Option<u32> {
-        self.new.get(old as usize).copied().filter(|new| *new != GONE)
+        self.new.get(old as usize).copied().filter(|new| *new != REMOVED_ID)
     }
 
     /// Number of ids that stay.

@@ -53,14 +53,14 @@ impl RestartStrategy {
 
 /// A restart strategy with its failure history.
 #[derive(Debug)]
-pub struct Restarts {
+pub struct RestartTracker {
     strategy: RestartStrategy,
     failures: Vec<Timestamp>,
     count: u32,
     delay_ms: i64,
 }
 
-impl Restarts {
+impl RestartTracker {
     /// No failure yet.
     pub fn new(strategy: RestartStrategy) -> Self {
         Self { strategy, failures: Vec::new(), count: 0, delay_ms: 0 }
@@ -101,12 +101,16 @@ impl Restarts {
     }
 }
 
+#[deprecated(note = "renamed to `RestartTracker`")]
+#[doc(hidden)]
+pub use self::RestartTracker as Restarts;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn delays(strategy: RestartStrategy, failures: &[i64]) -> Vec<Option<i64>> {
-        let mut restarts = Restarts::new(strategy);
+        let mut restarts = RestartTracker::new(strategy);
         failures.iter().map(|at| restarts.on_failure(*at)).collect()
     }
 

@@ -54,7 +54,7 @@ pub enum Reply {
 }
 
 #[derive(Default)]
-struct Kept {
+struct ResultBuffer {
     attempt: Option<u32>,
     /// Position of the first frame.
     first: u64,
@@ -68,7 +68,7 @@ struct Kept {
 /// The results of one query, shared between its sink and the fetching client. The sink has one subtask and is
 /// the only operator of its task, so waiting for the client blocks no other operator.
 #[derive(Default, Clone)]
-pub struct Results(Arc<Mutex<Kept>>);
+pub struct Results(Arc<Mutex<ResultBuffer>>);
 
 impl std::fmt::Debug for Results {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -105,7 +105,7 @@ impl Results {
     }
 }
 
-impl Kept {
+impl ResultBuffer {
     /// The client has what is before this position.
     fn forget(&mut self, from: u64) {
         if from == self.first {
@@ -153,7 +153,7 @@ impl Results {
 impl<B: Batch> Sink<B> for Results {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<B>>> {
         let (attempt, waker) = (Some(context.attempt), Some(context.waker.clone()));
-        *lock(&self.0) = Kept { attempt, waker, ..Kept::default() };
+        *lock(&self.0) = ResultBuffer { attempt, waker, ..ResultBuffer::default() };
         Ok(Box::new(self.clone()))
     }
 }

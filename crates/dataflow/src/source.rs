@@ -170,7 +170,7 @@ pub struct WatermarkAlignment {
 
 /// A watermark within a batch. Operators receive it after the records before `row`, and before that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cut {
+pub struct WatermarkCut {
     /// Index of the first record behind it.
     pub row: usize,
     /// The watermark.
@@ -192,8 +192,16 @@ pub trait WatermarkGenerator<B> {
     ///
     /// # Errors
     /// As for [`WatermarkGenerator::on_batch`].
-    fn on_records(&mut self, batch: &mut B, cuts: &mut Vec<Cut>) -> OperatorResult<Option<Timestamp>> {
+    fn on_records(
+        &mut self,
+        batch: &mut B,
+        cuts: &mut Vec<WatermarkCut>,
+    ) -> OperatorResult<Option<Timestamp>> {
         let _ = cuts;
         self.on_batch(batch)
     }
 }
+
+#[deprecated(note = "renamed to `WatermarkCut`")]
+#[doc(hidden)]
+pub use self::WatermarkCut as Cut;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use streamkeeper_files::path::is_absolute;
 
 use crate::batch::Batch;
-use crate::checkpoint::increment::{History, Parts};
+use crate::checkpoint::increment::{CheckpointParts, IncrementHistory};
 use crate::checkpoint::manifest::StateEntry;
 use crate::element::CheckpointId;
 use crate::error::{OperatorError, OperatorResult};
@@ -41,7 +41,7 @@ pub type Frame = (u16, Bytes);
 
 /// Frames that stay in checkpoint storage until they are needed.
 #[derive(Clone)]
-pub(crate) struct Stored {
+pub(crate) struct LazyFrames {
     /// What can be read by itself: the key groups that each part has, and its bytes.
     pub(crate) parts: Vec<(RangeInclusive<u16>, u64)>,
     pub(crate) read: ReadParts,
@@ -52,7 +52,7 @@ pub(crate) struct Stored {
 /// Reads the frames of the parts with the given indexes.
 pub(crate) type ReadParts = Arc<dyn Fn(&[usize]) -> OperatorResult<Vec<Frame>> + Send + Sync>;
 
-impl Stored {
+impl LazyFrames {
     /// The numbers of the parts that have any of some key groups, which are in their order.
     fn parts_with(&self, key_groups: &[u16]) -> Vec<usize> {
         let has_any = |part: &RangeInclusive<u16>| {
@@ -63,7 +63,7 @@ impl Stored {
     }
 }
 
-impl std::fmt::Debug for Stored {
+impl std::fmt::Debug for LazyFrames {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Stored").field("parts", &self.parts).finish_non_exhaustive()
     }
@@ -87,9 +87,9 @@ pub struct StateSegment {
     /// The checkpoint for which it was written, if it has [only what had changed](crate::checkpoint::increment); else 0.
     pub layer: CheckpointId,
     /// More frames, of keyed state.
-    pub(crate) stored: Option<Stored>,
+    pub(crate) stored: Option<LazyFrames>,
     /// Where it was read.
-    pub read_from: Option<Parts>,
+    pub read_from: Option<CheckpointParts>,
 }
 
 /// The same for the last checkpoint of a job whose input has ended. Where that goes with the process nobody can go on from it, only commit what it
@@ -102,18 +102,18 @@ pub(crate) fn of_last_checkpoint(write: SnapshotFn) -> SnapshotFn {
 }
 
 /// Receives a state, or some of its key groups, before the whole snapshot is written.
-pub(crate) type Take<'a> = &'a mut dyn FnMut(StateSegment) -> OperatorResult<()>;
+pub(crate) type SegmentConsumer<'a> = &'a mut dyn FnMut(StateSegment) -> OperatorResult<()>;
 
 /// Where a [`SnapshotFn`] writes to.
 #[derive(Default)]
 pub struct StateWriter<'a> {
     uid: String,
     segments: Vec<StateSegment>,
-    take: Option<Take<'a>>,
+    take: Option<SegmentConsumer<'a>>,
     /// What is written goes with the process.
     is_in_memory: bool,
     without_keyed: bool,
-    history: Option<History>,
+    history: Option<IncrementHistory>,
     declared: Vec<(String, StateKind)>,
 }
 
@@ -124,7 +124,7 @@ impl<'a> StateWriter<'a> {
     }
 
     /// A writer that gives to `take` what is [complete](Self::complete), and holds the rest.
-    pub(crate) fn giving(uid: String, take: Take<'a>, is_in_memory: bool) -> Self {
+    pub(crate) fn giving(uid: String, take: SegmentConsumer<'a>, is_in_memory: bool) -> Self {
         Self { uid, take: Some(take), is_in_memory, ..Self::default() }
     }
 
@@ -159,12 +159,12 @@ impl<'a> StateWriter<'a> {
     }
 
     /// Says what the state builds on. All of it is keyed then.
-    pub fn builds_on(&mut self, history: History) {
+    pub fn builds_on(&mut self, history: IncrementHistory) {
         self.history = Some(history);
     }
 
     /// What the state [builds on](Self::builds_on).
-    pub fn take_history(&mut self) -> Option<History> {
+    pub fn take_history(&mut self) -> Option<IncrementHistory> {
         self.history.take()
     }
 
@@ -239,22 +239,22 @@ impl<'a> StateWriter<'a> {
 /// The restored state of one operator for one subtask: its key groups, and its share of the list states.
 #[derive(Debug, Default, Clone)]
 pub struct RestoredState {
-    states: BTreeMap<(String, StateKind), Share>,
+    states: BTreeMap<(String, StateKind), RestoredShare>,
     layers: BTreeMap<CheckpointId, RestoredState>,
-    read_from: Option<Parts>,
+    read_from: Option<CheckpointParts>,
 }
 
 #[derive(Debug, Default, Clone)]
-struct Share {
+struct RestoredShare {
     fingerprint: String,
     frames: Vec<Frame>,
     /// Each with the key groups that are wanted of it.
-    stored: Vec<(Stored, Vec<u16>)>,
+    stored: Vec<(LazyFrames, Vec<u16>)>,
     /// The operator has asked for it. Shared by clones and slices.
     is_claimed: Arc<AtomicBool>,
 }
 
-impl Share {
+impl RestoredShare {
     fn frames(&self) -> impl Iterator<Item = OperatorResult<Frame>> + use<'_> {
         let stored = self.stored.iter().flat_map(|(stored, mine)| {
             let (frames, error) = match (stored.read)(&stored.parts_with(mine)) {
@@ -268,7 +268,7 @@ impl Share {
     }
 
     /// Keeps the parts of `stored` that have any of some key groups, which are in their order.
-    fn store(&mut self, stored: &Stored, key_groups: Vec<u16>) {
+    fn store(&mut self, stored: &LazyFrames, key_groups: Vec<u16>) {
         if !stored.parts_with(&key_groups).is_empty() {
             self.stored.push((stored.clone(), key_groups));
         }
@@ -303,7 +303,7 @@ fn own_parts_with(
     segment: &StateSegment,
     mine: &impl Fn(u16) -> bool,
 ) -> Option<Vec<(CheckpointId, StateEntry)>> {
-    let Parts { checkpoint, entries } = segment.read_from.as_ref()?;
+    let CheckpointParts { checkpoint, entries } = segment.read_from.as_ref()?;
     for entry in entries {
         let (first, last) = entry.key_groups;
         if !(first..=last).any(mine) {
@@ -343,8 +343,10 @@ impl RestoredState {
                 checkpoint => restored.layers.entry(checkpoint).or_default(),
             };
             let share = layer.states.entry((segment.name.clone(), segment.kind));
-            let share = share
-                .or_insert_with(|| Share { fingerprint: segment.fingerprint.clone(), ..Share::default() });
+            let share = share.or_insert_with(|| RestoredShare {
+                fingerprint: segment.fingerprint.clone(),
+                ..RestoredShare::default()
+            });
             if share.fingerprint != segment.fingerprint {
                 return Err(OperatorError::fatal(format!(
                     "state `{}` of operator {} was written as `{}` and as `{}`",
@@ -373,12 +375,12 @@ impl RestoredState {
         }
         let checkpoint = own_parts.iter().flatten().map(|(checkpoint, _)| *checkpoint).next();
         let entries = own_parts.into_iter().flatten().map(|(_, entry)| entry).collect();
-        restored.read_from = checkpoint.map(|checkpoint| Parts { checkpoint, entries });
+        restored.read_from = checkpoint.map(|checkpoint| CheckpointParts { checkpoint, entries });
         Ok(restored)
     }
 
     /// The parts of a checkpoint that have the keyed state, if they have nothing else: the next checkpoint may build on them.
-    pub fn read_from(&self) -> Option<&Parts> {
+    pub fn read_from(&self) -> Option<&CheckpointParts> {
         self.read_from.as_ref()
     }
 
@@ -440,7 +442,7 @@ impl RestoredState {
         name: &str,
         fingerprint: &str,
     ) -> OperatorResult<impl Iterator<Item = OperatorResult<Frame>> + use<'_>> {
-        Ok(self.get(name, StateKind::Keyed, fingerprint)?.into_iter().flat_map(Share::frames))
+        Ok(self.get(name, StateKind::Keyed, fingerprint)?.into_iter().flat_map(RestoredShare::frames))
     }
 
     /// The rows of a keyed state, a batch for each frame. Each is decoded when it is asked for, so that only one need be there beside the state
@@ -481,7 +483,7 @@ impl RestoredState {
         Ok(self.get(name, kind, fingerprint)?.into_iter().flat_map(|share| &share.frames))
     }
 
-    fn get(&self, name: &str, kind: StateKind, fingerprint: &str) -> OperatorResult<Option<&Share>> {
+    fn get(&self, name: &str, kind: StateKind, fingerprint: &str) -> OperatorResult<Option<&RestoredShare>> {
         match self.states.get(&(name.to_owned(), kind)) {
             Some(share) if share.fingerprint != fingerprint => Err(OperatorError::fatal(format!(
                 "state `{name}` was written as `{}`, but this job reads `{fingerprint}`; restore with the job \

@@ -44,8 +44,8 @@ impl Clock for SystemClock {
     }
 
     fn steady_ms(&self) -> i64 {
-        static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        i64::try_from(BEGIN.elapsed().as_millis()).unwrap_or(i64::MAX)
+        static MONOTONIC_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        i64::try_from(MONOTONIC_ORIGIN.elapsed().as_millis()).unwrap_or(i64::MAX)
     }
 }
 

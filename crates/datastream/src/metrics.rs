@@ -26,7 +26,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use streamkeeper_dataflow::metrics::{self, TaskMetrics};
-use streamkeeper_dataflow::own_metrics;
+use streamkeeper_dataflow::user_metrics;
 
 thread_local! {
     /// Those of the task that runs on this thread.
@@ -101,7 +101,7 @@ impl Counter {
 
 metric! {
     /// A metric that reports the last value set.
-    Gauge: own_metrics::Level, level
+    Gauge: user_metrics::Level, level
 }
 
 impl Gauge {
@@ -120,7 +120,7 @@ impl Gauge {
 metric! {
     /// A metric for a distribution of values. It reports their count, and the median, `p95`, `p99` and
     /// maximum of the latest 1,024.
-    Histogram: own_metrics::Histogram, histogram
+    Histogram: user_metrics::Histogram, histogram
 }
 
 impl Histogram {

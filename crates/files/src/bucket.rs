@@ -16,9 +16,9 @@ use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::credentials::{self, Source};
+use crate::error_codes::said;
 use crate::logins;
 use crate::path::parse;
-use crate::refusals::said;
 use crate::requests::{Connector, Signer};
 use crate::settings::{self, Settings};
 
@@ -106,7 +106,9 @@ pub(crate) fn builder(
         builder = builder.with_endpoint(format!("{scheme}://{host}"));
     }
     let builder = match credentials::find(settings, name, &region, environment)? {
-        Source::Anonymous => builder.with_skip_signature(true).with_credentials(Arc::new(Nobody)),
+        Source::Anonymous => {
+            builder.with_skip_signature(true).with_credentials(Arc::new(AnonymousCredentials))
+        }
         Source::Temporary(credentials) => {
             connector.signer = Some(Signer { credentials: credentials.clone(), region });
             builder.with_credentials(credentials)
@@ -124,10 +126,10 @@ pub(crate) fn builder(
 
 /// A credential provider for anonymous access. It prevents the default credential lookup.
 #[derive(Debug)]
-struct Nobody;
+struct AnonymousCredentials;
 
 #[async_trait]
-impl object_store::CredentialProvider for Nobody {
+impl object_store::CredentialProvider for AnonymousCredentials {
     type Credential = object_store::aws::AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<Self::Credential>> {

@@ -12,7 +12,7 @@ use crate::path::{beside, is_remote};
 
 /// The metadata of a file, directory or object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct About {
+pub struct PathMetadata {
     /// Of a file, in bytes.
     pub length: u64,
     /// When it was last written to, if that is known.
@@ -34,7 +34,7 @@ pub enum Kind {
     Other,
 }
 
-impl About {
+impl PathMetadata {
     pub(crate) fn local(about: &std::fs::Metadata) -> Self {
         let kind = match () {
             () if about.is_file() => Kind::File,
@@ -56,15 +56,15 @@ impl About {
 ///
 /// # Errors
 /// When there is nothing, or it cannot be told.
-pub fn about(path: &Path) -> io::Result<About> {
+pub fn about(path: &Path) -> io::Result<PathMetadata> {
     if !is_remote(path) {
-        return Ok(About::local(&std::fs::metadata(path)?));
+        return Ok(PathMetadata::local(&std::fs::metadata(path)?));
     }
     let (store, key) = bucket(path)?;
     if !key.is_root() {
         let (store, key) = (store.clone(), key.clone());
         match wait(async move { store.head(&key).await }) {
-            Ok(found) => return Ok(About::remote(&found)),
+            Ok(found) => return Ok(PathMetadata::remote(&found)),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -72,7 +72,7 @@ pub fn about(path: &Path) -> io::Result<About> {
     // It says as well whether there is such a bucket.
     let (prefix, is_root) = (Some(key.clone()).filter(|key| !key.is_root()), key.is_root());
     let first = wait(async move { store.list(prefix.as_ref()).try_next().await })?;
-    if first.is_some() || is_root { Ok(About::DIRECTORY) } else { Err(ErrorKind::NotFound.into()) }
+    if first.is_some() || is_root { Ok(PathMetadata::DIRECTORY) } else { Err(ErrorKind::NotFound.into()) }
 }
 
 /// Whether there is a file or an object; `false` as well when that cannot be told.
@@ -165,14 +165,14 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// When it cannot be read. A local one has to be there.
-pub fn list(directory: &Path) -> io::Result<Vec<(String, About)>> {
+pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
     if !is_remote(directory) {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(directory)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.metadata() {
-                Ok(about) => found.push((name, About::local(&about))),
+                Ok(about) => found.push((name, PathMetadata::local(&about))),
                 // It has gone meanwhile.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -183,8 +183,8 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, About)>> {
     let (store, key) = bucket(directory)?;
     let listed = wait(async move { store.list_with_delimiter(Some(&key)).await })?;
     let name = |key: &object_store::path::Path| key.filename().unwrap_or_default().to_owned();
-    let directories = listed.common_prefixes.iter().map(|key| (name(key), About::DIRECTORY));
-    let files = listed.objects.iter().map(|object| (name(&object.location), About::remote(object)));
+    let directories = listed.common_prefixes.iter().map(|key| (name(key), PathMetadata::DIRECTORY));
+    let files = listed.objects.iter().map(|object| (name(&object.location), PathMetadata::remote(object)));
     Ok(directories.chain(files).collect())
 }
 
@@ -192,7 +192,7 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, About)>> {
 ///
 /// # Errors
 /// When they cannot be listed.
-pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, About)>> {
+pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, PathMetadata)>> {
     let (store, key) = bucket(prefix)?;
     let found: Vec<ObjectMeta> = wait(async move { store.list(Some(&key)).try_collect().await })?;
     // Consoles make an empty object where they show a directory.
@@ -201,5 +201,11 @@ pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, About)>> {
         found[at].size == 0 && found.get(at + 1).is_some_and(below)
     };
     let objects = found.iter().enumerate().filter(|(at, _)| !is_directory(*at));
-    Ok(objects.map(|(_, object)| (beside(prefix, object.location.as_ref()), About::remote(object))).collect())
+    Ok(objects
+        .map(|(_, object)| (beside(prefix, object.location.as_ref()), PathMetadata::remote(object)))
+        .collect())
 }
+
+#[deprecated(note = "renamed to `PathMetadata`")]
+#[doc(hidden)]
+pub use self::PathMetadata as About;

@@ -19,6 +19,8 @@ mod bucket;
 #[cfg(feature = "s3")]
 mod credentials;
 pub mod disk;
+#[cfg(feature = "s3")]
+mod error_codes;
 pub mod logins;
 #[cfg(all(test, feature = "s3"))]
 mod mock;
@@ -26,8 +28,6 @@ pub mod object;
 mod own_directory;
 pub mod path;
 pub mod private;
-#[cfg(feature = "s3")]
-mod refusals;
 #[cfg(feature = "s3")]
 mod requests;
 pub mod settings;

@@ -11,17 +11,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Maximum number of cached logins. An evicted one is registered again when a path is requested.
 const MAX_LOGINS: usize = 1_024;
 
-type Own = BTreeMap<String, String>;
+type LoginSettings = BTreeMap<String, String>;
 
 /// The logins by name, the newest first.
-static LOGINS: Mutex<VecDeque<(String, Own)>> = Mutex::new(VecDeque::new());
+static LOGINS: Mutex<VecDeque<(String, LoginSettings)>> = Mutex::new(VecDeque::new());
 
-fn logins() -> MutexGuard<'static, VecDeque<(String, Own)>> {
+fn logins() -> MutexGuard<'static, VecDeque<(String, LoginSettings)>> {
     LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The path by which an object is reached with settings that count before those of the process. They have the names of
-/// [`KNOWN`](crate::settings::KNOWN). It means nothing to other processes.
+/// [`S3_SETTINGS`](crate::settings::S3_SETTINGS). It means nothing to other processes.
 pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
     if settings.is_empty() {
         return remote.into();
@@ -47,7 +47,7 @@ pub fn hidden(text: &str) -> String {
 
 /// The settings of the login that stands before a bucket's name, if one does, and that name.
 #[cfg(feature = "s3")]
-pub(crate) fn of(bucket: &str) -> (Option<Own>, &str) {
+pub(crate) fn of(bucket: &str) -> (Option<LoginSettings>, &str) {
     let known = bucket.split_once('@').and_then(|(login, bucket)| {
         logins().iter().find(|(name, _)| name == login).map(|(_, settings)| (Some(settings.clone()), bucket))
     });

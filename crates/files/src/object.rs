@@ -11,51 +11,51 @@ use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
 use crate::bucket::{Bucket, begin, bucket, received, wait};
-use crate::disk::About;
+use crate::disk::PathMetadata;
 use crate::path::is_remote;
 
 /// The size of the first range request. Later requests grow up to a maximum, because a sequential reader
 /// needs more than one that samples the start.
 const FIRST_BYTES: u64 = 256 << 10;
-const MOST_BYTES: u64 = 8 << 20;
+const MAX_RANGE_BYTES: u64 = 8 << 20;
 
 /// A seekable reader.
-pub trait Reading: Read + Seek + Send {}
+pub trait SeekableRead: Read + Seek + Send {}
 
-impl<T: Read + Seek + Send> Reading for T {}
+impl<T: Read + Seek + Send> SeekableRead for T {}
 
 /// Opens a file, and says what is known of it.
 ///
 /// # Errors
 /// When there is none, or it cannot be read.
-pub fn open(path: &Path) -> io::Result<(Box<dyn Reading>, About)> {
+pub fn open(path: &Path) -> io::Result<(Box<dyn SeekableRead>, PathMetadata)> {
     if is_remote(path) {
         let (object, about) = Object::open(path)?;
         return Ok((Box::new(object), about));
     }
     let file = File::open(path)?;
-    let about = About::local(&file.metadata()?);
+    let about = PathMetadata::local(&file.metadata()?);
     Ok((Box::new(file), about))
 }
 
 /// A file that supports range reads.
 #[derive(Debug)]
-pub enum Parts {
+pub enum RangeReader {
     /// One of this machine.
     Local(File),
     /// An object, and the version that was there when it was opened.
     Remote(Arc<Bucket>, Key, Option<String>),
 }
 
-impl Parts {
+impl RangeReader {
     /// Opens a file, and says what is known of it.
     ///
     /// # Errors
     /// When there is none, or it cannot be read.
-    pub fn open(path: &Path) -> io::Result<(Self, About)> {
+    pub fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
         if !is_remote(path) {
             let file = File::open(path)?;
-            let about = About::local(&file.metadata()?);
+            let about = PathMetadata::local(&file.metadata()?);
             return Ok((Self::Local(file), about));
         }
         let (object, about) = Object::open(path)?;
@@ -118,11 +118,11 @@ struct Range {
 }
 
 impl Object {
-    fn open(path: &Path) -> io::Result<(Self, About)> {
+    fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
         let (store, key) = bucket(path)?;
         let (asked, of) = (store.clone(), key.clone());
         let found = wait(async move { asked.head(&of).await })?;
-        let about = About::remote(&found);
+        let about = PathMetadata::remote(&found);
         let object = Self {
             store,
             key,
@@ -165,7 +165,7 @@ impl Object {
         self.start = self.position;
         let behind = self.start + self.bytes.len() as u64;
         // Who has read a range to its end reads on.
-        self.size = (self.size * 4).min(MOST_BYTES);
+        self.size = (self.size * 4).min(MAX_RANGE_BYTES);
         if behind < self.length && self.size > FIRST_BYTES * 4 {
             self.next = Some(self.ask(behind)?);
         }
@@ -200,3 +200,10 @@ impl Seek for Object {
         Ok(self.position)
     }
 }
+
+#[deprecated(note = "renamed to `RangeReader`")]
+#[doc(hidden)]
+pub use self::RangeReader as Parts;
+#[deprecated(note = "renamed to `SeekableRead`")]
+#[doc(hidden)]
+pub use self::SeekableRead as Reading;

@@ -15,15 +15,15 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpResponseBody, HttpService,
 };
-use streamkeeper_net::answer::Answer;
 use streamkeeper_net::blocking::{StatusCode, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
+use streamkeeper_net::response::BufferedResponse;
 
-use crate::credentials::Temporary;
-use crate::refusals::{Cure, cure};
+use crate::credentials::TemporaryCredentials;
+use crate::error_codes::{RetryAction, cure};
 
 /// Maximum size of an error response.
-const MAX_REFUSAL_BYTES: usize = 1 << 20;
+const MAX_ERROR_BODY_BYTES: usize = 1 << 20;
 
 /// Lets the store use our client, whose connections are on threads of their own.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl HttpService for Requests {
         let mut again = signed.map(|signer| (signer, request.clone()));
         let (answer, cure) = self.send(request).await?;
         match (&mut again, cure) {
-            (Some((signer, request)), Some(cure @ (Cure::Signature | Cure::Credentials))) => {
+            (Some((signer, request)), Some(cure @ (RetryAction::Signature | RetryAction::Credentials))) => {
                 match signer.sign_anew(request, cure).await {
                     true => Ok(self.send(request.clone()).await?.0),
                     false => Ok(answer),
@@ -74,7 +74,7 @@ impl HttpService for Requests {
 
 impl Requests {
     /// The answer, and what helps against it. One that passes has a status by which the store asks again.
-    async fn send(&self, request: HttpRequest) -> Result<(HttpResponse, Option<Cure>), HttpError> {
+    async fn send(&self, request: HttpRequest) -> Result<(HttpResponse, Option<RetryAction>), HttpError> {
         let client = self.client.clone();
         let failed = |error: io::Error| HttpError::new(HttpErrorKind::Unknown, error);
         let broken = |error: Box<dyn Error + Send + Sync>| {
@@ -85,7 +85,7 @@ impl Requests {
         let answer = answered.await.map_err(|error| failed(io::Error::other(error)))?;
         let (mut head, body) = answer
             .map_err(|unanswered| {
-                let kind = match unanswered.may_pass() {
+                let kind = match unanswered.is_transient() {
                     false => HttpErrorKind::Unknown,
                     true if unanswered.is_sent => HttpErrorKind::Interrupted,
                     true => HttpErrorKind::Connect,
@@ -97,10 +97,10 @@ impl Requests {
             let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
             return Ok((HttpResponse::from_parts(head, HttpResponseBody::new(body)), None));
         }
-        let body = Limited::new(body, MAX_REFUSAL_BYTES).collect().await.map_err(broken)?.to_bytes();
-        let mut answer = Answer { status: head.status, headers: head.headers.clone(), body };
+        let body = Limited::new(body, MAX_ERROR_BODY_BYTES).collect().await.map_err(broken)?.to_bytes();
+        let mut answer = BufferedResponse { status: head.status, headers: head.headers.clone(), body };
         let cure = cure(&about, &mut answer);
-        if matches!(cure, Some(Cure::Again | Cure::Signature)) {
+        if matches!(cure, Some(RetryAction::Again | RetryAction::Signature)) {
             head.status = StatusCode::SERVICE_UNAVAILABLE;
         }
         Ok((HttpResponse::from_parts(head, answer.body.into()), cure))
@@ -118,13 +118,13 @@ fn head(request: &HttpRequest) -> HttpRequest {
 /// Signs requests with credentials that may have been renewed.
 #[derive(Debug, Clone)]
 pub(crate) struct Signer {
-    pub(crate) credentials: Arc<Temporary>,
+    pub(crate) credentials: Arc<TemporaryCredentials>,
     pub(crate) region: String,
 }
 
 impl Signer {
     /// Signs a request that was refused. `false`: that would change nothing.
-    async fn sign_anew(&self, request: &mut HttpRequest, cure: Cure) -> bool {
+    async fn sign_anew(&self, request: &mut HttpRequest, cure: RetryAction) -> bool {
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let (signature, token) = (header("authorization").unwrap_or_default(), header(TOKEN));
         let is_used = |credential: &AwsCredential| {
@@ -132,7 +132,7 @@ impl Signer {
                 && token == credential.token.as_deref()
         };
         let Ok(credential) = self.credentials.current(&is_used).await else { return false };
-        if cure == Cure::Credentials && is_used(&credential) {
+        if cure == RetryAction::Credentials && is_used(&credential) {
             return false;
         }
         let digest = header("x-amz-content-sha256").and_then(bytes);

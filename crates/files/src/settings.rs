@@ -20,7 +20,7 @@ const SYNONYMS: [(&str, &str); 5] = [
 
 /// The declaration of an S3 setting.
 #[derive(Debug, Clone, Copy)]
-pub struct Known {
+pub struct S3Setting {
     /// Its name behind the prefix.
     pub name: &'static str,
     /// What is accepted; empty: anything.
@@ -36,12 +36,12 @@ const fn known(
     accepted: &'static [&'static str],
     default: &'static str,
     help: &'static str,
-) -> Known {
-    Known { name, accepted, default, help }
+) -> S3Setting {
+    S3Setting { name, accepted, default, help }
 }
 
 /// All S3 settings.
-pub const KNOWN: &[Known] = &[
+pub const S3_SETTINGS: &[S3Setting] = &[
     known("access-key", &[], "none", "the access key id"),
     known("secret-key", &[], "none", "the secret access key"),
     known("session.token", &[], "none", "the session token of temporary credentials"),
@@ -85,7 +85,8 @@ fn name_of(key: &str) -> Option<(Option<&str>, &str)> {
         // A bucket's name may have dots as well.
         Some(rest) => {
             let is_end = |name: &str| rest.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
-            let names = KNOWN.iter().map(|known| known.name).chain(SYNONYMS.iter().map(|(name, _)| *name));
+            let names =
+                S3_SETTINGS.iter().map(|known| known.name).chain(SYNONYMS.iter().map(|(name, _)| *name));
             let name = names.filter(|name| is_end(name)).max_by_key(|name| name.len())?;
             (Some(&rest[..rest.len() - name.len() - 1]), name)
         }
@@ -106,7 +107,7 @@ pub fn is_setting(key: &str) -> bool {
 /// What is accepted. The value is not in it.
 pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
     let (_, name) = name_of(key)?;
-    let Known { accepted, .. } = KNOWN.iter().find(|known| known.name == name)?;
+    let S3Setting { accepted, .. } = S3_SETTINGS.iter().find(|known| known.name == name)?;
     let fits = accepted.is_empty() || accepted.iter().any(|known| known.eq_ignore_ascii_case(value.trim()));
     Some(if fits { Ok(()) } else { Err(format!("supported are: {}", accepted.join(", "))) })
 }
@@ -242,3 +243,10 @@ pub(crate) mod tests {
         assert_eq!(check("s3.path.style.access", "yes"), Some(Err("supported are: true, false".into())));
     }
 }
+
+#[deprecated(note = "renamed to `S3_SETTINGS`")]
+#[doc(hidden)]
+pub use self::S3_SETTINGS as KNOWN;
+#[deprecated(note = "renamed to `S3Setting`")]
+#[doc(hidden)]
+pub use self::S3Setting as Known;

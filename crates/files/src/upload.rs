@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
 
 use crate::bucket::{ask, bucket, received, wait};
+use crate::error_codes::{is_of_credentials, text};
 use crate::path::beside;
-use crate::refusals::{is_of_credentials, text};
 
 /// The size of a part. S3 allows 10,000 parts of at least 5 MiB each, except for the last.
 const PART_BYTES: usize = 8 << 20;
@@ -30,7 +30,7 @@ const LARGE_PART_BYTES: usize = 112 << 20;
 pub struct Upload {
     store: Arc<AmazonS3>,
     key: Key,
-    pending: Pending,
+    pending: PendingUpload,
     buffer: Vec<u8>,
     /// A part that is on its way.
     sent: Option<mpsc::Receiver<object_store::Result<PartId>>>,
@@ -38,7 +38,7 @@ pub struct Upload {
 
 /// An upload whose parts are all sent, and which only has to be completed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PendingUpload {
     /// Where it will be.
     pub path: PathBuf,
     /// How long it is.
@@ -56,7 +56,7 @@ impl Upload {
         let (store, key) = bucket(path)?;
         let (asked, of) = (store.clone(), key.clone());
         let upload = wait(async move { asked.create_multipart(&of).await })?;
-        let pending = Pending { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
+        let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
         Ok(Self { store, key, pending, buffer: Vec::new(), sent: None })
     }
 
@@ -90,7 +90,7 @@ impl Upload {
     ///
     /// # Errors
     /// When a part is refused.
-    pub fn finish(mut self) -> io::Result<Pending> {
+    pub fn finish(mut self) -> io::Result<PendingUpload> {
         if !self.buffer.is_empty() {
             self.send()?;
         }
@@ -98,17 +98,17 @@ impl Upload {
         let path = self.pending.path.clone();
         Ok(std::mem::replace(
             &mut self.pending,
-            Pending { path, bytes: 0, upload: String::new(), parts: Vec::new() },
+            PendingUpload { path, bytes: 0, upload: String::new(), parts: Vec::new() },
         ))
     }
 }
 
 /// The number of uploads completed concurrently.
-const AT_ONCE: usize = 16;
+const COMPLETE_CONCURRENCY: usize = 16;
 
 /// Lets objects appear. For each it is said whether it does; `false`: there is no such upload any more, since it was completed or given up.
-pub fn complete(all: &[&Pending]) -> Vec<io::Result<bool>> {
-    let begin = |pending: &&Pending| {
+pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
+    let begin = |pending: &&PendingUpload| {
         let (store, key) = bucket(&pending.path)?;
         let (upload, parts) = (pending.upload.clone(), pending.parts.clone());
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
@@ -119,10 +119,10 @@ pub fn complete(all: &[&Pending]) -> Vec<io::Result<bool>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     };
-    let some = |all: &[&Pending]| {
+    let some = |all: &[&PendingUpload]| {
         all.iter().map(begin).collect::<Vec<_>>().into_iter().map(finish).collect::<Vec<_>>()
     };
-    all.chunks(AT_ONCE).flat_map(some).collect()
+    all.chunks(COMPLETE_CONCURRENCY).flat_map(some).collect()
 }
 
 /// What is dropped before it is finished is given up.
@@ -139,13 +139,13 @@ impl Drop for Upload {
 
 /// An upload that was started, but neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished {
+pub struct UnfinishedUpload {
     /// Where its object would be.
     pub path: PathBuf,
     upload: String,
 }
 
-impl Unfinished {
+impl UnfinishedUpload {
     /// Gives it up. One that has gone is given up.
     ///
     /// # Errors
@@ -164,7 +164,7 @@ impl Unfinished {
 ///
 /// # Errors
 /// When they cannot be listed.
-pub fn unfinished(directory: &Path) -> io::Result<Vec<Unfinished>> {
+pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
     let (store, key) = bucket(directory)?;
     let prefix = if key.is_root() { String::new() } else { format!("{key}/") };
     let mut found = Vec::new();
@@ -191,7 +191,7 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<Unfinished>> {
             page => page?,
         };
         let uploads = page.split("<Upload>").skip(1).filter_map(|upload| {
-            Some(Unfinished {
+            Some(UnfinishedUpload {
                 path: beside(directory, &text(upload, "Key")?),
                 upload: text(upload, "UploadId")?,
             })
@@ -204,3 +204,10 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<Unfinished>> {
         }
     }
 }
+
+#[deprecated(note = "renamed to `PendingUpload`")]
+#[doc(hidden)]
+pub use self::PendingUpload as Pending;
+#[deprecated(note = "renamed to `UnfinishedUpload`")]
+#[doc(hidden)]
+pub use self::UnfinishedUpload as Unfinished;

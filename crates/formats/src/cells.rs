@@ -11,7 +11,7 @@ use arrow::datatypes::{
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// An array, downcast to its concrete type.
-pub enum Cells<'a> {
+pub enum TypedArray<'a> {
     Boolean(&'a BooleanArray),
     TinyInt(&'a PrimitiveArray<Int8Type>),
     SmallInt(&'a PrimitiveArray<Int16Type>),
@@ -26,8 +26,8 @@ pub enum Cells<'a> {
     Time(&'a PrimitiveArray<Time32MillisecondType>),
     /// Values, ticks per second, whether it is an instant.
     Timestamp(&'a [i64], i64, bool),
-    List(&'a ListArray, Box<Cells<'a>>),
-    Map(&'a MapArray, Box<Cells<'a>>, Box<Cells<'a>>),
+    List(&'a ListArray, Box<TypedArray<'a>>),
+    Map(&'a MapArray, Box<TypedArray<'a>>, Box<TypedArray<'a>>),
     Row(&'a StructArray, Vec<Column<'a>>),
     Null,
 }
@@ -35,7 +35,7 @@ pub enum Cells<'a> {
 /// An array with its NULLs.
 pub struct Column<'a> {
     pub array: &'a dyn Array,
-    pub cells: Cells<'a>,
+    pub cells: TypedArray<'a>,
 }
 
 impl<'a> Column<'a> {
@@ -45,24 +45,24 @@ impl<'a> Column<'a> {
 
     #[inline]
     pub fn is_null(&self, row: usize) -> bool {
-        matches!(self.cells, Cells::Null) || self.array.is_null(row)
+        matches!(self.cells, TypedArray::Null) || self.array.is_null(row)
     }
 }
 
-fn cells(array: &dyn Array) -> OperatorResult<Cells<'_>> {
+fn cells(array: &dyn Array) -> OperatorResult<TypedArray<'_>> {
     Ok(match array.data_type() {
-        ArrowType::Boolean => Cells::Boolean(array.as_boolean()),
-        ArrowType::Int8 => Cells::TinyInt(array.as_primitive()),
-        ArrowType::Int16 => Cells::SmallInt(array.as_primitive()),
-        ArrowType::Int32 => Cells::Int(array.as_primitive()),
-        ArrowType::Int64 => Cells::BigInt(array.as_primitive()),
-        ArrowType::Float32 => Cells::Float(array.as_primitive()),
-        ArrowType::Float64 => Cells::Double(array.as_primitive()),
-        ArrowType::Decimal128(_, scale) => Cells::Decimal(array.as_primitive(), i32::from(*scale)),
-        ArrowType::Utf8 => Cells::Text(array.as_string()),
-        ArrowType::Binary => Cells::Binary(array.as_binary()),
-        ArrowType::Date32 => Cells::Date(array.as_primitive()),
-        ArrowType::Time32(TimeUnit::Millisecond) => Cells::Time(array.as_primitive()),
+        ArrowType::Boolean => TypedArray::Boolean(array.as_boolean()),
+        ArrowType::Int8 => TypedArray::TinyInt(array.as_primitive()),
+        ArrowType::Int16 => TypedArray::SmallInt(array.as_primitive()),
+        ArrowType::Int32 => TypedArray::Int(array.as_primitive()),
+        ArrowType::Int64 => TypedArray::BigInt(array.as_primitive()),
+        ArrowType::Float32 => TypedArray::Float(array.as_primitive()),
+        ArrowType::Float64 => TypedArray::Double(array.as_primitive()),
+        ArrowType::Decimal128(_, scale) => TypedArray::Decimal(array.as_primitive(), i32::from(*scale)),
+        ArrowType::Utf8 => TypedArray::Text(array.as_string()),
+        ArrowType::Binary => TypedArray::Binary(array.as_binary()),
+        ArrowType::Date32 => TypedArray::Date(array.as_primitive()),
+        ArrowType::Time32(TimeUnit::Millisecond) => TypedArray::Time(array.as_primitive()),
         ArrowType::Timestamp(unit, zone) => {
             let (values, per_second) = match unit {
                 TimeUnit::Millisecond => (array.as_primitive::<TimestampMillisecondType>().values(), 1_000),
@@ -74,22 +74,22 @@ fn cells(array: &dyn Array) -> OperatorResult<Cells<'_>> {
                 }
                 TimeUnit::Second => return Err(no_form(array.data_type())),
             };
-            Cells::Timestamp(values, per_second, zone.is_some())
+            TypedArray::Timestamp(values, per_second, zone.is_some())
         }
         ArrowType::List(_) => {
             let list = array.as_list::<i32>();
-            Cells::List(list, Box::new(cells(list.values())?))
+            TypedArray::List(list, Box::new(cells(list.values())?))
         }
         ArrowType::Map(..) => {
             let map = array.as_map();
-            Cells::Map(map, Box::new(cells(map.keys())?), Box::new(cells(map.values())?))
+            TypedArray::Map(map, Box::new(cells(map.keys())?), Box::new(cells(map.values())?))
         }
         ArrowType::Struct(_) => {
             let row = array.as_struct();
             let fields = row.columns().iter().map(|c| Column::new(c.as_ref())).collect::<Result<_, _>>()?;
-            Cells::Row(row, fields)
+            TypedArray::Row(row, fields)
         }
-        ArrowType::Null => Cells::Null,
+        ArrowType::Null => TypedArray::Null,
         other => return Err(no_form(other)),
     })
 }

@@ -25,14 +25,14 @@ pub struct RecordError {
 
 /// The reason why a document cannot be decoded.
 #[derive(Debug)]
-pub enum Unreadable {
+pub enum DocumentError {
     /// It is not as its format has it, and stays so.
     Malformed(String),
     /// What is needed to read it could not be had; it may be as it should.
     Unavailable(OperatorError),
 }
 
-impl Unreadable {
+impl DocumentError {
     /// The failure of whoever reads it. `malformed` says where it is.
     pub fn failure(self, malformed: impl FnOnce(String) -> OperatorError) -> OperatorError {
         match self {
@@ -44,7 +44,7 @@ impl Unreadable {
 
 /// Input that parses as in Flink but is probably a mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub enum ParseWarning {
     /// A first line with the columns' names became a row.
     Header,
     /// A number has more digits than its DECIMAL, and became NULL.
@@ -65,14 +65,20 @@ pub enum Doubt {
 
 /// The parse warnings of a decoder, at most one of each kind.
 #[derive(Default)]
-pub(crate) struct Doubts {
-    pub(crate) known: Vec<Doubt>,
-    pub(crate) new: Vec<(Doubt, RecordError)>,
+pub(crate) struct ParseWarnings {
+    pub(crate) known: Vec<ParseWarning>,
+    pub(crate) new: Vec<(ParseWarning, RecordError)>,
 }
 
-impl Doubts {
+impl ParseWarnings {
     #[cold]
-    pub(crate) fn add(&mut self, doubt: Doubt, offset: usize, end: usize, reason: impl FnOnce() -> String) {
+    pub(crate) fn add(
+        &mut self,
+        doubt: ParseWarning,
+        offset: usize,
+        end: usize,
+        reason: impl FnOnce() -> String,
+    ) {
         if !self.known.contains(&doubt) {
             self.known.push(doubt);
             self.new.push((doubt, RecordError { offset, end, reason: reason() }));
@@ -80,19 +86,19 @@ impl Doubts {
     }
 }
 
-/// The kinds of [`Doubt`] that have been reported. Each is reported once.
+/// The kinds of [`ParseWarning`] that have been reported. Each is reported once.
 #[derive(Debug, Clone, Default)]
-pub struct Told(Arc<AtomicU8>);
+pub struct ReportedWarnings(Arc<AtomicU8>);
 
-impl Told {
+impl ReportedWarnings {
     /// Whether this one was not.
-    pub fn is_new(&self, doubt: Doubt) -> bool {
+    pub fn is_new(&self, doubt: ParseWarning) -> bool {
         let bit = 1 << doubt as u8;
         self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
     /// Tells of a whole file what one of its records has shown.
-    pub fn tell(&self, doubt: Doubt, path: &Path, about: &RecordError) {
+    pub fn tell(&self, doubt: ParseWarning, path: &Path, about: &RecordError) {
         if self.is_new(doubt) {
             tracing::warn!("{}: {}", path.display(), about.reason);
         }
@@ -105,7 +111,7 @@ pub trait Decoder: Send {
     ///
     /// # Errors
     /// When it cannot be had.
-    fn prepare(&mut self, document: &[u8]) -> Result<(), Unreadable> {
+    fn prepare(&mut self, document: &[u8]) -> Result<(), DocumentError> {
         let _ = document;
         Ok(())
     }
@@ -168,7 +174,7 @@ pub trait Decoder: Send {
     }
 
     /// Doubts about what was decoded last, each kind once, with the places that they are about.
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         Vec::new()
     }
 }

@@ -14,9 +14,9 @@ use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer, OffsetBuffer, ScalarBuffe
 use arrow::datatypes::DataType as ArrowType;
 use arrow::error::ArrowError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::notation::{self, DateOrder};
 use streamkeeper_types::text::number::{self, Decimal};
 use streamkeeper_types::text::time;
-use streamkeeper_types::text::written::{self, DateOrder};
 
 /// The indices of NULL rows, ascending, so that a non-NULL value costs nothing.
 #[derive(Default)]
@@ -441,7 +441,7 @@ impl Column {
     /// The same for one that is written in any way, with a date alone for its midnight. False also when the type would lose a part of it, unless
     /// it may.
     pub(crate) fn push_written_time(&mut self, text: &[u8], order: DateOrder, may_cut: bool) -> bool {
-        let Some((days, nanos, is_zoned)) = written::moment(text, order) else { return false };
+        let Some((days, nanos, is_zoned)) = notation::moment(text, order) else { return false };
         match self {
             Self::Date(c) if nanos.is_none() => {
                 c.values.push(days as i32);

@@ -5,7 +5,7 @@
 
 /// The declaration of an option in a table's `WITH` clause.
 #[derive(Debug, Clone, Copy)]
-pub struct Declared {
+pub struct OptionSpec {
     /// Its name. `#` stands for a column's name, and a `*` at its end for anything.
     pub name: &'static str,
     /// What its value has to be.
@@ -35,41 +35,41 @@ pub enum Kind {
 }
 
 /// An option with a text, a number, a duration or a size.
-pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Declared {
-    Declared { name, kind: Kind::Text, default, help }
+pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Text, default, help }
 }
 
 /// A password, or what has one in it.
-pub const fn secret(name: &'static str, default: &'static str, help: &'static str) -> Declared {
-    Declared { name, kind: Kind::Secret, default, help }
+pub const fn secret(name: &'static str, default: &'static str, help: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Secret, default, help }
 }
 
 /// An option that is `true` or `false`.
-pub const fn flag(name: &'static str, default: &'static str, help: &'static str) -> Declared {
-    Declared { name, kind: Kind::Boolean, default, help }
+pub const fn flag(name: &'static str, default: &'static str, help: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Boolean, default, help }
 }
 
 /// An option with a few values, of which the first is the default.
-pub const fn choice(name: &'static str, values: &'static [&'static str], help: &'static str) -> Declared {
-    Declared { name, kind: Kind::OneOf(values), default: values[0], help }
+pub const fn choice(name: &'static str, values: &'static [&'static str], help: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::OneOf(values), default: values[0], help }
 }
 
 /// An option that Flink has, and that changes nothing here, though somebody may count on it.
-pub const fn ignored(name: &'static str) -> Declared {
+pub const fn ignored(name: &'static str) -> OptionSpec {
     only(name, "")
 }
 
 /// An option of Flink's that can only be `value` here.
-pub const fn only(name: &'static str, value: &'static str) -> Declared {
-    Declared { name, kind: Kind::Ignored, default: value, help: "" }
+pub const fn only(name: &'static str, value: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Ignored, default: value, help: "" }
 }
 
 /// An option that Flink has, and for which there is no need here: nobody can tell whether it was given.
-pub const fn needless(name: &'static str) -> Declared {
-    Declared { name, kind: Kind::Needless, default: "", help: "" }
+pub const fn needless(name: &'static str) -> OptionSpec {
+    OptionSpec { name, kind: Kind::Needless, default: "", help: "" }
 }
 
-impl Declared {
+impl OptionSpec {
     /// Whether it changes anything.
     pub fn has_effect(&self) -> bool {
         !matches!(self.kind, Kind::Ignored | Kind::Needless)
@@ -86,6 +86,10 @@ impl Declared {
         }
     }
 }
+
+#[deprecated(note = "renamed to `OptionSpec`")]
+#[doc(hidden)]
+pub use self::OptionSpec as Declared;
 
 #[cfg(test)]
 mod tests {

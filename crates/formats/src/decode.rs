@@ -4,8 +4,8 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::text::notation::{DateOrder, moment};
 use streamkeeper_types::text::time::TimestampFormat;
-use streamkeeper_types::text::written::{DateOrder, moment};
 
 use crate::codec::Decoder;
 use crate::json::{self, JsonDecoder, JsonOptions};

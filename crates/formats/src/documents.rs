@@ -6,11 +6,11 @@ use streamkeeper_types::schema::Field;
 
 use super::column::Column;
 use super::raw::{self, RawOptions};
-use crate::codec::{Decoder, Doubt, Unreadable};
+use crate::codec::{Decoder, DocumentError, ParseWarning};
 use crate::format::Format;
 
 /// Decodes documents in one format, and buffers their rows.
-pub struct Documents {
+pub struct DocumentDecoder {
     values: Values,
     /// A line end in a document means nothing.
     joins_lines: bool,
@@ -18,7 +18,7 @@ pub struct Documents {
     /// A document has to be UTF-8. Otherwise that is found out for all rows at once.
     is_checked: bool,
     scratch: Vec<u8>,
-    doubts: Vec<(Doubt, String)>,
+    doubts: Vec<(ParseWarning, String)>,
 }
 
 enum Values {
@@ -32,7 +32,7 @@ enum Values {
     Records(Box<dyn Decoder>),
 }
 
-impl Documents {
+impl DocumentDecoder {
     /// Documents with these columns, of which the projection is kept.
     pub fn new(format: &Format, columns: &[Field], projection: &[usize]) -> Self {
         let values = match format {
@@ -65,11 +65,11 @@ impl Documents {
     }
 
     /// Appends the rows of a document, all or none, and tells how many there are.
-    pub fn push(&mut self, document: &[u8]) -> Result<usize, Unreadable> {
+    pub fn push(&mut self, document: &[u8]) -> Result<usize, DocumentError> {
         match &mut self.values {
             Values::Raw { options, column, rows, .. } => {
                 if let Some(column) = column {
-                    raw::push(column, document, options).map_err(Unreadable::Malformed)?;
+                    raw::push(column, document, options).map_err(DocumentError::Malformed)?;
                 }
                 *rows += 1;
                 Ok(1)
@@ -79,7 +79,7 @@ impl Documents {
                     && let Err(error) = std::str::from_utf8(document)
                 {
                     let at = error.valid_up_to();
-                    return Err(Unreadable::Malformed(format!("byte {at} is not UTF-8")));
+                    return Err(DocumentError::Malformed(format!("byte {at} is not UTF-8")));
                 }
                 decoder.prepare(document)?;
                 let before = decoder.rows();
@@ -95,7 +95,7 @@ impl Documents {
                 let decoded = decoder.decode(document, true, document.len(), usize::MAX);
                 decoded.map_err(|error| {
                     decoder.take_back(before);
-                    Unreadable::Malformed(error.reason)
+                    DocumentError::Malformed(error.reason)
                 })?;
                 let doubts = decoder.take_doubts();
                 if !doubts.is_empty() {
@@ -126,14 +126,14 @@ impl Documents {
         }
     }
 
-    /// Whether there is something to say of the documents since the last call of [`Documents::take_doubts`].
+    /// Whether there is something to say of the documents since the last call of [`DocumentDecoder::take_doubts`].
     #[inline]
     pub fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }
 
     /// What that is, each kind once.
-    pub fn take_doubts(&mut self) -> Vec<(Doubt, String)> {
+    pub fn take_doubts(&mut self) -> Vec<(ParseWarning, String)> {
         std::mem::take(&mut self.doubts)
     }
 

@@ -64,12 +64,12 @@ pub fn columns_of(schema: &Schema) -> Vec<Option<Field>> {
 pub struct RowEncoder {
     names: Vec<String>,
     kinds: Vec<TypeKind>,
-    rows: Rows,
+    rows: RowEncoderKind,
     has_header: bool,
     is_for_excel: bool,
 }
 
-enum Rows {
+enum RowEncoderKind {
     Text(Box<dyn Encoder>),
     File(Box<ParquetEncoder>),
     Arrow(Box<IpcEncoder>),
@@ -95,30 +95,32 @@ impl RowEncoder {
                 };
                 let options =
                     CsvOptions { delimiter, scientific: false, plain_doubles: true, ..CsvOptions::default() };
-                Rows::Text(Box::new(CsvEncoder::new(options, columns).with_quoted_empty_texts()))
+                RowEncoderKind::Text(Box::new(CsvEncoder::new(options, columns).with_quoted_empty_texts()))
             }
             TextForm::Json => {
                 json::check(columns)?;
                 let options =
                     JsonOptions { plain_decimals: true, plain_doubles: true, ..JsonOptions::default() };
-                Rows::Text(Box::new(JsonEncoder::new(options, columns)))
+                RowEncoderKind::Text(Box::new(JsonEncoder::new(options, columns)))
             }
             TextForm::Parquet => {
                 let columns: Vec<Field> = columns.iter().map(spelled_column).collect();
-                Rows::File(Box::new(ParquetEncoder::new(ParquetOptions::for_all(), &columns)))
+                RowEncoderKind::File(Box::new(ParquetEncoder::new(ParquetOptions::for_all(), &columns)))
             }
-            TextForm::Arrow => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::Stream, columns))),
-            TextForm::ArrowChanges => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::Changes, columns))),
-            TextForm::ArrowFile => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
+            TextForm::Arrow => RowEncoderKind::Arrow(Box::new(IpcEncoder::new(IpcForm::Stream, columns))),
+            TextForm::ArrowChanges => {
+                RowEncoderKind::Arrow(Box::new(IpcEncoder::new(IpcForm::Changes, columns)))
+            }
+            TextForm::ArrowFile => RowEncoderKind::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
             #[cfg(not(feature = "xlsx"))]
             TextForm::Workbook => return Err(ConnectorError::invalid(crate::file::workbook::XLSX_DISABLED)),
             #[cfg(feature = "xlsx")]
             TextForm::Workbook => {
                 let encoder =
                     WorkbookEncoder::new(columns).map_err(|e| ConnectorError::invalid(e.to_string()))?;
-                Rows::Workbook(Box::new(encoder))
+                RowEncoderKind::Workbook(Box::new(encoder))
             }
-            TextForm::Changelog => Rows::Changes,
+            TextForm::Changelog => RowEncoderKind::Changes,
         };
         Ok(Self {
             names: columns.iter().map(|column| column.name.clone()).collect(),
@@ -135,8 +137,8 @@ impl RowEncoder {
     /// When the names cannot be written.
     pub fn begin(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         match &mut self.rows {
-            Rows::File(file) => return file.begin_file(),
-            Rows::Arrow(stream) => return stream.begin(out),
+            RowEncoderKind::File(file) => return file.begin_file(),
+            RowEncoderKind::Arrow(stream) => return stream.begin(out),
             _ => {}
         }
         if !self.has_header {
@@ -150,7 +152,7 @@ impl RowEncoder {
         let names = self.names.iter().map(|name| Arc::new(StringArray::from(vec![name.as_str()])) as _);
         let names = RecordBatch::try_new(Arc::new(Schema::new(fields)), names.collect())?;
         match &mut self.rows {
-            Rows::Text(encoder) => encoder.encode(&names, out),
+            RowEncoderKind::Text(encoder) => encoder.encode(&names, out),
             _ => Ok(()),
         }
     }
@@ -160,7 +162,7 @@ impl RowEncoder {
     /// # Errors
     /// When a value has no text form.
     pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
-        if let Rows::Arrow(stream) = &mut self.rows {
+        if let RowEncoderKind::Arrow(stream) = &mut self.rows {
             return stream.encode(batch, out);
         }
         let mut batch = spelled(batch.clone(), &self.kinds)?;
@@ -168,12 +170,12 @@ impl RowEncoder {
             batch = with_commas(&batch)?;
         }
         match &mut self.rows {
-            Rows::Text(encoder) => encoder.encode(&batch, out),
-            Rows::File(file) => file.encode(&batch, out),
-            Rows::Arrow(stream) => stream.encode(&batch, out),
+            RowEncoderKind::Text(encoder) => encoder.encode(&batch, out),
+            RowEncoderKind::File(file) => file.encode(&batch, out),
+            RowEncoderKind::Arrow(stream) => stream.encode(&batch, out),
             #[cfg(feature = "xlsx")]
-            Rows::Workbook(book) => book.add(&batch),
-            Rows::Changes => print_batch(&batch, self.kinds.len(), b"", out),
+            RowEncoderKind::Workbook(book) => book.add(&batch),
+            RowEncoderKind::Changes => print_batch(&batch, self.kinds.len(), b"", out),
         }
     }
 
@@ -183,11 +185,11 @@ impl RowEncoder {
     /// When a value could not be written.
     pub fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
         match &mut self.rows {
-            Rows::File(file) => file.end_file(out),
-            Rows::Arrow(stream) => stream.end_file(out),
+            RowEncoderKind::File(file) => file.end_file(out),
+            RowEncoderKind::Arrow(stream) => stream.end_file(out),
             #[cfg(feature = "xlsx")]
-            Rows::Workbook(book) => book.finish(out),
-            Rows::Text(_) | Rows::Changes => Ok(()),
+            RowEncoderKind::Workbook(book) => book.finish(out),
+            RowEncoderKind::Text(_) | RowEncoderKind::Changes => Ok(()),
         }
     }
 }

@@ -5,10 +5,10 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
-use streamkeeper_types::text::written::Written;
+use streamkeeper_types::text::notation::Notation;
 
 use crate::codec::{Decoder, Encoder};
-use crate::declared::Declared;
+use crate::declared::OptionSpec;
 use crate::file::content::Content;
 use crate::ipc::{IpcEncoder, IpcForm};
 use crate::options::Options;
@@ -32,7 +32,7 @@ pub enum Format {
 pub struct NamedFormat {
     pub name: &'static str,
     /// By what follows the format's name and a dot.
-    pub options: &'static [&'static [Declared]],
+    pub options: &'static [&'static [OptionSpec]],
     create: fn(&'static str, &Options<'_>) -> Result<Format, ConnectorError>,
 }
 
@@ -93,7 +93,7 @@ const fn log(name: &'static str) -> NamedFormat {
     NamedFormat { name, options: &[log::OPTIONS], create }
 }
 
-const fn change_log(name: &'static str, options: &'static [&'static [Declared]]) -> NamedFormat {
+const fn change_log(name: &'static str, options: &'static [&'static [OptionSpec]]) -> NamedFormat {
     let create =
         |name, options: &Options<'_>| Ok(Format::Changes(json::ChangeOptions::from_options(name, options)?));
     NamedFormat { name, options, create }
@@ -190,7 +190,7 @@ impl Format {
                 "a table with 'csv.columns-by-name', 'csv.charset' or 'csv.sheet'".to_owned()
             }
             Self::Csv(options)
-                if options.written != Written::default() || !options.other_decimal.is_empty() =>
+                if options.written != Notation::default() || !options.other_decimal.is_empty() =>
             {
                 "a table with 'csv.decimal-separator' or 'csv.date-order'".to_owned()
             }

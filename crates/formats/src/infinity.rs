@@ -8,12 +8,12 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::text::time::{days_from_civil, parse_time, to_epoch};
 
 use super::column::Column;
-use crate::declared::{Declared, choice};
+use crate::declared::{OptionSpec, choice};
 use crate::options::Options;
 
 const OPTION: &str = "scan.infinity.mode";
 
-pub const INFINITY: Declared = choice(
+pub const INFINITY: OptionSpec = choice(
     OPTION,
     &["LIMIT", "NULL", "FAIL"],
     "`infinity`, `-infinity` and times outside the column type's range are clamped to that range \
@@ -27,7 +27,7 @@ const LAST_DAY: i64 = 2_932_896;
 
 /// How to handle a time outside the column type's range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Infinity {
+pub enum InfinityMode {
     /// The last or the first one that it holds.
     #[default]
     Limit,
@@ -37,7 +37,7 @@ pub enum Infinity {
 
 /// A parsed time, which may be infinite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Read {
+enum ParsedTime {
     /// Days since 1970, and nanoseconds of the day.
     Time(i64, i64),
     /// Later than all others.
@@ -46,7 +46,7 @@ enum Read {
     First,
 }
 
-impl Infinity {
+impl InfinityMode {
     pub fn of(options: &Options<'_>) -> Result<Self, ConnectorError> {
         match options.get(OPTION).map(str::to_ascii_uppercase).as_deref() {
             None | Some("LIMIT") => Ok(Self::Limit),
@@ -64,18 +64,23 @@ impl Infinity {
         }
         let Some(read) = read(text) else { return false };
         let value = match (&*column, read) {
-            (Column::Date(_), Read::Time(days, _)) => Some(days).filter(|days| i32::try_from(*days).is_ok()),
-            (Column::Timestamp { per_second, .. }, Read::Time(days, nanos)) => {
+            (Column::Date(_), ParsedTime::Time(days, _)) => {
+                Some(days).filter(|days| i32::try_from(*days).is_ok())
+            }
+            (Column::Timestamp { per_second, .. }, ParsedTime::Time(days, nanos)) => {
                 to_epoch(days, nanos, *per_second)
             }
-            (Column::Date(_) | Column::Time(_) | Column::Timestamp { .. }, Read::First | Read::Last) => None,
+            (
+                Column::Date(_) | Column::Time(_) | Column::Timestamp { .. },
+                ParsedTime::First | ParsedTime::Last,
+            ) => None,
             _ => return false,
         };
         let value = match value {
             Some(value) => Some(value),
             None if self == Self::Fail => return false,
             None => {
-                let is_last = read == Read::Last || matches!(read, Read::Time(1.., _));
+                let is_last = read == ParsedTime::Last || matches!(read, ParsedTime::Time(1.., _));
                 let becomes = match (self, is_last) {
                     (Self::Null, _) => "NULL",
                     (_, true) => "the maximum of its type",
@@ -126,13 +131,13 @@ fn limit(column: &Column, is_last: bool) -> i64 {
 }
 
 /// Reads what PostgreSQL writes: `infinity`, `24:00:00`, `12345-01-01 00:00:00`, `0044-03-15 BC`; with a zone that is UTC, or without.
-fn read(text: &[u8]) -> Option<Read> {
+fn read(text: &[u8]) -> Option<ParsedTime> {
     let text = text.strip_suffix(b"Z").unwrap_or(text);
     let (text, is_before_christ) = text.strip_suffix(b" BC").map_or((text, false), |text| (text, true));
     let text = text.strip_suffix(b"+00").unwrap_or(text);
     match text {
-        b"infinity" | b"24:00:00" => return Some(Read::Last),
-        b"-infinity" => return Some(Read::First),
+        b"infinity" | b"24:00:00" => return Some(ParsedTime::Last),
+        b"-infinity" => return Some(ParsedTime::First),
         _ => {}
     }
     let (date, nanos) = match text.iter().position(|byte| *byte == b' ') {
@@ -150,7 +155,7 @@ fn read(text: &[u8]) -> Option<Read> {
     }
     // The year before the first is year 0.
     let year = if is_before_christ { 1 - year } else { year };
-    Some(Read::Time(days_from_civil(year, month as u32, day as u32), nanos))
+    Some(ParsedTime::Time(days_from_civil(year, month as u32, day as u32), nanos))
 }
 
 #[cfg(test)]
@@ -161,13 +166,13 @@ mod tests {
 
     #[test]
     fn texts_are_read_as_postgresql_writes_them() {
-        assert_eq!(read(b"infinityZ"), Some(Read::Last));
-        assert_eq!(read(b"-infinity"), Some(Read::First));
-        assert_eq!(read(b"0001-01-01"), Some(Read::Time(FIRST_DAY, 0)));
-        assert_eq!(read(b"9999-12-31 00:00:01+00"), Some(Read::Time(LAST_DAY, 1_000_000_000)));
-        assert_eq!(read(b"10000-01-01 00:00:00Z"), Some(Read::Time(LAST_DAY + 1, 0)));
-        assert_eq!(read(b"0001-12-31 00:00:00+00 BC"), Some(Read::Time(FIRST_DAY - 1, 0)));
-        assert_eq!(read(b"0005-02-29 BC"), Some(Read::Time(days_from_civil(-4, 2, 29), 0)));
+        assert_eq!(read(b"infinityZ"), Some(ParsedTime::Last));
+        assert_eq!(read(b"-infinity"), Some(ParsedTime::First));
+        assert_eq!(read(b"0001-01-01"), Some(ParsedTime::Time(FIRST_DAY, 0)));
+        assert_eq!(read(b"9999-12-31 00:00:01+00"), Some(ParsedTime::Time(LAST_DAY, 1_000_000_000)));
+        assert_eq!(read(b"10000-01-01 00:00:00Z"), Some(ParsedTime::Time(LAST_DAY + 1, 0)));
+        assert_eq!(read(b"0001-12-31 00:00:00+00 BC"), Some(ParsedTime::Time(FIRST_DAY - 1, 0)));
+        assert_eq!(read(b"0005-02-29 BC"), Some(ParsedTime::Time(days_from_civil(-4, 2, 29), 0)));
         for other in [&b"0000-00-00"[..], b"2024-13-01", b"today", b"", b"2024-01-01 x"] {
             assert_eq!(read(other), None, "{}", String::from_utf8_lossy(other));
         }
@@ -176,16 +181,16 @@ mod tests {
     #[test]
     fn amounts_of_money_are_numbers() {
         let mut column = Column::new(&TypeKind::Decimal { precision: 10, scale: 2 }.into());
-        assert!(Infinity::Fail.push(&mut column, "c", b"-$1,234.50"));
-        assert!(Infinity::Fail.push(&mut column, "c", b"$0.05"));
-        assert!(!Infinity::Limit.push(&mut column, "c", b"1.234,50 \xe2\x82\xac"));
+        assert!(InfinityMode::Fail.push(&mut column, "c", b"-$1,234.50"));
+        assert!(InfinityMode::Fail.push(&mut column, "c", b"$0.05"));
+        assert!(!InfinityMode::Limit.push(&mut column, "c", b"1.234,50 \xe2\x82\xac"));
         let Column::Decimal { values, .. } = column else { panic!("it is one") };
         assert_eq!(values.values, [-123_450, 5]);
     }
 
     #[test]
     fn what_a_type_does_not_hold_becomes_its_limit_or_null_or_is_an_error() {
-        let read = |kind: TypeKind, infinity: Infinity, text: &[u8]| {
+        let read = |kind: TypeKind, infinity: InfinityMode, text: &[u8]| {
             let mut column = Column::new(&kind.into());
             infinity.push(&mut column, "c", text).then(|| match &column {
                 Column::Date(days) if !days.ends_with_null() => i64::from(days.values[0]),
@@ -194,7 +199,7 @@ mod tests {
                 _ => -1,
             })
         };
-        use Infinity::{Fail, Limit, Null};
+        use InfinityMode::{Fail, Limit, Null};
         assert_eq!(read(TypeKind::Date, Limit, b"infinity"), Some(LAST_DAY));
         assert_eq!(read(TypeKind::Date, Limit, b"-infinity"), Some(FIRST_DAY));
         assert_eq!(read(TypeKind::Date, Null, b"infinity"), Some(-1));

@@ -4,10 +4,10 @@
 use streamkeeper_text::{Charset, CharsetReader};
 
 use super::column::{Bytes, Column};
-use crate::codec::{Doubt, Doubts, RecordError};
+use crate::codec::{ParseWarning, ParseWarnings, RecordError};
 
 /// Makes Unicode of such values, each by itself. For tables that nobody has declared.
-pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mut Doubts) {
+pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mut ParseWarnings) {
     let Column::Text(texts) = column else { return };
     if std::str::from_utf8(&texts.values).is_ok() {
         return;
@@ -29,14 +29,14 @@ pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mu
         let _ = std::io::Read::read_to_end(&mut CharsetReader::new(value, charset), &mut text);
         out.extend_from_slice(&text);
     });
-    if !doubts.known.contains(&Doubt::Charset) {
-        doubts.known.push(Doubt::Charset);
+    if !doubts.known.contains(&ParseWarning::Charset) {
+        doubts.known.push(ParseWarning::Charset);
         let reason = format!(
             "some strings are not Unicode and are read as {}; select another encoding with /*+ \
              OPTIONS('csv.charset' = '…') */, or 'raw.charset' for lines",
             charset.name()
         );
-        doubts.new.push((Doubt::Charset, RecordError { offset: 0, end: 0, reason }));
+        doubts.new.push((ParseWarning::Charset, RecordError { offset: 0, end: 0, reason }));
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
             .iter()
             .for_each(|text| texts.push(text));
         column.push_null();
-        let (mut known, mut doubts) = (None, Doubts::default());
+        let (mut known, mut doubts) = (None, ParseWarnings::default());
         mend(&mut column, &mut known, &mut doubts);
         let array = column.finish().unwrap();
         let values: Vec<_> = array.as_string::<i32>().iter().collect();

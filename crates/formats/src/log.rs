@@ -7,14 +7,14 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
-use streamkeeper_types::text::written::{DateOrder, moment};
+use streamkeeper_types::text::notation::{DateOrder, moment};
 
 use super::column::Column;
 use crate::codec::{Decoder, RecordError, projected_schema};
-use crate::declared::{Declared, flag};
+use crate::declared::{OptionSpec, flag};
 use crate::options::Options;
 
-pub(crate) const OPTIONS: &[Declared] =
+pub(crate) const OPTIONS: &[OptionSpec] =
     &[flag("ignore-parse-errors", "false", "skips lines that do not match the format")];
 
 /// The columns of a web server's access log.

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::config::parse_memory_size;
 use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_types::ConnectorError;
 
-use crate::declared::{Declared, Kind};
+use crate::declared::{Kind, OptionSpec};
 use crate::warnings::Warnings;
 
 /// Reads options, and tracks the names that were read, so that unknown options can be rejected.
@@ -22,7 +22,7 @@ pub struct Options<'a> {
     given: &'a BTreeMap<String, String>,
     /// What stands before each name.
     prefix: String,
-    known: Rc<RefCell<Known>>,
+    known: Rc<RefCell<KnownOptions>>,
     warnings: Warnings,
     /// What relative paths are relative to.
     base_dir: &'a Path,
@@ -31,13 +31,13 @@ pub struct Options<'a> {
 /// How a statement uses a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Use {
+pub enum TableUsage {
     Scan,
     Lookup,
     Sink,
 }
 
-impl Use {
+impl TableUsage {
     /// Whether an option can matter to it, by how its name begins.
     fn concerns(self, name: &str) -> bool {
         match name.split('.').next() {
@@ -50,16 +50,16 @@ impl Use {
 }
 
 #[derive(Default)]
-struct Known {
+struct KnownOptions {
     /// The names that were asked for.
     asked: BTreeSet<String>,
     /// Those that exist, with what stands before them here.
-    declared: Vec<(String, &'static [Declared])>,
+    declared: Vec<(String, &'static [OptionSpec])>,
 }
 
-impl Known {
-    fn is_declared(&self, name: &str, is: fn(&Declared, &str) -> bool) -> bool {
-        let is_in = |(begin, list): &(String, &[Declared])| {
+impl KnownOptions {
+    fn is_declared(&self, name: &str, is: fn(&OptionSpec, &str) -> bool) -> bool {
+        let is_in = |(begin, list): &(String, &[OptionSpec])| {
             name.strip_prefix(begin.as_str()).is_some_and(|rest| list.iter().any(|option| is(option, rest)))
         };
         self.declared.iter().any(is_in)
@@ -122,7 +122,7 @@ impl<'a> Options<'a> {
 
     /// Says which options change nothing, of those that are for what is done with the table.
     #[doc(hidden)]
-    pub fn warn_of_ignored(&self, using: Use) {
+    pub fn warn_of_ignored(&self, using: TableUsage) {
         let known = self.known.borrow();
         let is_ignored = |(name, value): &(&String, &String)| {
             let mut declared = known.declared.iter().filter_map(|(begin, list)| {
@@ -130,7 +130,7 @@ impl<'a> Options<'a> {
                 // What has a name of its own comes before what begins as many do.
                 list.iter().filter(|option| option.is(rest)).min_by_key(|option| option.name != rest)
             });
-            let is_told = |option: &Declared| {
+            let is_told = |option: &OptionSpec| {
                 option.kind == Kind::Ignored && !option.default.eq_ignore_ascii_case(value)
             };
             using.concerns(name) && declared.next().is_some_and(is_told)
@@ -142,7 +142,7 @@ impl<'a> Options<'a> {
 
     /// Says which options there are, whoever reads them: those of the other direction are no mistake. Each has `begin` before its name.
     #[doc(hidden)]
-    pub fn declare(&self, begin: &str, lists: &'static [&'static [Declared]]) {
+    pub fn declare(&self, begin: &str, lists: &'static [&'static [OptionSpec]]) {
         let begin = format!("{}{begin}", self.prefix);
         self.known.borrow_mut().declared.extend(lists.iter().map(|list| (begin.clone(), *list)));
     }
@@ -292,10 +292,11 @@ impl<'a> Options<'a> {
     pub fn finish(&self) -> Result<(), ConnectorError> {
         let known = self.known.borrow();
         debug_assert!(
-            known.declared.is_empty() || known.asked.iter().all(|name| known.is_declared(name, Declared::is)),
+            known.declared.is_empty()
+                || known.asked.iter().all(|name| known.is_declared(name, OptionSpec::is)),
             "'{}' reads options that it does not declare: {:?}",
             self.connector,
-            known.asked.iter().filter(|name| !known.is_declared(name, Declared::is)).collect::<Vec<_>>()
+            known.asked.iter().filter(|name| !known.is_declared(name, OptionSpec::is)).collect::<Vec<_>>()
         );
         let unknown: Vec<&str> =
             self.given.keys().map(String::as_str).filter(|name| !known.knows(name)).collect();
@@ -357,7 +358,7 @@ mod tests {
 
     #[test]
     fn options_that_change_nothing_are_told_to_whom_they_could_matter() {
-        const OPTIONS: &[Declared] = &[
+        const OPTIONS: &[OptionSpec] = &[
             text("*", "", ""),
             ignored("sink.parallelism"),
             ignored("scan.parallelism"),
@@ -374,12 +375,12 @@ mod tests {
             warnings.take().join("; ")
         };
         let both = [("sink.parallelism", "1"), ("scan.parallelism", "1"), ("fetch-size", "9"), ("a", "b")];
-        assert_eq!(told(&both, Use::Sink), "table `t`: 'sink.parallelism' changes nothing here");
-        assert_eq!(told(&both, Use::Scan), "table `t`: 'scan.parallelism' changes nothing here");
-        assert_eq!(told(&both, Use::Lookup), "");
-        assert_eq!(told(&[("mode", "full")], Use::Lookup), "");
-        assert_eq!(told(&[("mode", "NONE")], Use::Lookup), "table `t`: 'mode' changes nothing here");
-        assert_eq!(told(&[("x.y", "")], Use::Scan), "table `t`: 'x.y' changes nothing here");
+        assert_eq!(told(&both, TableUsage::Sink), "table `t`: 'sink.parallelism' changes nothing here");
+        assert_eq!(told(&both, TableUsage::Scan), "table `t`: 'scan.parallelism' changes nothing here");
+        assert_eq!(told(&both, TableUsage::Lookup), "");
+        assert_eq!(told(&[("mode", "full")], TableUsage::Lookup), "");
+        assert_eq!(told(&[("mode", "NONE")], TableUsage::Lookup), "table `t`: 'mode' changes nothing here");
+        assert_eq!(told(&[("x.y", "")], TableUsage::Scan), "table `t`: 'x.y' changes nothing here");
     }
 
     #[test]

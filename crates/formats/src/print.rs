@@ -13,7 +13,7 @@ use streamkeeper_types::text::interval;
 use streamkeeper_types::text::number::{write_decimal_java, write_f32, write_f64, write_i64};
 use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
 
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 
 /// Arrow has intervals as numbers and bitmaps as bytes: here they become texts.
 pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
@@ -101,18 +101,18 @@ pub fn cell_texts(array: &ArrayRef) -> OperatorResult<Vec<Option<String>>> {
 }
 
 /// Appends a value as `Row.toString` of Flink prints it.
-fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
+fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
     match cells {
-        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
-        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::BigInt(c) => write_i64(c.value(row), out),
-        Cells::Float(c) => write_f32(c.value(row), out),
-        Cells::Double(c) => write_f64(c.value(row), out),
-        Cells::Decimal(c, scale) => write_decimal_java(c.value(row), *scale, out),
-        Cells::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
-        Cells::Binary(c) => {
+        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Float(c) => write_f32(c.value(row), out),
+        TypedArray::Double(c) => write_f64(c.value(row), out),
+        TypedArray::Decimal(c, scale) => write_decimal_java(c.value(row), *scale, out),
+        TypedArray::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
+        TypedArray::Binary(c) => {
             out.push(b'[');
             for (i, byte) in c.value(row).iter().enumerate() {
                 if i > 0 {
@@ -122,9 +122,9 @@ fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
             }
             out.push(b']');
         }
-        Cells::Date(c) => write_date(i64::from(c.value(row)), out),
-        Cells::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
-        Cells::Timestamp(values, per_second, zoned) => {
+        TypedArray::Date(c) => write_date(i64::from(c.value(row)), out),
+        TypedArray::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
+        TypedArray::Timestamp(values, per_second, zoned) => {
             let (days, nanos) = from_epoch(values[row], *per_second);
             write_date(days, out);
             out.push(b'T');
@@ -134,7 +134,7 @@ fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
                 out.push(b'Z');
             }
         }
-        Cells::List(list, items) => {
+        TypedArray::List(list, items) => {
             let offsets = list.value_offsets();
             out.push(b'[');
             for (i, at) in (offsets[row] as usize..offsets[row + 1] as usize).enumerate() {
@@ -145,7 +145,7 @@ fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
             }
             out.push(b']');
         }
-        Cells::Map(map, keys, values) => {
+        TypedArray::Map(map, keys, values) => {
             let offsets = map.value_offsets();
             out.push(b'{');
             for (i, at) in hash_order(map, keys, offsets[row] as usize..offsets[row + 1] as usize).enumerate()
@@ -159,17 +159,17 @@ fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
             }
             out.push(b'}');
         }
-        Cells::Row(_, fields) => {
+        TypedArray::Row(_, fields) => {
             out.extend_from_slice(b"+I");
             write_row(fields, row, out);
         }
-        Cells::Null => out.extend_from_slice(b"null"),
+        TypedArray::Null => out.extend_from_slice(b"null"),
     }
 }
 
 /// The entries of a map in the order in which a `java.util.HashMap` is read, which is what Flink prints. Of other keys than texts, numbers
 /// and booleans they stay as they are.
-fn hash_order(map: &MapArray, keys: &Cells<'_>, entries: Range<usize>) -> impl Iterator<Item = usize> {
+fn hash_order(map: &MapArray, keys: &TypedArray<'_>, entries: Range<usize>) -> impl Iterator<Item = usize> {
     let mut buckets = 16_u32;
     while entries.len() as u64 * 4 > u64::from(buckets) * 3 {
         buckets *= 2;
@@ -178,15 +178,15 @@ fn hash_order(map: &MapArray, keys: &Cells<'_>, entries: Range<usize>) -> impl I
     entries.sort_by_key(|at| {
         let hash = match keys {
             _ if map.keys().is_null(*at) => 0,
-            Cells::Text(keys) => {
+            TypedArray::Text(keys) => {
                 let units = keys.value(*at).encode_utf16();
                 units.fold(0_u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(u32::from(unit)))
             }
-            Cells::TinyInt(keys) => i32::from(keys.value(*at)) as u32,
-            Cells::SmallInt(keys) => i32::from(keys.value(*at)) as u32,
-            Cells::Int(keys) => keys.value(*at) as u32,
-            Cells::BigInt(keys) => (keys.value(*at) ^ (keys.value(*at) >> 32)) as u32,
-            Cells::Boolean(keys) => {
+            TypedArray::TinyInt(keys) => i32::from(keys.value(*at)) as u32,
+            TypedArray::SmallInt(keys) => i32::from(keys.value(*at)) as u32,
+            TypedArray::Int(keys) => keys.value(*at) as u32,
+            TypedArray::BigInt(keys) => (keys.value(*at) ^ (keys.value(*at) >> 32)) as u32,
+            TypedArray::Boolean(keys) => {
                 if keys.value(*at) {
                     1231
                 } else {
@@ -200,8 +200,8 @@ fn hash_order(map: &MapArray, keys: &Cells<'_>, entries: Range<usize>) -> impl I
     entries.into_iter()
 }
 
-fn write_nullable(array: &dyn Array, cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
-    if matches!(cells, Cells::Null) || array.is_null(row) {
+fn write_nullable(array: &dyn Array, cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
+    if matches!(cells, TypedArray::Null) || array.is_null(row) {
         out.extend_from_slice(b"null");
     } else {
         write_value(cells, row, out);

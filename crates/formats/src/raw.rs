@@ -14,11 +14,11 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::column::Column;
 use super::late_charset::mend;
-use crate::codec::{Decoder, Doubt, Doubts, Encoder, RecordError, projected_schema};
-use crate::declared::{Declared, choice, text};
+use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
+use crate::declared::{OptionSpec, choice, text};
 use crate::options::Options;
 
-pub(crate) const OPTIONS: &[Declared] = &[
+pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(
         "charset",
         "`UTF-8`",
@@ -129,7 +129,7 @@ pub(crate) struct RawDecoder {
     exact: bool,
     /// That of lines which are no Unicode, once there was one.
     charset: Option<Charset>,
-    doubts: Doubts,
+    doubts: ParseWarnings,
     column: Option<Column>,
     copies: usize,
     schema: SchemaRef,
@@ -142,7 +142,7 @@ impl RawDecoder {
         Self {
             exact: options.exact,
             charset: None,
-            doubts: Doubts::default(),
+            doubts: ParseWarnings::default(),
             column,
             copies: projection.len(),
             schema: projected_schema(columns, projection),
@@ -199,7 +199,7 @@ impl Decoder for RawDecoder {
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
     }
 
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         std::mem::take(&mut self.doubts.new)
     }
 

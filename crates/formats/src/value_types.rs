@@ -5,9 +5,9 @@
 //! neither numbers nor dates.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::text::notation::{self, DateOrder, Notation, Unit};
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::{TimestampFormat, parse_date, parse_timestamp, write_date};
-use streamkeeper_types::text::written::{self, DateOrder, Unit, Written};
 
 use crate::column::Column;
 
@@ -32,7 +32,7 @@ const MAX_PRECISION: usize = 38;
 
 /// Where a value occurs. JSON distinguishes numbers from strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum ValueContext {
     /// A field of a CSV record may be of any type.
     Csv,
     /// A JSON string may be a date or a time.
@@ -52,7 +52,7 @@ pub(crate) enum Times {
 
 /// The types that are consistent with all values of a column so far.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct TypeCandidates {
     types: Types,
     /// The same if times are read in any form.
     any_form: Types,
@@ -65,7 +65,7 @@ pub(crate) struct Seen {
     fraction: usize,
 }
 
-impl Default for Seen {
+impl Default for TypeCandidates {
     fn default() -> Self {
         Self {
             types: Types::MAX,
@@ -79,11 +79,12 @@ impl Default for Seen {
     }
 }
 
-impl Seen {
-    pub(crate) fn add(&mut self, text: &[u8], place: Place) {
+impl TypeCandidates {
+    pub(crate) fn add(&mut self, text: &[u8], place: ValueContext) {
         self.any = true;
         if self.any_form != 0 {
-            let found = if place == Place::JsonString { written_time(text, DateOrder::Ymd) } else { None };
+            let found =
+                if place == ValueContext::JsonString { written_time(text, DateOrder::Ymd) } else { None };
             let found = found.unwrap_or_default();
             self.any_form &= found.types;
             self.fraction = self.fraction.max(found.fraction);
@@ -94,26 +95,26 @@ impl Seen {
         let found = types_of(text);
         self.types &= found.types
             & match place {
-                Place::Csv => !(ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ),
-                Place::JsonString => !(BOOLEAN | BIGINT | DOUBLE | DECIMAL),
-                Place::JsonNumber => BIGINT | DOUBLE | DECIMAL,
+                ValueContext::Csv => !(ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ),
+                ValueContext::JsonString => !(BOOLEAN | BIGINT | DOUBLE | DECIMAL),
+                ValueContext::JsonNumber => BIGINT | DOUBLE | DECIMAL,
             };
         self.measure(&found);
     }
 
-    fn measure(&mut self, found: &Found) {
+    fn measure(&mut self, found: &ValueTypes) {
         self.whole = self.whole.max(found.whole);
         self.scale = self.scale.max(found.scale);
         self.fraction = self.fraction.max(found.fraction);
     }
 
     /// The same for a field of CSV whose numbers and dates are written so; `plain` is a buffer.
-    pub(crate) fn add_written(&mut self, text: &[u8], written: Written, plain: &mut Vec<u8>) {
-        if self.types == 0 || written.decimal.is_some() && written::is_dash(text) {
+    pub(crate) fn add_written(&mut self, text: &[u8], written: Notation, plain: &mut Vec<u8>) {
+        if self.types == 0 || written.decimal.is_some() && notation::is_dash(text) {
             return;
         }
         let found = written_types(text, written, plain);
-        let Some((found, unit)) = found else { return self.add(text, Place::Csv) };
+        let Some((found, unit)) = found else { return self.add(text, ValueContext::Csv) };
         self.any = true;
         self.types &= found.types;
         if *self.unit.get_or_insert(unit) != unit {
@@ -180,7 +181,7 @@ impl Seen {
     }
 
     /// Whether a text has one of the types that the others have in common.
-    pub(crate) fn takes(&self, text: &[u8], written: Written) -> bool {
+    pub(crate) fn takes(&self, text: &[u8], written: Notation) -> bool {
         let found =
             written_types(text, written, &mut Vec::new()).map_or_else(|| types_of(text), |(found, _)| found);
         found.types & self.types != 0
@@ -193,7 +194,7 @@ impl Seen {
 }
 
 #[derive(Default)]
-struct Found {
+struct ValueTypes {
     types: Types,
     whole: usize,
     scale: usize,
@@ -201,24 +202,24 @@ struct Found {
 }
 
 /// What a field of CSV is, if its numbers and dates are written so; `None`: it is neither, or in the usual form.
-fn written_types(text: &[u8], written: Written, plain: &mut Vec<u8>) -> Option<(Found, Unit)> {
+fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<(ValueTypes, Unit)> {
     if let Some(decimal) = written.decimal {
         plain.clear();
-        if let Some(unit) = written::number(text, decimal, plain) {
+        if let Some(unit) = notation::number(text, decimal, plain) {
             return Some((types_of(plain), unit));
         }
         // A number with the other separator would be read as another one, or not at all.
         let is_number = types_of(text).types & (BIGINT | DOUBLE | DECIMAL) != 0;
         if is_number {
-            return Some((Found::default(), None));
+            return Some((ValueTypes::default(), None));
         }
     }
     Some((written_time(text, written.dates?)?, None))
 }
 
 /// A date, which is also the midnight that begins it, or a time.
-fn written_time(text: &[u8], order: DateOrder) -> Option<Found> {
-    let (_, nanos, is_zoned) = written::moment(text, order)?;
+fn written_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
+    let (_, nanos, is_zoned) = notation::moment(text, order)?;
     let mut fraction = nanos.unwrap_or(0) % 1_000_000_000;
     let mut digits = if fraction == 0 { 0 } else { 9 };
     while fraction != 0 && fraction % 10 == 0 {
@@ -229,15 +230,15 @@ fn written_time(text: &[u8], order: DateOrder) -> Option<Found> {
         (_, false) => TIMESTAMP,
         (_, true) => TIMESTAMP_LTZ,
     };
-    Some(Found { types, fraction: digits, ..Found::default() })
+    Some(ValueTypes { types, fraction: digits, ..ValueTypes::default() })
 }
 
-fn types_of(text: &[u8]) -> Found {
+fn types_of(text: &[u8]) -> ValueTypes {
     let trimmed = trim(text);
     let found = match trimmed.first() {
         Some(b'0'..=b'9' | b'-' | b'.') => number(trimmed).or_else(|| time(text)),
         Some(b't' | b'T' | b'f' | b'F') => {
-            is_boolean(trimmed).then(|| Found { types: BOOLEAN, ..Found::default() })
+            is_boolean(trimmed).then(|| ValueTypes { types: BOOLEAN, ..ValueTypes::default() })
         }
         _ => None,
     };
@@ -253,7 +254,7 @@ fn is_boolean(text: &[u8]) -> bool {
     text.eq_ignore_ascii_case(b"true") || text.eq_ignore_ascii_case(b"false")
 }
 
-fn number(text: &[u8]) -> Option<Found> {
+fn number(text: &[u8]) -> Option<ValueTypes> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let whole = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if whole > 1 && digits[0] == b'0' {
@@ -262,7 +263,7 @@ fn number(text: &[u8]) -> Option<Found> {
     if whole == digits.len() && whole == 0 {
         return None;
     }
-    let found = |types, scale| Some(Found { types, whole, scale, fraction: 0 });
+    let found = |types, scale| Some(ValueTypes { types, whole, scale, fraction: 0 });
     let text = std::str::from_utf8(text).ok()?;
     match &digits[whole..] {
         [] if text == "-0" => found(DOUBLE, 0),
@@ -300,10 +301,10 @@ fn is_date(text: &[u8]) -> bool {
     })
 }
 
-fn time(text: &[u8]) -> Option<Found> {
+fn time(text: &[u8]) -> Option<ValueTypes> {
     let date = text.get(..10).filter(|date| is_date(date))?;
     if date.len() == text.len() {
-        return Some(Found { types: DATE, ..Found::default() });
+        return Some(ValueTypes { types: DATE, ..ValueTypes::default() });
     }
     let (format, zoned) = (
         if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql },
@@ -318,7 +319,11 @@ fn time(text: &[u8]) -> Option<Found> {
         (TimestampFormat::Iso8601, false) => ISO_TIMESTAMP,
         (TimestampFormat::Iso8601, true) => ISO_TIMESTAMP_LTZ,
     };
-    Some(Found { types, fraction: fraction - usize::from(zoned && fraction > 0), ..Found::default() })
+    Some(ValueTypes {
+        types,
+        fraction: fraction - usize::from(zoned && fraction > 0),
+        ..ValueTypes::default()
+    })
 }
 
 /// Whether a column of an inferred type holds this text without loss. The formats themselves are more generous, as Flink's are: `yes` is
@@ -347,8 +352,8 @@ mod tests {
     use super::*;
 
     fn csv(texts: &[&str]) -> String {
-        let mut seen = Seen::default();
-        texts.iter().for_each(|text| seen.add(text.as_bytes(), Place::Csv));
+        let mut seen = TypeCandidates::default();
+        texts.iter().for_each(|text| seen.add(text.as_bytes(), ValueContext::Csv));
         seen.data_type(TimestampFormat::Sql).to_string()
     }
 
@@ -387,9 +392,9 @@ mod tests {
 
     #[test]
     fn numbers_and_dates_as_people_write_them_have_types_too() {
-        let german = Written { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
+        let german = Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
         let of = |texts: &[&str]| {
-            let (mut seen, mut plain) = (Seen::default(), Vec::new());
+            let (mut seen, mut plain) = (TypeCandidates::default(), Vec::new());
             texts.iter().for_each(|text| seen.add_written(text.as_bytes(), german, &mut plain));
             seen.data_type(TimestampFormat::Sql).to_string()
         };
@@ -413,7 +418,7 @@ mod tests {
     #[test]
     fn json_says_itself_what_is_a_number() {
         let of = |text: &str, place| {
-            let mut seen = Seen::default();
+            let mut seen = TypeCandidates::default();
             seen.add(text.as_bytes(), place);
             let [_, iso, any] = seen.times();
             let times = match (iso, any) {
@@ -423,10 +428,10 @@ mod tests {
             };
             seen.json_type(times).to_string()
         };
-        assert_eq!(of("12", Place::JsonNumber), "BIGINT");
-        assert_eq!(of("12", Place::JsonString), "STRING");
-        assert_eq!(of("2024-01-01T10:00:00Z", Place::JsonString), "TIMESTAMP_LTZ(3)");
-        assert_eq!(of("2024-01-01T10:00:00+02:00", Place::JsonString), "TIMESTAMP_LTZ(3)");
-        assert_eq!(of("2024-01-01", Place::JsonString), "DATE");
+        assert_eq!(of("12", ValueContext::JsonNumber), "BIGINT");
+        assert_eq!(of("12", ValueContext::JsonString), "STRING");
+        assert_eq!(of("2024-01-01T10:00:00Z", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(of("2024-01-01T10:00:00+02:00", ValueContext::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(of("2024-01-01", ValueContext::JsonString), "DATE");
     }
 }

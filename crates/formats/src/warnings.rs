@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A set of planning warnings. Clones share it, and duplicates are dropped.
 #[derive(Debug, Clone, Default)]
-pub struct Warnings(Arc<Mutex<Found>>);
+pub struct Warnings(Arc<Mutex<WarningSet>>);
 
 #[derive(Debug, Default)]
-struct Found {
+struct WarningSet {
     /// The options that change nothing, by table.
     ignored: BTreeMap<String, BTreeSet<String>>,
     others: BTreeSet<String>,
@@ -27,7 +27,7 @@ impl Warnings {
 
     /// What was collected since the last call, a sentence each.
     pub fn take(&self) -> Vec<String> {
-        let Found { ignored, others } = std::mem::take(&mut *self.found());
+        let WarningSet { ignored, others } = std::mem::take(&mut *self.found());
         let sentence = |(table, options): (String, BTreeSet<String>)| {
             let names: Vec<String> = options.iter().map(|name| format!("'{name}'")).collect();
             let change = if names.len() == 1 { "changes" } else { "change" };
@@ -37,7 +37,7 @@ impl Warnings {
     }
 
     /// It is added to one by one, so a panic leaves it whole.
-    fn found(&self) -> MutexGuard<'_, Found> {
+    fn found(&self) -> MutexGuard<'_, WarningSet> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

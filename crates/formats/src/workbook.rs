@@ -6,7 +6,7 @@ use rust_xlsxwriter::{Format, Workbook, XlsxError};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 use crate::print::cell_texts;
 
 /// Maximum number of rows in a sheet, including the header.
@@ -87,7 +87,7 @@ impl WorkbookEncoder {
                 let Some(text) = text else { continue };
                 self.widths[at] = self.widths[at].max(text.chars().count());
                 let written = match (number(&cells.cells, row), &cells.cells) {
-                    (_, Cells::Boolean(values)) => sheet.write_boolean(line, column, values.value(row)),
+                    (_, TypedArray::Boolean(values)) => sheet.write_boolean(line, column, values.value(row)),
                     (Some(number), _) => sheet.write_number_with_format(line, column, number, format),
                     (None, _) if text.chars().count() > MAX_CHARS => {
                         return Err(OperatorError::fatal(format!(
@@ -117,24 +117,24 @@ impl WorkbookEncoder {
 }
 
 /// What stands for a value in a cell of numbers; `None`: nothing does, or not exactly.
-fn number(cells: &Cells<'_>, row: usize) -> Option<f64> {
+fn number(cells: &TypedArray<'_>, row: usize) -> Option<f64> {
     let day = |days: i64| (days + EPOCH_DAYS >= FIRST_DAY).then_some((days + EPOCH_DAYS) as f64);
     let integer = |value: i64| (value.unsigned_abs() <= MAX_EXACT).then_some(value as f64);
     match cells {
-        Cells::TinyInt(c) => integer(i64::from(c.value(row))),
-        Cells::SmallInt(c) => integer(i64::from(c.value(row))),
-        Cells::Int(c) => integer(i64::from(c.value(row))),
-        Cells::BigInt(c) => integer(c.value(row)),
-        Cells::Float(c) => c.value(row).to_string().parse().ok().filter(|value: &f64| value.is_finite()),
-        Cells::Double(c) => Some(c.value(row)).filter(|value| value.is_finite()),
-        Cells::Decimal(c, scale) => {
+        TypedArray::TinyInt(c) => integer(i64::from(c.value(row))),
+        TypedArray::SmallInt(c) => integer(i64::from(c.value(row))),
+        TypedArray::Int(c) => integer(i64::from(c.value(row))),
+        TypedArray::BigInt(c) => integer(c.value(row)),
+        TypedArray::Float(c) => c.value(row).to_string().parse().ok().filter(|value: &f64| value.is_finite()),
+        TypedArray::Double(c) => Some(c.value(row)).filter(|value| value.is_finite()),
+        TypedArray::Decimal(c, scale) => {
             // A cell counts to fifteen digits.
             let value = c.value(row);
             (value.unsigned_abs() < 10u128.pow(15)).then(|| value as f64 / 10f64.powi(*scale))
         }
-        Cells::Date(c) => day(i64::from(c.value(row))),
-        Cells::Time(c) => Some(f64::from(c.value(row)) / 86_400_000.0),
-        Cells::Timestamp(values, per_second, _) => {
+        TypedArray::Date(c) => day(i64::from(c.value(row))),
+        TypedArray::Time(c) => Some(f64::from(c.value(row)) / 86_400_000.0),
+        TypedArray::Timestamp(values, per_second, _) => {
             let (days, nanos) = streamkeeper_types::text::time::from_epoch(values[row], *per_second);
             Some(day(days)? + nanos as f64 / 86_400e9)
         }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::connection::Connection;
-pub use crate::messages::Committed;
-use crate::messages::{self, Api, Coordinated, Request, Topic};
+pub use crate::messages::CommittedOffset;
+use crate::messages::{self, Api, CoordinatorType, Request, Topic};
 use crate::records::ProducerId;
 use crate::settings::Settings;
 use crate::{Code, Error, TopicId, TopicPartition};
@@ -15,7 +15,7 @@ use crate::{Code, Error, TopicId, TopicPartition};
 pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
 
 /// While retrying, the reason is reported after the first duration, and then at intervals of the second.
-const TELL_AFTER: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
+const WAIT_REPORT_DELAYS: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 
 /// Placeholder for the earliest offset, resolved when the partition is read.
 pub const EARLIEST: i64 = -2;
@@ -24,7 +24,7 @@ pub const LATEST: i64 = -1;
 
 /// The offset to look up: earliest, latest, or by timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum At {
+pub enum OffsetQuery {
     /// The first record that there is.
     Earliest,
     /// Behind the last one.
@@ -111,7 +111,7 @@ impl Client {
                     return Ok(answer);
                 }
                 // What the settings have wrong, the next server will not take either.
-                Err(error) if !error.may_pass() => return Err(error),
+                Err(error) if !error.is_transient() => return Err(error),
                 Err(error) => failed = failed.or(Some(error)),
             }
         }
@@ -210,10 +210,10 @@ impl Client {
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (start, (mut tell_at, again)) = (Instant::now(), TELL_AFTER);
+        let (start, (mut tell_at, again)) = (Instant::now(), WAIT_REPORT_DELAYS);
         loop {
             match attempt(self) {
-                Err(error) if error.may_pass() && start.elapsed() < self.limit(&error) => {
+                Err(error) if error.is_transient() && start.elapsed() < self.limit(&error) => {
                     if start.elapsed() >= tell_at {
                         tell_at += again;
                         (self.on_wait)(&format!("{error}; retrying for up to {:?}", self.limit(&error)));
@@ -271,14 +271,14 @@ impl Client {
     pub fn offsets(
         &mut self,
         partitions: &[TopicPartition],
-        at: At,
+        at: OffsetQuery,
     ) -> Result<Vec<(TopicPartition, i64)>, Error> {
         let found = self.offsets_at(
             partitions,
             match at {
-                At::Earliest => EARLIEST,
-                At::Latest => LATEST,
-                At::Time(time) => time.max(0),
+                OffsetQuery::Earliest => EARLIEST,
+                OffsetQuery::Latest => LATEST,
+                OffsetQuery::Time(time) => time.max(0),
             },
         )?;
         // Nothing is so new.
@@ -331,7 +331,7 @@ impl Client {
     }
 
     /// Asks whoever coordinates a group or a transactional id.
-    fn coordinator(&mut self, key: &str, kind: Coordinated) -> Result<i32, Error> {
+    fn coordinator(&mut self, key: &str, kind: CoordinatorType) -> Result<i32, Error> {
         let answer = self.ask_any(|connection| connection.call(messages::find_coordinator(key, kind)))?;
         let (id, address) = messages::find_coordinator_answer(&answer)?;
         if self.addresses.insert(id, address.clone()).is_some_and(|known| known != address) {
@@ -348,10 +348,10 @@ impl Client {
         &mut self,
         group: &str,
         partitions: &[TopicPartition],
-    ) -> Result<Vec<(TopicPartition, Committed)>, Error> {
+    ) -> Result<Vec<(TopicPartition, CommittedOffset)>, Error> {
         let partitions: Vec<_> = partitions.iter().map(|place| (place.clone(), ())).collect();
         self.patiently(|client| {
-            let coordinator = client.coordinator(group, Coordinated::Group)?;
+            let coordinator = client.coordinator(group, CoordinatorType::Group)?;
             let answer = client.call(coordinator, messages::offset_fetch(group, &partitions))?;
             let offsets = messages::offset_fetch_answer(&answer)?;
             Ok(offsets.into_iter().filter(|(_, committed)| committed.offset >= 0).collect())
@@ -362,8 +362,12 @@ impl Client {
     ///
     /// # Errors
     /// When they are refused; it is not tried again.
-    pub fn commit(&mut self, group: &str, offsets: &[(TopicPartition, Committed)]) -> Result<(), Error> {
-        let coordinator = self.coordinator(group, Coordinated::Group)?;
+    pub fn commit(
+        &mut self,
+        group: &str,
+        offsets: &[(TopicPartition, CommittedOffset)],
+    ) -> Result<(), Error> {
+        let coordinator = self.coordinator(group, CoordinatorType::Group)?;
         let answer = self.call(coordinator, messages::offset_commit(group, offsets))?;
         match messages::codes_answer(&answer)? {
             Code::NONE => Ok(()),
@@ -382,7 +386,7 @@ impl Client {
             let answer = match transactional_id {
                 None => client.ask_any(|connection| connection.call(request()))?,
                 Some(id) => {
-                    let coordinator = client.coordinator(id, Coordinated::Transaction)?;
+                    let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
                     client.call(coordinator, request())?
                 }
             };
@@ -401,7 +405,7 @@ impl Client {
         partitions: &[(TopicPartition, ())],
     ) -> Result<(), Error> {
         self.patiently(|client| {
-            let coordinator = client.coordinator(id, Coordinated::Transaction)?;
+            let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
             let answer = client.call(coordinator, messages::add_partitions(id, producer, partitions))?;
             match messages::codes_answer(&answer)? {
                 Code::NONE => Ok(()),
@@ -416,7 +420,7 @@ impl Client {
     /// When it is [fenced](Code::is_fenced), which means that the broker has aborted it; or nobody answers in time.
     pub fn end_transaction(&mut self, id: &str, producer: ProducerId, commit: bool) -> Result<(), Error> {
         self.patiently(|client| {
-            let coordinator = client.coordinator(id, Coordinated::Transaction)?;
+            let coordinator = client.coordinator(id, CoordinatorType::Transaction)?;
             let answer = client.call(coordinator, messages::end_transaction(id, producer, commit))?;
             match messages::end_transaction_answer(&answer)? {
                 Code::NONE => Ok(()),
@@ -442,3 +446,10 @@ impl Client {
         Ok(ids)
     }
 }
+
+#[deprecated(note = "renamed to `CommittedOffset`")]
+#[doc(hidden)]
+pub use self::CommittedOffset as Committed;
+#[deprecated(note = "renamed to `OffsetQuery`")]
+#[doc(hidden)]
+pub use self::OffsetQuery as At;

@@ -181,7 +181,7 @@ mod tests {
                 assert!(code.to_string().ends_with(&format!("({name}, error {number})")), "{code}");
             }
             if !OTHERWISE.contains(&code.0) {
-                assert_eq!(code.may_pass(), is_retriable, "{line}");
+                assert_eq!(code.is_transient(), is_retriable, "{line}");
             }
         }
         assert!(known.next().is_none(), "sorted, and of codes that there are");

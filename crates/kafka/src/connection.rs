@@ -12,7 +12,7 @@ use crate::wire::{Reader, Writer};
 use crate::{Code, Error};
 
 /// Maximum response size. A larger length means that the peer is not a Kafka broker.
-const MAX_ANSWER: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Connection {
@@ -137,7 +137,7 @@ impl Connection {
         let (mut head, expected) = (Reader(&head), self.answered);
         let (length, number) = (head.i32()?, head.i32()?);
         match usize::try_from(length).ok().and_then(|length| length.checked_sub(4)) {
-            Some(length) if length <= MAX_ANSWER && number == expected => {
+            Some(length) if length <= MAX_RESPONSE_BYTES && number == expected => {
                 let mut answer = vec![0; length];
                 self.read(&mut answer)?;
                 Ok(answer)

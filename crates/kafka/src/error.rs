@@ -43,7 +43,7 @@ pub enum Error {
 /// Where TLS is spoken for others, such as a client of HTTP: what is wrong with the settings stays so.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
-        let kind = if error.may_pass() { ErrorKind::Other } else { ErrorKind::InvalidInput };
+        let kind = if error.is_transient() { ErrorKind::Other } else { ErrorKind::InvalidInput };
         Self::new(kind, error)
     }
 }
@@ -67,8 +67,14 @@ impl Error {
         }
     }
 
-    /// Whether the same may succeed later, though nobody changes the job.
+    #[deprecated(note = "renamed to `is_transient`")]
+    #[doc(hidden)]
     pub fn may_pass(&self) -> bool {
+        self.is_transient()
+    }
+
+    /// Whether a retry may succeed without a change to the job.
+    pub fn is_transient(&self) -> bool {
         self.remedy() == Remedy::Retry
     }
 
@@ -122,8 +128,14 @@ impl Code {
         self.row().map_or(Remedy::Correct, |(_, _, remedy, _)| *remedy)
     }
 
-    /// Whether asking again, maybe another broker, may help.
+    #[deprecated(note = "renamed to `is_transient`")]
+    #[doc(hidden)]
     pub fn may_pass(self) -> bool {
+        self.is_transient()
+    }
+
+    /// Whether a retry may succeed, possibly with another broker.
+    pub fn is_transient(self) -> bool {
         self.remedy() == Remedy::Retry
     }
 }

@@ -244,7 +244,7 @@ pub(crate) struct FetchLimits {
 
 /// One partition of a fetch request, with its offset.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
+pub(crate) struct FetchPartition {
     pub(crate) place: TopicPartition,
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) offset: i64,
@@ -252,12 +252,12 @@ pub(crate) struct Wanted {
 }
 
 /// Brokers fill an answer in the order of the request. `by_id`: all topics have one.
-pub(crate) fn fetch(wanted: &[Wanted], limits: &FetchLimits, by_id: bool) -> Request {
+pub(crate) fn fetch(wanted: &[FetchPartition], limits: &FetchLimits, by_id: bool) -> Request {
     let body = Writer::default().i32(-1).i32(limits.wait_ms).i32(limits.min_bytes).i32(limits.max_bytes);
     // No session: each request has all there is to know.
     let body = body.bool(limits.read_committed).i32(0).i32(-1);
     // A topic may be named several times.
-    let runs: Vec<&[Wanted]> = wanted.chunk_by(|a, b| a.place.topic == b.place.topic).collect();
+    let runs: Vec<&[FetchPartition]> = wanted.chunk_by(|a, b| a.place.topic == b.place.topic).collect();
     let body = runs.iter().fold(body.count(runs.len(), by_id), |mut out, run| {
         out = match run[0].topic_id.filter(|_| by_id) {
             None => out.text(&run[0].place.topic),
@@ -287,17 +287,17 @@ pub(crate) struct FetchedPartition {
     pub(crate) end: i64,
     /// Producers of aborted transactions, with their first offsets.
     pub(crate) aborted: Vec<(i64, i64)>,
-    pub(crate) records: Part,
+    pub(crate) records: ResponseSlice,
 }
 
 /// A zero-copy slice of a response.
 #[derive(Debug, Clone)]
-pub struct Part {
+pub struct ResponseSlice {
     answer: Arc<Vec<u8>>,
     range: Range<usize>,
 }
 
-impl Deref for Part {
+impl Deref for ResponseSlice {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -308,7 +308,7 @@ impl Deref for Part {
 /// What came of each partition, with its number in what was `wanted`.
 pub(crate) fn fetch_answer(
     bytes: Vec<u8>,
-    wanted: &[Wanted],
+    wanted: &[FetchPartition],
     limits: &FetchLimits,
     by_id: bool,
 ) -> Result<Vec<(usize, FetchedPartition)>, Error> {
@@ -338,9 +338,9 @@ pub(crate) fn fetch_answer(
             let length = answer.count(by_id)?.unwrap_or(0);
             answer.take(length)?;
             let until = bytes.len() - answer.0.len();
-            let records = Part { answer: Arc::clone(&bytes), range: until - length..until };
+            let records = ResponseSlice { answer: Arc::clone(&bytes), range: until - length..until };
             let is_meant = |at: &usize| {
-                let Wanted { place, topic_id, .. } = &wanted[*at];
+                let FetchPartition { place, topic_id, .. } = &wanted[*at];
                 place.partition == partition && if by_id { *topic_id == id } else { place.topic == name }
             };
             let at = (next..wanted.len()).chain(0..next.min(wanted.len())).find(is_meant);
@@ -356,7 +356,7 @@ pub(crate) fn offset_fetch(group: &str, partitions: &[(TopicPartition, ())]) -> 
     Api::OffsetFetch.request(by_topic(Writer::default().text(group), partitions, |out, ()| out))
 }
 
-pub(crate) fn offset_fetch_answer(answer: &[u8]) -> Result<Vec<(TopicPartition, Committed)>, Error> {
+pub(crate) fn offset_fetch_answer(answer: &[u8]) -> Result<Vec<(TopicPartition, CommittedOffset)>, Error> {
     let mut answer = Reader(answer);
     answer.i32()?;
     let offsets = of_topics(&mut answer, |answer| {
@@ -364,7 +364,7 @@ pub(crate) fn offset_fetch_answer(answer: &[u8]) -> Result<Vec<(TopicPartition, 
         // Some clients commit more bytes than they were given.
         let digits = note.and_then(|note| note.strip_prefix(TOPIC_ID)?.get(..32));
         let topic_id = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok());
-        Ok((Committed { offset, topic_id: topic_id.map(TopicId) }, Code(answer.i16()?)))
+        Ok((CommittedOffset { offset, topic_id: topic_id.map(TopicId) }, Code(answer.i16()?)))
     })?;
     let code = Code(answer.i16()?);
     let code = offsets.iter().map(|(_, (_, code))| *code).chain([code]).find(|code| *code != Code::NONE);
@@ -376,7 +376,7 @@ pub(crate) fn offset_fetch_answer(answer: &[u8]) -> Result<Vec<(TopicPartition, 
 
 /// A group's committed offset for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedOffset {
     /// Of the next record to read.
     pub offset: i64,
     /// The topic that it is an offset of; others than we do not say it.
@@ -386,9 +386,9 @@ pub struct Committed {
 /// The prefix of the topic id in a committed offset's metadata.
 const TOPIC_ID: &str = "topic-id:";
 
-pub(crate) fn offset_commit(group: &str, offsets: &[(TopicPartition, Committed)]) -> Request {
+pub(crate) fn offset_commit(group: &str, offsets: &[(TopicPartition, CommittedOffset)]) -> Request {
     let body = Writer::default().text(group).i32(-1).text("").optional_text(None);
-    Api::OffsetCommit.request(by_topic(body, offsets, |out, Committed { offset, topic_id }| {
+    Api::OffsetCommit.request(by_topic(body, offsets, |out, CommittedOffset { offset, topic_id }| {
         let note = topic_id.map(|id| format!("{TOPIC_ID}{:032x}", id.0));
         out.i64(*offset).i32(-1).optional_text(note.as_deref())
     }))
@@ -404,12 +404,12 @@ pub(crate) fn codes_answer(answer: &[u8]) -> Result<Code, Error> {
 
 /// The type of a coordinator: group or transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Coordinated {
+pub(crate) enum CoordinatorType {
     Group = 0,
     Transaction = 1,
 }
 
-pub(crate) fn find_coordinator(key: &str, kind: Coordinated) -> Request {
+pub(crate) fn find_coordinator(key: &str, kind: CoordinatorType) -> Request {
     Api::FindCoordinator.request(Writer::default().text(key).i8(kind as i8))
 }
 

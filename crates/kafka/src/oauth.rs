@@ -9,10 +9,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
-use streamkeeper_net::answer::Meaning;
 use streamkeeper_net::blocking::{Client, Method, Server};
 use streamkeeper_net::client::ClientSettings;
 use streamkeeper_net::form::encoded;
+use streamkeeper_net::response::ResponseClass;
 
 use crate::Error;
 use crate::sasl::option;
@@ -21,7 +21,7 @@ use crate::tls::Tls;
 
 /// Timeout of a request to the token endpoint.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const MAX_TOKEN_RESPONSE_BYTES: usize = 1 << 20;
 
 /// A token cache, shared by all connections with the same settings.
 #[derive(Clone)]
@@ -99,7 +99,7 @@ impl Tokens {
                 let login = if is_encoded { [id, secret].map(|text| encoded(&text)) } else { [id, secret] };
                 let tls = option(jaas, "ssl.truststore.location").map_or_else(Tls::default, Tls::trusting);
                 let tls = Arc::new(move || tls.config().map(Arc::new).map_err(io::Error::from));
-                let client = Client::new(ClientSettings::new(TIMEOUT, tls), MAX_ANSWER_BYTES);
+                let client = Client::new(ClientSettings::new(TIMEOUT, tls), MAX_TOKEN_RESPONSE_BYTES);
                 let server = Server::new(url, Some(&login.join(":")), client)
                     .ok_or_else(|| invalid(name, url, "of the form https://HOST:PORT/PATH"))?;
                 let scope = scope.map(|scope| format!("&scope={}", encoded(&scope))).unwrap_or_default();
@@ -150,14 +150,16 @@ fn ask(server: &Server, body: &str) -> Result<(String, Duration), Error> {
         Error::Settings(format!("cannot get an OAuth token for Kafka from {server}: {reason}"))
     };
     let asked = server.ask(Method::POST, "", "application/x-www-form-urlencoded", body.to_owned());
-    let answer = asked.map_err(|error| match error.may_pass() {
+    let answer = asked.map_err(|error| match error.is_transient() {
         true => later(error.reason.to_string()),
         false => never(&error.reason),
     })?;
     match answer.meaning() {
-        Meaning::Done => {}
-        Meaning::Again(_) => return Err(later(format!("status {}", answer.said()))),
-        Meaning::Refused | Meaning::Wrong => return Err(never(&format_args!("status {}", answer.said()))),
+        ResponseClass::Done => {}
+        ResponseClass::Again(_) => return Err(later(format!("status {}", answer.said()))),
+        ResponseClass::Refused | ResponseClass::Wrong => {
+            return Err(never(&format_args!("status {}", answer.said())));
+        }
     }
     let answer: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let token = answer.as_ref().and_then(|answer| answer.get("access_token")?.as_str());

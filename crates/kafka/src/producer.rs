@@ -17,9 +17,9 @@ use crate::{Code, Error, TopicPartition};
 /// Maximum overhead of a record in a batch, beyond its key, value and headers.
 const OVERHEAD: usize = 64;
 /// After this idle time the producer gets a new id, because brokers expire ids that are idle for days.
-const SILENCE: Duration = Duration::from_secs(3600);
+const PRODUCER_ID_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for aborting a transaction when its writer closes.
-const ABORT_TIME: Duration = Duration::from_secs(5);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a non-empty transaction, so that any process can commit or abort it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,11 +72,11 @@ struct Partition {
     /// Records that went into batches before.
     sequence: i32,
     leader: Option<i32>,
-    trouble: Option<Trouble>,
+    trouble: Option<PartitionRetry>,
 }
 
 /// The retry state of a partition whose next batch is delayed.
-struct Trouble {
+struct PartitionRetry {
     since: Instant,
     again: Instant,
 }
@@ -92,7 +92,7 @@ impl Partition {
     fn put_off(&mut self) -> Duration {
         let now = Instant::now();
         let since = self.trouble.as_ref().map_or(now, |trouble| trouble.since);
-        self.trouble = Some(Trouble { since, again: now + BACKOFF });
+        self.trouble = Some(PartitionRetry { since, again: now + BACKOFF });
         now - since
     }
 }
@@ -160,7 +160,7 @@ impl Producer {
         match leaders(&mut self.client, &self.topic) {
             Ok(leaders) => self.lead(leaders),
             // Batches that wait for the answer say so when their time is over.
-            Err(error) if error.may_pass() => self.refresh_at = Instant::now() + BACKOFF,
+            Err(error) if error.is_transient() => self.refresh_at = Instant::now() + BACKOFF,
             Err(error) => return Err(error),
         }
         for number in 0..self.partitions.len() {
@@ -219,7 +219,7 @@ impl Producer {
         self.in_transaction.clear();
         let settings = self.client.settings.clone();
         let mut client =
-            Client::new(Settings { patience: ABORT_TIME, request_timeout: ABORT_TIME, ..settings });
+            Client::new(Settings { patience: ABORT_TIMEOUT, request_timeout: ABORT_TIMEOUT, ..settings });
         // The next producer of the id aborts what the last one has begun, and whatever of that is still on its way is refused.
         client.producer_id(Some(&transaction.id)).map(drop)
     }
@@ -290,7 +290,7 @@ impl Producer {
     /// # Errors
     /// When it is refused, or nobody answers in time.
     pub fn identify(&mut self) -> Result<ProducerId, Error> {
-        let was_silent = self.identified.elapsed() > SILENCE;
+        let was_silent = self.identified.elapsed() > PRODUCER_ID_IDLE_TIMEOUT;
         self.identified = Instant::now();
         if was_silent && self.unconfirmed == 0 && self.in_transaction.is_empty() {
             self.forget();
@@ -457,7 +457,7 @@ impl Producer {
         };
         let codes = match answer.and_then(|answer| messages::produce_answer(&answer)) {
             Ok(codes) => codes,
-            Err(error) if error.may_pass() => {
+            Err(error) if error.is_transient() => {
                 let mut longest = Duration::ZERO;
                 for (place, batch) in batches {
                     longest = longest.max(self.put_back(&place, batch));
@@ -497,7 +497,7 @@ impl Producer {
                 Ok(())
             }
             Code::MESSAGE_TOO_LARGE | Code::RECORD_LIST_TOO_LARGE => self.split(place, &batch, code),
-            code if code.may_pass() => {
+            code if code.is_transient() => {
                 let is_over = self.put_back(place, batch) > self.client.settings.delivery_timeout;
                 if is_over { Err(Error::refused(format!("write to {place}"), code)) } else { Ok(()) }
             }

@@ -11,7 +11,7 @@ use crate::{Code, Error};
 /// The number of leading bytes that a batch's length field does not count.
 const LENGTH_END: usize = 12;
 /// The offset at which the checksummed part of a batch starts.
-const CHECKED: usize = 21;
+const CHECKSUMMED_START: usize = 21;
 /// The position of the `lastOffsetDelta` field.
 const LAST_OFFSET: usize = 23;
 /// Bytes before the first record.
@@ -133,7 +133,7 @@ impl<'a> Batch<'a> {
             )));
         }
         let expected = reader.i32()? as u32;
-        if crc32c::crc32c(&bytes[CHECKED..]) != expected {
+        if crc32c::crc32c(&bytes[CHECKSUMMED_START..]) != expected {
             return Err(Error::Malformed(format!(
                 "the records from offset {base_offset} on have a wrong checksum"
             )));
@@ -238,13 +238,13 @@ impl<'a> Batch<'a> {
 
 /// Filters out the records of aborted transactions, and transaction markers.
 #[derive(Debug, Default)]
-pub struct Committed {
+pub struct ReadCommittedFilter {
     /// Producers with the offsets at which their aborted transactions begin, the first one last.
     coming: Vec<(i64, i64)>,
     aborting: Vec<i64>,
 }
 
-impl Committed {
+impl ReadCommittedFilter {
     /// For the batches of one fetch, with what it says of aborted transactions.
     pub fn new(mut aborted: Vec<(i64, i64)>) -> Self {
         aborted.sort_by_key(|(_, first)| std::cmp::Reverse(*first));
@@ -397,8 +397,8 @@ impl Builder {
         batch.extend_from_slice(&sequence.to_be_bytes());
         batch.extend_from_slice(&count.to_be_bytes());
         batch.extend_from_slice(&payload);
-        let checksum = crc32c::crc32c(&batch[CHECKED..]);
-        batch[CHECKED - 4..CHECKED].copy_from_slice(&checksum.to_be_bytes());
+        let checksum = crc32c::crc32c(&batch[CHECKSUMMED_START..]);
+        batch[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(batch)
     }
 }
@@ -412,6 +412,10 @@ fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
         }
     }
 }
+
+#[deprecated(note = "renamed to `ReadCommittedFilter`")]
+#[doc(hidden)]
+pub use self::ReadCommittedFilter as Committed;
 
 #[cfg(test)]
 mod tests {
@@ -507,15 +511,15 @@ mod tests {
             let mut builder = Builder::default();
             builder.push(0, Some(&[0, 0, 0, kind]), None, &[]);
             let mut bytes = builder.finish(Compression::None, PRODUCER, -1, true).unwrap();
-            bytes[CHECKED + 1] |= CONTROL as u8;
-            let checksum = crc32c::crc32c(&bytes[CHECKED..]);
-            bytes[CHECKED - 4..CHECKED].copy_from_slice(&checksum.to_be_bytes());
+            bytes[CHECKSUMMED_START + 1] |= CONTROL as u8;
+            let checksum = crc32c::crc32c(&bytes[CHECKSUMMED_START..]);
+            bytes[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
             bytes
         };
         let rows = batch(&["x"], Compression::None, true);
         let all = [rows.clone(), control(0), rows, control(1)].concat();
         let shown = |aborted| {
-            let mut committed = Committed::new(aborted);
+            let mut committed = ReadCommittedFilter::new(aborted);
             batches(&all).map(|batch| committed.shows(&batch.unwrap()).unwrap()).collect::<Vec<_>>()
         };
         assert_eq!(shown(vec![(7, 0)]), [false, false, true, false]);
@@ -527,10 +531,10 @@ mod tests {
         fn no_bytes_make_it_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0usize..200) {
             let _ = batches(&bytes).count();
             let mut whole = batch(&["some", "rows"], Compression::None, true);
-            for (place, byte) in whole.iter_mut().skip(CHECKED + at).zip(&bytes) { *place = *byte; }
-            if whole.len() > CHECKED {
-                let checksum = crc32c::crc32c(&whole[CHECKED..]);
-                whole[CHECKED - 4..CHECKED].copy_from_slice(&checksum.to_be_bytes());
+            for (place, byte) in whole.iter_mut().skip(CHECKSUMMED_START + at).zip(&bytes) { *place = *byte; }
+            if whole.len() > CHECKSUMMED_START {
+                let checksum = crc32c::crc32c(&whole[CHECKSUMMED_START..]);
+                whole[CHECKSUMMED_START - 4..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
             }
             for batch in batches(&whole).flatten() {
                 if let Ok(payload) = batch.payload() {

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
-use streamkeeper_zk_client::client::{Answer, Client, Notification, Options, Reply};
+use streamkeeper_zk_client::client::{Client, Notification, Options, Reply, ResponseBody};
 use streamkeeper_zk_client::jute::Write;
 use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, Stat, op};
 
@@ -387,28 +387,28 @@ impl Server {
         }
     }
 
-    fn answer(&self, answer: &Answer) -> String {
+    fn answer(&self, answer: &ResponseBody) -> String {
         let sorted = |list: &[String]| {
             let mut list = list.to_vec();
             list.sort_unstable();
             list
         };
         match answer {
-            Answer::Stat(stat) => self.stat(stat),
-            Answer::Created(path, stat) => format!("{path} {}", self.stat(stat)),
-            Answer::Data(data, stat) => format!("{data:?} {}", self.stat(stat)),
-            Answer::Acl(acls, stat) => format!("{acls:?} {}", self.stat(stat)),
-            Answer::Children(names) => format!("{:?}", sorted(names)),
-            Answer::ChildrenAndStat(names, stat) => format!("{:?} {}", sorted(names), self.stat(stat)),
-            Answer::Paths(paths) => format!("{:?}", sorted(paths)),
-            Answer::Parts(parts) => {
+            ResponseBody::Stat(stat) => self.stat(stat),
+            ResponseBody::Created(path, stat) => format!("{path} {}", self.stat(stat)),
+            ResponseBody::Data(data, stat) => format!("{data:?} {}", self.stat(stat)),
+            ResponseBody::Acl(acls, stat) => format!("{acls:?} {}", self.stat(stat)),
+            ResponseBody::Children(names) => format!("{:?}", sorted(names)),
+            ResponseBody::ChildrenAndStat(names, stat) => format!("{:?} {}", sorted(names), self.stat(stat)),
+            ResponseBody::Paths(paths) => format!("{:?}", sorted(paths)),
+            ResponseBody::Parts(parts) => {
                 let parts: Vec<String> = parts
                     .iter()
                     .map(|part| format!("({} {} {})", part.op, part.err, self.answer(&part.answer)))
                     .collect();
                 parts.join(" ")
             }
-            Answer::Identities(identities) => {
+            ResponseBody::Identities(identities) => {
                 let identities: Vec<String> =
                     identities.iter().map(|id| format!("{}:{}", id.scheme, id.user)).collect();
                 format!("{:?}", sorted(&identities))

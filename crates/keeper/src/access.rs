@@ -8,7 +8,7 @@ use crate::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
 use crate::proto::Code;
 
 /// Maximum number of bytes by which expanding `auth` entries may grow an ACL.
-const MAX_PROVED_BYTES: usize = 1 << 20;
+const MAX_AUTH_EXPANSION_BYTES: usize = 1 << 20;
 
 /// The settings for ACL checks.
 #[derive(Debug, Clone, Default)]
@@ -56,7 +56,7 @@ impl Access {
                 let proved: Vec<&Id> =
                     ids.iter().filter(|id| self.is_known(&id.scheme) && is_proof(&id.scheme)).collect();
                 proved_bytes += proved.iter().map(|id| id.scheme.len() + id.id.len() + 12).sum::<usize>();
-                if proved.is_empty() || proved_bytes > MAX_PROVED_BYTES {
+                if proved.is_empty() || proved_bytes > MAX_AUTH_EXPANSION_BYTES {
                     return Err(Code::InvalidAcl);
                 }
                 fixed.extend(proved.into_iter().map(|id| Acl { perms: acl.perms, id: id.clone() }));

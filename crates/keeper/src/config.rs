@@ -10,7 +10,7 @@
 mod declared;
 mod dynamic;
 mod ensemble;
-mod idle;
+mod ignored_keys;
 mod listen;
 mod quorum;
 mod read;
@@ -19,17 +19,17 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use declared::{DECLARED, Declared};
+pub use declared::{DECLARED, KeyDeclaration};
 pub use dynamic::DynamicFiles;
 pub use ensemble::Ensemble;
-pub use idle::{FIXED, IDLE};
-pub use listen::{Listen, Server};
+pub use ignored_keys::{FIXED_FLAGS, IGNORED_KEYS};
+pub use listen::{ListenAddress, Server};
 pub use quorum::{QuorumSasl, QuorumTls};
 pub(crate) use read::shown;
 pub use security::Security;
 pub use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
 pub use streamkeeper_zk_client::config::{
-    ClientSettings, ConfigError, Origin, Result, Warning, WrongValue, jaas, properties,
+    ClientSettings, ConfigError, InvalidValue, Origin, Result, Warning, jaas, properties,
 };
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,9 +57,9 @@ pub struct Config {
     /// The number in the file `myid`.
     pub my_id: Option<i64>,
     /// Where clients connect (`clientPort`, `clientPortAddress`).
-    pub client: Option<Listen>,
+    pub client: Option<ListenAddress>,
     /// Where clients connect over TLS (`secureClientPort`, `secureClientPortAddress`).
-    pub secure_client: Option<Listen>,
+    pub secure_client: Option<ListenAddress>,
     /// How many connections may wait to be accepted (`clientPortListenBacklog`).
     pub listen_backlog: Option<u32>,
     /// Whether clients' sockets have TCP keep-alive (`clientTcpKeepAlive`).
@@ -221,7 +221,7 @@ impl FourLetterWords {
 #[derive(Debug, Clone)]
 pub struct Admin {
     /// `admin.serverAddress`, `admin.serverPort`.
-    pub listen: Listen,
+    pub listen: ListenAddress,
     /// Where the commands are (`admin.commandURL`).
     pub command_url: String,
     /// `admin.snapshot.enabled`.
@@ -247,9 +247,9 @@ pub struct Https {
 #[derive(Debug, Clone)]
 pub struct Metrics {
     /// `metricsProvider.httpHost`, `metricsProvider.httpPort` (7000, if there is no port for HTTPS).
-    pub listen: Option<Listen>,
+    pub listen: Option<ListenAddress>,
     /// `metricsProvider.httpsPort`, with the keys of `metricsProvider.ssl.*`.
-    pub https: Option<(Listen, TlsSettings)>,
+    pub https: Option<(ListenAddress, TlsSettings)>,
 }
 
 impl Config {
@@ -354,3 +354,19 @@ impl Config {
         }
     }
 }
+
+#[deprecated(note = "renamed to `FIXED_FLAGS`")]
+#[doc(hidden)]
+pub use self::FIXED_FLAGS as FIXED;
+#[deprecated(note = "renamed to `IGNORED_KEYS`")]
+#[doc(hidden)]
+pub use self::IGNORED_KEYS as IDLE;
+#[deprecated(note = "renamed to `InvalidValue`")]
+#[doc(hidden)]
+pub use self::InvalidValue as WrongValue;
+#[deprecated(note = "renamed to `KeyDeclaration`")]
+#[doc(hidden)]
+pub use self::KeyDeclaration as Declared;
+#[deprecated(note = "renamed to `ListenAddress`")]
+#[doc(hidden)]
+pub use self::ListenAddress as Listen;

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use crate::config::FourLetterWords;
-use crate::core::{Connection, Core, Standing, Traffic};
+use crate::core::{Connection, Core, MemberStatus, Traffic};
 use crate::ensemble::{Address, State};
-use crate::metrics::{self, figures::ResponseSizes};
+use crate::metrics::{self, measurements::ResponseSizes};
 use crate::proto::op;
 use crate::watch::ConnectionId;
 
@@ -25,11 +25,11 @@ const RELEASED: (&str, i64) = ("0.1.0", 1_797_637_624);
 /// [`VERSION`], and when it was built, as ZooKeeper tells it. `SOURCE_DATE_EPOCH`, which packagers set while they build, says it better than
 /// the sources.
 pub fn full_version() -> &'static str {
-    static FULL: LazyLock<String> = LazyLock::new(|| {
+    static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
         let packaged = option_env!("SOURCE_DATE_EPOCH").and_then(|seconds| seconds.parse().ok());
         format!("{VERSION}, built on {}", crate::time::minute(packaged.unwrap_or(RELEASED.1)))
     });
-    &FULL
+    &FULL_VERSION
 }
 
 /// The response of an ensemble member that has no leader, and therefore serves no clients.
@@ -321,7 +321,7 @@ fn write_configuration(core: &Core, info: &ServerInfo, out: &mut String) -> fmt:
     core.standing().map_or(Ok(()), |standing| write_membership(standing, out))
 }
 
-fn write_membership(standing: &Standing, out: &mut String) -> fmt::Result {
+fn write_membership(standing: &MemberStatus, out: &mut String) -> fmt::Result {
     let own = standing.members.get(standing.id);
     let ports = |port: fn(&Address) -> u16| {
         let addresses = own.into_iter().flat_map(|own| &own.addresses);
@@ -468,7 +468,7 @@ pub(crate) mod tests {
         tree.set_last_zxid(0x1_0000_0009);
         let mut core = Core::new(tree, BTreeMap::new(), CoreOptions::default(), Now::default());
         let conf = recorded[role]["conf"].as_str().unwrap();
-        core.set_standing(Standing {
+        core.set_standing(MemberStatus {
             id,
             state,
             leader: Some(2),
@@ -486,7 +486,7 @@ pub(crate) mod tests {
     /// It has lost its leader.
     pub(crate) fn lose(core: &mut Core) {
         let standing = core.standing().unwrap().clone();
-        core.set_standing(Standing { leader: None, state: State::Looking, ..standing });
+        core.set_standing(MemberStatus { leader: None, state: State::Looking, ..standing });
     }
 
     #[test]

@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
-use streamkeeper_net::http::Secured;
-use streamkeeper_tls::renewed::Renewed;
+use streamkeeper_net::http::ListenerTls;
+use streamkeeper_tls::reload::Reloadable;
 pub use streamkeeper_tls::subject::is_name;
 use streamkeeper_tls::subject::subject_name;
-use streamkeeper_tls::{Error, Names, Settings};
+use streamkeeper_tls::{Error, SettingNames, Settings};
 
 use crate::acl::Id;
 
 /// The names of the server's TLS settings for client connections.
-const CLIENTS: Names = Names {
+const CLIENTS: SettingNames = SettingNames {
     key_store: "ssl.keyStore.location",
     trust_store: "ssl.trustStore.location",
     revoked: "ssl.crl.location",
@@ -29,10 +29,10 @@ const CLIENTS: Names = Names {
 };
 
 /// The names of the AdminServer's TLS settings.
-const ADMIN: Names = Names { client_auth: "admin.needClientAuth", ..peers::SERVERS };
+const ADMIN: SettingNames = SettingNames { client_auth: "admin.needClientAuth", ..peers::SERVERS };
 
 /// The names of the Prometheus endpoint's TLS settings.
-const METRICS: Names = Names {
+const METRICS: SettingNames = SettingNames {
     key_store: "metricsProvider.ssl.keyStore.location",
     trust_store: "metricsProvider.ssl.trustStore.location",
     revoked: "metricsProvider.ssl.crl.location",
@@ -44,7 +44,7 @@ const METRICS: Names = Names {
 
 /// The server's TLS configuration for new connections. Its files are reloaded when they change.
 #[derive(Debug, Clone)]
-pub struct ServerTls(Arc<Renewed<Arc<ServerConfig>>>);
+pub struct ServerTls(Arc<Reloadable<Arc<ServerConfig>>>);
 
 impl ServerTls {
     /// With ZooKeeper's clients.
@@ -71,10 +71,10 @@ impl ServerTls {
         Self::new("TLS of the Prometheus endpoint", METRICS, settings)
     }
 
-    fn new(what: &str, names: Names, settings: &Settings) -> Result<ServerTls, Error> {
+    fn new(what: &str, names: SettingNames, settings: &Settings) -> Result<ServerTls, Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let read = move || streamkeeper_tls::server(names, &settings);
-        Renewed::new(what, files, read).map(|renewed| ServerTls(Arc::new(renewed)))
+        Reloadable::new(what, files, read).map(|renewed| ServerTls(Arc::new(renewed)))
     }
 
     /// What a new connection uses.
@@ -83,9 +83,9 @@ impl ServerTls {
     }
 
     /// The same for a port of HTTP.
-    pub fn secured(&self, takes_plain: bool) -> Secured {
+    pub fn secured(&self, takes_plain: bool) -> ListenerTls {
         let renewed = self.0.clone();
-        Secured { config: Arc::new(move || renewed.current()), takes_plain }
+        ListenerTls { config: Arc::new(move || renewed.current()), takes_plain }
     }
 }
 

@@ -28,13 +28,13 @@ const IN_DATA_TABLE: u8 = DATA | PERSISTENT | RECURSIVE;
 #[derive(Debug, Default)]
 pub struct Watches {
     by_path: HashMap<Arc<str>, HashMap<ConnectionId, u8>>,
-    by_connection: HashMap<ConnectionId, Watched>,
+    by_connection: HashMap<ConnectionId, ConnectionWatches>,
     recursive: usize,
 }
 
 /// What a connection watches.
 #[derive(Debug, Default)]
-struct Watched {
+struct ConnectionWatches {
     paths: HashSet<Arc<str>>,
     /// What they cost, see [`cost_bytes`].
     bytes: usize,
@@ -220,7 +220,11 @@ impl Watches {
     }
 }
 
-fn forget(by_connection: &mut HashMap<ConnectionId, Watched>, connection: ConnectionId, path: &str) {
+fn forget(
+    by_connection: &mut HashMap<ConnectionId, ConnectionWatches>,
+    connection: ConnectionId,
+    path: &str,
+) {
     if let Some(watched) = by_connection.get_mut(&connection) {
         if watched.paths.remove(path) {
             watched.bytes -= cost_bytes(path);

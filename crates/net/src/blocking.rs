@@ -16,8 +16,8 @@ pub use hyper::{Method, Request, StatusCode, Uri};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use crate::answer::Answer;
-use crate::client::{self, ClientSettings, Unanswered};
+use crate::client::{self, ClientSettings, RequestError};
+use crate::response::BufferedResponse;
 use crate::transfer::Reader;
 
 /// The threads that speak with servers.
@@ -76,7 +76,7 @@ impl Client {
     ///
     /// # Errors
     /// When there is none.
-    pub fn ask(&self, request: Request<Body>) -> Result<Answer, Unanswered> {
+    pub fn ask(&self, request: Request<Body>) -> Result<BufferedResponse, RequestError> {
         let (client, max_bytes) = (self.shared.clone(), self.max_bytes);
         self.wait(async move { client.ask(request, max_bytes).await })
     }
@@ -85,7 +85,7 @@ impl Client {
     ///
     /// # Errors
     /// When there is none.
-    pub fn open(&self, request: Request<Body>) -> Result<(Parts, Reader), Unanswered> {
+    pub fn open(&self, request: Request<Body>) -> Result<(Parts, Reader), RequestError> {
         let client = self.shared.clone();
         self.wait(async move {
             let (head, body) = client.send(request).await?.into_parts();
@@ -95,17 +95,17 @@ impl Client {
 
     fn wait<T: Send + 'static>(
         &self,
-        request: impl Future<Output = Result<T, Unanswered>> + Send + 'static,
-    ) -> Result<T, Unanswered> {
+        request: impl Future<Output = Result<T, RequestError>> + Send + 'static,
+    ) -> Result<T, RequestError> {
         let time = self.time;
         let asked = begin(async move {
             tokio::time::timeout(time, request).await.unwrap_or_else(|_| {
                 let reason = format!("no response within {} s", time.as_secs_f32());
-                Err(Unanswered::silent(io::Error::new(ErrorKind::TimedOut, reason)))
+                Err(RequestError::silent(io::Error::new(ErrorKind::TimedOut, reason)))
             })
         });
-        let answered = asked.map_err(Unanswered::unsent)?.recv();
-        answered.unwrap_or_else(|_| Err(Unanswered::silent(io::Error::other("the request was aborted"))))
+        let answered = asked.map_err(RequestError::unsent)?.recv();
+        answered.unwrap_or_else(|_| Err(RequestError::silent(io::Error::other("the request was aborted"))))
     }
 }
 
@@ -161,7 +161,13 @@ impl Server {
     ///
     /// # Errors
     /// When there is none.
-    pub fn ask(&self, method: Method, path: &str, kind: &str, body: String) -> Result<Answer, Unanswered> {
+    pub fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: String,
+    ) -> Result<BufferedResponse, RequestError> {
         // A `/` at the end may matter to a server, unless something comes behind it.
         let url = if path.is_empty() { &self.url } else { self.url.trim_end_matches('/') };
         let mut request = Request::builder()
@@ -173,7 +179,7 @@ impl Server {
             request = request.header(AUTHORIZATION, login);
         }
         let request = request.body(Body::from(body));
-        self.client.ask(request.map_err(|error| Unanswered::wrong(format!("{self}{path}: {error}")))?)
+        self.client.ask(request.map_err(|error| RequestError::wrong(format!("{self}{path}: {error}")))?)
     }
 }
 
@@ -238,8 +244,8 @@ mod tests {
         let (url, _answering) = server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
         let ask = |time| client(time).ask(Request::get(&url).body(Body::empty()).expect("a request"));
         let long = ask(Duration::from_secs(20)).expect_err("it is too long");
-        assert!(!long.may_pass() && long.to_string().contains("larger than 10 bytes"), "{long}");
+        assert!(!long.is_transient() && long.to_string().contains("larger than 10 bytes"), "{long}");
         let late = ask(Duration::from_millis(200)).expect_err("it is too late");
-        assert!(late.may_pass() && late.is_sent && late.reason.kind() == ErrorKind::TimedOut, "{late}");
+        assert!(late.is_transient() && late.is_sent && late.reason.kind() == ErrorKind::TimedOut, "{late}");
     }
 }

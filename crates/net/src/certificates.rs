@@ -29,13 +29,13 @@ use rustls::{Error, InconsistentKeys, RootCertStore};
 pub use verifiers::{HostCheck, Trust, any_server, clients, servers};
 
 /// The paths of the system CA bundle on common systems.
-const SYSTEM: [&str; 3] =
+const SYSTEM_CA_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// The file, of PEM, with the certificates that this system trusts: `$SSL_CERT_FILE`, as most programs take it, or where systems keep it.
 pub fn of_system() -> Option<PathBuf> {
     let named = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
-    named.or_else(|| SYSTEM.iter().map(PathBuf::from).find(|path| path.exists()))
+    named.or_else(|| SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()))
 }
 
 /// The authorities in a file of PEM; `None`: those that this system trusts.

@@ -24,13 +24,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::answer::Answer;
 use crate::certificates::trusted;
-use crate::http::Held;
+use crate::http::IdleTimeoutStream;
 use crate::proxy::Proxy;
+use crate::response::BufferedResponse;
 
 /// Maximum number of idle connections in the pool. Further ones are closed.
-const MAX_KEPT: usize = 32;
+const MAX_IDLE_CONNECTIONS: usize = 32;
 
 /// Returns the TLS configuration for a new connection, so that renewed certificate files take effect.
 pub type Tls = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
@@ -66,7 +66,7 @@ impl fmt::Debug for ClientSettings {
 ///
 /// # Errors
 /// When it has more, or does not come.
-pub async fn whole(answer: Response<Incoming>, max_bytes: usize) -> Result<Answer, Unanswered> {
+pub async fn whole(answer: Response<Incoming>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
     let (head, body) = answer.into_parts();
     let body = Limited::new(body, max_bytes).collect().await.map_err(|error| {
         let reason = match error.downcast::<hyper::Error>() {
@@ -77,9 +77,9 @@ pub async fn whole(answer: Response<Incoming>, max_bytes: usize) -> Result<Answe
             }
             Err(error) => io::Error::other(error),
         };
-        Unanswered::silent(reason)
+        RequestError::silent(reason)
     })?;
-    Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+    Ok(BufferedResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
 /// TLS with servers whose certificates are signed by the authorities in this file of PEM, which is read when it is needed first; `None`: those
@@ -108,7 +108,7 @@ pub struct Client<B> {
 
 /// The error of a request that got no response.
 #[derive(Debug)]
-pub struct Unanswered {
+pub struct RequestError {
     /// Whether some of it may have reached the server.
     pub is_sent: bool,
     /// The server that cannot be reached, as a URL; `None`: it is not the server.
@@ -117,7 +117,7 @@ pub struct Unanswered {
     pub reason: io::Error,
 }
 
-impl fmt::Display for Unanswered {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.away {
             Some(server) => write!(f, "{server} cannot be reached: {}", self.reason),
@@ -126,9 +126,9 @@ impl fmt::Display for Unanswered {
     }
 }
 
-impl Error for Unanswered {}
+impl Error for RequestError {}
 
-impl Unanswered {
+impl RequestError {
     pub(crate) fn unsent(reason: impl Into<io::Error>) -> Self {
         Self { is_sent: false, away: None, reason: reason.into() }
     }
@@ -142,8 +142,14 @@ impl Unanswered {
         Self { is_sent: true, away: None, reason: reason.into() }
     }
 
-    /// Whether the same may be answered later. A URL, a certificate or an answer that is wrong stays so.
+    #[deprecated(note = "renamed to `is_transient`")]
+    #[doc(hidden)]
     pub fn may_pass(&self) -> bool {
+        self.is_transient()
+    }
+
+    /// Whether a retry may succeed. An invalid URL, certificate or response is permanent.
+    pub fn is_transient(&self) -> bool {
         !matches!(self.reason.kind(), ErrorKind::InvalidInput | ErrorKind::InvalidData)
     }
 }
@@ -169,7 +175,7 @@ where
     ///
     /// # Errors
     /// When there is none.
-    pub async fn ask(&self, request: Request<B>, max_bytes: usize) -> Result<Answer, Unanswered> {
+    pub async fn ask(&self, request: Request<B>, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
         whole(self.send(request).await?, max_bytes).await
     }
 
@@ -177,13 +183,13 @@ where
     ///
     /// # Errors
     /// When there is none.
-    pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, Unanswered> {
-        let target = Target::of(request.uri()).map_err(Unanswered::unsent)?;
+    pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, RequestError> {
+        let target = Target::of(request.uri()).map_err(RequestError::unsent)?;
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        let path = Uri::try_from(path).map_err(|e| Unanswered::unsent(io::Error::other(e)))?;
+        let path = Uri::try_from(path).map_err(|e| RequestError::unsent(io::Error::other(e)))?;
         *request.uri_mut() = path;
         let host =
-            HeaderValue::from_str(&target.shown).map_err(|e| Unanswered::unsent(io::Error::other(e)))?;
+            HeaderValue::from_str(&target.shown).map_err(|e| RequestError::unsent(io::Error::other(e)))?;
         request.headers_mut().entry(HOST).or_insert(host);
         let program = HeaderValue::from_static(concat!("streamkeeper/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(program);
@@ -194,7 +200,7 @@ where
                 Some(connection) => connection,
                 None => self.connect(&target).await.map_err(|reason| {
                     let away = Some(target.key.clone());
-                    Unanswered { away, ..Unanswered::unsent(reason) }
+                    RequestError { away, ..RequestError::unsent(reason) }
                 })?,
             };
             match connection.try_send_request(request).await {
@@ -207,9 +213,9 @@ where
                     Some(unsent) if !is_new => request = unsent,
                     unsent => {
                         let is_sent = unsent.is_none();
-                        return Err(Unanswered {
+                        return Err(RequestError {
                             is_sent,
-                            ..Unanswered::unsent(described(refused.into_error()))
+                            ..RequestError::unsent(described(refused.into_error()))
                         });
                     }
                 },
@@ -227,7 +233,7 @@ where
 
     fn keep(&self, key: String, connection: SendRequest<B>) {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() < MAX_KEPT {
+        if kept.len() < MAX_IDLE_CONNECTIONS {
             kept.push((key, connection));
         }
     }
@@ -239,7 +245,7 @@ where
                 None => TcpStream::connect((target.host.as_str(), target.port)).await?,
             };
             stream.set_nodelay(true)?;
-            let stream = Held::new(stream, Some(self.settings.idleness));
+            let stream = IdleTimeoutStream::new(stream, Some(self.settings.idleness));
             if !target.is_secure {
                 return shake_hands(stream).await;
             }
@@ -315,6 +321,10 @@ impl Target {
     }
 }
 
+#[deprecated(note = "renamed to `RequestError`")]
+#[doc(hidden)]
+pub use self::RequestError as Unanswered;
+
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -333,7 +343,7 @@ mod tests {
         Some(String::from_utf8_lossy(&read).into_owned())
     }
 
-    async fn ask(client: &Client<String>, url: &str) -> Result<(), Unanswered> {
+    async fn ask(client: &Client<String>, url: &str) -> Result<(), RequestError> {
         let request = Request::get(url).body(String::new()).expect("a request");
         let mut body = client.send(request).await?.into_body();
         while std::future::poll_fn(|context| std::pin::Pin::new(&mut body).poll_frame(context))

@@ -36,19 +36,19 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, Sleep, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::places::{Number, Places};
+use crate::connection_limit::{ConnectionNumber, ConnectionSlots};
 
 /// The first byte of a TLS connection.
 const HANDSHAKE: u8 = 22;
 
 /// Timeout for a client's first bytes, and again for the TLS handshake.
-const GREETING: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for a request's headers, from their first byte.
-const HEAD: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the server checks for expired header timeouts.
-const LOOK: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection limit and the timeouts of an HTTP server.
 #[derive(Debug, Clone, Copy)]
@@ -65,14 +65,14 @@ pub struct Limits {
 
 /// The TLS configuration of a port.
 #[derive(Clone)]
-pub struct Secured {
+pub struct ListenerTls {
     /// Gives what a new connection is to use: keys may have been renewed.
     pub config: Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>,
     /// Whether those are answered as well who speak without TLS.
     pub takes_plain: bool,
 }
 
-impl std::fmt::Debug for Secured {
+impl std::fmt::Debug for ListenerTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Secured").field("takes_plain", &self.takes_plain).finish_non_exhaustive()
     }
@@ -88,10 +88,10 @@ pub async fn serve(
     mut listener: TcpListener,
     router: Router,
     limits: Limits,
-    secured: Option<Secured>,
+    secured: Option<ListenerTls>,
 ) -> Infallible {
-    let room = Arc::new(Room::new(limits.connections));
-    let mut looks = interval(LOOK);
+    let room = Arc::new(ConnectionLimiter::new(limits.connections));
+    let mut looks = interval(TIMEOUT_CHECK_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (stream, peer) = tokio::select! {
@@ -101,7 +101,7 @@ pub async fn serve(
                 continue;
             }
         };
-        let Some((seat, gives_way)) = Room::enter(&room, peer) else { continue };
+        let Some((seat, gives_way)) = ConnectionLimiter::enter(&room, peer) else { continue };
         // Answers are waited for.
         let _ = stream.set_nodelay(true);
         let (router, secured) = (router.clone(), secured.clone());
@@ -123,8 +123,8 @@ async fn converse(
     peer: SocketAddr,
     limits: Limits,
     router: Router,
-    secured: Option<Secured>,
-    seat: Arc<Seat>,
+    secured: Option<ListenerTls>,
+    seat: Arc<ConnectionPermit>,
 ) {
     let (stream, router) = match &secured {
         None => (stream, router),
@@ -135,26 +135,27 @@ async fn converse(
             Some(_) => (stream, Router::new().fallback(async || needs_tls())),
         },
     };
-    let stream = Held { seat: Some(seat.clone()), ..Held::new(stream, limits.idleness) };
+    let stream =
+        IdleTimeoutStream { seat: Some(seat.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
     answer(stream, peer, None, router, limits, seat).await;
 }
 
 /// A server's connection slots, and the channels through which connections are evicted.
-struct Room {
-    places: Mutex<(Places, HashMap<Number, oneshot::Sender<()>>)>,
+struct ConnectionLimiter {
+    places: Mutex<(ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)>,
 }
 
-impl Room {
+impl ConnectionLimiter {
     fn new(connections: usize) -> Self {
-        Self { places: Mutex::new((Places::new(connections, HEAD), HashMap::new())) }
+        Self { places: Mutex::new((ConnectionSlots::new(connections, HEADER_TIMEOUT), HashMap::new())) }
     }
 
-    fn places(&self) -> MutexGuard<'_, (Places, HashMap<Number, oneshot::Sender<()>>)> {
+    fn places(&self) -> MutexGuard<'_, (ConnectionSlots, HashMap<ConnectionNumber, oneshot::Sender<()>>)> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Gives a place, and what ends when it has to be left. `None`: there are far too many.
-    fn enter(room: &Arc<Self>, peer: SocketAddr) -> Option<(Arc<Seat>, oneshot::Receiver<()>)> {
+    fn enter(room: &Arc<Self>, peer: SocketAddr) -> Option<(Arc<ConnectionPermit>, oneshot::Receiver<()>)> {
         let mut places = room.places();
         let (places, told) = &mut *places;
         let entered = places.enter(peer.ip().to_canonical(), Instant::now().into_std())?;
@@ -163,7 +164,7 @@ impl Room {
         let (tell, leaves) = oneshot::channel();
         told.insert(entered.number, tell);
         let (number, is_crowded) = (entered.number, entered.is_crowded);
-        Some((Arc::new(Seat { room: room.clone(), number, is_crowded }), leaves))
+        Some((Arc::new(ConnectionPermit { room: room.clone(), number, is_crowded }), leaves))
     }
 
     fn end_overdue(&self) {
@@ -176,20 +177,20 @@ impl Room {
 }
 
 /// A connection's permit to use one of the server's slots.
-struct Seat {
-    room: Arc<Room>,
-    number: Number,
+struct ConnectionPermit {
+    room: Arc<ConnectionLimiter>,
+    number: ConnectionNumber,
     /// It was one too many when it came.
     is_crowded: bool,
 }
 
-impl Seat {
-    fn note(&self, what: impl FnOnce(&mut Places, Number, std::time::Instant)) {
+impl ConnectionPermit {
+    fn note(&self, what: impl FnOnce(&mut ConnectionSlots, ConnectionNumber, std::time::Instant)) {
         what(&mut self.room.places().0, self.number, Instant::now().into_std());
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut places = self.room.places();
         places.0.leave(self.number);
@@ -198,13 +199,13 @@ impl Drop for Seat {
 }
 
 /// A request body with a timeout.
-struct InTime {
+struct TimedBody {
     body: Incoming,
-    seat: Arc<Seat>,
+    seat: Arc<ConnectionPermit>,
     limit: Option<Pin<Box<Sleep>>>,
 }
 
-impl hyper::body::Body for InTime {
+impl hyper::body::Body for TimedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -236,7 +237,7 @@ impl hyper::body::Body for InTime {
 /// The first byte that a client sends, which is left to be read; `None`: it sends nothing.
 async fn begin(stream: &TcpStream) -> Option<u8> {
     let mut first = [0];
-    let sent = timeout(GREETING, stream.peek(&mut first)).await.ok()?.ok()?;
+    let sent = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
     (sent > 0).then_some(first[0])
 }
 
@@ -266,12 +267,13 @@ async fn answer_secured(
     peer: SocketAddr,
     limits: Limits,
     router: Router,
-    secured: &Secured,
-    seat: Arc<Seat>,
+    secured: &ListenerTls,
+    seat: Arc<ConnectionPermit>,
 ) {
     let acceptor = TlsAcceptor::from((secured.config)());
-    let stream = Held { seat: Some(seat.clone()), ..Held::new(stream, limits.idleness) };
-    let agreed = timeout(GREETING, acceptor.accept(stream)).await;
+    let stream =
+        IdleTimeoutStream { seat: Some(seat.clone()), ..IdleTimeoutStream::new(stream, limits.idleness) };
+    let agreed = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
     match agreed.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(stream) => {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
@@ -290,7 +292,7 @@ async fn answer(
     certificate: Option<ClientCertificate>,
     router: Router,
     limits: Limits,
-    seat: Arc<Seat>,
+    seat: Arc<ConnectionPermit>,
 ) {
     let router = TowerToHyperService::new(router);
     let answer = service_fn(move |request: Request<Incoming>| {
@@ -299,7 +301,7 @@ async fn answer(
         let is_refused = seat.is_crowded && !limits.always.contains(&request.uri().path());
         let mut request = request.map(|body| {
             let limit = limits.body.map(|limit| Box::pin(sleep(limit)));
-            Body::new(InTime { body, seat: seat.clone(), limit })
+            Body::new(TimedBody { body, seat: seat.clone(), limit })
         });
         request.extensions_mut().insert(ConnectInfo(peer));
         if let Some(certificate) = &certificate {
@@ -319,15 +321,15 @@ async fn answer(
 }
 
 /// A connection that fails after an idle timeout.
-pub(crate) struct Held {
+pub(crate) struct IdleTimeoutStream {
     stream: TcpStream,
     /// How long that may be, and when it has been so long.
     idle: Option<(Duration, Pin<Box<Sleep>>)>,
     /// Its place at a server, which is told of what comes.
-    seat: Option<Arc<Seat>>,
+    seat: Option<Arc<ConnectionPermit>>,
 }
 
-impl Held {
+impl IdleTimeoutStream {
     pub(crate) fn new(stream: TcpStream, idleness: Option<Duration>) -> Self {
         Self { stream, idle: idleness.map(|timeout| (timeout, Box::pin(sleep(timeout)))), seat: None }
     }
@@ -348,7 +350,7 @@ impl Held {
     }
 }
 
-impl AsyncRead for Held {
+impl AsyncRead for IdleTimeoutStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -363,7 +365,7 @@ impl AsyncRead for Held {
     }
 }
 
-impl AsyncWrite for Held {
+impl AsyncWrite for IdleTimeoutStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -394,6 +396,10 @@ impl AsyncWrite for Held {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
+
+#[deprecated(note = "renamed to `ListenerTls`")]
+#[doc(hidden)]
+pub use self::ListenerTls as Secured;
 
 #[cfg(test)]
 mod tests {

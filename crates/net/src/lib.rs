@@ -3,21 +3,28 @@
 //! - [`http`]: serving HTTP connections; `places`: the connection limit and eviction (pure)
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
 //! - [`transfer`]: streaming bodies that are too large for memory
-//! - [`answer`]: responses, and whether to retry
+//! - [`response`]: responses, and whether to retry
 //! - [`form`]: URL encoding of form values
 //! - [`proxy`]: HTTP proxies
 //! - [`stream`]: blocking plaintext or TLS connections
-//! - [`pages`]: protection against cross-origin requests from browsers
+//! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation
 
-pub mod answer;
 pub mod blocking;
 pub mod certificates;
 pub mod client;
+mod connection_limit;
+pub mod cross_origin;
 pub mod form;
 pub mod http;
-pub mod pages;
-mod places;
 pub mod proxy;
+pub mod response;
 pub mod stream;
 pub mod transfer;
+
+#[deprecated(note = "renamed to `cross_origin`")]
+#[doc(hidden)]
+pub use self::cross_origin as pages;
+#[deprecated(note = "renamed to `response`")]
+#[doc(hidden)]
+pub use self::response as answer;

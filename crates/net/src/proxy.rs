@@ -13,7 +13,7 @@ const VARIABLES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 
 /// Maximum size of the response to CONNECT, in bytes.
-const MAX_ANSWER: usize = 16 << 10;
+const MAX_CONNECT_RESPONSE_BYTES: usize = 16 << 10;
 
 /// An HTTP proxy that supports CONNECT.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ impl Proxy {
         // Byte by byte: what comes behind the answer is the server's.
         let mut answer = Vec::new();
         while !answer.ends_with(b"\r\n\r\n") {
-            if answer.len() > MAX_ANSWER {
+            if answer.len() > MAX_CONNECT_RESPONSE_BYTES {
                 return Err(failed(&"its response is too long"));
             }
             answer.push(stream.read_u8().await.map_err(|error| match error.kind() {

@@ -17,17 +17,17 @@ use hyper::{Request, StatusCode};
 use tokio::sync::mpsc;
 
 /// Maximum number of chunks that are queued for sending or reading.
-const PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// How long to wait for `100 Continue` before the body is sent anyway.
-const CONTINUE: Duration = Duration::from_secs(1);
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gives a request a body: whatever another thread writes. The server can refuse the request before it gets any of that.
 pub fn written(mut request: Request<()>) -> (Request<Body>, Writer) {
     let (want, wanted) = blocking::sync_channel(1);
-    let (pieces, sent) = mpsc::channel(PIECES);
+    let (pieces, sent) = mpsc::channel(MAX_QUEUED_CHUNKS);
     request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
-    let mut request = request.map(|()| Body::new(Written(sent)));
+    let mut request = request.map(|()| Body::new(ChannelBody(sent)));
     on_informational(&mut request, move |answer| {
         if answer.status() == StatusCode::CONTINUE {
             // It is said once.
@@ -48,7 +48,7 @@ impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Some(wanted) = self.wanted.take() {
             // Whoever has refused takes nothing below.
-            let _ = wanted.recv_timeout(CONTINUE);
+            let _ = wanted.recv_timeout(CONTINUE_TIMEOUT);
         }
         let sent = self.pieces.blocking_send(Bytes::copy_from_slice(bytes));
         sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
@@ -60,9 +60,9 @@ impl Write for Writer {
     }
 }
 
-struct Written(mpsc::Receiver<Bytes>);
+struct ChannelBody(mpsc::Receiver<Bytes>);
 
-impl hyper::body::Body for Written {
+impl hyper::body::Body for ChannelBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -83,7 +83,7 @@ pub struct Reader {
 impl Reader {
     /// Has to be called on a runtime that goes on.
     pub(crate) fn of(mut body: Incoming) -> Self {
-        let (read, pieces) = mpsc::channel(PIECES);
+        let (read, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
         tokio::spawn(async move {
             while let Some(frame) = body.frame().await {
                 let piece =

@@ -6,9 +6,9 @@
 //! cluster, the program and its arguments. Every process takes its tasks from the graph that it built itself.
 
 #[cfg(feature = "cluster")]
-mod ending;
-#[cfg(feature = "cluster")]
 mod process;
+#[cfg(feature = "cluster")]
+mod shutdown;
 
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_datastream::{Error, StreamExecutionEnvironment};

@@ -39,16 +39,16 @@ pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Optio
 }
 
 /// Of a port between processes.
-pub(crate) fn between_processes(port: Port, host: &str, has_tls: bool) -> Option<String> {
+pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -> Option<String> {
     if has_tls || is_for_itself(host) {
         return None;
     }
     let (what, danger) = match port {
-        Port::Rpc => (
+        InternalPort::Rpc => (
             "The JobManager's RPC port",
             "anyone who can reach it can obtain the jobs, including their passwords",
         ),
-        Port::Exchange => {
+        InternalPort::Exchange => {
             ("The TaskManager's data port", "anyone who can reach it can read and inject the rows of jobs")
         }
     };
@@ -70,7 +70,7 @@ pub(crate) fn znodes(quorum: &str, is_open: bool) -> Option<String> {
 
 /// A port for communication between the cluster's processes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Port {
+pub(crate) enum InternalPort {
     /// `jobmanager.rpc.port`.
     Rpc,
     /// `taskmanager.data.port`.
@@ -122,7 +122,7 @@ mod tests {
             told("0.0.0.0:8081", true, false).is_some_and(|told| told.contains("without authentication"))
         );
         assert!(told("10.0.0.1:8081", false, true).is_some_and(|told| told.contains("without TLS")));
-        for port in [Port::Rpc, Port::Exchange] {
+        for port in [InternalPort::Rpc, InternalPort::Exchange] {
             assert!(
                 between_processes(port, "0.0.0.0", false).is_some_and(|told| told.contains("without TLS"))
             );

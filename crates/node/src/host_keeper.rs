@@ -21,7 +21,7 @@ use crate::roles::Error;
 use crate::znode_acls::secret;
 
 /// Delay between a new host's attempts to join the ensemble.
-const JOIN_AGAIN: Duration = Duration::from_secs(2);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A keeper that keeps trying to join the ensemble until this is dropped.
 pub(crate) struct HostKeeper {
@@ -39,14 +39,14 @@ pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
 }
 
 /// The shared secret and TLS settings with which the hosts' keepers authenticate each other.
-pub(crate) struct Guard {
+pub(crate) struct EnsembleCredentials {
     /// What all hosts have, and strangers do not.
     pub(crate) secret: Plain,
     /// Keys and certificates between processes.
     pub(crate) tls: Option<TlsSettings>,
 }
 
-impl Guard {
+impl EnsembleCredentials {
     /// Lets only those in who have the secret, over TLS if there are certificates.
     fn stand(self, ensemble: &mut Ensemble) {
         let (user, password) =
@@ -70,7 +70,7 @@ pub(crate) fn start(
     directory: &Path,
     settings: Vec<(String, String)>,
     hosts: &Hosts,
-    guard: Option<Guard>,
+    guard: Option<EnsembleCredentials>,
 ) -> Result<HostKeeper, Error> {
     let (servers, id) = hosts.ensemble();
     number(directory, id)?;
@@ -133,9 +133,9 @@ fn number(directory: &Path, id: usize) -> Result<(), Error> {
 
 /// Writes the members that the command line names, unless the ensemble has written down its own.
 fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error> {
-    const POINTER: &str = "dynamicConfigFile=";
+    const DYNAMIC_CONFIG_PREFIX: &str = "dynamicConfigFile=";
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let text = match text.lines().find_map(|line| line.strip_prefix(POINTER)).map(Path::new) {
+    let text = match text.lines().find_map(|line| line.strip_prefix(DYNAMIC_CONFIG_PREFIX)).map(Path::new) {
         Some(dynamic) if dynamic.exists() => return Ok(()),
         // The directory was moved, and the file with it.
         Some(dynamic) => {
@@ -160,7 +160,7 @@ fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
             // There may be no quorum yet, or another change under way.
             Err(error) => tracing::debug!(%error, "cannot join the ensemble yet"),
         }
-        std::thread::sleep(JOIN_AGAIN);
+        std::thread::sleep(JOIN_RETRY_DELAY);
     }
 }
 

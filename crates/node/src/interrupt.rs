@@ -14,10 +14,10 @@ use streamkeeper_dataflow::job::running::{before_jobs, cancel_all};
 use crate::signals;
 
 /// How long jobs may take to stop.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the program may take to print its last output and exit, once the jobs have stopped.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The signal that was received, or 0 if none.
 static INTERRUPTED: AtomicI32 = AtomicI32::new(0);
@@ -70,11 +70,11 @@ fn on_signal(signal: i32) {
         end(signal);
     }
     let wait = move || {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + CANCEL_TIMEOUT;
         while cancel_all() > 0 && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(50));
         }
-        std::thread::sleep(LAST_WORDS);
+        std::thread::sleep(EXIT_GRACE_PERIOD);
         end(signal);
     };
     if std::thread::Builder::new().name("interrupted".into()).spawn(wait).is_err() {

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use streamkeeper_cluster::PlanError;
 use streamkeeper_coordination::config::Scope;
-use streamkeeper_coordination::config::follow::Verdict;
+use streamkeeper_coordination::config::follow::UpdateOutcome;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::watch::Watcher;
 use streamkeeper_coordination::layout::Layout;
@@ -140,7 +140,7 @@ impl LiveConfig {
     ///
     /// # Errors
     /// When there is no thread for it.
-    pub fn follow(self, job: Reconfigurer) -> Result<Following, Error> {
+    pub fn follow(self, job: Reconfigurer) -> Result<ConfigSubscription, Error> {
         self.follow_and_tell(job, |_, _| ())
     }
 
@@ -152,7 +152,7 @@ impl LiveConfig {
         self,
         job: Reconfigurer,
         tell: impl Fn(&str, Result<String, &str>) + Send + 'static,
-    ) -> Result<Following, Error> {
+    ) -> Result<ConfigSubscription, Error> {
         let Self { zookeeper, mut watcher, names } = self;
         let follow = move || {
             loop {
@@ -169,13 +169,13 @@ impl LiveConfig {
                     }
                 };
                 for (scope, verdict) in &verdicts {
-                    if let Verdict::Ignored(reason) = verdict {
+                    if let UpdateOutcome::Ignored(reason) = verdict {
                         tracing::warn!("configuration document {scope}: {reason}");
                         tell(&scope.to_string(), Err(reason));
                     }
                 }
                 let mut changed =
-                    verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Changed).peekable();
+                    verdicts.iter().filter(|(_, verdict)| *verdict == UpdateOutcome::Changed).peekable();
                 if changed.peek().is_none() {
                     continue;
                 }
@@ -192,14 +192,14 @@ impl LiveConfig {
         };
         // It ends when the handle is closed.
         std::thread::Builder::new().name("live-config".into()).spawn(follow).map_err(Error::Thread)?;
-        Ok(Following(zookeeper))
+        Ok(ConfigSubscription(zookeeper))
     }
 }
 
 /// Forwards configuration changes until it is dropped.
-pub struct Following(ZooKeeper);
+pub struct ConfigSubscription(ZooKeeper);
 
-impl Drop for Following {
+impl Drop for ConfigSubscription {
     fn drop(&mut self) {
         close(&self.0);
     }
@@ -226,3 +226,7 @@ fn snapshot(watcher: &Watcher, names: &BTreeMap<Scope, String>) -> ConfigSnapsho
     });
     of_job.collect()
 }
+
+#[deprecated(note = "renamed to `ConfigSubscription`")]
+#[doc(hidden)]
+pub use self::ConfigSubscription as Following;

@@ -34,7 +34,7 @@ static JSON: AtomicBool = AtomicBool::new(false);
 pub fn start() {
     let filter = EnvFilter::try_from_env("STREAMKEEPER_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     // The program's own goes before.
-    let _ = tracing_subscriber::registry().with(filter).with(Lines).try_init();
+    let _ = tracing_subscriber::registry().with(filter).with(LineFormatter).try_init();
 }
 
 /// Logs to this file as well from now on.
@@ -48,7 +48,7 @@ pub fn set_json(json: bool) {
 }
 
 /// Formats each event as one line.
-struct Lines;
+struct LineFormatter;
 
 /// An event's fields, in the order in which they were recorded.
 #[derive(Debug, Default, Clone)]
@@ -100,7 +100,7 @@ impl Visit for Fields {
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Lines {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LineFormatter {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
         let mut fields = Fields::default();

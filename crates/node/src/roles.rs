@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use streamkeeper_cluster::access::Access;
+use streamkeeper_cluster::access::Authenticator;
 use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
-use streamkeeper_cluster::logs::{LogFiles, LogPlace, Printed, RotatingFile};
+use streamkeeper_cluster::logs::{JobOutputFiles, LogFiles, LogNameLease, RotatingFile};
 use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_cluster::rest::{
-    GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, RestTls, Security,
+    GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, RestTls, SecurityContext,
 };
 use streamkeeper_cluster::{
     JobManager, JobManagerHandle, JobManagerOptions, Planner, TaskManager, TaskManagerOptions,
@@ -24,10 +24,10 @@ use streamkeeper_files::private;
 use streamkeeper_keeper::metrics::{self, prometheus};
 use streamkeeper_keeper::server::Keeper;
 
-use crate::exposure_warnings::{self, Port};
-use crate::host_keeper::{self, Guard, HostKeeper};
+use crate::exposure_warnings::{self, InternalPort};
+use crate::host_keeper::{self, EnsembleCredentials, HostKeeper};
 use crate::hosts::Hosts;
-use crate::znode_acls::{self, Owner};
+use crate::znode_acls::{self, ZnodeOwner};
 use crate::{logging, secret_key};
 
 /// How long a TaskManager tries to connect to another one.
@@ -62,7 +62,7 @@ impl Error {
 }
 
 /// Creates a process's planner from its configuration. The flag says whether the process is a JobManager.
-pub type MakePlanner<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
+pub type PlannerFactory<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
 
 /// A cluster process. It runs until it is stopped.
 pub struct ClusterProcess {
@@ -71,7 +71,7 @@ pub struct ClusterProcess {
     job_manager: Option<(JobManager, RestServer)>,
     worker: Option<Worker>,
     keeper: Option<HostKeeper>,
-    _logs: Logs,
+    _logs: LogDestination,
 }
 
 /// Says once what is left of a JVM's configuration.
@@ -88,8 +88,8 @@ impl ClusterProcess {
     ///
     /// # Errors
     /// When the configuration is not complete, or a port cannot be had.
-    pub fn job_manager(config: &Config, planner: MakePlanner<'_>) -> Result<Self, Error> {
-        let logs = Logs::begin(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
+    pub fn job_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
+        let logs = LogDestination::begin(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
         tell_ignored(config);
         let warning = secret_key::of_process(config)?;
         exposure_warnings::tell([logs.open_directories(config, None)]);
@@ -110,8 +110,8 @@ impl ClusterProcess {
     ///
     /// # Errors
     /// As [`Self::job_manager`].
-    pub fn task_manager(config: &Config, planner: MakePlanner<'_>) -> Result<Self, Error> {
-        let logs = Logs::begin(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
+    pub fn task_manager(config: &Config, planner: PlannerFactory<'_>) -> Result<Self, Error> {
+        let logs = LogDestination::begin(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
         tell_ignored(config);
         let warning = secret_key::of_process(config)?;
         let worker = start_task_manager(config, None, &logs, warning, planner)?;
@@ -139,7 +139,7 @@ impl ClusterProcess {
         config: Config,
         directory: &Path,
         zookeeper_port: u16,
-        planner: MakePlanner<'_>,
+        planner: PlannerFactory<'_>,
     ) -> Result<Self, Error> {
         Self::begin(config, directory, zookeeper_port, None, planner)
     }
@@ -154,7 +154,7 @@ impl ClusterProcess {
         directory: &Path,
         zookeeper_port: u16,
         hosts: &Hosts,
-        planner: MakePlanner<'_>,
+        planner: PlannerFactory<'_>,
     ) -> Result<Self, Error> {
         hosts.configure(&mut config)?;
         Self::begin(config, directory, zookeeper_port, Some(hosts), planner)
@@ -165,11 +165,11 @@ impl ClusterProcess {
         directory: &Path,
         zookeeper_port: u16,
         hosts: Option<&Hosts>,
-        planner: MakePlanner<'_>,
+        planner: PlannerFactory<'_>,
     ) -> Result<Self, Error> {
         let directory = std::path::absolute(directory)
             .map_err(|e| Error::configuration(format!("--data-dir {}: {e}", directory.display())))?;
-        let logs = Logs::begin(&config, "standalone", &directory.join("log"))?;
+        let logs = LogDestination::begin(&config, "standalone", &directory.join("log"))?;
         tell_ignored(&config);
         let mut zookeeper = String::new();
         let warning;
@@ -211,7 +211,7 @@ impl ClusterProcess {
                 if is_owner {
                     let server =
                         hosts.map_or_else(|| address.to_string(), |hosts| hosts.keeper(address.port()));
-                    let owner = Owner::new(&config, server, keeper.administrator.clone())?;
+                    let owner = ZnodeOwner::new(&config, server, keeper.administrator.clone())?;
                     match hosts {
                         None => owner.take_over(&keeper.joins)?,
                         Some(_) => owner.take_over_later(Arc::downgrade(&keeper.joins))?,
@@ -258,7 +258,7 @@ impl ClusterProcess {
     }
 
     /// Of a JobManager: whom its REST API lets in.
-    pub fn security(&self) -> Option<&Security> {
+    pub fn security(&self) -> Option<&SecurityContext> {
         self.job_manager.as_ref().map(|(_, rest)| rest.security())
     }
 
@@ -302,7 +302,12 @@ fn start_keeper(
     let mut pairs = pairs.map(|(key, value)| (key.to_owned(), value)).to_vec();
     if let Some(hosts) = hosts {
         let tls = ClusterConfig::new(config.clone()).tls().map_err(Error::configuration)?;
-        return host_keeper::start(&data, pairs, hosts, shared.map(|secret| Guard { secret, tls }));
+        return host_keeper::start(
+            &data,
+            pairs,
+            hosts,
+            shared.map(|secret| EnsembleCredentials { secret, tls }),
+        );
     }
     let (administrator, digest) = host_keeper::administrator()?;
     pairs.push(digest);
@@ -324,9 +329,9 @@ fn start_job_manager(
     config: &Config,
     data: Option<&Path>,
     keeper: Option<&Keeper>,
-    logs: &Logs,
+    logs: &LogDestination,
     warning: Option<String>,
-    planner: MakePlanner<'_>,
+    planner: PlannerFactory<'_>,
 ) -> Result<(JobManager, RestServer), Error> {
     let cluster = ClusterConfig::new(config.clone());
     let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data?.join("checkpoints")));
@@ -341,7 +346,7 @@ fn start_job_manager(
     })?;
     let rest_tls = cluster.rest_server_tls().map_err(Error::configuration)?;
     let tls = rest_tls.as_ref().map(RestTls::new).transpose().map_err(Error::configuration)?;
-    let access = Access::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
+    let access = Authenticator::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
     let rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
     let internal = cluster.tls().map_err(Error::configuration)?;
     let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
@@ -350,7 +355,7 @@ fn start_job_manager(
     let is_open = keeper.is_none() && matches!(zookeeper.access, streamkeeper_zookeeper::Access::Open);
     let own = [
         exposure_warnings::rest(rest.address(), tls.is_some(), cluster.has_rest_login()),
-        exposure_warnings::between_processes(Port::Rpc, rpc_host, internal.is_some()),
+        exposure_warnings::between_processes(InternalPort::Rpc, rpc_host, internal.is_some()),
         exposure_warnings::znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
     ];
     let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
@@ -409,9 +414,9 @@ fn start_job_manager(
 }
 
 /// Where the process writes its log, besides standard error. The output of jobs goes there too.
-struct Logs(Option<LogPlace>);
+struct LogDestination(Option<LogNameLease>);
 
-impl Logs {
+impl LogDestination {
     /// Begins to log to a file, unless the configuration says that there is none. A directory that nobody has asked for may be refused.
     fn begin(config: &Config, kind: &str, default: &Path) -> Result<Self, Error> {
         let cluster = ClusterConfig::new(config.clone());
@@ -423,10 +428,10 @@ impl Logs {
             None => default,
         };
         let (max_bytes, kept) = cluster.log_size();
-        let begun = LogPlace::take(directory, kind).and_then(|place| {
+        let begun = LogNameLease::take(directory, kind).and_then(|place| {
             let out = Mutex::new(RotatingFile::open(&place.file("out"), max_bytes, kept)?);
             logging::to_file(RotatingFile::open(&place.file("log"), max_bytes, kept)?);
-            let printed = Mutex::new(Printed::new(place.clone()));
+            let printed = Mutex::new(JobOutputFiles::new(place.clone()));
             print::copy_to(move |job, lines| {
                 // What cannot be kept is on standard output.
                 let _ = out.lock().unwrap_or_else(PoisonError::into_inner).append(lines);
@@ -459,7 +464,7 @@ impl Logs {
     }
 
     fn files(&self) -> Option<LogFiles> {
-        self.0.as_ref().map(LogPlace::files)
+        self.0.as_ref().map(LogNameLease::files)
     }
 }
 
@@ -474,16 +479,16 @@ struct Worker {
 fn start_task_manager(
     config: &Config,
     data: Option<&Path>,
-    logs: &Logs,
+    logs: &LogDestination,
     warning: Option<String>,
-    planner: MakePlanner<'_>,
+    planner: PlannerFactory<'_>,
 ) -> Result<Worker, Error> {
     state_memory(config, data.map(Path::to_owned)).configure();
     let cluster = ClusterConfig::new(config.clone());
     let (bind_host, port, host) = cluster.exchange();
     let tls = cluster.tls().map_err(Error::configuration)?;
     let own = [
-        exposure_warnings::between_processes(Port::Exchange, &bind_host, tls.is_some()),
+        exposure_warnings::between_processes(InternalPort::Exchange, &bind_host, tls.is_some()),
         logs.open_directories(config, data),
     ];
     let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
@@ -535,3 +540,7 @@ pub fn say(line: &str) {
     let _ = writeln!(out, "{line}");
     let _ = out.flush();
 }
+
+#[deprecated(note = "renamed to `PlannerFactory`")]
+#[doc(hidden)]
+pub use self::PlannerFactory as MakePlanner;

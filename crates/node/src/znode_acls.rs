@@ -17,7 +17,7 @@ use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
 use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
-use streamkeeper_zk_client::client::{Answer, Client, Error as ClientError};
+use streamkeeper_zk_client::client::{Client, Error as ClientError, ResponseBody};
 use streamkeeper_zk_client::proto::{Code, Request};
 use streamkeeper_zookeeper::Access;
 
@@ -30,10 +30,10 @@ const USER: &str = "streamkeeper";
 const FILE: &str = "zookeeper-login";
 
 /// Number of znode requests that are sent before their responses are read.
-const STEP: usize = 500;
+const PIPELINE_DEPTH: usize = 500;
 
 /// Delay between attempts to take over the znodes.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Whether the configuration says how the cluster logs in, and who may use its znodes.
 pub(crate) fn is_told(config: &Config) -> bool {
@@ -41,7 +41,7 @@ pub(crate) fn is_told(config: &Config) -> bool {
 }
 
 /// Lets the cluster log in to its keeper if it has users, or had some, unless the configuration says how. Returns whether znodes are to be
-/// [taken over](Owner::take_over).
+/// [taken over](ZnodeOwner::take_over).
 pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Error> {
     let path = directory.join(FILE);
     let is_told = is_told(config);
@@ -83,7 +83,7 @@ pub(crate) fn secret() -> Result<String, Error> {
 }
 
 /// The identity and ACL that the cluster's znodes should have.
-pub(crate) struct Owner {
+pub(crate) struct ZnodeOwner {
     /// The keeper.
     server: String,
     /// The login that may do everything there.
@@ -95,7 +95,7 @@ pub(crate) struct Owner {
     acl: Acls,
 }
 
-impl Owner {
+impl ZnodeOwner {
     /// As the configuration says it.
     pub(crate) fn new(config: &Config, server: String, administrator: String) -> Result<Self, Error> {
         let wrong = |error: streamkeeper_cluster::Error| Error::Configuration(error.to_string());
@@ -127,7 +127,7 @@ impl Owner {
     pub(crate) fn take_over_later(self, alive: Weak<()>) -> Result<(), Error> {
         let again = move || {
             while alive.upgrade().is_some() && !self.try_once() {
-                std::thread::sleep(AGAIN);
+                std::thread::sleep(RETRY_DELAY);
             }
         };
         let thread = std::thread::Builder::new().name("znodes".into()).spawn(again);
@@ -171,9 +171,9 @@ impl Owner {
         client.auth("digest", self.administrator.as_bytes())?;
         let (mut waiting, mut changed) = (vec![self.base.clone()], 0);
         while !waiting.is_empty() {
-            let step = waiting.split_off(waiting.len().saturating_sub(STEP));
+            let step = waiting.split_off(waiting.len().saturating_sub(PIPELINE_DEPTH));
             let lists = ask(&mut client, &step, |path| Request::GetAcl { path: path.into() })?;
-            let needs = |answer: &Option<Answer>| matches!(answer, Some(Answer::Acl(acls, _)) if self.needs_change(acls));
+            let needs = |answer: &Option<ResponseBody>| matches!(answer, Some(ResponseBody::Acl(acls, _)) if self.needs_change(acls));
             let open =
                 step.iter().zip(&lists).filter(|(_, answer)| needs(answer)).map(|(path, _)| path.clone());
             let open: Vec<String> = open.collect();
@@ -185,7 +185,7 @@ impl Owner {
                 with_stat: false,
             };
             for (path, answer) in step.iter().zip(ask(&mut client, &step, children)?) {
-                if let Some(Answer::Children(names)) = answer {
+                if let Some(ResponseBody::Children(names)) = answer {
                     waiting.extend(names.iter().map(|name| format!("{path}/{name}")));
                 }
             }
@@ -212,7 +212,7 @@ fn ask<'a>(
     client: &mut Client,
     paths: &'a [String],
     request: impl Fn(&'a str) -> Request<'a>,
-) -> Result<Vec<Option<Answer>>, ClientError> {
+) -> Result<Vec<Option<ResponseBody>>, ClientError> {
     for path in paths {
         client.send(&request(path))?;
     }

@@ -1,7 +1,7 @@
 //! Executes the queries that PostgreSQL clients send to `pg_catalog` and `information_schema`.
 //!
 //! This is a small interpreter for PostgreSQL's `SELECT` over in-memory rows. [`prepare`] binds a query to a
-//! typed tree, which [`Prepared::run`] evaluates row by row. Anything that cannot be computed exactly as in
+//! typed tree, which [`PreparedQuery::run`] evaluates row by row. Anything that cannot be computed exactly as in
 //! PostgreSQL is rejected. Strings compare as in the `C` collation.
 //!
 //! Nesting depth is limited, but the deepest allowed query needs a 32 MiB stack in an unoptimized build.
@@ -18,7 +18,7 @@ mod value;
 
 pub use catalog::{Catalog, Column, Relation};
 pub use names::column_name;
-pub use parse::{Reads, parse, reads};
+pub use parse::{ReferencedTables, parse, reads};
 pub use types::Type;
 pub use value::{Value, parse_array};
 
@@ -71,7 +71,7 @@ pub trait Session {
 
 /// A query that is ready to run on any [`Catalog`].
 #[derive(Debug, Clone)]
-pub struct Prepared {
+pub struct PreparedQuery {
     /// The names and types of the result's columns.
     pub columns: Vec<(String, Type)>,
     /// The types of `$1`, `$2` and so on.
@@ -84,11 +84,11 @@ pub struct Prepared {
 /// [`Type::UNKNOWN`] or missing are inferred.
 ///
 /// The codes `0A000` and `42883` say that the query may be right, but cannot be computed here.
-pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<Prepared, Error> {
+pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<PreparedQuery, Error> {
     bind::prepare(query, given)
 }
 
-impl Prepared {
+impl PreparedQuery {
     /// The rows of the query, for parameters in PostgreSQL's text form.
     pub fn run(
         &self,
@@ -99,3 +99,10 @@ impl Prepared {
         run::run(self, catalog, session, parameters)
     }
 }
+
+#[deprecated(note = "renamed to `PreparedQuery`")]
+#[doc(hidden)]
+pub use self::PreparedQuery as Prepared;
+#[deprecated(note = "renamed to `ReferencedTables`")]
+#[doc(hidden)]
+pub use self::ReferencedTables as Reads;

@@ -71,7 +71,7 @@ fn mend(mut tokens: &[Token]) -> Vec<Token> {
 
 /// The kind of tables that a query references, ignoring its own common table expressions and table functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
+pub enum ReferencedTables {
     /// None.
     Nothing,
     /// Only those of `pg_catalog` and `information_schema`.
@@ -81,23 +81,23 @@ pub enum Reads {
 }
 
 /// Which tables the query names.
-pub fn reads(query: &Query) -> Reads {
-    let mut finder = Finder::default();
+pub fn reads(query: &Query) -> ReferencedTables {
+    let mut finder = TableFinder::default();
     match query.visit(&mut finder) {
-        ControlFlow::Break(()) => Reads::Users,
-        ControlFlow::Continue(()) if finder.has_catalog => Reads::Catalog,
-        ControlFlow::Continue(()) => Reads::Nothing,
+        ControlFlow::Break(()) => ReferencedTables::Users,
+        ControlFlow::Continue(()) if finder.has_catalog => ReferencedTables::Catalog,
+        ControlFlow::Continue(()) => ReferencedTables::Nothing,
     }
 }
 
 #[derive(Default)]
-struct Finder {
+struct TableFinder {
     /// For each query around: its `WITH` names, and how many of them can be seen. One is seen after its own query.
     withs: Vec<(Vec<String>, usize)>,
     has_catalog: bool,
 }
 
-impl Visitor for Finder {
+impl Visitor for TableFinder {
     type Break = ();
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {

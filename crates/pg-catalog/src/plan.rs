@@ -21,13 +21,13 @@ pub(crate) type Ids = BTreeSet<usize>;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Expr {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ExprKind,
     pub(crate) args: Vec<Expr>,
     pub(crate) data_type: Type,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Kind {
+pub(crate) enum ExprKind {
     Constant(Value),
     Parameter(usize),
     /// A register, and a place in its row.
@@ -57,20 +57,20 @@ pub(crate) enum Kind {
 }
 
 impl Expr {
-    pub(crate) fn new(kind: Kind, args: impl Into<Vec<Expr>>, data_type: Type) -> Expr {
+    pub(crate) fn new(kind: ExprKind, args: impl Into<Vec<Expr>>, data_type: Type) -> Expr {
         Expr { kind, args: args.into(), data_type }
     }
 
     pub(crate) fn constant(value: impl Into<Value>, data_type: Type) -> Expr {
-        Expr::new(Kind::Constant(value.into()), [], data_type)
+        Expr::new(ExprKind::Constant(value.into()), [], data_type)
     }
 
     pub(crate) fn column(id: usize, place: usize, data_type: Type) -> Expr {
-        Expr::new(Kind::Column(id, place), [], data_type)
+        Expr::new(ExprKind::Column(id, place), [], data_type)
     }
 
     pub(crate) fn negated_if(self, is_negated: bool) -> Expr {
-        if is_negated { Expr::new(Kind::Not, [self], Type::BOOL) } else { self }
+        if is_negated { Expr::new(ExprKind::Not, [self], Type::BOOL) } else { self }
     }
 
     pub(crate) fn size(&self) -> usize {
@@ -81,9 +81,11 @@ impl Expr {
     pub(crate) fn reads(&self) -> Ids {
         let mut ids: Ids = self.args.iter().flat_map(Expr::reads).collect();
         match &self.kind {
-            Kind::Column(id, _) | Kind::IfRow(id) => ids.extend([*id]),
-            Kind::Any(id) => ids.retain(|other| other != id),
-            Kind::Scalar(query) | Kind::Exists(query) | Kind::Collect(query) => ids.extend(&query.outer),
+            ExprKind::Column(id, _) | ExprKind::IfRow(id) => ids.extend([*id]),
+            ExprKind::Any(id) => ids.retain(|other| other != id),
+            ExprKind::Scalar(query) | ExprKind::Exists(query) | ExprKind::Collect(query) => {
+                ids.extend(&query.outer)
+            }
             _ => {}
         }
         ids
@@ -96,7 +98,7 @@ pub(crate) struct Query {
     /// The registers of queries around it that it reads. Without any, its rows are computed once.
     pub(crate) outer: Ids,
     pub(crate) columns: Columns,
-    pub(crate) body: Body,
+    pub(crate) body: QueryBody,
 }
 
 impl PartialEq for Query {
@@ -106,7 +108,7 @@ impl PartialEq for Query {
 }
 
 #[derive(Debug)]
-pub(crate) enum Body {
+pub(crate) enum QueryBody {
     Select(Box<Select>),
     Values(Vec<Vec<Expr>>),
     /// With `work` it is recursive: the right side reads there what the last round has added.
@@ -124,9 +126,9 @@ pub(crate) enum Body {
 pub(crate) struct Select {
     /// Conditions that read none of its tables.
     pub(crate) guards: Vec<Expr>,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<JoinStep>,
     pub(crate) group_by: Option<Vec<Expr>>,
-    pub(crate) computed: Computed,
+    pub(crate) computed: PrecomputedCalls,
     pub(crate) having: Option<Expr>,
     /// The result's columns, and after them what is only sorted by.
     pub(crate) outputs: Vec<Expr>,
@@ -140,7 +142,7 @@ pub(crate) struct Select {
 /// Aggregate, window and set-returning calls, which are evaluated before the output expressions. Each of the
 /// three lists fills one register, starting at `id`.
 #[derive(Debug, Default)]
-pub(crate) struct Computed {
+pub(crate) struct PrecomputedCalls {
     pub(crate) id: usize,
     pub(crate) aggregates: Vec<Aggregate>,
     /// The partition and the order of each `row_number()`.
@@ -176,7 +178,7 @@ pub(crate) enum Source {
 
 /// One table of a nested-loop join.
 #[derive(Debug)]
-pub(crate) struct Step {
+pub(crate) struct JoinStep {
     pub(crate) id: usize,
     pub(crate) source: Source,
     /// Whether its rows are the same each time, so that they are filtered and hashed once.

@@ -5,7 +5,7 @@
 pub struct Type(pub u32);
 
 /// The `pg_type` entry of a non-array type.
-pub(crate) struct Base {
+pub(crate) struct BaseType {
     pub(crate) data_type: Type,
     /// The OID of its array, or 0.
     pub(crate) array: u32,
@@ -21,7 +21,7 @@ macro_rules! types {
         impl Type {
             $(#[doc = concat!("`", $name, "`")] pub const $constant: Type = Type($oid);)*
         }
-        pub(crate) const BASES: &[Base] = &[$(Base {
+        pub(crate) const BASES: &[BaseType] = &[$(BaseType {
             data_type: Type($oid),
             array: $array,
             typname: $typname,
@@ -75,11 +75,11 @@ impl Type {
     pub(crate) const TEXTS: Type = Type(1009);
     pub(crate) const NAMES: Type = Type(1003);
 
-    fn base(self) -> Option<&'static Base> {
+    fn base(self) -> Option<&'static BaseType> {
         BASES.iter().find(|base| base.data_type == self)
     }
 
-    fn base_of_array(self) -> Option<&'static Base> {
+    fn base_of_array(self) -> Option<&'static BaseType> {
         BASES.iter().find(|base| base.array == self.0 && self.0 != 0)
     }
 

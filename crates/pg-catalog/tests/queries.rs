@@ -1,7 +1,8 @@
 //! Queries and their answers, which are PostgreSQL 15's unless they are refusals with the code 0A000 or 54000.
 
 use streamkeeper_pg_catalog::{
-    Catalog, Column, Error, Reads, Relation, Session, Type, Value, parse, parse_array, prepare, reads,
+    Catalog, Column, Error, ReferencedTables, Relation, Session, Type, Value, parse, parse_array, prepare,
+    reads,
 };
 
 struct Ada;
@@ -114,11 +115,11 @@ fn a_query_says_whose_tables_it_reads() {
     for (query, expected) in [
         (
             "WITH a AS (SELECT 1), b AS (SELECT * FROM a) SELECT * FROM b, generate_series(1, 2)",
-            Reads::Nothing,
+            ReferencedTables::Nothing,
         ),
-        ("SELECT (SELECT 1 FROM PG_CLASS) FROM information_schema.tables", Reads::Catalog),
-        ("WITH sales AS (SELECT * FROM sales) SELECT * FROM sales", Reads::Users),
-        ("SELECT * FROM pg_class, pg_mine", Reads::Users),
+        ("SELECT (SELECT 1 FROM PG_CLASS) FROM information_schema.tables", ReferencedTables::Catalog),
+        ("WITH sales AS (SELECT * FROM sales) SELECT * FROM sales", ReferencedTables::Users),
+        ("SELECT * FROM pg_class, pg_mine", ReferencedTables::Users),
     ] {
         assert_eq!(reads(&parse(query).unwrap()), expected, "{query}");
     }

@@ -1,7 +1,7 @@
 //! Parses PostgreSQL's session commands (transactions, settings, cursors). Performs no I/O.
 
 use crate::error::{Error, Result, syntax, unsupported};
-use crate::lexer::{Cursor, Kind};
+use crate::lexer::{Cursor, TokenKind};
 use crate::settings;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) enum Command {
 }
 
 /// Leading keywords of the PostgreSQL statements that are not supported.
-const REFUSED: &[&str] = &[
+const UNSUPPORTED_STATEMENTS: &[&str] = &[
     "CHECKPOINT",
     "CLUSTER",
     "COMMENT",
@@ -87,11 +87,13 @@ fn name_or_all(c: &mut Cursor<'_, '_>) -> Result<Option<String>> {
 /// The command that a text of these tokens is; `None`: it is a query, or Flink's.
 pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Command>> {
     let c = &mut cursor;
-    let Some(first) = c.clone().of(&[Kind::Word]) else { return Ok(None) };
+    let Some(first) = c.clone().of(&[TokenKind::Word]) else { return Ok(None) };
     if first.is("select") {
         return Ok(None);
     }
-    if let Some(words) = REFUSED.iter().find(|words| c.clone().take(&words.split(' ').collect::<Vec<_>>())) {
+    if let Some(words) =
+        UNSUPPORTED_STATEMENTS.iter().find(|words| c.clone().take(&words.split(' ').collect::<Vec<_>>()))
+    {
         let instead = if words.ends_with("VIEW") { "; use CREATE MATERIALIZED TABLE" } else { "" };
         return Err(Error { code: "0A000", message: format!("{words} is not supported{instead}") });
     }
@@ -214,7 +216,7 @@ fn fetch(c: &mut Cursor<'_, '_>, is_move: bool) -> Result<Command> {
         return Err(Error { code: "55000", message: "cursor can only scan forward".into() });
     }
     let count = c
-        .of(&[Kind::Number])
+        .of(&[TokenKind::Number])
         .map(|count| count.text.parse().map_err(|_| syntax(Some(count.text))))
         .transpose()?;
     let rows = if c.take(&["all"]) { None } else { count.or(Some(1)) };

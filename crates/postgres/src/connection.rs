@@ -14,23 +14,23 @@ use streamkeeper_pg_catalog::Type;
 use crate::error::error;
 use crate::lexer;
 use crate::rows::{Column, Failure, Formats};
-use crate::session::{Ended, Portal, Session};
+use crate::session::{ExecuteOutcome, Portal, Session};
 use crate::settings::Settings;
 use crate::values::text_of;
-use crate::wire::{Received, Wire};
+use crate::wire::{IncomingMessage, MessageStream};
 
 /// Maximum size of a message, such as a statement or its parameters.
 const MAX_MESSAGE_BYTES: usize = 2 << 20;
 
 pub(crate) struct Connection {
-    wire: Wire,
+    wire: MessageStream,
     session: Session,
     /// The settings that the client knows.
     told: Option<Settings>,
 }
 
 impl Connection {
-    pub(crate) fn new(wire: Wire, session: Session) -> Self {
+    pub(crate) fn new(wire: MessageStream, session: Session) -> Self {
         Self { wire, session, told: None }
     }
 
@@ -52,12 +52,12 @@ impl Connection {
                 received => received?,
             };
             let (done, is_last) = match received {
-                Received::Message(Frontend::Terminate(_)) => return Ok(()),
-                Received::Message(Frontend::Sync(_)) => (Ok(()), true),
+                IncomingMessage::Message(Frontend::Terminate(_)) => return Ok(()),
+                IncomingMessage::Message(Frontend::Sync(_)) => (Ok(()), true),
                 _ if skips => continue,
-                Received::Message(Frontend::Query(query)) => (self.simple(&query.query), true),
-                Received::Message(message) => (self.extended(message), false),
-                Received::Refused(kind, refusal) => (Err(refusal.into()), kind == b'Q'),
+                IncomingMessage::Message(Frontend::Query(query)) => (self.simple(&query.query), true),
+                IncomingMessage::Message(message) => (self.extended(message), false),
+                IncomingMessage::Refused(kind, refusal) => (Err(refusal.into()), kind == b'Q'),
             };
             match done {
                 Ok(()) => {}
@@ -113,9 +113,9 @@ impl Connection {
 
     fn execute(&mut self, portal: &str, most: u64) -> Result<(), Failure> {
         Ok(match self.session.execute(portal, most, &mut self.wire)? {
-            Ended::Empty => self.wire.put(&EmptyQueryResponse::new()),
-            Ended::Complete(tag) => self.wire.put(&CommandComplete::new(tag)),
-            Ended::Suspended => self.wire.put(&PortalSuspended::new()),
+            ExecuteOutcome::Empty => self.wire.put(&EmptyQueryResponse::new()),
+            ExecuteOutcome::Complete(tag) => self.wire.put(&CommandComplete::new(tag)),
+            ExecuteOutcome::Suspended => self.wire.put(&PortalSuspended::new()),
         }?)
     }
 

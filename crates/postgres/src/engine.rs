@@ -15,7 +15,7 @@ use crate::tables::Tables;
 
 /// How a client is authenticated.
 #[derive(Debug)]
-pub enum Login {
+pub enum AuthMethod {
     /// Without more ado, as the user of this name.
     Trusted(String),
     /// By a password.
@@ -28,7 +28,7 @@ pub trait Cluster: Send + Sync {
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
     /// How this user gets in, who may have shown a certificate.
-    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> Login;
+    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> AuthMethod;
 
     /// His password was wrong.
     fn refused(&self, user: &str, from: SocketAddr);
@@ -45,7 +45,7 @@ type Row = Vec<Option<String>>;
 
 /// The result of a Flink SQL statement.
 #[derive(Debug, Default)]
-pub struct Done {
+pub struct StatementOutput {
     /// The names of its columns and its rows, if it shows something.
     pub table: Option<(Vec<String>, Vec<Row>)>,
     /// For a person.
@@ -68,7 +68,11 @@ pub trait Engine: Send {
     fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error>;
 
     /// Executes a statement that is no query. `check` fails when the client does not wait any longer.
-    fn execute(&mut self, statement: &str, check: &dyn Fn() -> Result<(), Error>) -> Result<Done, Error>;
+    fn execute(
+        &mut self,
+        statement: &str,
+        check: &dyn Fn() -> Result<(), Error>,
+    ) -> Result<StatementOutput, Error>;
 
     /// The rows and bytes of a materialized table.
     fn size(&self, table: &TableName) -> Option<(u64, u64)>;

@@ -24,7 +24,7 @@ pub(crate) fn syntax(near: Option<&str>) -> Error {
 }
 
 /// Fragments of the engine's error messages, with their SQLSTATE codes. The first match wins.
-const CODES: &[(&str, &str)] = &[
+const SQLSTATE_BY_MESSAGE: &[(&str, &str)] = &[
     (streamkeeper_sql::session::DENIED, "42501"),
     ("cannot be read: it has been dropped", "42P01"),
     ("cannot be read: it has been altered", "0A000"),
@@ -60,7 +60,10 @@ pub fn of_message(otherwise: &'static str, message: &str) -> Error {
             format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()),
         );
     }
-    let code = CODES.iter().find(|(words, _)| message.contains(words)).map_or(otherwise, |(_, code)| code);
+    let code = SQLSTATE_BY_MESSAGE
+        .iter()
+        .find(|(words, _)| message.contains(words))
+        .map_or(otherwise, |(_, code)| code);
     error(code, message.replace(POSTGRES_PREFIX, ""))
 }
 

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum TokenKind {
     Word,
     /// A name in double quotes.
     Quoted,
@@ -23,7 +23,7 @@ pub(crate) enum Kind {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Token<'a> {
-    pub(crate) kind: Kind,
+    pub(crate) kind: TokenKind,
     pub(crate) text: &'a str,
     /// Where it begins, in bytes.
     pub(crate) at: usize,
@@ -32,16 +32,16 @@ pub(crate) struct Token<'a> {
 impl<'a> Token<'a> {
     /// Whether it is this word or sign.
     pub(crate) fn is(&self, what: &str) -> bool {
-        matches!(self.kind, Kind::Word | Kind::Sign) && self.text.eq_ignore_ascii_case(what)
+        matches!(self.kind, TokenKind::Word | TokenKind::Sign) && self.text.eq_ignore_ascii_case(what)
     }
 
     /// What it stands for: without its quotes, and a word in lower case.
     pub(crate) fn value(&self) -> Cow<'a, str> {
         let inner = || &self.text[1..self.text.len() - 1];
         match self.kind {
-            Kind::Quoted => inner().replace("\"\"", "\"").into(),
-            Kind::Text => inner().replace("''", "'").into(),
-            Kind::Word if self.text.bytes().any(|byte| byte.is_ascii_uppercase()) => {
+            TokenKind::Quoted => inner().replace("\"\"", "\"").into(),
+            TokenKind::Text => inner().replace("''", "'").into(),
+            TokenKind::Word if self.text.bytes().any(|byte| byte.is_ascii_uppercase()) => {
                 self.text.to_ascii_lowercase().into()
             }
             _ => self.text.into(),
@@ -80,28 +80,28 @@ fn comment(rest: &[u8]) -> Option<usize> {
 }
 
 /// What a text begins with, and its length; no kind: it says nothing. `None`: it does not end.
-fn first(text: &str) -> Option<(Option<Kind>, usize)> {
+fn first(text: &str) -> Option<(Option<TokenKind>, usize)> {
     let rest = text.as_bytes();
     let run =
         |from: usize, is: fn(u8) -> bool| from + rest[from..].iter().take_while(|byte| is(**byte)).count();
     Some(match rest {
         [b'-', b'-', ..] => (None, run(0, |byte| byte != b'\n')),
-        [b'/', b'*', next, ..] => ((*next == b'+').then_some(Kind::Flink), comment(rest)?),
-        [b'\'', ..] => (Some(Kind::Text), quoted(rest, false)?),
-        [b'"', ..] => (Some(Kind::Quoted), quoted(rest, false)?),
-        [b'`', ..] => (Some(Kind::Flink), quoted(rest, false)?),
-        [b'e' | b'E', b'\'', ..] => (Some(Kind::Other), 1 + quoted(&rest[1..], true)?),
-        [b'$', b'0'..=b'9', ..] => (Some(Kind::Parameter), run(1, |byte| byte.is_ascii_digit())),
+        [b'/', b'*', next, ..] => ((*next == b'+').then_some(TokenKind::Flink), comment(rest)?),
+        [b'\'', ..] => (Some(TokenKind::Text), quoted(rest, false)?),
+        [b'"', ..] => (Some(TokenKind::Quoted), quoted(rest, false)?),
+        [b'`', ..] => (Some(TokenKind::Flink), quoted(rest, false)?),
+        [b'e' | b'E', b'\'', ..] => (Some(TokenKind::Other), 1 + quoted(&rest[1..], true)?),
+        [b'$', b'0'..=b'9', ..] => (Some(TokenKind::Parameter), run(1, |byte| byte.is_ascii_digit())),
         [b'$', ..] if rest.get(run(1, is_of_word)) == Some(&b'$') => {
             let (tag, body) = text.split_at(run(1, is_of_word) + 1);
-            (Some(Kind::Other), body.find(tag)? + 2 * tag.len())
+            (Some(TokenKind::Other), body.find(tag)? + 2 * tag.len())
         }
-        [b'0'..=b'9', ..] => (Some(Kind::Number), run(0, |byte| is_of_word(byte) || byte == b'.')),
+        [b'0'..=b'9', ..] => (Some(TokenKind::Number), run(0, |byte| is_of_word(byte) || byte == b'.')),
         [byte, ..] if is_of_word(*byte) => {
-            (Some(Kind::Word), run(0, |byte| is_of_word(byte) || byte == b'$'))
+            (Some(TokenKind::Word), run(0, |byte| is_of_word(byte) || byte == b'$'))
         }
         [byte, ..] if byte.is_ascii_whitespace() => (None, 1),
-        _ => (Some(Kind::Sign), 1),
+        _ => (Some(TokenKind::Sign), 1),
     })
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
     std::iter::from_fn(move || {
         while next < text.len() {
             let at = next;
-            let (kind, length) = first(&text[at..]).unwrap_or((Some(Kind::Other), text.len() - at));
+            let (kind, length) = first(&text[at..]).unwrap_or((Some(TokenKind::Other), text.len() - at));
             next += length;
             if let Some(kind) = kind {
                 return Some(Token { kind, text: &text[at..next], at });
@@ -165,14 +165,14 @@ impl<'a> Cursor<'_, 'a> {
     }
 
     /// Takes the next token, if it is of one of these kinds.
-    pub(crate) fn of(&mut self, kinds: &[Kind]) -> Option<Token<'a>> {
+    pub(crate) fn of(&mut self, kinds: &[TokenKind]) -> Option<Token<'a>> {
         let (token, rest) = self.0.split_first().filter(|(token, _)| kinds.contains(&token.kind))?;
         self.0 = rest;
         Some(*token)
     }
 
     pub(crate) fn name(&mut self) -> Option<Token<'a>> {
-        self.of(&[Kind::Word, Kind::Quoted])
+        self.of(&[TokenKind::Word, TokenKind::Quoted])
     }
 }
 

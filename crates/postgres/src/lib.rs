@@ -23,8 +23,8 @@ mod error;
 mod lexer;
 mod login;
 mod lookup;
-mod places;
 mod query;
+mod query_limit;
 mod rows;
 mod scram;
 mod server;
@@ -39,7 +39,7 @@ mod wire;
 pub use rustls::ServerConfig;
 pub use rustls::pki_types::CertificateDer;
 
-pub use self::engine::{Cluster, Done, Engine, Login};
+pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
 pub use self::error::{Error, of_message, of_sql};
 pub use self::scram::Verifier;
 pub use self::server::{Limits, Server};
@@ -48,3 +48,10 @@ pub use self::tables::Tables;
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
+
+#[deprecated(note = "renamed to `AuthMethod`")]
+#[doc(hidden)]
+pub use self::AuthMethod as Login;
+#[deprecated(note = "renamed to `StatementOutput`")]
+#[doc(hidden)]
+pub use self::StatementOutput as Done;

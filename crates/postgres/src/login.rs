@@ -16,34 +16,34 @@ use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::{ServerConnection, StreamOwned};
 
-use crate::engine::{Cluster, Login};
+use crate::engine::{AuthMethod, Cluster};
 use crate::error::{Result, error};
 use crate::scram::{MECHANISM, Verifier};
-use crate::wire::{Received, Socket, Stream, Wire, malformed};
+use crate::wire::{IncomingMessage, MessageStream, Socket, Stream, malformed};
 
 /// Maximum message size before authentication, as in PostgreSQL.
 const MAX_BYTES: usize = 10_000;
 
 /// Request code that a cancel request sends instead of a protocol version.
-const CANCEL: u32 = 80_877_102;
-const TLS: u32 = 80_877_103;
-const KERBEROS: u32 = 80_877_104;
+const CANCEL_REQUEST_CODE: u32 = 80_877_102;
+const SSL_REQUEST_CODE: u32 = 80_877_103;
+const GSSENC_REQUEST_CODE: u32 = 80_877_104;
 
 /// Delay before a failed password authentication is reported.
-const PAUSE: Duration = Duration::from_millis(300);
+const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(300);
 
 /// The purpose of a new connection: a cancel request or a session.
-pub(crate) enum Arrival {
+pub(crate) enum StartupRequest {
     /// To cancel the statement of the connection with this id and secret.
     Cancel([u8; 8]),
     Client(Box<Client>),
 }
 
 pub(crate) struct Client {
-    pub(crate) wire: Wire,
+    pub(crate) wire: MessageStream,
     pub(crate) parameters: BTreeMap<String, String>,
     /// How he gets in, or why he does not.
-    login: Result<Login>,
+    login: Result<AuthMethod>,
 }
 
 pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
@@ -54,7 +54,7 @@ pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Arrival> {
+pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<StartupRequest> {
     let (mut stream, tls) = (Stream::Plain(socket), cluster.tls());
     let (code, mut frame) = loop {
         let mut head = [0; 8];
@@ -68,15 +68,17 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Arrival
         frame.resize(length as usize, 0);
         stream.read_exact(&mut frame[8..])?;
         stream = match (code, stream, &tls) {
-            (CANCEL, ..) => return Ok(Arrival::Cancel(frame[8..].try_into().map_err(malformed)?)),
-            (TLS, Stream::Plain(mut socket), Some(tls)) => {
+            (CANCEL_REQUEST_CODE, ..) => {
+                return Ok(StartupRequest::Cancel(frame[8..].try_into().map_err(malformed)?));
+            }
+            (SSL_REQUEST_CODE, Stream::Plain(mut socket), Some(tls)) => {
                 io::Write::write_all(&mut socket, b"S")?;
                 Stream::Tls(Box::new(StreamOwned::new(
                     ServerConnection::new(tls.clone()).map_err(malformed)?,
                     socket,
                 )))
             }
-            (TLS | KERBEROS, mut other, _) => other.send(b"N").map(|()| other)?,
+            (SSL_REQUEST_CODE | GSSENC_REQUEST_CODE, mut other, _) => other.send(b"N").map(|()| other)?,
             (_, other, _) => {
                 stream = other;
                 break (code, frame);
@@ -100,12 +102,12 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Arrival
             Ok(cluster.login(user, tls.conn.peer_certificates().and_then(<[_]>::first)))
         }
     };
-    let (mut wire, parameters) = (Wire::new(stream), parameters.unwrap_or_default());
+    let (mut wire, parameters) = (MessageStream::new(stream), parameters.unwrap_or_default());
     let unknown: Vec<String> = parameters.keys().filter(|name| name.starts_with("_pq_.")).cloned().collect();
     if login.is_ok() && (code & 0xffff != 0 || !unknown.is_empty()) {
         wire.put(&NegotiateProtocolVersion::new(3 << 16, unknown))?;
     }
-    Ok(Arrival::Client(Box::new(Client { wire, parameters, login })))
+    Ok(StartupRequest::Client(Box::new(Client { wire, parameters, login })))
 }
 
 impl Client {
@@ -114,18 +116,18 @@ impl Client {
         let user = self.parameters.get("user").cloned().unwrap_or_default();
         Ok(match &self.login {
             Err(refusal) => Err(refusal.clone()),
-            Ok(Login::Trusted(user)) => Ok(user.clone()),
-            Ok(Login::Password(verifier)) if has_password(&mut self.wire, verifier)? => Ok(user),
-            Ok(Login::Password(_)) => {
+            Ok(AuthMethod::Trusted(user)) => Ok(user.clone()),
+            Ok(AuthMethod::Password(verifier)) if has_password(&mut self.wire, verifier)? => Ok(user),
+            Ok(AuthMethod::Password(_)) => {
                 cluster.refused(&user, from);
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(AUTH_FAILURE_DELAY);
                 Err(error("28P01", format!("password authentication failed for user \"{user}\"")))
             }
         })
     }
 }
 
-fn has_password(wire: &mut Wire, verifier: &Verifier) -> io::Result<bool> {
+fn has_password(wire: &mut MessageStream, verifier: &Verifier) -> io::Result<bool> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let first = ask(wire, &Authentication::SASL(vec![MECHANISM.to_owned()]))?
         .into_sasl_initial_response()
@@ -143,11 +145,11 @@ fn has_password(wire: &mut Wire, verifier: &Verifier) -> io::Result<bool> {
     wire.put(&Authentication::SASLFinal(signature.into())).map(|()| true)
 }
 
-fn ask(wire: &mut Wire, question: &Authentication) -> io::Result<PasswordMessageFamily> {
+fn ask(wire: &mut MessageStream, question: &Authentication) -> io::Result<PasswordMessageFamily> {
     wire.put(question)?;
     wire.send()?;
     match wire.receive(MAX_BYTES)? {
-        Received::Message(PgWireFrontendMessage::PasswordMessageFamily(answer)) => Ok(answer),
+        IncomingMessage::Message(PgWireFrontendMessage::PasswordMessageFamily(answer)) => Ok(answer),
         _ => Err(malformed("expected SASL response")),
     }
 }

@@ -12,7 +12,7 @@ use streamkeeper_sql::operators::materialized_table::{Reader, Shape};
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::error::{Result, of_message};
-use crate::lexer::{Cursor, Kind, Token};
+use crate::lexer::{Cursor, Token, TokenKind};
 use crate::query::Interrupt;
 use crate::tables::{Table, Tables};
 use crate::values::{integer, type_named, type_of};
@@ -91,7 +91,7 @@ impl Lookup {
             shape.columns.iter().position(|column| column.name == name.value())
         };
         let (key, parameters) = key(c, shape, given, &position)?;
-        let has_rows = !c.take(&["limit"]) || c.of(&[Kind::Number])?.text.parse::<u32>().ok()? > 0;
+        let has_rows = !c.take(&["limit"]) || c.of(&[TokenKind::Number])?.text.parse::<u32>().ok()? > 0;
         (has_rows && c.0.is_empty()).then_some(())?;
         let mut read: Vec<usize> = items.iter().map(|(name, _)| position(*name)).collect::<Option<_>>()?;
         read.extend((0..shape.columns.len()).filter(|_| items.is_empty()));
@@ -150,11 +150,13 @@ fn key(
             TypeKind::Varchar(_) => &[Type::TEXT, Type::VARCHAR],
             _ => return None,
         };
-        let token = c.take(&["="]).then(|| c.of(&[Kind::Number, Kind::Text, Kind::Parameter]))??;
-        let cast = if c.take(&[":", ":"]) { Some(type_named(c.of(&[Kind::Word])?.text)?.0) } else { None };
+        let token =
+            c.take(&["="]).then(|| c.of(&[TokenKind::Number, TokenKind::Text, TokenKind::Parameter]))??;
+        let cast =
+            if c.take(&[":", ":"]) { Some(type_named(c.of(&[TokenKind::Word])?.text)?.0) } else { None };
         let mut data_type = cast.unwrap_or(type_of(kind));
         let value = match token.kind {
-            Kind::Parameter => {
+            TokenKind::Parameter => {
                 let number = usize::from(token.text[1..].parse::<u8>().ok()?.checked_sub(1)?);
                 parameters.resize(parameters.len().max(number + 1), Type::UNKNOWN);
                 if parameters[number] == Type::UNKNOWN {
@@ -164,7 +166,7 @@ fn key(
                 data_type = parameters[number];
                 Value::Parameter(number)
             }
-            Kind::Number if fitting.contains(&Type::TEXT) || token.text.parse::<i64>().is_err() => {
+            TokenKind::Number if fitting.contains(&Type::TEXT) || token.text.parse::<i64>().is_err() => {
                 return None;
             }
             _ => Value::Literal(token.value().into_owned()),

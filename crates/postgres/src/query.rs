@@ -24,13 +24,13 @@ use streamkeeper_types::schema::{DataType, Field};
 use crate::engine::Engine;
 use crate::error::{Result, error, of_message, of_sql};
 use crate::lock;
-use crate::places::Places;
+use crate::query_limit::QueryLimiter;
 
 /// How long a client may stop reading rows: while other queries are queued, and otherwise.
-const STALLED: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+const STALL_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
 /// Interval between checks whether the other side is still waiting.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Ends a statement early on a cancel request, a statement timeout or a disconnect.
 pub(crate) struct Interrupt {
@@ -108,19 +108,19 @@ pub(crate) fn describe(
 
 /// The batch, or the final status, that the job hands to the connection.
 #[derive(Default)]
-struct Passing {
+struct ResultChannelState {
     batch: Option<RecordBatch>,
     /// The first reason counts.
     end: Option<Result<()>>,
 }
 
-struct Passage {
-    passing: Mutex<Passing>,
+struct ResultChannel {
+    passing: Mutex<ResultChannelState>,
     changed: Condvar,
-    places: Arc<Places>,
+    places: Arc<QueryLimiter>,
 }
 
-impl Passage {
+impl ResultChannel {
     fn end(&self, how: Result<()>) {
         let mut passing = lock(&self.passing);
         if passing.end.get_or_insert(how).is_err() {
@@ -130,13 +130,13 @@ impl Passage {
     }
 }
 
-impl RowConsumer for Passage {
+impl RowConsumer for ResultChannel {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
         let (began, mut passing) = (Instant::now(), lock(&self.passing));
         while passing.end.is_none() && passing.batch.is_some() {
             let waited = began.elapsed();
-            if waited > STALLED.1 || waited > STALLED.0 && self.places.are_wanted() {
-                let why = if waited > STALLED.1 {
+            if waited > STALL_TIMEOUTS.1 || waited > STALL_TIMEOUTS.0 && self.places.are_wanted() {
+                let why = if waited > STALL_TIMEOUTS.1 {
                     ""
                 } else {
                     ", and other queries are queued (sql.postgres.max-queries)"
@@ -145,10 +145,14 @@ impl RowConsumer for Passage {
                     "canceling statement: the client has not read any rows for {} s{why}",
                     waited.as_secs()
                 );
-                *passing = Passing { batch: None, end: Some(Err(error("57014", &message))) };
+                *passing = ResultChannelState { batch: None, end: Some(Err(error("57014", &message))) };
                 return Err(OperatorError::fatal(message));
             }
-            passing = self.changed.wait_timeout(passing, 10 * LOOK).unwrap_or_else(PoisonError::into_inner).0;
+            passing = self
+                .changed
+                .wait_timeout(passing, 10 * POLL_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
         if passing.end.is_none() {
             passing.batch = Some(batch);
@@ -159,8 +163,8 @@ impl RowConsumer for Passage {
 }
 
 /// A running query. Dropping it cancels the query.
-pub(crate) struct Running {
-    passage: Arc<Passage>,
+pub(crate) struct RunningQuery {
+    passage: Arc<ResultChannel>,
     /// Rows that are still wanted of a job that does not end by itself.
     left: Option<u64>,
     cancel: Box<dyn Fn() + Send + Sync>,
@@ -169,7 +173,7 @@ pub(crate) struct Running {
 fn plan(
     session: &mut Session,
     query: &Statement,
-    passage: Arc<Passage>,
+    passage: Arc<ResultChannel>,
 ) -> Result<Option<Box<PlannedJob>>, SqlError> {
     session.collect_into(Some(passage));
     let planned = session.execute(query);
@@ -182,12 +186,15 @@ fn plan(
 pub(crate) fn start(
     engine: &mut dyn Engine,
     text: &str,
-    places: &Arc<Places>,
+    places: &Arc<QueryLimiter>,
     interrupt: &Interrupt,
-) -> Result<(Vec<Field>, Running)> {
+) -> Result<(Vec<Field>, RunningQuery)> {
     let place = places.take(&|| interrupt.check())?;
-    let passage =
-        Arc::new(Passage { passing: Mutex::default(), changed: Condvar::new(), places: places.clone() });
+    let passage = Arc::new(ResultChannel {
+        passing: Mutex::default(),
+        changed: Condvar::new(),
+        places: places.clone(),
+    });
     let job = in_either_mode(engine, text, |session, query| plan(session, query, passage.clone()))?;
     let Some((rows, job)) =
         job.and_then(|mut job| Some((job.query.take().filter(|rows| rows.bounded && !rows.changelog)?, job)))
@@ -197,7 +204,8 @@ pub(crate) fn start(
         return Err(error("0A000", message));
     };
     let job = engine.start(*job)?;
-    let running = Running { passage: passage.clone(), left: rows.limit, cancel: Box::new(job.canceller()) };
+    let running =
+        RunningQuery { passage: passage.clone(), left: rows.limit, cancel: Box::new(job.canceller()) };
     let wait = move || {
         let ended = job.wait();
         drop(place);
@@ -217,13 +225,15 @@ pub(crate) fn start(
     Ok((rows.columns, running))
 }
 
-impl Running {
+impl RunningQuery {
     /// Waits for the next rows; `None`: all have come.
     pub(crate) fn next(&mut self, interrupt: &Interrupt) -> Result<Option<RecordBatch>> {
         while self.left != Some(0) {
             interrupt.check()?;
-            let is_empty = |passing: &mut Passing| passing.batch.is_none() && passing.end.is_none();
-            let waited = self.passage.changed.wait_timeout_while(lock(&self.passage.passing), LOOK, is_empty);
+            let is_empty =
+                |passing: &mut ResultChannelState| passing.batch.is_none() && passing.end.is_none();
+            let waited =
+                self.passage.changed.wait_timeout_while(lock(&self.passage.passing), POLL_INTERVAL, is_empty);
             let mut passing = waited.unwrap_or_else(PoisonError::into_inner).0;
             if let Some(batch) = passing.batch.take() {
                 self.passage.changed.notify_all();
@@ -239,7 +249,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningQuery {
     fn drop(&mut self) {
         (self.cancel)();
         self.passage.end(Ok(()));

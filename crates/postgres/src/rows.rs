@@ -8,9 +8,9 @@ use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 
 use crate::error::{Error, Result, error};
-use crate::query::{Interrupt, Running};
+use crate::query::{Interrupt, RunningQuery};
 use crate::values::{Writer, modifier, type_of, with_length};
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 /// A column of a result.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub(crate) enum Rows {
     Batches {
         fields: Vec<Field>,
         ready: Vec<RecordBatch>,
-        job: Option<Running>,
+        job: Option<RunningQuery>,
     },
     Values {
         types: Vec<Type>,
@@ -79,9 +79,9 @@ pub(crate) enum Rows {
 }
 
 /// The destination and the encoding settings for result rows.
-pub(crate) struct Sending<'a> {
+pub(crate) struct SendContext<'a> {
     /// `None`: they are skipped.
-    pub(crate) wire: Option<&'a mut Wire>,
+    pub(crate) wire: Option<&'a mut MessageStream>,
     pub(crate) formats: &'a Formats,
     pub(crate) zone: Zone,
     pub(crate) interrupt: &'a Interrupt,
@@ -105,7 +105,7 @@ impl Rows {
     pub(crate) fn send(
         &mut self,
         most: u64,
-        Sending { mut wire, formats, zone, interrupt }: Sending<'_>,
+        SendContext { mut wire, formats, zone, interrupt }: SendContext<'_>,
     ) -> Result<u64, Failure> {
         let mut sent = 0;
         match self {

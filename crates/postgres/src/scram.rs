@@ -24,7 +24,7 @@ impl std::fmt::Debug for Verifier {
 }
 
 /// The state of a SCRAM exchange after the client's first message.
-pub(crate) struct Exchange {
+pub(crate) struct ScramExchange {
     /// What the server answers.
     pub(crate) challenge: String,
     /// What the client's last message has to begin with.
@@ -39,12 +39,12 @@ fn sign(key: &[u8], text: &str) -> hmac::Tag {
 
 impl Verifier {
     /// `None`: the message is malformed.
-    pub(crate) fn begin(&self, first: &str, nonce: &str) -> Option<Exchange> {
+    pub(crate) fn begin(&self, first: &str, nonce: &str) -> Option<ScramExchange> {
         let (header, bare) =
             first.split_at_checked(3).filter(|(header, _)| matches!(*header, "n,," | "y,,"))?;
         let nonce = format!("{}{nonce}", bare.strip_prefix("n=")?.split(',').nth(1)?.strip_prefix("r=")?);
         let challenge = format!("r={nonce},s={},i={}", STANDARD.encode(&self.salt), self.rounds);
-        Some(Exchange {
+        Some(ScramExchange {
             expected: format!("c={},r={nonce}", STANDARD.encode(header)),
             said: format!("{bare},{challenge}"),
             challenge,
@@ -52,7 +52,7 @@ impl Verifier {
     }
 
     /// The server's last message; `None`: the client does not have the password.
-    pub(crate) fn finish(&self, exchange: &Exchange, last: &str) -> Option<String> {
+    pub(crate) fn finish(&self, exchange: &ScramExchange, last: &str) -> Option<String> {
         let (rest, proof) = last.rsplit_once(",p=").filter(|(rest, _)| *rest == exchange.expected)?;
         let (said, (stored, server)) = (format!("{},{rest}", exchange.said), self.keys.split_at_checked(32)?);
         let proof = STANDARD.decode(proof).ok()?;

@@ -14,17 +14,17 @@ use crate::connection::Connection;
 use crate::engine::Cluster;
 use crate::error::{Result, error};
 use crate::lock;
-use crate::login::{Arrival, Client, greet, random};
-use crate::places::Places;
+use crate::login::{Client, StartupRequest, greet, random};
 use crate::query::Interrupt;
+use crate::query_limit::QueryLimiter;
 use crate::session::Session;
 use crate::wire::Socket;
 
 /// The authentication timeout, and the timeout for a write to the client to make progress.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
+const AUTH_AND_WRITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
 
 /// Lower bound on the limit for unauthenticated connections, which otherwise equals the connection limit.
-const LEAST_ARRIVING: usize = 128;
+const MIN_UNAUTHENTICATED_LIMIT: usize = 128;
 
 /// Stack size of a connection thread. Syntax trees are built on other threads.
 const STACK_BYTES: usize = 512 << 10;
@@ -38,10 +38,10 @@ pub struct Limits {
     pub queries: usize,
 }
 
-struct Shared {
+struct ServerState {
     cluster: Arc<dyn Cluster>,
     limits: Limits,
-    places: Arc<Places>,
+    places: Arc<QueryLimiter>,
     /// By their numbers, which count up.
     arriving: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
     /// By the id and the secret with which their statements are cancelled.
@@ -52,7 +52,7 @@ struct Shared {
 /// A running server. Dropping it closes its connections.
 pub struct Server {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
 }
 
 impl Server {
@@ -61,8 +61,8 @@ impl Server {
     /// # Errors
     /// When the system gives no thread.
     pub fn start(listener: TcpListener, cluster: Arc<dyn Cluster>, limits: Limits) -> io::Result<Self> {
-        let (address, places) = (listener.local_addr()?, Arc::new(Places::new(limits.queries)));
-        let shared = Arc::new(Shared {
+        let (address, places) = (listener.local_addr()?, Arc::new(QueryLimiter::new(limits.queries)));
+        let shared = Arc::new(ServerState {
             cluster,
             limits,
             places,
@@ -97,15 +97,15 @@ fn close(socket: &TcpStream) {
 }
 
 /// Registers an authenticated client until dropped, however its thread ends.
-struct Admitted<'a>(&'a Shared, [u8; 8]);
+struct ClientRegistration<'a>(&'a ServerState, [u8; 8]);
 
-impl Drop for Admitted<'_> {
+impl Drop for ClientRegistration<'_> {
     fn drop(&mut self) {
         lock(&self.0.clients).remove(&self.1);
     }
 }
 
-impl Shared {
+impl ServerState {
     fn accept(self: &Arc<Self>, listener: &TcpListener) {
         for (number, stream) in (1..).zip(listener.incoming()) {
             if self.has_ended.load(Ordering::Relaxed) {
@@ -122,7 +122,7 @@ impl Shared {
     fn welcome(self: &Arc<Self>, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
         let mut arriving = lock(&self.arriving);
         arriving.insert(number, stream.clone());
-        if arriving.len() > self.limits.connections.max(LEAST_ARRIVING) {
+        if arriving.len() > self.limits.connections.max(MIN_UNAUTHENTICATED_LIMIT) {
             arriving.pop_first().into_iter().for_each(|(_, oldest)| close(&oldest));
         }
         drop(arriving);
@@ -143,11 +143,12 @@ impl Shared {
     fn serve(&self, number: u64, stream: Arc<TcpStream>) -> io::Result<()> {
         let from = stream.peer_addr()?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(PATIENCE.1))?;
-        let socket = Socket { stream: stream.clone(), deadline: Some(Instant::now() + PATIENCE.0) };
+        stream.set_write_timeout(Some(AUTH_AND_WRITE_TIMEOUTS.1))?;
+        let socket =
+            Socket { stream: stream.clone(), deadline: Some(Instant::now() + AUTH_AND_WRITE_TIMEOUTS.0) };
         let mut client = match greet(socket, &*self.cluster)? {
-            Arrival::Client(client) => client,
-            Arrival::Cancel(key) => {
+            StartupRequest::Client(client) => client,
+            StartupRequest::Cancel(key) => {
                 lock(&self.clients).get(&key).into_iter().for_each(|client| client.cancel());
                 return Ok(());
             }
@@ -169,7 +170,7 @@ impl Shared {
         from: SocketAddr,
         key: [u8; 8],
         interrupt: Arc<Interrupt>,
-    ) -> Result<(Admitted<'_>, Session)> {
+    ) -> Result<(ClientRegistration<'_>, Session)> {
         let mut clients = lock(&self.clients);
         if clients.len() >= self.limits.connections {
             return Err(error(
@@ -182,7 +183,8 @@ impl Shared {
         }
         clients.insert(key, interrupt.clone());
         drop(clients);
-        let (place, id) = (Admitted(self, key), i32::from_be_bytes([key[0], key[1], key[2], key[3]]));
+        let (place, id) =
+            (ClientRegistration(self, key), i32::from_be_bytes([key[0], key[1], key[2], key[3]]));
         let engine = self.cluster.open(user, from)?;
         Ok((place, Session::new(engine, user, id, &client.parameters, interrupt, self.places.clone())?))
     }

@@ -13,19 +13,19 @@ pub(crate) const SEARCH_PATH: &str = "search_path";
 
 /// Maximum number of custom settings (those with a dot in their name), and maximum bytes of any name and
 /// value.
-const MOST: (usize, usize) = (100, 1024);
+const SETTING_LIMITS: (usize, usize) = (100, 1024);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Takes {
+enum AllowedValues {
     Anything,
     /// Nothing but what it is.
     Itself,
 }
 
-use Takes::{Anything, Itself};
+use AllowedValues::{Anything, Itself};
 
 /// Name, default value, allowed values, and whether changes are reported to the client.
-const KNOWN: &[(&str, &str, Takes, bool)] = &[
+const BUILT_IN_SETTINGS: &[(&str, &str, AllowedValues, bool)] = &[
     ("application_name", "", Anything, true),
     ("bytea_output", "hex", Itself, false),
     ("client_encoding", "UTF8", Itself, true),
@@ -59,8 +59,8 @@ const KNOWN: &[(&str, &str, Takes, bool)] = &[
     ("work_mem", "4MB", Anything, false),
 ];
 
-fn known(name: &str) -> Option<&'static (&'static str, &'static str, Takes, bool)> {
-    KNOWN.iter().find(|known| known.0.eq_ignore_ascii_case(name))
+fn known(name: &str) -> Option<&'static (&'static str, &'static str, AllowedValues, bool)> {
+    BUILT_IN_SETTINGS.iter().find(|known| known.0.eq_ignore_ascii_case(name))
 }
 
 /// The settings that the session has changed, by lower-case name.
@@ -78,7 +78,7 @@ impl Settings {
     }
 
     pub(crate) fn all(&self) -> Vec<(String, String)> {
-        let names = KNOWN
+        let names = BUILT_IN_SETTINGS
             .iter()
             .map(|known| known.0)
             .chain(self.0.keys().map(String::as_str).filter(|name| name.contains('.')));
@@ -104,14 +104,14 @@ impl Settings {
         };
         let plain = |text: &str| text.replace(|letter: char| !letter.is_alphanumeric(), "").to_lowercase();
         let value = match (name, known(name)) {
-            _ if name.len().max(value.len()) > MOST.1
-                || self.0.len() >= MOST.0 && !self.0.contains_key(name) =>
+            _ if name.len().max(value.len()) > SETTING_LIMITS.1
+                || self.0.len() >= SETTING_LIMITS.0 && !self.0.contains_key(name) =>
             {
                 return Err(error(
                     "54000",
                     format!(
                         "a session can have at most {} settings, each of at most {} bytes",
-                        MOST.0, MOST.1
+                        SETTING_LIMITS.0, SETTING_LIMITS.1
                     ),
                 ));
             }

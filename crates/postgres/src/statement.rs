@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use streamkeeper_pg_catalog::{self as catalog, Reads, Type};
+use streamkeeper_pg_catalog::{self as catalog, ReferencedTables, Type};
 use streamkeeper_sql::catalog::{DEFAULT_CATALOG, DatabasePath};
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::Field;
@@ -11,7 +11,7 @@ use streamkeeper_types::schema::Field;
 use crate::command::{self, Command};
 use crate::engine::Engine;
 use crate::error::{Result, error, of_sql, syntax};
-use crate::lexer::{self, Cursor, Kind, Token};
+use crate::lexer::{self, Cursor, Token, TokenKind};
 use crate::lookup::Lookup;
 use crate::query;
 use crate::rows::Column;
@@ -71,8 +71,10 @@ pub(crate) fn deep<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T
 
 pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     let all: Vec<_> = lexer::tokens(text).take(MAX_TOKENS.0 + 1).collect();
-    let deepening =
-        all.iter().filter(|token| matches!(token.kind, Kind::Word | Kind::Sign) && !token.is(",")).count();
+    let deepening = all
+        .iter()
+        .filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Sign) && !token.is(","))
+        .count();
     if all.len() > MAX_TOKENS.0 || deepening > MAX_TOKENS.1 {
         return Err(error(
             "54001",
@@ -109,7 +111,7 @@ impl Statement {
     }
 }
 
-type Found = (Action, Vec<Type>, Option<Vec<Column>>);
+type PreparedAction = (Action, Vec<Type>, Option<Vec<Column>>);
 
 impl Preparer<'_> {
     /// Of one statement. `given` has the types of parameters that the client has named.
@@ -127,7 +129,7 @@ impl Preparer<'_> {
         })
     }
 
-    fn find(&mut self, text: &str, given: &[Type]) -> Result<Found> {
+    fn find(&mut self, text: &str, given: &[Type]) -> Result<PreparedAction> {
         let tokens = tokens(text)?;
         let mut c = Cursor(&tokens);
         let without_rows = |action| Ok((action, given.to_vec(), None));
@@ -187,7 +189,7 @@ impl Preparer<'_> {
         let mut names = BTreeMap::new();
         let words: std::collections::BTreeSet<_> = tokens
             .iter()
-            .filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))
+            .filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Quoted))
             .map(Token::value)
             .collect();
         for table in words.iter().flat_map(|word| self.tables.called(word)) {
@@ -212,7 +214,7 @@ impl Preparer<'_> {
         }
     }
 
-    fn query(&mut self, text: &str, tokens: &[Token<'_>], given: &[Type]) -> Result<Found> {
+    fn query(&mut self, text: &str, tokens: &[Token<'_>], given: &[Type]) -> Result<PreparedAction> {
         let (tables, columns) =
             (self.tables.clone(), |fields: &[Field]| Some(fields.iter().map(Column::of).collect::<Vec<_>>()));
         if let Some(lookup) =
@@ -222,12 +224,13 @@ impl Preparer<'_> {
             return Ok((Action::Lookup(lookup), parameters, columns));
         }
         let context = self.context(tokens);
-        let read = if is_flinks(tokens) { Ok(Read::Flink) } else { deep(|| read(text, given, &context)) };
+        let read =
+            if is_flinks(tokens) { Ok(ParsedQuery::Flink) } else { deep(|| read(text, given, &context)) };
         let mut template = match read {
-            Ok(Read::Catalog(found)) => return Ok(found),
-            Ok(Read::Translated(template)) => template,
+            Ok(ParsedQuery::Catalog(found)) => return Ok(found),
+            Ok(ParsedQuery::Translated(template)) => template,
             // It may be Flink's all the same, as a window of a table is.
-            Ok(Read::Flink) | Err(catalog::Error { code: "42601", .. }) => {
+            Ok(ParsedQuery::Flink) | Err(catalog::Error { code: "42601", .. }) => {
                 let described = query::describe(self.engine, text);
                 let (fields, _) = described
                     .map_err(|refused| read.err().filter(|_| refused.code == "42601").unwrap_or(refused))?;
@@ -246,14 +249,14 @@ impl Preparer<'_> {
     }
 
     /// An INSERT with parameters, casts or quoted names; `c` stands behind `INTO`.
-    fn insert(&mut self, text: &str, mut c: Cursor<'_, '_>, given: &[Type]) -> Result<Found> {
+    fn insert(&mut self, text: &str, mut c: Cursor<'_, '_>, given: &[Type]) -> Result<PreparedAction> {
         let tables = self.tables.clone();
         let names = self.context(c.0).names;
         let name = |c: &mut Cursor<'_, '_>| {
             let token = c.name().ok_or_else(|| syntax(c.0.first().map(|token| token.text)))?;
             Ok(names
                 .get(&*token.value())
-                .filter(|_| token.kind == Kind::Word)
+                .filter(|_| token.kind == TokenKind::Word)
                 .cloned()
                 .unwrap_or_else(|| token.value().into_owned()))
         };
@@ -301,31 +304,33 @@ impl Preparer<'_> {
     }
 }
 
-enum Read {
-    Catalog(Found),
+enum ParsedQuery {
+    Catalog(PreparedAction),
     Translated(Template),
     Flink,
 }
 
 /// A query in PostgreSQL's words.
-fn read(text: &str, given: &[Type], context: &Context<'_>) -> Result<Read> {
+fn read(text: &str, given: &[Type], context: &Context<'_>) -> Result<ParsedQuery> {
     let mut query = catalog::parse(text)?;
     let reads = catalog::reads(&query);
-    if reads != Reads::Users {
+    if reads != ReferencedTables::Users {
         match catalog::prepare(&query, given) {
             Ok(prepared) => {
                 let columns =
                     prepared.columns.iter().map(|(name, data_type)| Column::new(name, *data_type)).collect();
-                return Ok(Read::Catalog((Action::Catalog, prepared.parameters, Some(columns))));
+                return Ok(ParsedQuery::Catalog((Action::Catalog, prepared.parameters, Some(columns))));
             }
-            Err(refused) if reads == Reads::Catalog || !["0A000", "42883"].contains(&refused.code) => {
+            Err(refused)
+                if reads == ReferencedTables::Catalog || !["0A000", "42883"].contains(&refused.code) =>
+            {
                 return Err(refused);
             }
             // The engine has more functions.
             Err(_) => {}
         }
     }
-    Template::of("", &mut query, given, context).map(Read::Translated)
+    Template::of("", &mut query, given, context).map(ParsedQuery::Translated)
 }
 
 fn is_query(mut c: Cursor<'_, '_>) -> bool {
@@ -333,11 +338,11 @@ fn is_query(mut c: Cursor<'_, '_>) -> bool {
 }
 
 fn is_flinks(tokens: &[Token<'_>]) -> bool {
-    tokens.iter().any(|token| token.kind == Kind::Flink)
+    tokens.iter().any(|token| token.kind == TokenKind::Flink)
 }
 
 fn is_postgresqls(tokens: &[Token<'_>]) -> bool {
-    tokens
-        .iter()
-        .any(|token| matches!(token.kind, Kind::Parameter | Kind::Quoted | Kind::Other) || token.is(":"))
+    tokens.iter().any(|token| {
+        matches!(token.kind, TokenKind::Parameter | TokenKind::Quoted | TokenKind::Other) || token.is(":")
+    })
 }

@@ -15,10 +15,10 @@ use rustls::{ServerConnection, StreamOwned};
 use crate::error::Error;
 
 /// The output buffer is flushed when it reaches this size.
-const SEND_BYTES: usize = 32 << 10;
+const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;
 
 /// A frame of up to this multiple of its size limit is skipped, and the session continues.
-const MAX_SKIPPED: usize = 32;
+const MAX_SKIPPED_FACTOR: usize = 32;
 
 /// A socket with an optional overall deadline, which applies however slowly the client sends.
 pub(crate) struct Socket {
@@ -74,20 +74,20 @@ pub(crate) fn malformed(what: impl ToString) -> io::Error {
 }
 
 /// A message from the client, or the error for a rejected one.
-pub(crate) enum Received {
+pub(crate) enum IncomingMessage {
     Message(PgWireFrontendMessage),
     /// A message of this type that cannot be taken.
     Refused(u8, Error),
 }
 
-pub(crate) struct Wire {
+pub(crate) struct MessageStream {
     stream: BufReader<Stream>,
     context: DecodeContext,
     unsent: Vec<u8>,
     scratch: BytesMut,
 }
 
-impl Wire {
+impl MessageStream {
     /// Once the client has said who he is.
     pub(crate) fn new(stream: Stream) -> Self {
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
@@ -105,18 +105,18 @@ impl Wire {
         socket.stream.set_read_timeout(None)
     }
 
-    pub(crate) fn receive(&mut self, limit: usize) -> io::Result<Received> {
+    pub(crate) fn receive(&mut self, limit: usize) -> io::Result<IncomingMessage> {
         let mut head = [0; 5];
         self.stream.read_exact(&mut head)?;
         let [kind, length @ ..] = head;
         let length = (u32::from_be_bytes(length) as usize)
             .checked_sub(4)
-            .filter(|length| *length <= MAX_SKIPPED * limit)
+            .filter(|length| *length <= MAX_SKIPPED_FACTOR * limit)
             .ok_or_else(|| malformed("invalid message length"))?;
         if length > limit {
             io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;
             let message = format!("message size of {length} bytes exceeds the limit of {limit}");
-            return Ok(Received::Refused(kind, Error { code: "54000", message }));
+            return Ok(IncomingMessage::Refused(kind, Error { code: "54000", message }));
         }
         let mut frame = BytesMut::zeroed(5 + length);
         frame[..5].copy_from_slice(&head);
@@ -127,10 +127,10 @@ impl Wire {
             .nth(usize::from(kind == b'P'))
             .filter(|_| matches!(kind, b'P' | b'Q'));
         if text.is_some_and(|text| std::str::from_utf8(text).is_err()) {
-            return Ok(Received::Refused(kind, crate::values::not_utf8()));
+            return Ok(IncomingMessage::Refused(kind, crate::values::not_utf8()));
         }
         let message = PgWireFrontendMessage::decode(&mut frame, &self.context).map_err(malformed)?;
-        message.map(Received::Message).ok_or_else(|| malformed("invalid message format"))
+        message.map(IncomingMessage::Message).ok_or_else(|| malformed("invalid message format"))
     }
 
     pub(crate) fn put(&mut self, message: &impl Message) -> io::Result<()> {
@@ -160,13 +160,13 @@ impl Wire {
     }
 
     fn send_if_much(&mut self) -> io::Result<()> {
-        if self.unsent.len() >= SEND_BYTES { self.send() } else { Ok(()) }
+        if self.unsent.len() >= FLUSH_THRESHOLD_BYTES { self.send() } else { Ok(()) }
     }
 
     pub(crate) fn send(&mut self) -> io::Result<()> {
         let sent = self.stream.get_mut().send(&self.unsent);
         self.unsent.clear();
-        self.unsent.shrink_to(2 * SEND_BYTES);
+        self.unsent.shrink_to(2 * FLUSH_THRESHOLD_BYTES);
         sent
     }
 }

@@ -7,7 +7,7 @@ pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 
-use crate::models::{Asking, MAX_CONCURRENCY};
+use crate::models::{MAX_CONCURRENCY, PredictOptions};
 use crate::udf::{java, python};
 use crate::zone::Zone;
 
@@ -217,9 +217,9 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
 }
 
 /// How models are asked.
-pub(crate) fn asking(config: &Config) -> Asking {
+pub(crate) fn asking(config: &Config) -> PredictOptions {
     let concurrency = usize::try_from(config.integer(PREDICT_CONCURRENCY)).unwrap_or(1);
-    Asking { concurrency, timeout: config.duration(PREDICT_TIMEOUT) }
+    PredictOptions { concurrency, timeout: config.duration(PREDICT_TIMEOUT) }
 }
 
 /// The parts of a list. Quotes keep the separator in a part, and go.

@@ -134,9 +134,13 @@ impl SqlError {
         let column = |of: usize| columns.get(of).or(columns.last()).copied().unwrap_or_default();
         let (start, end) = (column(start), column(end));
         // Of the long lines that programs write, what stands around the place.
-        let hidden = if line.chars().count() > MAX_SHOWN { start.saturating_sub(MAX_SHOWN / 3) } else { 0 };
-        let line: String = line.chars().skip(hidden).take(MAX_SHOWN).collect();
-        let (start, end) = (start - hidden, end.saturating_sub(hidden).min(MAX_SHOWN));
+        let hidden = if line.chars().count() > MAX_SHOWN_CHARS {
+            start.saturating_sub(MAX_SHOWN_CHARS / 3)
+        } else {
+            0
+        };
+        let line: String = line.chars().skip(hidden).take(MAX_SHOWN_CHARS).collect();
+        let (start, end) = (start - hidden, end.saturating_sub(hidden).min(MAX_SHOWN_CHARS));
         let number = location.line.to_string();
         let gutter = " ".repeat(number.len());
         let before: String = line.chars().take(start).collect();
@@ -202,7 +206,7 @@ fn without<'a>(message: &str, secrets: impl Iterator<Item = &'a str>) -> String 
 }
 
 /// Maximum number of characters of a source line that are shown.
-const MAX_SHOWN: usize = 300;
+const MAX_SHOWN_CHARS: usize = 300;
 
 /// Replacement for a tab in a rendered source line.
 const TAB: &str = "    ";

@@ -12,7 +12,7 @@ use crate::plan::{Column, Plan, changelog};
 
 /// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Beside {
+enum PlanAnnotation {
     Nothing,
     /// How their inputs are distributed.
     Exchanges,
@@ -23,15 +23,15 @@ enum Beside {
 }
 
 /// Writes `plan` and its inputs.
-fn write_tree(plan: &Plan, beside: Beside, own: &str, below: &str, text: &mut String) {
+fn write_tree(plan: &Plan, beside: PlanAnnotation, own: &str, below: &str, text: &mut String) {
     let mut description = describe(plan);
     let mut of_inputs = beside;
-    if let Beside::Changes { before } = beside {
+    if let PlanAnnotation::Changes { before } = beside {
         let _ = description.pop();
         let _ = write!(description, ", changelogMode=[{}])", changelog::mode(plan, before));
-        of_inputs = Beside::Changes { before: changelog::needs_before(plan, before) };
+        of_inputs = PlanAnnotation::Changes { before: changelog::needs_before(plan, before) };
     }
-    let exchanges = beside == Beside::Exchanges;
+    let exchanges = beside == PlanAnnotation::Exchanges;
     let _ = writeln!(text, "{own}{description}");
     let inputs = plan.inputs();
     let last = inputs.len().saturating_sub(1);
@@ -97,11 +97,12 @@ pub(crate) fn explain(
         let optimized = optimize(plan.clone());
         let [ast, physical, execution] = &mut texts;
         let before = sink.as_ref().is_some_and(|table| needs_update_before(table.connector()));
-        let changes = if shows_changes { Beside::Changes { before } } else { Beside::Nothing };
+        let changes =
+            if shows_changes { PlanAnnotation::Changes { before } } else { PlanAnnotation::Nothing };
         for (text, plan, beside) in [
-            (ast, plan, Beside::Nothing),
+            (ast, plan, PlanAnnotation::Nothing),
             (physical, &optimized, changes),
-            (execution, &optimized, Beside::Exchanges),
+            (execution, &optimized, PlanAnnotation::Exchanges),
         ] {
             match &head {
                 Some(head) => {

@@ -33,14 +33,14 @@ impl std::fmt::Debug for Model {
 
 /// Concurrency and timeout of the requests to a model.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asking {
+pub(crate) struct PredictOptions {
     /// Requests at a time, of each subtask.
     pub(crate) concurrency: usize,
     /// For one row, with its retries.
     pub(crate) timeout: Duration,
 }
 
-impl Default for Asking {
+impl Default for PredictOptions {
     fn default() -> Self {
         Self { concurrency: 10, timeout: Duration::from_secs(180) }
     }
@@ -50,7 +50,7 @@ impl Default for Asking {
 #[derive(Debug, Clone)]
 pub(crate) struct Prediction {
     pub(crate) model: Arc<Model>,
-    pub(crate) asking: Asking,
+    pub(crate) asking: PredictOptions,
 }
 
 /// The models of a session, by name. A copy is cheap.
@@ -60,12 +60,12 @@ pub struct Models {
     /// Those that the current statement has named: no other job gets their keys.
     used: Arc<Mutex<BTreeSet<String>>>,
     /// Unless a call says otherwise.
-    pub(crate) asking: Asking,
+    pub(crate) asking: PredictOptions,
 }
 
 impl Models {
     /// The same, asked so.
-    pub(crate) fn asked(&self, asking: Asking) -> Self {
+    pub(crate) fn asked(&self, asking: PredictOptions) -> Self {
         Self { asking, ..self.clone() }
     }
 

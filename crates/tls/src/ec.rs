@@ -6,7 +6,7 @@ use super::der::{Der, dotted, tag};
 
 const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
 /// The tag of the public key in RFC 5915's `ECPrivateKey`.
-const PUBLIC_HALF: u8 = 0xa1;
+const PUBLIC_KEY_TAG: u8 = 0xa1;
 
 /// The key with the public half that stands in its certificate; the key as it is if it has one, or is of another kind.
 pub(super) fn completed(
@@ -31,10 +31,10 @@ fn complete(key: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
     let own_version = own.expect(tag::INTEGER)?;
     let secret = own.expect(tag::OCTET_STRING)?;
     own.optional(tag::CONTEXT_0);
-    if own.optional(PUBLIC_HALF).is_some() {
+    if own.optional(PUBLIC_KEY_TAG).is_some() {
         return None;
     }
-    let public = encoded(PUBLIC_HALF, &[super::der::names_of(certificate)?.public_key])?;
+    let public = encoded(PUBLIC_KEY_TAG, &[super::der::names_of(certificate)?.public_key])?;
     let own = encoded(tag::SEQUENCE, &[own_version.whole, secret.whole, &public])?;
     let own = encoded(tag::OCTET_STRING, &[&own])?;
     encoded(tag::SEQUENCE, &[version.whole, algorithm.whole, &own])

@@ -7,7 +7,7 @@ use sha1::{Digest, Sha1};
 use super::der::{Der, dotted, tag};
 use super::store::Contents;
 
-const DAMAGED: &str = "the key store is truncated or corrupt";
+const CORRUPT: &str = "the key store is truncated or corrupt";
 const WRONG_PASSWORD: &str = "the password is wrong, or the key store is corrupt";
 /// What Java mixes into the check sum.
 const WHITENER: &[u8] = b"Mighty Aphrodite";
@@ -17,7 +17,7 @@ const CHECK_BYTES: usize = 20;
 pub(super) fn read(bytes: &[u8], password: &str, key_password: &str) -> Result<Contents, String> {
     let [password, key_password] = [password, key_password]
         .map(|text| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>());
-    let (body, check) = bytes.len().checked_sub(CHECK_BYTES).map(|at| bytes.split_at(at)).ok_or(DAMAGED)?;
+    let (body, check) = bytes.len().checked_sub(CHECK_BYTES).map(|at| bytes.split_at(at)).ok_or(CORRUPT)?;
     // Java reads a trust store without a password as well, unchecked.
     if !password.is_empty() {
         let sum = Sha1::new().chain_update(&password).chain_update(WHITENER).chain_update(body).finalize();
@@ -25,7 +25,7 @@ pub(super) fn read(bytes: &[u8], password: &str, key_password: &str) -> Result<C
             return Err(WRONG_PASSWORD.to_owned());
         }
     }
-    Fields(body).store(&key_password).ok_or(DAMAGED)?
+    Fields(body).store(&key_password).ok_or(CORRUPT)?
 }
 
 struct Fields<'a>(&'a [u8]);
@@ -86,8 +86,8 @@ impl<'a> Fields<'a> {
 
 /// Decrypts a key: the salt, the key under a stream of chained hashes, and a check sum.
 fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
-    let mut info = Der(protected).sequence().ok_or(DAMAGED)?;
-    let algorithm = info.sequence().and_then(|mut algorithm| algorithm.expect(tag::OID)).ok_or(DAMAGED)?;
+    let mut info = Der(protected).sequence().ok_or(CORRUPT)?;
+    let algorithm = info.sequence().and_then(|mut algorithm| algorithm.expect(tag::OID)).ok_or(CORRUPT)?;
     if dotted(algorithm.content).as_deref() != Some("1.3.6.1.4.1.42.2.17.1.1") {
         return Err(
             "the key uses a protection algorithm other than that of JKS; convert the store with: keytool \
@@ -95,10 +95,10 @@ fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
                 .to_owned(),
         );
     }
-    let data = info.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
-    let (salt, rest) = data.split_at_checked(CHECK_BYTES).ok_or(DAMAGED)?;
+    let data = info.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
+    let (salt, rest) = data.split_at_checked(CHECK_BYTES).ok_or(CORRUPT)?;
     let (encrypted, check) =
-        rest.len().checked_sub(CHECK_BYTES).map(|at| rest.split_at(at)).ok_or(DAMAGED)?;
+        rest.len().checked_sub(CHECK_BYTES).map(|at| rest.split_at(at)).ok_or(CORRUPT)?;
     let mut block = salt.to_vec();
     let mut key = Vec::with_capacity(encrypted.len());
     for chunk in encrypted.chunks(CHECK_BYTES) {

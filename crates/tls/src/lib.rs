@@ -1,19 +1,19 @@
 //! Builds TLS configurations from server settings: ZooKeeper's for the keeper, and Flink's for a cluster.
 //!
-//! Each side of a connection is built from [`Settings`]. The caller supplies the [`Names`] of its
+//! Each side of a connection is built from [`Settings`]. The caller supplies the [`SettingNames`] of its
 //! configuration keys, so that errors refer to the keys that the user wrote.
 //!
 //! - `store`: keys and certificates from PEM, Java key stores (`jks`) and PKCS #12 (`pkcs12`), with
 //!   password-based encryption (`pbe`); `ec` completes EC keys
 //! - `trust`: the trust configuration; [`certificates`] verifies against it; [`subject`]: a certificate's
 //!   subject name
-//! - [`renewed`]: reloading files when they change
+//! - [`reload`]: reloading files when they change
 
 mod ec;
 mod jks;
 mod pbe;
 mod pkcs12;
-pub mod renewed;
+pub mod reload;
 mod store;
 #[cfg(test)]
 mod store_tests;
@@ -123,7 +123,7 @@ impl Settings {
 /// The configuration key of each TLS setting, for error messages.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
-pub struct Names {
+pub struct SettingNames {
     pub key_store: &'static str,
     pub trust_store: &'static str,
     pub revoked: &'static str,
@@ -138,7 +138,7 @@ pub struct Names {
 ///
 /// # Errors
 /// When a file or a setting does not do.
-pub fn server(names: Names, settings: &Settings) -> Result<Arc<ServerConfig>, Error> {
+pub fn server(names: SettingNames, settings: &Settings) -> Result<Arc<ServerConfig>, Error> {
     let provider = provider(names, settings)?;
     let own = own(names, settings, &provider)?.ok_or_else(|| {
         Error::Settings(format!(
@@ -160,7 +160,7 @@ pub fn server(names: Names, settings: &Settings) -> Result<Arc<ServerConfig>, Er
 ///
 /// # Errors
 /// As [`server`].
-pub fn client(names: Names, settings: &Settings) -> Result<Arc<ClientConfig>, Error> {
+pub fn client(names: SettingNames, settings: &Settings) -> Result<Arc<ClientConfig>, Error> {
     let provider = provider(names, settings)?;
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocols(names, &settings.protocols)?)
@@ -173,19 +173,19 @@ pub fn client(names: Names, settings: &Settings) -> Result<Arc<ClientConfig>, Er
     }))
 }
 
-fn provider(names: Names, settings: &Settings) -> Result<Arc<CryptoProvider>, Error> {
+fn provider(names: SettingNames, settings: &Settings) -> Result<Arc<CryptoProvider>, Error> {
     let cipher_suites = cipher_suites(names, &settings.cipher_suites)?;
     Ok(Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() }))
 }
 
 /// Protocols and cipher suites that do not go together.
-fn unfit(names: Names, error: &rustls::Error) -> Error {
+fn unfit(names: SettingNames, error: &rustls::Error) -> Error {
     Error::Settings(format!("{}, {}: {error}", names.protocols, names.cipher_suites))
 }
 
 /// What a process shows of itself, if it has something.
 fn own(
-    names: Names,
+    names: SettingNames,
     settings: &Settings,
     provider: &CryptoProvider,
 ) -> Result<Option<Arc<SingleCertAndKey>>, Error> {
@@ -198,7 +198,10 @@ fn own(
     })
 }
 
-fn protocols(names: Names, wanted: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, Error> {
+fn protocols(
+    names: SettingNames,
+    wanted: &[String],
+) -> Result<Vec<&'static SupportedProtocolVersion>, Error> {
     if wanted.is_empty() {
         return Ok(rustls::ALL_VERSIONS.to_vec());
     }
@@ -214,7 +217,7 @@ fn protocols(names: Names, wanted: &[String]) -> Result<Vec<&'static SupportedPr
 }
 
 /// The suites with these names, as Java and IANA write them. Names of suites that are not safe or not known are passed over.
-fn cipher_suites(names: Names, wanted: &[String]) -> Result<Vec<SupportedCipherSuite>, Error> {
+fn cipher_suites(names: SettingNames, wanted: &[String]) -> Result<Vec<SupportedCipherSuite>, Error> {
     let all = ring::DEFAULT_CIPHER_SUITES;
     if wanted.is_empty() {
         return Ok(all.to_vec());
@@ -241,7 +244,10 @@ pub fn java_name(suite: CipherSuite) -> String {
 }
 
 /// The lists of revoked certificates.
-fn revoked(names: Names, settings: &Settings) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
+fn revoked(
+    names: SettingNames,
+    settings: &Settings,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let Some(path) = &settings.revoked else { return Ok(Vec::new()) };
     let what = names.revoked;
     let bytes = std::fs::read(path).map_err(|source| Error::Read { what, path: path.clone(), source })?;
@@ -256,3 +262,10 @@ fn revoked(names: Names, settings: &Settings) -> Result<Vec<CertificateRevocatio
         lists => Ok(lists),
     }
 }
+
+#[deprecated(note = "renamed to `SettingNames`")]
+#[doc(hidden)]
+pub use self::SettingNames as Names;
+#[deprecated(note = "renamed to `reload`")]
+#[doc(hidden)]
+pub use self::reload as renewed;

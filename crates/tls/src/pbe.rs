@@ -11,23 +11,23 @@ use sha2::{Sha256, Sha384, Sha512};
 
 use super::der::{Der, dotted, tag};
 
-const DAMAGED: &str = "an encrypted section is corrupt";
+const CORRUPT: &str = "an encrypted section is corrupt";
 const WRONG_PASSWORD: &str = "the password is wrong, or the file is corrupt";
 /// Maximum iteration count. A higher one is treated as corruption, instead of being computed for minutes.
-const MOST_ROUNDS: u32 = 10_000_000;
+const MAX_ITERATIONS: u32 = 10_000_000;
 
 /// Decrypts a key in PKCS #8 (`EncryptedPrivateKeyInfo`).
 pub(super) fn decrypt_key(mut der: Der, password: &str) -> Result<Vec<u8>, String> {
-    let mut info = der.sequence().ok_or(DAMAGED)?;
-    let algorithm = info.sequence().ok_or(DAMAGED)?;
-    let data = info.expect(tag::OCTET_STRING).ok_or(DAMAGED)?;
+    let mut info = der.sequence().ok_or(CORRUPT)?;
+    let algorithm = info.sequence().ok_or(CORRUPT)?;
+    let data = info.expect(tag::OCTET_STRING).ok_or(CORRUPT)?;
     decrypt(algorithm, password, data.content)
 }
 
 /// Decrypts `data` as `algorithm` (the inside of an `AlgorithmIdentifier`) says.
 pub(super) fn decrypt(mut algorithm: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, String> {
-    let oid = oid(&mut algorithm).ok_or(DAMAGED)?;
-    let parameters = algorithm.sequence().ok_or(DAMAGED)?;
+    let oid = oid(&mut algorithm).ok_or(CORRUPT)?;
+    let parameters = algorithm.sequence().ok_or(CORRUPT)?;
     match &*oid {
         "1.2.840.113549.1.5.13" => pbes2(parameters, password, data),
         "1.2.840.113549.1.12.1.3" => {
@@ -48,19 +48,19 @@ fn oid(der: &mut Der) -> Option<String> {
 }
 
 fn rounds(der: &mut Der) -> Option<NonZeroU32> {
-    der.number().filter(|rounds| *rounds <= MOST_ROUNDS).and_then(NonZeroU32::new)
+    der.number().filter(|rounds| *rounds <= MAX_ITERATIONS).and_then(NonZeroU32::new)
 }
 
 fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, String> {
-    let mut derivation = parameters.sequence().ok_or(DAMAGED)?;
-    let mut cipher = parameters.sequence().ok_or(DAMAGED)?;
-    let function = oid(&mut derivation).ok_or(DAMAGED)?;
+    let mut derivation = parameters.sequence().ok_or(CORRUPT)?;
+    let mut cipher = parameters.sequence().ok_or(CORRUPT)?;
+    let function = oid(&mut derivation).ok_or(CORRUPT)?;
     if function != "1.2.840.113549.1.5.12" {
         return Err(format!("its key derivation function {function} is not supported; only PBKDF2 is"));
     }
-    let mut derivation = derivation.sequence().ok_or(DAMAGED)?;
-    let salt = derivation.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
-    let rounds = rounds(&mut derivation).ok_or(DAMAGED)?;
+    let mut derivation = derivation.sequence().ok_or(CORRUPT)?;
+    let salt = derivation.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
+    let rounds = rounds(&mut derivation).ok_or(CORRUPT)?;
     derivation.optional(tag::INTEGER);
     let hash = derivation.sequence().and_then(|mut hash| oid(&mut hash));
     let hash = match hash.as_deref() {
@@ -72,8 +72,8 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
             return Err(format!("its hash algorithm {other} is not supported; only SHA-1 and SHA-2 are"));
         }
     };
-    let name = oid(&mut cipher).ok_or(DAMAGED)?;
-    let iv = cipher.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
+    let name = oid(&mut cipher).ok_or(CORRUPT)?;
+    let iv = cipher.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
     let mut key = [0; 32];
     let mut derive = |length: usize| {
         pbkdf2::derive(hash, rounds, salt, password.as_bytes(), &mut key[..length]);
@@ -92,13 +92,13 @@ fn cbc<C>(key: &[u8], iv: &[u8], data: &[u8]) -> Result<Vec<u8>, String>
 where
     C: BlockDecryptMut + aes::cipher::BlockCipher + KeyInit,
 {
-    let decryptor = cbc::Decryptor::<C>::new_from_slices(key, iv).map_err(|_| DAMAGED)?;
+    let decryptor = cbc::Decryptor::<C>::new_from_slices(key, iv).map_err(|_| CORRUPT)?;
     decryptor.decrypt_padded_vec_mut::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
 }
 
 fn pkcs12_key(mut parameters: Der, password: &str, key_bytes: usize) -> Result<(Vec<u8>, Vec<u8>), String> {
-    let salt = parameters.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
-    let rounds = rounds(&mut parameters).ok_or(DAMAGED)?.get();
+    let salt = parameters.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
+    let rounds = rounds(&mut parameters).ok_or(CORRUPT)?.get();
     Ok((
         derive::<Sha1>(1, password, salt, rounds, 64, key_bytes),
         derive::<Sha1>(2, password, salt, rounds, 64, 8),
@@ -109,7 +109,7 @@ fn pkcs12_rc2(parameters: Der, password: &str, key_bytes: usize, data: &[u8]) ->
     let (key, iv) = pkcs12_key(parameters, password, key_bytes)?;
     let cipher = rc2::Rc2::new_with_eff_key_len(&key, key_bytes * 8);
     let decryptor = <cbc::Decryptor<rc2::Rc2> as aes::cipher::InnerIvInit>::inner_iv_slice_init(cipher, &iv)
-        .map_err(|_| DAMAGED)?;
+        .map_err(|_| CORRUPT)?;
     decryptor.decrypt_padded_vec_mut::<Pkcs7>(data).map_err(|_| WRONG_PASSWORD.to_owned())
 }
 
@@ -153,13 +153,13 @@ fn derive<D: Digest>(
 
 /// Checks the sum (`MacData`) over a PKCS #12 file's content.
 pub(super) fn verify(mut mac: Der, password: &str, content: &[u8]) -> Result<(), String> {
-    let mut digest = mac.sequence().ok_or(DAMAGED)?;
-    let hash = digest.sequence().and_then(|mut algorithm| oid(&mut algorithm)).ok_or(DAMAGED)?;
-    let sum = digest.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
-    let salt = mac.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
+    let mut digest = mac.sequence().ok_or(CORRUPT)?;
+    let hash = digest.sequence().and_then(|mut algorithm| oid(&mut algorithm)).ok_or(CORRUPT)?;
+    let sum = digest.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
+    let salt = mac.expect(tag::OCTET_STRING).ok_or(CORRUPT)?.content;
     let rounds = match mac.is_empty() {
         true => 1,
-        false => rounds(&mut mac).ok_or(DAMAGED)?.get(),
+        false => rounds(&mut mac).ok_or(CORRUPT)?.get(),
     };
     let (algorithm, key) = match &*hash {
         "1.3.14.3.2.26" => {

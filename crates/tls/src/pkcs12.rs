@@ -6,30 +6,30 @@ use super::der::{Der, dotted, tag};
 use super::pbe;
 use super::store::Contents;
 
-const DAMAGED: &str = "the file is not PKCS #12, or is corrupt";
+const CORRUPT: &str = "the file is not PKCS #12, or is corrupt";
 
 /// A key or certificate with the identifier that ties the two together.
-type Identified = (Option<Vec<u8>>, Vec<u8>);
+type BagEntry = (Option<Vec<u8>>, Vec<u8>);
 
 #[derive(Default)]
 struct Bags {
-    keys: Vec<Identified>,
-    certificates: Vec<Identified>,
+    keys: Vec<BagEntry>,
+    certificates: Vec<BagEntry>,
 }
 
 /// Reads a file.
 pub(super) fn read(bytes: &[u8], password: &str) -> Result<Contents, String> {
-    let mut file = Der(bytes).sequence().ok_or(DAMAGED)?;
-    file.number().ok_or(DAMAGED)?;
-    let content = data(file.sequence().ok_or(DAMAGED)?).ok_or(DAMAGED)?;
+    let mut file = Der(bytes).sequence().ok_or(CORRUPT)?;
+    file.number().ok_or(CORRUPT)?;
+    let content = data(file.sequence().ok_or(CORRUPT)?).ok_or(CORRUPT)?;
     // A file without a check sum is one without a password.
     if let Some(mac) = file.sequence() {
         pbe::verify(mac, password, content)?;
     }
     let mut bags = Bags::default();
-    let mut safes = Der(content).sequence().ok_or(DAMAGED)?;
+    let mut safes = Der(content).sequence().ok_or(CORRUPT)?;
     while !safes.is_empty() {
-        let safe = safes.sequence().ok_or(DAMAGED)?;
+        let safe = safes.sequence().ok_or(CORRUPT)?;
         match data(safe) {
             Some(plain) => bags.read(plain, password)?,
             None => bags.read(&encrypted(safe, password)?, password)?,
@@ -47,7 +47,7 @@ fn data(mut info: Der<'_>) -> Option<&[u8]> {
 
 /// What is in a `ContentInfo` of the type encrypted data.
 fn encrypted(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
-    let kind = info.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(DAMAGED)?;
+    let kind = info.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(CORRUPT)?;
     if kind != "1.2.840.113549.1.7.6" {
         return Err(format!(
             "the content type {kind} is not supported; rewrite the file with keytool or openssl"
@@ -73,25 +73,25 @@ fn encrypted(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
             _ => None,
         }
     };
-    let (algorithm, data) = parts().ok_or(DAMAGED)?;
+    let (algorithm, data) = parts().ok_or(CORRUPT)?;
     pbe::decrypt(algorithm, password, &data)
 }
 
 impl Bags {
     fn read(&mut self, bytes: &[u8], password: &str) -> Result<(), String> {
-        let mut bags = Der(bytes).sequence().ok_or(DAMAGED)?;
+        let mut bags = Der(bytes).sequence().ok_or(CORRUPT)?;
         while !bags.is_empty() {
-            let mut bag = bags.sequence().ok_or(DAMAGED)?;
-            let kind = bag.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(DAMAGED)?;
-            let mut value = bag.expect(tag::CONTEXT_0).ok_or(DAMAGED)?.inside();
+            let mut bag = bags.sequence().ok_or(CORRUPT)?;
+            let kind = bag.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(CORRUPT)?;
+            let mut value = bag.expect(tag::CONTEXT_0).ok_or(CORRUPT)?.inside();
             let id = bag.expect(tag::SET).and_then(|attributes| key_id(attributes.inside()));
             match &*kind {
                 "1.2.840.113549.1.12.10.1.1" => {
-                    self.keys.push((id, value.value().ok_or(DAMAGED)?.whole.to_vec()))
+                    self.keys.push((id, value.value().ok_or(CORRUPT)?.whole.to_vec()))
                 }
                 "1.2.840.113549.1.12.10.1.2" => self.keys.push((id, pbe::decrypt_key(value, password)?)),
                 "1.2.840.113549.1.12.10.1.3" => {
-                    self.certificates.push((id, certificate(value).ok_or(DAMAGED)?))
+                    self.certificates.push((id, certificate(value).ok_or(CORRUPT)?))
                 }
                 // Revocation lists and secrets.
                 _ => {}

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 use super::store::{self, KeyPair};
 use super::*;
 
-pub(super) const NAMES: Names = Names {
+pub(super) const NAMES: SettingNames = SettingNames {
     key_store: "the key store",
     trust_store: "the trust store",
     revoked: "the lists",

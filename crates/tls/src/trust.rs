@@ -10,11 +10,11 @@ use rustls::server::VerifierBuilderError;
 use rustls::server::danger::ClientCertVerifier;
 use streamkeeper_net::certificates::{self, Trust};
 
-use super::{ClientAuth, Names, Settings, store};
+use super::{ClientAuth, SettingNames, Settings, store};
 
 /// Trusts these certificates beside the `authorities`, as far as the settings say.
 fn trust(
-    names: Names,
+    names: SettingNames,
     settings: &Settings,
     certificates: Vec<CertificateDer<'static>>,
     authorities: RootCertStore,
@@ -32,7 +32,7 @@ fn trust(
     Ok(Trust { revoked, fingerprint, host, any_host: names.any_host, ..trust })
 }
 
-fn unfit(names: Names, error: &VerifierBuilderError) -> super::Error {
+fn unfit(names: SettingNames, error: &VerifierBuilderError) -> super::Error {
     let of =
         if matches!(error, VerifierBuilderError::InvalidCrl(_)) { names.revoked } else { names.trust_store };
     super::Error::Settings(format!("{of}: {error}"))
@@ -40,7 +40,7 @@ fn unfit(names: Names, error: &VerifierBuilderError) -> super::Error {
 
 /// Judges clients.
 pub(super) fn clients(
-    names: Names,
+    names: SettingNames,
     settings: &Settings,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, super::Error> {
@@ -58,7 +58,7 @@ pub(super) fn clients(
 
 /// Judges servers.
 pub(super) fn servers(
-    names: Names,
+    names: SettingNames,
     settings: &Settings,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, super::Error> {

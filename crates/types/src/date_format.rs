@@ -290,7 +290,7 @@ impl Pattern {
     /// Reads a whole text as `DateTimeFormatter` does: a day that the month does not have becomes its last, and what the
     /// pattern does not name is that of 1970-01-01 00:00:00. The milliseconds of the local time.
     pub fn read(&self, text: &str) -> Option<i64> {
-        let mut found = Found::default();
+        let mut found = ParsedDateFields::default();
         let rest = self.read_items(&self.items, text, &mut found)?;
         if !rest.is_empty() {
             return None;
@@ -318,7 +318,7 @@ impl Pattern {
     /// Reads the start of a text as a lenient `SimpleDateFormat` does: the 30th of February is the 1st of March. The
     /// instant in milliseconds.
     pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
-        let mut found = Found::default();
+        let mut found = ParsedDateFields::default();
         self.read_items(&self.items, text, &mut found)?;
         let month = found.month.unwrap_or(1) - 1;
         let year = found.year.unwrap_or(1970) + month.div_euclid(12);
@@ -335,7 +335,7 @@ impl Pattern {
         })
     }
 
-    fn read_items<'t>(&self, items: &[Item], text: &'t str, found: &mut Found) -> Option<&'t str> {
+    fn read_items<'t>(&self, items: &[Item], text: &'t str, found: &mut ParsedDateFields) -> Option<&'t str> {
         let mut rest = text;
         for (i, item) in items.iter().enumerate() {
             rest = match item {
@@ -374,7 +374,7 @@ impl Pattern {
         follows: usize,
         adjacent: bool,
         text: &'t str,
-        found: &mut Found,
+        found: &mut ParsedDateFields,
     ) -> Option<&'t str> {
         if letter == 'a' {
             found.pm = Some(text.get(..2)?.eq_ignore_ascii_case("PM"));
@@ -454,7 +454,7 @@ fn near_year(two_digits: i64) -> i64 {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Found {
+struct ParsedDateFields {
     year: Option<i64>,
     month: Option<i64>,
     day: Option<i64>,
@@ -468,7 +468,7 @@ struct Found {
     offset_seconds: Option<i64>,
 }
 
-impl Found {
+impl ParsedDateFields {
     fn hour(&self) -> Option<i64> {
         match (self.hour, self.half_day_hour) {
             (Some(hour), _) => Some(hour),

@@ -59,7 +59,7 @@ pub enum SaslError {
 
 /// The server's response in a SASL exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct SaslResponse {
     /// The token for the client.
     pub token: Vec<u8>,
     /// Who the client is, when it has proved it.
@@ -85,7 +85,7 @@ impl SaslServer {
         token: &[u8],
         users: &BTreeMap<String, Secret>,
         nonce: impl FnOnce() -> String,
-    ) -> Result<Answer, SaslError> {
+    ) -> Result<SaslResponse, SaslError> {
         self.step_for(Service::CLIENTS, token, users, nonce)
     }
 
@@ -96,7 +96,7 @@ impl SaslServer {
         token: &[u8],
         users: &BTreeMap<String, Secret>,
         nonce: impl FnOnce() -> String,
-    ) -> Result<Answer, SaslError> {
+    ) -> Result<SaslResponse, SaslError> {
         match std::mem::replace(self, SaslServer::Done) {
             // What a client sends before it is asked counts for nothing, as with Java.
             SaslServer::New => {
@@ -104,7 +104,7 @@ impl SaslServer {
                 let challenge =
                     format!("realm=\"{}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess", service.realm);
                 *self = SaslServer::Challenged(nonce);
-                Ok(Answer { token: challenge.into_bytes(), user: None })
+                Ok(SaslResponse { token: challenge.into_bytes(), user: None })
             }
             SaslServer::Challenged(nonce) => verify(service, token, users, &nonce),
             SaslServer::Done => Err(SaslError::OutOfTurn),
@@ -118,7 +118,7 @@ fn verify(
     token: &[u8],
     users: &BTreeMap<String, Secret>,
     nonce: &str,
-) -> Result<Answer, SaslError> {
+) -> Result<SaslResponse, SaslError> {
     let directives = Directives::parse(token)?;
     if let Some(charset) = directives.get("charset")
         && charset != b"utf-8"
@@ -155,7 +155,7 @@ fn verify(
     if !equal(exchange.response("AUTHENTICATE").as_bytes(), response) || !known {
         return Err(SaslError::Refused(user));
     }
-    Ok(Answer { token: format!("rspauth={}", exchange.response("")).into_bytes(), user: Some(user) })
+    Ok(SaslResponse { token: format!("rspauth={}", exchange.response("")).into_bytes(), user: Some(user) })
 }
 
 /// The client's side of an exchange, used by the shell and by a server that connects to another server.
@@ -350,6 +350,10 @@ impl Directives {
         SaslError::Mismatch { key, value }
     }
 }
+
+#[deprecated(note = "renamed to `SaslResponse`")]
+#[doc(hidden)]
+pub use self::SaslResponse as Answer;
 
 #[cfg(test)]
 mod tests {

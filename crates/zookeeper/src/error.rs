@@ -3,7 +3,7 @@
 
 use zookeeper_client as zk;
 
-use crate::behind::Behind;
+use crate::stale_server::StaleServer;
 
 /// Why an operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +86,7 @@ pub enum Error {
         /// What was to be done.
         operation: String,
         /// Which server, and how far it is.
-        behind: Behind,
+        behind: StaleServer,
     },
     /// It was sent, and no answer came: it may have happened or not. To know, `sync`, read, and compare.
     #[error("{operation}: the connection was lost, the outcome is unknown ({reason})")]

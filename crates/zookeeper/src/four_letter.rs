@@ -7,7 +7,7 @@ use streamkeeper_net::stream::{Stream, connect};
 use streamkeeper_zk_client::client::Tls;
 
 /// Maximum size of a response that is read, in bytes.
-const MAX_ANSWER_BYTES: u64 = 256 << 10;
+const MAX_RESPONSE_BYTES: u64 = 256 << 10;
 
 /// The answer to a word such as `srvr` of the server at `host:port`, each step of which may take `patience`. Blocks. A word that is not on the
 /// server's list is answered by a sentence that says so.
@@ -38,7 +38,7 @@ pub fn four_letter_word_by(
     stream.write_all(word.as_bytes())?;
     stream.flush()?;
     let mut answer = Vec::new();
-    match stream.take(MAX_ANSWER_BYTES).read_to_end(&mut answer) {
+    match stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer) {
         // Apache's server ends the connection without a goodbye of TLS.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof && !answer.is_empty() => {}
         read => drop(read?),

@@ -33,7 +33,6 @@
 //! - `behind`: detection of a server that has lost its data
 //! - `four_letter`: four-letter words; `replicas`: whether servers have the same data
 
-mod behind;
 mod error;
 mod four_letter;
 mod metrics;
@@ -45,20 +44,31 @@ mod relay;
 mod replicas;
 mod runtime;
 mod session;
+mod stale_server;
 mod status;
 mod watch;
 
-pub use behind::Behind;
 pub use error::Error;
 pub use four_letter::{four_letter_word, four_letter_word_by};
 pub use metrics::Metrics;
 pub use multi::{Multi, Outcome};
 pub use options::{Access, Options};
-pub use replicas::{Compared, compare_digests, read_digests};
-pub use runtime::{Spawned, block_on, spawn};
+pub use replicas::{DigestComparison, compare_digests, read_digests};
+pub use runtime::{SpawnedTask, block_on, spawn};
 pub use session::ZooKeeper;
+pub use stale_server::StaleServer;
 pub use status::{State, Status};
 pub use streamkeeper_zk_client::client::{Login, Security, Tls};
 pub use streamkeeper_zk_client::config::{ClientSettings, Secret};
 pub use watch::{Watch, WatchEvent, WatchMode};
 pub use zookeeper_client::{Acl, CreateMode, EventType, Stat};
+
+#[deprecated(note = "renamed to `DigestComparison`")]
+#[doc(hidden)]
+pub use self::DigestComparison as Compared;
+#[deprecated(note = "renamed to `SpawnedTask`")]
+#[doc(hidden)]
+pub use self::SpawnedTask as Spawned;
+#[deprecated(note = "renamed to `StaleServer`")]
+#[doc(hidden)]
+pub use self::StaleServer as Behind;

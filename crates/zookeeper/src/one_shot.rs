@@ -11,38 +11,43 @@ use zookeeper_client::EventType;
 
 use crate::error::Error;
 use crate::session::Inner;
-use crate::watch::{Ended, Events, WatchEvent, WatchMode};
+use crate::watch::{EventSender, WatchEnd, WatchEvent, WatchMode};
 
 /// Maximum number of znodes below one recursive watch.
 const MAX_ZNODES: usize = 50_000;
 
 /// Which watches of a znode are set.
 #[derive(Default, Clone, Copy)]
-struct Armed {
+struct ArmedWatches {
     data: bool,
     children: bool,
 }
 
-struct OneShots<'a> {
+struct OneShotWatches<'a> {
     inner: &'a Weak<Inner>,
     root: String,
     mode: WatchMode,
-    armed: HashMap<String, Armed>,
+    armed: HashMap<String, ArmedWatches>,
     pending: JoinSet<(bool, String, zk::WatchedEvent)>,
 }
 
 /// Follows `root` until the session or the connection fails.
-pub(crate) async fn follow(inner: &Weak<Inner>, root: &str, mode: WatchMode, events: &Events<'_>) -> Ended {
+pub(crate) async fn follow(
+    inner: &Weak<Inner>,
+    root: &str,
+    mode: WatchMode,
+    events: &EventSender<'_>,
+) -> WatchEnd {
     let mut watches =
-        OneShots { inner, root: root.to_owned(), mode, armed: HashMap::new(), pending: JoinSet::new() };
+        OneShotWatches { inner, root: root.to_owned(), mode, armed: HashMap::new(), pending: JoinSet::new() };
     match watches.run(events).await {
-        Ok(()) => Ended::Gone,
+        Ok(()) => WatchEnd::Gone,
         Err(ended) => ended,
     }
 }
 
-impl OneShots<'_> {
-    async fn run(&mut self, events: &Events<'_>) -> Result<(), Ended> {
+impl OneShotWatches<'_> {
+    async fn run(&mut self, events: &EventSender<'_>) -> Result<(), WatchEnd> {
         self.arm(vec![self.root.clone()]).await?;
         events.send_all(WatchEvent::Watching).await?;
         loop {
@@ -50,9 +55,9 @@ impl OneShots<'_> {
                 fired = self.pending.join_next() => fired,
                 () = events.closed() => return Ok(()),
             };
-            let Some(Ok((children, path, event))) = fired else { return Err(Ended::Again) };
+            let Some(Ok((children, path, event))) = fired else { return Err(WatchEnd::Again) };
             if event.event_type == EventType::Session {
-                return Err(Ended::Again);
+                return Err(WatchEnd::Again);
             }
             if let Some(armed) = self.armed.get_mut(&path) {
                 if children { armed.children = false } else { armed.data = false }
@@ -72,7 +77,7 @@ impl OneShots<'_> {
     }
 
     /// Sets what is missing on these znodes, and on those below them. Gives those that were not known.
-    async fn arm(&mut self, mut paths: Vec<String>) -> Result<Vec<String>, Ended> {
+    async fn arm(&mut self, mut paths: Vec<String>) -> Result<Vec<String>, WatchEnd> {
         let mut created = Vec::new();
         while let Some(path) = paths.pop() {
             let known = self.armed.contains_key(&path);
@@ -93,19 +98,19 @@ impl OneShots<'_> {
             }
             if self.armed.len() > MAX_ZNODES {
                 let error = Error::TooManyWatches { path: self.root.clone(), limit: MAX_ZNODES };
-                return Err(Ended::Failed(error));
+                return Err(WatchEnd::Failed(error));
             }
         }
         Ok(created)
     }
 
     /// Not kept: whoever holds the client keeps the session.
-    fn client(&self) -> Result<zk::Client, Ended> {
-        self.inner.upgrade().and_then(|inner| inner.peek_client()).ok_or(Ended::Again)
+    fn client(&self) -> Result<zk::Client, WatchEnd> {
+        self.inner.upgrade().and_then(|inner| inner.peek_client()).ok_or(WatchEnd::Again)
     }
 
     /// Whether the znode exists. Only the root is watched while it does not.
-    async fn arm_data(&mut self, path: &str) -> Result<bool, Ended> {
+    async fn arm_data(&mut self, path: &str) -> Result<bool, WatchEnd> {
         let client = self.client()?;
         let watched = client.check_and_watch_stat(path).await;
         let (stat, watcher) = watched.map_err(|error| ended(path, error))?;
@@ -119,7 +124,7 @@ impl OneShots<'_> {
         Ok(stat.is_some())
     }
 
-    async fn arm_children(&mut self, path: &str) -> Result<Vec<String>, Ended> {
+    async fn arm_children(&mut self, path: &str) -> Result<Vec<String>, WatchEnd> {
         let client = self.client()?;
         match client.list_and_watch_children(path).await {
             Ok((children, watcher)) => {
@@ -135,10 +140,10 @@ impl OneShots<'_> {
     }
 }
 
-fn ended(path: &str, error: zk::Error) -> Ended {
+fn ended(path: &str, error: zk::Error) -> WatchEnd {
     match Error::of("watch", path, error) {
-        error if error.is_transient() => Ended::Again,
-        error => Ended::Failed(error),
+        error if error.is_transient() => WatchEnd::Again,
+        error => WatchEnd::Failed(error),
     }
 }
 
@@ -168,7 +173,7 @@ mod tests {
             let (sender, receiver) = mpsc::channel(16);
             let inner = Arc::downgrade(&zookeeper.inner);
             let task = spawn(async move {
-                follow(&inner, "/a", mode, &Events(&sender)).await;
+                follow(&inner, "/a", mode, &EventSender(&sender)).await;
             });
             (receiver, task.unwrap())
         };

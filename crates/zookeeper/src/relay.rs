@@ -27,29 +27,29 @@ use tracing::{debug, info};
 
 use crate::error::Error;
 use crate::options::Options;
-use crate::runtime::{Spawned, spawn};
+use crate::runtime::{SpawnedTask, spawn};
 
 /// The scheme of the packet with the token. No server sees it.
 pub(crate) const SCHEME: &str = "streamkeeper-relay";
 
 /// Timeout for receiving the token, and for closing a connection.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of connections that have not presented the token yet. The oldest is evicted for a new one.
-const MAX_STRANGERS: usize = 64;
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 64;
 
 /// Maximum size of the first packets of a connection, in bytes.
-const MAX_FIRST: usize = 4 << 10;
+const MAX_FIRST_PACKET_BYTES: usize = 4 << 10;
 
 /// A loopback port that forwards to the servers. Open connections outlive it, so that sessions can be closed.
 pub(crate) struct Relay {
     port: u16,
-    way: Arc<Way>,
-    _accepting: Spawned,
+    way: Arc<Upstream>,
+    _accepting: SpawnedTask,
 }
 
 /// The upstream servers, and the credentials for them.
-struct Way {
+struct Upstream {
     servers: Vec<String>,
     next: AtomicUsize,
     security: Security,
@@ -78,7 +78,7 @@ impl Relay {
             std::net::TcpListener::bind("127.0.0.1:0").map_err(|error| failed(error.to_string()))?;
         listener.set_nonblocking(true).map_err(|error| failed(error.to_string()))?;
         let port = listener.local_addr().map_err(|error| failed(error.to_string()))?.port();
-        let way = Arc::new(Way {
+        let way = Arc::new(Upstream {
             next: AtomicUsize::new(fastrand::usize(..servers.hosts().len())),
             servers: servers.hosts().to_vec(),
             security: options.security.clone(),
@@ -124,7 +124,7 @@ fn token() -> Result<String, String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-async fn accept(listener: std::net::TcpListener, way: Arc<Way>) {
+async fn accept(listener: std::net::TcpListener, way: Arc<Upstream>) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return way.failed(error.to_string()),
@@ -137,14 +137,14 @@ async fn accept(listener: std::net::TcpListener, way: Arc<Way>) {
             continue;
         };
         strangers.retain(|stranger| !stranger.is_finished());
-        if strangers.len() >= MAX_STRANGERS
+        if strangers.len() >= MAX_UNAUTHENTICATED_CONNECTIONS
             && let Some(silent) = strangers.pop_front()
         {
             silent.abort();
         }
         let way = way.clone();
         let greeting = tokio::spawn(async move {
-            if let Ok(Ok(Some((first, xid)))) = timeout(PATIENCE, way.greeting(&mut stream)).await {
+            if let Ok(Ok(Some((first, xid)))) = timeout(TOKEN_TIMEOUT, way.greeting(&mut stream)).await {
                 tokio::spawn(async move { way.lead(stream, &first, xid).await });
             }
         });
@@ -152,7 +152,7 @@ async fn accept(listener: std::net::TcpListener, way: Arc<Way>) {
     }
 }
 
-impl Way {
+impl Upstream {
     fn failed(&self, reason: String) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
     }
@@ -160,8 +160,8 @@ impl Way {
     /// The first packet of whoever has the token, and the number of the request with it.
     async fn greeting(&self, stream: &mut TcpStream) -> io::Result<Option<(Vec<u8>, i32)>> {
         stream.set_nodelay(true)?;
-        let first = read_frame(stream, MAX_FIRST).await?;
-        let second = read_frame(stream, MAX_FIRST).await?;
+        let first = read_frame(stream, MAX_FIRST_PACKET_BYTES).await?;
+        let second = read_frame(stream, MAX_FIRST_PACKET_BYTES).await?;
         Ok(self.admits(&second).ok().flatten().map(|xid| (first, xid)))
     }
 
@@ -198,7 +198,7 @@ impl Way {
         };
         debug!(?ended, "a relayed connection has ended");
         // The server may have gone.
-        let _ = timeout(PATIENCE, to_server.shutdown()).await;
+        let _ = timeout(TOKEN_TIMEOUT, to_server.shutdown()).await;
     }
 
     /// Connects, and logs in: the connection, and what the client is answered to its first packets, of which the second is request `xid`.
@@ -274,7 +274,7 @@ async fn ask(stream: &mut Box<dyn Stream>, frame: &[u8]) -> io::Result<Vec<u8>> 
     bytes.buffer(Some(frame));
     stream.write_all(&bytes).await?;
     stream.flush().await?;
-    read_frame(stream, MAX_FIRST).await
+    read_frame(stream, MAX_FIRST_PACKET_BYTES).await
 }
 
 async fn read_frame(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
@@ -317,7 +317,7 @@ mod tests {
             bytes
         };
         let wrong = relay.token().replace(|_| true, "0");
-        let long = [&(MAX_FIRST as u32 + 1).to_be_bytes()[..], &[0; 8]].concat();
+        let long = [&(MAX_FIRST_PACKET_BYTES as u32 + 1).to_be_bytes()[..], &[0; 8]].concat();
         for bytes in [frame(SCHEME, &wrong), frame("digest", relay.token()), frame(SCHEME, ""), long] {
             let mut stream = std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
             stream.write_all(&bytes).expect("sent");
@@ -327,7 +327,7 @@ mod tests {
         }
         // Nor does he keep others out.
         let connect = || std::net::TcpStream::connect(("127.0.0.1", relay.port)).expect("connected");
-        let _silent: Vec<_> = (0..2 * MAX_STRANGERS).map(|_| connect()).collect();
+        let _silent: Vec<_> = (0..2 * MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| connect()).collect();
         let mut stream = connect();
         stream.write_all(&frame(SCHEME, relay.token())).expect("sent");
         assert!(stream.read(&mut [0; 4]).expect("answered") > 0);

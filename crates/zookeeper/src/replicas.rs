@@ -6,14 +6,14 @@ use std::collections::HashMap;
 /// The number of transactions whose digests several servers reported, and the number of those whose digests
 /// all match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Compared {
+pub struct DigestComparison {
     /// Transactions that more than one server told of.
     pub zxids: u64,
     /// Those with the same digest everywhere.
     pub equal: u64,
 }
 
-impl Compared {
+impl DigestComparison {
     /// The equal ones in a hundred; `None`: nothing could be compared.
     pub fn percent(self) -> Option<f64> {
         (self.zxids > 0).then(|| 100.0 * self.equal as f64 / self.zxids as f64)
@@ -21,8 +21,8 @@ impl Compared {
 }
 
 /// Compares what servers say: each its zxids with their digests.
-pub fn compare_digests(told: &[HashMap<u64, i64>]) -> Compared {
-    let mut compared = Compared { zxids: 0, equal: 0 };
+pub fn compare_digests(told: &[HashMap<u64, i64>]) -> DigestComparison {
+    let mut compared = DigestComparison { zxids: 0, equal: 0 };
     let mut all: Vec<u64> = told.iter().flat_map(|server| server.keys().copied()).collect();
     all.sort_unstable();
     all.dedup();
@@ -55,7 +55,7 @@ mod tests {
         let server = |pairs: &[(u64, i64)]| pairs.iter().copied().collect::<HashMap<_, _>>();
         let two = [server(&[(1, 5), (2, 6), (3, 7)]), server(&[(2, 6), (3, 8), (4, 9)])];
         let compared = compare_digests(&two);
-        assert_eq!((compared, compared.percent()), (Compared { zxids: 2, equal: 1 }, Some(50.0)));
+        assert_eq!((compared, compared.percent()), (DigestComparison { zxids: 2, equal: 1 }, Some(50.0)));
         assert_eq!(compare_digests(&[server(&[(1, 5)]), server(&[(2, 5)])]).percent(), None);
     }
 

@@ -25,15 +25,15 @@ pub(crate) fn runtime() -> Result<&'static Runtime, Error> {
 }
 
 /// Runs `task` on the thread for I/O until it is done, or until the returned guard is dropped. It must not block.
-pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<Spawned, Error> {
-    Ok(Spawned(runtime()?.spawn(task).abort_handle()))
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<SpawnedTask, Error> {
+    Ok(SpawnedTask(runtime()?.spawn(task).abort_handle()))
 }
 
 /// A task on the I/O thread, which is aborted when this is dropped.
 #[derive(Debug)]
-pub struct Spawned(AbortHandle);
+pub struct SpawnedTask(AbortHandle);
 
-impl Drop for Spawned {
+impl Drop for SpawnedTask {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -13,16 +13,16 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 use zookeeper_client as zk;
 
-use crate::behind::{Behind, Seen};
 use crate::error::Error;
 use crate::metrics::{Counters, Metrics};
 use crate::options::{Access, Options};
 use crate::relay::Relay;
 use crate::runtime::runtime;
-use crate::status::{Event, Machine, Next, State, Status};
+use crate::stale_server::{StaleServer, ZxidTracker};
+use crate::status::{Event, NextAction, SessionMachine, State, Status};
 
 /// How often servers that refuse sessions are checked for lost data.
-const ASK_AGAIN: Duration = Duration::from_secs(4);
+const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Maximum number of operations in flight per handle. Further operations wait.
 const MAX_OPERATIONS: usize = 1024;
@@ -42,14 +42,14 @@ pub(crate) struct Inner {
     closing: watch::Sender<bool>,
     operations: Semaphore,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) seen: Arc<Seen>,
+    pub(crate) seen: Arc<ZxidTracker>,
 }
 
 impl ZooKeeper {
     /// A handle whose session is still to be established: it starts [`State::Suspended`], and tries until it is dropped.
     pub fn open(options: Options) -> Result<Self, Error> {
         options.validate()?;
-        let machine = Machine::new(options.renew, options.max_backoff);
+        let machine = SessionMachine::new(options.renew, options.max_backoff);
         let access = options.access;
         let relay = Relay::open(&options)?.map(Arc::new);
         let inner = Arc::new(Inner {
@@ -62,7 +62,7 @@ impl ZooKeeper {
             seen: Arc::default(),
             options,
         });
-        let keeper = Keeper { inner: Arc::downgrade(&inner), machine, session: None, relay };
+        let keeper = SessionTask { inner: Arc::downgrade(&inner), machine, session: None, relay };
         runtime()?.spawn(keeper.run(inner.options.clone(), inner.closing.subscribe()));
         Ok(Self { inner, access })
     }
@@ -96,7 +96,7 @@ impl ZooKeeper {
     }
 
     /// The server that gives no session since it has lost its data, if that was found out.
-    pub fn behind(&self) -> Option<Behind> {
+    pub fn behind(&self) -> Option<StaleServer> {
         self.inner.seen.behind()
     }
 
@@ -254,27 +254,27 @@ impl Inner {
 }
 
 /// The task that maintains the session.
-struct Keeper {
+struct SessionTask {
     inner: Weak<Inner>,
-    machine: Machine,
+    machine: SessionMachine,
     /// What the server must deny before there is a new session.
     session: Option<zk::SessionInfo>,
     relay: Option<Arc<Relay>>,
 }
 
-impl Keeper {
+impl SessionTask {
     async fn run(mut self, options: Options, mut closing: watch::Receiver<bool>) {
-        let mut next = Next::Begin;
+        let mut next = NextAction::Begin;
         let mut states = None;
         loop {
             next = match next {
-                Next::End => break,
-                Next::Follow => match &mut states {
+                NextAction::End => break,
+                NextAction::Follow => match &mut states {
                     Some(states) => self.follow(states).await,
-                    None => Next::Begin,
+                    None => NextAction::Begin,
                 },
-                Next::Begin | Next::Attach(_) => {
-                    if let Next::Attach(pause) = next {
+                NextAction::Begin | NextAction::Attach(_) => {
+                    if let NextAction::Attach(pause) = next {
                         // Half of it at random, so that those who lost the same server do not come back all at once.
                         let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
                         let _ = timeout(jittered, closing.wait_for(|closing| *closing)).await;
@@ -295,7 +295,7 @@ impl Keeper {
     }
 
     /// Takes a step, and tells everybody; there is nobody to tell once the last handle is gone.
-    fn publish(&mut self, event: Event) -> Next {
+    fn publish(&mut self, event: Event) -> NextAction {
         let next = self.machine.step(event);
         debug!(?event, ?next, status = ?self.machine.status(), "session");
         match self.inner.upgrade() {
@@ -303,12 +303,12 @@ impl Keeper {
                 inner.status.send_replace(self.machine.status());
                 next
             }
-            None => Next::End,
+            None => NextAction::End,
         }
     }
 
     /// One attempt to take up the session, or to begin one.
-    async fn attach(&mut self, options: &Options, states: &mut Option<zk::StateWatcher>) -> Next {
+    async fn attach(&mut self, options: &Options, states: &mut Option<zk::StateWatcher>) -> NextAction {
         let relay = self.relay.clone();
         let mut connector = options.connector(relay.as_deref());
         if let Some(session) = &self.session {
@@ -322,7 +322,7 @@ impl Keeper {
                 let watcher = client.state_watcher();
                 let already = watcher.peek_state();
                 *states = Some(watcher);
-                let Some(inner) = self.inner.upgrade() else { return Next::End };
+                let Some(inner) = self.inner.upgrade() else { return NextAction::End };
                 if let Some(behind) = inner.seen.begin() {
                     error!("starting a new session although data was lost: {behind}");
                 }
@@ -382,10 +382,10 @@ impl Keeper {
     }
 
     /// Waits for what the client says next.
-    async fn follow(&mut self, states: &mut zk::StateWatcher) -> Next {
+    async fn follow(&mut self, states: &mut zk::StateWatcher) -> NextAction {
         let mut state = None;
         while self.machine.status().state == State::Suspended && state.is_none() {
-            state = timeout(ASK_AGAIN, states.changed()).await.ok();
+            state = timeout(STALE_CHECK_INTERVAL, states.changed()).await.ok();
             if state.is_none() {
                 self.ask().await;
             }

@@ -53,7 +53,7 @@ pub(crate) enum Event {
 
 /// The next action of the session task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextAction {
     /// Follow the client's states.
     Follow,
     /// Try, after a pause, to take up the session.
@@ -66,14 +66,14 @@ pub(crate) enum Next {
 
 /// The session state machine.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct SessionMachine {
     status: Status,
     renew: bool,
     failures: u32,
     max_backoff: Duration,
 }
 
-impl Machine {
+impl SessionMachine {
     pub(crate) fn new(renew: bool, max_backoff: Duration) -> Self {
         let status = Status { state: State::Suspended, generation: 0, connections: 0, session_id: 0 };
         Self { status, renew, failures: 0, max_backoff }
@@ -88,7 +88,7 @@ impl Machine {
         self.failures
     }
 
-    pub(crate) fn step(&mut self, event: Event) -> Next {
+    pub(crate) fn step(&mut self, event: Event) -> NextAction {
         match event {
             Event::Attached(session_id) => {
                 if session_id != self.status.session_id {
@@ -100,33 +100,33 @@ impl Machine {
             Event::Client(SessionState::SyncConnected | SessionState::ConnectedReadOnly) => self.connected(),
             Event::Client(SessionState::Disconnected) => {
                 self.status.state = State::Suspended;
-                Next::Follow
+                NextAction::Follow
             }
             // Its own word: the server has to say so.
             Event::Client(SessionState::Expired | SessionState::Closed) => {
                 self.status.state = State::Suspended;
-                Next::Attach(Duration::ZERO)
+                NextAction::Attach(Duration::ZERO)
             }
             Event::Unreachable => {
                 self.failures = self.failures.saturating_add(1);
-                Next::Attach(self.pause())
+                NextAction::Attach(self.pause())
             }
             Event::Expired => {
                 self.status.state = State::Lost;
-                if self.renew { Next::Begin } else { Next::End }
+                if self.renew { NextAction::Begin } else { NextAction::End }
             }
             Event::Client(SessionState::AuthFailed) | Event::Refused | Event::Closing => {
                 self.status.state = State::Closed;
-                Next::End
+                NextAction::End
             }
         }
     }
 
-    fn connected(&mut self) -> Next {
+    fn connected(&mut self) -> NextAction {
         self.failures = 0;
         self.status.state = State::Connected;
         self.status.connections += 1;
-        Next::Follow
+        NextAction::Follow
     }
 
     /// A twentieth of the longest pause, then twice as long after each failure.
@@ -140,22 +140,22 @@ impl Machine {
 mod tests {
     use super::*;
 
-    fn machine() -> Machine {
-        Machine::new(true, Duration::from_secs(2))
+    fn machine() -> SessionMachine {
+        SessionMachine::new(true, Duration::from_secs(2))
     }
 
     #[test]
     fn only_the_servers_word_ends_a_session() {
         let mut machine = machine();
-        assert_eq!(machine.step(Event::Attached(7)), Next::Follow);
-        assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), Next::Follow);
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::Follow);
+        assert_eq!(machine.step(Event::Client(SessionState::Disconnected)), NextAction::Follow);
         assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Client(SessionState::Expired)), Next::Attach(Duration::ZERO));
+        assert_eq!(machine.step(Event::Client(SessionState::Expired)), NextAction::Attach(Duration::ZERO));
         assert_eq!(machine.status().state, State::Suspended);
-        assert_eq!(machine.step(Event::Attached(7)), Next::Follow);
+        assert_eq!(machine.step(Event::Attached(7)), NextAction::Follow);
         let status = machine.status();
         assert_eq!((status.state, status.generation, status.connections), (State::Connected, 1, 2));
-        assert_eq!(machine.step(Event::Expired), Next::Begin);
+        assert_eq!(machine.step(Event::Expired), NextAction::Begin);
         assert_eq!(machine.status().state, State::Lost);
         machine.step(Event::Attached(8));
         assert_eq!((machine.status().generation, machine.status().session_id), (2, 8));
@@ -163,9 +163,9 @@ mod tests {
 
     #[test]
     fn without_renewal_a_lost_session_is_the_end() {
-        let mut machine = Machine::new(false, Duration::from_secs(1));
+        let mut machine = SessionMachine::new(false, Duration::from_secs(1));
         machine.step(Event::Attached(7));
-        assert_eq!(machine.step(Event::Expired), Next::End);
+        assert_eq!(machine.step(Event::Expired), NextAction::End);
         assert_eq!(machine.status().state, State::Lost);
     }
 
@@ -174,15 +174,15 @@ mod tests {
         let mut machine = machine();
         let pauses: Vec<_> = (0..7).map(|_| machine.step(Event::Unreachable)).collect();
         let expected = [100, 200, 400, 800, 1600, 2000, 2000];
-        assert_eq!(pauses, expected.map(|ms| Next::Attach(Duration::from_millis(ms))));
+        assert_eq!(pauses, expected.map(|ms| NextAction::Attach(Duration::from_millis(ms))));
         machine.step(Event::Attached(1));
-        assert_eq!(machine.step(Event::Unreachable), Next::Attach(Duration::from_millis(100)));
+        assert_eq!(machine.step(Event::Unreachable), NextAction::Attach(Duration::from_millis(100)));
     }
 
     #[test]
     fn refused_credentials_end_it() {
         let mut machine = machine();
-        assert_eq!(machine.step(Event::Refused), Next::End);
+        assert_eq!(machine.step(Event::Refused), NextAction::End);
         assert_eq!(machine.status().state, State::Closed);
     }
 }

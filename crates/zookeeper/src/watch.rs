@@ -21,10 +21,10 @@ use crate::session::{Inner, ZooKeeper, pause};
 use crate::status::State;
 
 /// Capacity of the event queue. Further events collapse into one [`WatchEvent::Watching`].
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// How long to wait for a connection before checking whether the watch still has a receiver.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a watch covers one znode or a subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,8 +87,8 @@ impl Drop for Watch {
 impl ZooKeeper {
     /// Watches `path` until the stream is dropped. Where the server knows no persistent watches, one-shot watches stand in.
     pub fn watch(&self, path: &str, mode: WatchMode) -> Result<Watch, Error> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let follower = Follower { inner: Arc::downgrade(&self.inner), path: path.to_owned(), mode, sender };
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let follower = WatchTask { inner: Arc::downgrade(&self.inner), path: path.to_owned(), mode, sender };
         runtime()?.spawn(follower.run());
         let counters = self.inner.counters.clone();
         counters.watch_begins();
@@ -97,7 +97,7 @@ impl ZooKeeper {
 }
 
 /// Why a watch loop ended.
-pub(crate) enum Ended {
+pub(crate) enum WatchEnd {
     /// Nobody listens, or the handle is gone.
     Gone,
     /// Set it again.
@@ -106,14 +106,14 @@ pub(crate) enum Ended {
     Failed(Error),
 }
 
-struct Follower {
+struct WatchTask {
     inner: Weak<Inner>,
     path: String,
     mode: WatchMode,
     sender: mpsc::Sender<Result<WatchEvent, Error>>,
 }
 
-impl Follower {
+impl WatchTask {
     async fn run(self) {
         let mut persistent = true;
         loop {
@@ -122,19 +122,19 @@ impl Follower {
                 self.persistent(client).await
             } else {
                 drop(client);
-                one_shot::follow(&self.inner, &self.path, self.mode, &Events(&self.sender)).await
+                one_shot::follow(&self.inner, &self.path, self.mode, &EventSender(&self.sender)).await
             };
             match ended {
-                Ended::Gone => return,
-                Ended::Again => pause(Duration::from_millis(20)).await,
-                Ended::Failed(Error::Unimplemented { .. }) if persistent => {
+                WatchEnd::Gone => return,
+                WatchEnd::Again => pause(Duration::from_millis(20)).await,
+                WatchEnd::Failed(Error::Unimplemented { .. }) if persistent => {
                     debug!(
                         "{}: the server has no persistent watches; falling back to one-shot watches",
                         self.path
                     );
                     persistent = false;
                 }
-                Ended::Failed(error) => {
+                WatchEnd::Failed(error) => {
                     let _ = self.sender.send(Err(error)).await;
                     return;
                 }
@@ -149,7 +149,7 @@ impl Follower {
                 return None;
             }
             let inner = self.inner.upgrade()?;
-            let asked = inner.client(PATIENCE, "watch");
+            let asked = inner.client(RECEIVER_CHECK_INTERVAL, "watch");
             match asked.await {
                 Ok(client) => return Some(client),
                 Err(error) if error.is_unconnected() => {}
@@ -165,7 +165,7 @@ impl Follower {
     }
 
     /// Sets a persistent watch, and follows it until the connection is lost.
-    async fn persistent(&self, client: zk::Client) -> Ended {
+    async fn persistent(&self, client: zk::Client) -> WatchEnd {
         let mode = match self.mode {
             WatchMode::Node => zk::AddWatchMode::Persistent,
             WatchMode::Recursive => zk::AddWatchMode::PersistentRecursive,
@@ -174,24 +174,24 @@ impl Follower {
             Ok(watcher) => watcher,
             Err(error) => {
                 return match Error::of("watch", &self.path, error) {
-                    error if error.is_transient() => Ended::Again,
-                    error => Ended::Failed(error),
+                    error if error.is_transient() => WatchEnd::Again,
+                    error => WatchEnd::Failed(error),
                 };
             }
         };
         // Whoever holds the client keeps the session.
         drop(client);
-        let events = Events(&self.sender);
+        let events = EventSender(&self.sender);
         if events.send(WatchEvent::Watching, &mut watcher).await.is_err() {
-            return Ended::Gone;
+            return WatchEnd::Gone;
         }
         loop {
             let event = tokio::select! {
                 event = watcher.changed() => event,
-                () = self.sender.closed() => return Ended::Gone,
+                () = self.sender.closed() => return WatchEnd::Gone,
             };
             if event.event_type == zk::EventType::Session {
-                return Ended::Again;
+                return WatchEnd::Again;
             }
             let event = WatchEvent::Changed { path: event.path, event: event.event_type };
             match events.send(event, &mut watcher).await {
@@ -203,32 +203,32 @@ impl Follower {
 }
 
 /// The sending half, which never lets events pile up.
-pub(crate) struct Events<'a>(pub(crate) &'a mpsc::Sender<Result<WatchEvent, Error>>);
+pub(crate) struct EventSender<'a>(pub(crate) &'a mpsc::Sender<Result<WatchEvent, Error>>);
 
-impl Events<'_> {
+impl EventSender<'_> {
     /// Queues `event`. If there is no room, drops what comes until there is, and says to read everything again.
-    async fn send(&self, event: WatchEvent, watcher: &mut zk::PersistentWatcher) -> Result<(), Ended> {
+    async fn send(&self, event: WatchEvent, watcher: &mut zk::PersistentWatcher) -> Result<(), WatchEnd> {
         match self.0.try_send(Ok(event)) {
             Ok(()) => return Ok(()),
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(Ended::Gone),
+            Err(mpsc::error::TrySendError::Closed(_)) => return Err(WatchEnd::Gone),
             Err(mpsc::error::TrySendError::Full(_)) => {}
         }
         loop {
             tokio::select! {
                 permit = self.0.reserve() => {
-                    permit.map_err(|_| Ended::Gone)?.send(Ok(WatchEvent::Watching));
+                    permit.map_err(|_| WatchEnd::Gone)?.send(Ok(WatchEvent::Watching));
                     return Ok(());
                 }
                 event = watcher.changed() => if event.event_type == zk::EventType::Session {
-                    return Err(Ended::Again);
+                    return Err(WatchEnd::Again);
                 },
             }
         }
     }
 
     /// Queues `event`, waiting for room.
-    pub(crate) async fn send_all(&self, event: WatchEvent) -> Result<(), Ended> {
-        self.0.send(Ok(event)).await.map_err(|_| Ended::Gone)
+    pub(crate) async fn send_all(&self, event: WatchEvent) -> Result<(), WatchEnd> {
+        self.0.send(Ok(event)).await.map_err(|_| WatchEnd::Gone)
     }
 
     /// Until nobody listens.

@@ -35,10 +35,10 @@ pub fn cast(array: &dyn Array, to: &DataType) -> Result {
     }
     let mut wide = widen(&*as_type(array, stored(from))?)
         .ok_or_else(|| ArrowError::CastError(format!("{from} cannot be cast to {to}")))?;
-    if let (DataType::Timestamp(from, _), DataType::Timestamp(to, _), Wide::Integer(values)) =
+    if let (DataType::Timestamp(from, _), DataType::Timestamp(to, _), WidenedArray::Integer(values)) =
         (from, to, &wide)
     {
-        wide = Wide::Integer(in_units(values, per_second(*from), per_second(*to)));
+        wide = WidenedArray::Integer(in_units(values, per_second(*from), per_second(*to)));
     }
     let narrow = wide
         .narrow(&stored(to))?
@@ -86,29 +86,31 @@ fn in_units(values: &Int64Array, from: i64, to: i64) -> Int64Array {
 }
 
 /// An array widened to the largest integer, float or decimal type.
-enum Wide {
+enum WidenedArray {
     Integer(Int64Array),
     Float(Float64Array),
     Decimal(Decimal128Array, i8),
 }
 
-fn widen(array: &dyn Array) -> Option<Wide> {
+fn widen(array: &dyn Array) -> Option<WidenedArray> {
     Some(match array.data_type() {
-        DataType::Boolean => Wide::Integer(array.as_boolean().iter().map(|v| v.map(i64::from)).collect()),
-        DataType::Int8 => Wide::Integer(array.as_primitive::<Int8Type>().unary(i64::from)),
-        DataType::Int16 => Wide::Integer(array.as_primitive::<Int16Type>().unary(i64::from)),
-        DataType::Int32 => Wide::Integer(array.as_primitive::<Int32Type>().unary(i64::from)),
-        DataType::Int64 => Wide::Integer(array.as_primitive::<Int64Type>().clone()),
-        DataType::Float32 => Wide::Float(array.as_primitive::<Float32Type>().unary(f64::from)),
-        DataType::Float64 => Wide::Float(array.as_primitive::<Float64Type>().clone()),
+        DataType::Boolean => {
+            WidenedArray::Integer(array.as_boolean().iter().map(|v| v.map(i64::from)).collect())
+        }
+        DataType::Int8 => WidenedArray::Integer(array.as_primitive::<Int8Type>().unary(i64::from)),
+        DataType::Int16 => WidenedArray::Integer(array.as_primitive::<Int16Type>().unary(i64::from)),
+        DataType::Int32 => WidenedArray::Integer(array.as_primitive::<Int32Type>().unary(i64::from)),
+        DataType::Int64 => WidenedArray::Integer(array.as_primitive::<Int64Type>().clone()),
+        DataType::Float32 => WidenedArray::Float(array.as_primitive::<Float32Type>().unary(f64::from)),
+        DataType::Float64 => WidenedArray::Float(array.as_primitive::<Float64Type>().clone()),
         DataType::Decimal128(_, scale) => {
-            Wide::Decimal(array.as_primitive::<Decimal128Type>().clone(), *scale)
+            WidenedArray::Decimal(array.as_primitive::<Decimal128Type>().clone(), *scale)
         }
         _ => return None,
     })
 }
 
-impl Wide {
+impl WidenedArray {
     /// `None` when this is no type of numbers.
     fn narrow(self, to: &DataType) -> Result<Option<ArrayRef>> {
         Ok(Some(match to {

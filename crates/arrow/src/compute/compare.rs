@@ -14,19 +14,19 @@ use arrow_schema::{ArrowError, DataType};
 type Result = std::result::Result<BooleanArray, ArrowError>;
 
 /// The two operands of a comparison, each with a flag that marks a scalar.
-struct Sides<'a> {
+struct Operands<'a> {
     left: (&'a dyn Array, bool),
     right: (&'a dyn Array, bool),
     rows: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Test {
+enum CompareOp {
     Equal,
     Less,
 }
 
-impl<'a> Sides<'a> {
+impl<'a> Operands<'a> {
     fn new(left: &'a dyn Datum, right: &'a dyn Datum) -> std::result::Result<Self, ArrowError> {
         let (left, right) = (left.get(), right.get());
         let rows = if left.1 { right.0.len() } else { left.0.len() };
@@ -47,13 +47,13 @@ impl<'a> Sides<'a> {
         Some(if scalar { NullBuffer::new_null(self.rows) } else { nulls })
     }
 
-    fn compare(&self, test: Test) -> Result {
+    fn compare(&self, test: CompareOp) -> Result {
         let nulls = NullBuffer::union(self.valid(self.left).as_ref(), self.valid(self.right).as_ref());
         Ok(BooleanArray::new(self.values(test)?, nulls))
     }
 
     /// Of rows with a NULL anything.
-    fn values(&self, test: Test) -> std::result::Result<BooleanBuffer, ArrowError> {
+    fn values(&self, test: CompareOp) -> std::result::Result<BooleanBuffer, ArrowError> {
         use DataType::{
             Binary, Boolean, Date32, Date64, Decimal128, Duration, Float32, Float64, Int8, Int16, Int32,
             Int64, Interval, Null, Time32, Time64, Timestamp, UInt8, UInt16, UInt32, UInt64, Utf8,
@@ -94,7 +94,11 @@ impl<'a> Sides<'a> {
         })
     }
 
-    fn native<T: ArrowNativeType>(&self, test: Test, order: impl Fn(&T, &T) -> Ordering) -> BooleanBuffer {
+    fn native<T: ArrowNativeType>(
+        &self,
+        test: CompareOp,
+        order: impl Fn(&T, &T) -> Ordering,
+    ) -> BooleanBuffer {
         let (left, right) = (self.left.0.to_data(), self.right.0.to_data());
         self.pack(stored(&left), stored(&right), test, order)
     }
@@ -103,12 +107,12 @@ impl<'a> Sides<'a> {
         &self,
         left: &[T],
         right: &[T],
-        test: Test,
+        test: CompareOp,
         order: impl Fn(&T, &T) -> Ordering,
     ) -> BooleanBuffer {
         match test {
-            Test::Equal => self.pack_by(left, right, |l, r| order(l, r).is_eq()),
-            Test::Less => self.pack_by(left, right, |l, r| order(l, r).is_lt()),
+            CompareOp::Equal => self.pack_by(left, right, |l, r| order(l, r).is_eq()),
+            CompareOp::Less => self.pack_by(left, right, |l, r| order(l, r).is_lt()),
         }
     }
 
@@ -132,18 +136,18 @@ impl<'a> Sides<'a> {
 
     fn bytes<'b>(
         &self,
-        test: Test,
+        test: CompareOp,
         left: impl Fn(usize) -> &'b [u8],
         right: impl Fn(usize) -> &'b [u8],
     ) -> BooleanBuffer {
         let at = |scalar: bool, row: usize| if scalar { 0 } else { row };
         let sides = |row| (left(at(self.left.1, row)), right(at(self.right.1, row)));
         match test {
-            Test::Equal => BooleanBuffer::collect_bool(self.rows, |row| {
+            CompareOp::Equal => BooleanBuffer::collect_bool(self.rows, |row| {
                 let (left, right) = sides(row);
                 left == right
             }),
-            Test::Less => BooleanBuffer::collect_bool(self.rows, |row| {
+            CompareOp::Less => BooleanBuffer::collect_bool(self.rows, |row| {
                 let (left, right) = sides(row);
                 left < right
             }),
@@ -176,7 +180,7 @@ fn chunk_bits(holds: impl Iterator<Item = bool>) -> u64 {
 /// # Errors
 /// When the columns are of different types or lengths, or of a type that cannot be compared. So for all comparisons.
 pub fn eq(left: &dyn Datum, right: &dyn Datum) -> Result {
-    Sides::new(left, right)?.compare(Test::Equal)
+    Operands::new(left, right)?.compare(CompareOp::Equal)
 }
 
 /// `<>`
@@ -192,7 +196,7 @@ pub fn neq(left: &dyn Datum, right: &dyn Datum) -> Result {
 /// # Errors
 /// As [`eq`].
 pub fn lt(left: &dyn Datum, right: &dyn Datum) -> Result {
-    Sides::new(left, right)?.compare(Test::Less)
+    Operands::new(left, right)?.compare(CompareOp::Less)
 }
 
 /// `<=`
@@ -224,8 +228,8 @@ pub fn gt_eq(left: &dyn Datum, right: &dyn Datum) -> Result {
 /// # Errors
 /// As [`eq`].
 pub fn not_distinct(left: &dyn Datum, right: &dyn Datum) -> Result {
-    let sides = Sides::new(left, right)?;
-    let same = sides.values(Test::Equal)?;
+    let sides = Operands::new(left, right)?;
+    let same = sides.values(CompareOp::Equal)?;
     let same = match (sides.valid(sides.left), sides.valid(sides.right)) {
         (None, None) => same,
         (Some(nulls), None) | (None, Some(nulls)) => &same & nulls.inner(),

@@ -6,34 +6,34 @@ use std::time::{Duration, Instant};
 use streamkeeper_cli::Failure;
 
 use super::jobs::{self, Sink};
-use super::measure::{self, Figure, Window};
+use super::measure::{self, Measurement, MeasurementWindow};
 use super::processes::Processes;
-use super::report::{Level, Maximum, Stage};
-use super::requests::Target;
-use super::rest::Rest;
-use super::run::Run;
+use super::report::{LoadLevel, MaxThroughput, WorkloadResult};
+use super::requests::BenchZnode;
+use super::rest::BenchClient;
+use super::run::BenchProgress;
 use super::schedule::{Arrival, Arrivals, Schedule, sample_every};
-use super::sink::{Following, Seen, now_us};
+use super::sink::{ArrivalLog, DirectoryPoller, now_us};
 
 /// How long a job may take to deliver its first row to the sink.
-const FIRST_ROW_WITHIN: Duration = Duration::from_secs(30);
+const FIRST_ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait for outstanding rows and responses after the measurement window.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long files may take to be committed at full load, when barriers queue behind rows.
-const COMMIT_WITHIN: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Target number of sampled rows per second.
 const SAMPLES_PER_S: f64 = 1000.0;
 
 /// One in this many rows is sampled when the rate is unknown. It is prime, so that all subtasks get their
 /// share.
-const EVERY_OF_MANY: u64 = 1009;
+const UNTHROTTLED_SAMPLE_STRIDE: u64 = 1009;
 
 /// The parameters of a benchmark run.
 #[derive(Debug, Clone)]
-pub(super) struct Design {
+pub(super) struct BenchParameters {
     pub(super) warm_up: Duration,
     pub(super) measured: Duration,
     /// Of the maximum, percent.
@@ -49,12 +49,12 @@ pub(super) struct Design {
 
 /// The cluster under test, and the means to measure it.
 pub(super) struct Bench {
-    pub(super) run: Run,
-    pub(super) design: Design,
-    pub(super) rest: Rest,
+    pub(super) run: BenchProgress,
+    pub(super) design: BenchParameters,
+    pub(super) rest: BenchClient,
     /// Unless the cluster is somebody else's.
     pub(super) processes: Option<Processes>,
-    pub(super) seen: Seen,
+    pub(super) seen: ArrivalLog,
     /// Scripts and output.
     pub(super) directory: PathBuf,
     pub(super) not_measured: Vec<String>,
@@ -71,7 +71,7 @@ impl Drop for Bench {
         for job in &self.jobs {
             // It may have ended, or nobody may be there to be told.
             let _ = self.rest.cancel(job);
-            let until = Instant::now() + PATIENCE;
+            let until = Instant::now() + DRAIN_TIMEOUT;
             while Instant::now() < until && self.rest.state(job).is_ok_and(|(state, _)| !is_over(&state)) {
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -85,13 +85,13 @@ pub(super) fn is_over(state: &str) -> bool {
 }
 
 /// A running load job.
-pub(super) struct Load {
+pub(super) struct RunningLoad {
     name: String,
     pub(super) job: String,
     per_s: Option<u64>,
     /// One row of so many is sampled.
     pub(super) every: u64,
-    _following: Option<Following>,
+    _following: Option<DirectoryPoller>,
 }
 
 impl Bench {
@@ -122,16 +122,17 @@ impl Bench {
     /// Submits a script; the job's id.
     pub(super) fn submit(&mut self, name: &str, text: &str) -> Result<String, Failure> {
         let script = self.script(name, text)?;
-        let Design { parallelism, keys, .. } = &self.design;
+        let BenchParameters { parallelism, keys, .. } = &self.design;
         let job = self.rest.submit(&script, *parallelism, keys, &self.directory).map_err(Failure::job)?;
         self.jobs.push(job.clone());
         Ok(job)
     }
 
     /// Submits a load and waits until its first row is at the sink.
-    pub(super) fn begin(&mut self, name: &str, per_s: Option<u64>) -> Result<Load, Failure> {
+    pub(super) fn begin(&mut self, name: &str, per_s: Option<u64>) -> Result<RunningLoad, Failure> {
         let subtasks = u64::from(self.design.parallelism);
-        let every = per_s.map_or(EVERY_OF_MANY, |per_s| sample_every(per_s as f64, SAMPLES_PER_S, subtasks));
+        let every = per_s
+            .map_or(UNTHROTTLED_SAMPLE_STRIDE, |per_s| sample_every(per_s as f64, SAMPLES_PER_S, subtasks));
         self.seen.expect(name);
         let output = self.directory.join(name);
         let sink = if self.prints() { Sink::Print } else { Sink::Files(&output) };
@@ -139,7 +140,7 @@ impl Bench {
         let job = self.submit(name, &jobs::load(name, per_s, every, sink))?;
         let seen = self.seen.clone();
         let arrived =
-            self.run.until(FIRST_ROW_WITHIN, || Ok((seen.look(name, Arrivals::len) > 0).then_some(())))?;
+            self.run.until(FIRST_ROW_TIMEOUT, || Ok((seen.look(name, Arrivals::len) > 0).then_some(())))?;
         self.check()?;
         if arrived.is_none() {
             let (state, error) = self.rest.state(&job).map_err(Failure::job)?;
@@ -148,19 +149,19 @@ impl Bench {
                 "no row of job {job} reached its sink within {} s: the job is {state}{reason}. It \
                  needs {} free slots, and directories that both this process and the TaskManagers \
                  can access",
-                FIRST_ROW_WITHIN.as_secs(),
+                FIRST_ROW_TIMEOUT.as_secs(),
                 self.design.parallelism
             )));
         }
-        Ok(Load { name: name.to_owned(), job, per_s, every, _following: following })
+        Ok(RunningLoad { name: name.to_owned(), job, per_s, every, _following: following })
     }
 
     /// Ends a load; what has arrived of it.
-    pub(super) fn end(&mut self, load: Load) -> Result<Arrivals, Failure> {
+    pub(super) fn end(&mut self, load: RunningLoad) -> Result<Arrivals, Failure> {
         let arrivals = self.seen.take(&load.name);
         // Nobody may lead just now.
-        self.run.until(PATIENCE * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
-        let ended = self.run.until(PATIENCE * 2, || {
+        self.run.until(DRAIN_TIMEOUT * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
+        let ended = self.run.until(DRAIN_TIMEOUT * 2, || {
             // Who leads anew may not have read it yet.
             let state = self.rest.state(&load.job).map_or_else(|_| String::new(), |(state, _)| state);
             Ok(is_over(&state).then_some(state))
@@ -183,19 +184,19 @@ impl Bench {
     }
 
     /// Measures for a while, after a warm-up; with the CPU time of it.
-    fn window(&mut self) -> Result<(Window, Option<f64>), Failure> {
+    fn window(&mut self) -> Result<(MeasurementWindow, Option<f64>), Failure> {
         self.run.sleep(self.design.warm_up)?;
         let (from_ms, cpu) = (now_us() / 1000, self.cpu_s());
         self.run.sleep(self.design.measured)?;
         let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
         self.check()?;
-        Ok((Window { from_ms, to_ms: now_us() / 1000 }, cpu))
+        Ok((MeasurementWindow { from_ms, to_ms: now_us() / 1000 }, cpu))
     }
 
     /// Waits for what was due in a window.
-    pub(super) fn drain(&self, load: &Load, window: Window) -> Result<(), Failure> {
+    pub(super) fn drain(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<(), Failure> {
         let Some(per_s) = load.per_s else { return Ok(()) };
-        let patience = if self.prints() { PATIENCE } else { COMMIT_WITHIN };
+        let patience = if self.prints() { DRAIN_TIMEOUT } else { COMMIT_TIMEOUT };
         let all = self.run.until(patience, || {
             let done = self.seen.look(&load.name, |arrivals| {
                 let schedule = Schedule::of(arrivals, per_s as f64, load.every)?;
@@ -210,8 +211,8 @@ impl Bench {
     }
 
     /// Waits until files hold all of a window: something that was made after it is committed, and commits are of all subtasks.
-    fn is_committed(&self, load: &Load, window: Window) -> Result<bool, Failure> {
-        let found = self.run.until(COMMIT_WITHIN, || {
+    fn is_committed(&self, load: &RunningLoad, window: MeasurementWindow) -> Result<bool, Failure> {
+        let found = self.run.until(COMMIT_TIMEOUT, || {
             let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
             Ok(self.seen.look(&load.name, later).then_some(()))
         })?;
@@ -219,7 +220,7 @@ impl Bench {
     }
 
     /// Rows: as many as go, and at shares of that.
-    pub(super) fn stream(&mut self) -> Result<Stage, Failure> {
+    pub(super) fn stream(&mut self) -> Result<WorkloadResult, Failure> {
         self.run.stage("rows: maximum throughput");
         let load = self.begin("rows-max", None)?;
         let (window, cpu) = self.window()?;
@@ -227,7 +228,7 @@ impl Bench {
             return Err(Failure::job(format!(
                 "the load job completed no checkpoint within {} s after the measurement window, so \
                  its rows were not committed",
-                COMMIT_WITHIN.as_secs()
+                COMMIT_TIMEOUT.as_secs()
             )));
         }
         let every = load.every;
@@ -241,17 +242,17 @@ impl Bench {
         for share in self.design.shares.clone() {
             levels.push(self.stream_level(share, per_s)?);
         }
-        Ok(Stage { maximum: Maximum { per_s, per_cpu_s, latency: None }, levels })
+        Ok(WorkloadResult { maximum: MaxThroughput { per_s, per_cpu_s, latency: None }, levels })
     }
 
     /// Rows that arrived in a window, a second. Files arrive a checkpoint's worth at once, so of those it counts when their rows were due.
-    fn rate(&self, arrivals: &Arrivals, window: Window, every: u64) -> Figure {
+    fn rate(&self, arrivals: &Arrivals, window: MeasurementWindow, every: u64) -> Measurement {
         let by_arrival = self.prints();
         let time = |arrival: &Arrival| if by_arrival { arrival.arrived_us / 1000 } else { arrival.due_ms };
         measure::rate(arrivals.iter().map(time), window, every)
     }
 
-    fn stream_level(&mut self, share_percent: f64, maximum: Figure) -> Result<Level, Failure> {
+    fn stream_level(&mut self, share_percent: f64, maximum: Measurement) -> Result<LoadLevel, Failure> {
         let per_s = ((maximum.value * share_percent / 100.0) as u64).max(1);
         self.run.stage(&format!("rows: {share_percent} % of the maximum, {per_s} per second"));
         let load = self.begin(&format!("rows-{share_percent}"), Some(per_s))?;
@@ -264,7 +265,7 @@ impl Bench {
         let schedule = Schedule::of(&arrivals, offered_per_s, every)
             .ok_or_else(|| Failure::job("no row arrived in the measurement window"))?;
         let rows = measure::rows(&arrivals, &schedule, window, given_up_ms);
-        Ok(Level {
+        Ok(LoadLevel {
             share_percent,
             offered_per_s,
             achieved_per_s: self.rate(&arrivals, window, every),
@@ -276,9 +277,9 @@ impl Bench {
     }
 
     /// Requests to ZooKeeper: as many as go, and at shares of that.
-    pub(super) fn zookeeper(&mut self, servers: &str) -> Result<Stage, Failure> {
+    pub(super) fn zookeeper(&mut self, servers: &str) -> Result<WorkloadResult, Failure> {
         self.run.stage("ZooKeeper requests: maximum throughput");
-        let target = Target::new(servers).map_err(Failure::job)?;
+        let target = BenchZnode::new(servers).map_err(Failure::job)?;
         let (warm_up, measured) = (self.design.warm_up / 2, self.design.measured / 2);
         let cpu = self.cpu_s();
         let maximum = target.maximum(warm_up, measured).map_err(Failure::job)?;
@@ -294,7 +295,7 @@ impl Bench {
             let cpu = self.cpu_s();
             let answers = target.open_loop(offered_per_s, warm_up, measured).map_err(Failure::job)?;
             let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
-            levels.push(Level {
+            levels.push(LoadLevel {
                 share_percent,
                 offered_per_s,
                 achieved_per_s: answers.per_s,
@@ -306,7 +307,7 @@ impl Bench {
         }
         target.close();
         let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| all / cpu);
-        let maximum = Maximum { per_s: maximum.per_s, per_cpu_s, latency: Some(maximum.latency) };
-        Ok(Stage { maximum, levels })
+        let maximum = MaxThroughput { per_s: maximum.per_s, per_cpu_s, latency: Some(maximum.latency) };
+        Ok(WorkloadResult { maximum, levels })
     }
 }

@@ -1,10 +1,10 @@
 //! Builds the report's charts from the measurements. Performs no I/O.
 
 use super::plot::{Chart, Series};
-use super::report::{Faulted, Stage, ranges};
+use super::report::{FaultPhaseResult, WorkloadResult, ranges};
 
 /// Latency over offered load, on a logarithmic scale: percentiles are orders of magnitude apart.
-pub(super) fn curve(title: &str, x_label: &str, stage: &Stage) -> Chart {
+pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> Chart {
     let series = |name: &str, value: &dyn Fn(&super::measure::Latency) -> Option<f64>| Series {
         name: name.to_owned(),
         points: stage
@@ -31,7 +31,7 @@ pub(super) fn curve(title: &str, x_label: &str, stage: &Stage) -> Chart {
 }
 
 /// Seconds of a run under faults: what arrived, and how late what was due.
-pub(super) fn timelines(faulted: &Faulted) -> [Chart; 2] {
+pub(super) fn timelines(faulted: &FaultPhaseResult) -> [Chart; 2] {
     let marks: Vec<(f64, String)> = faulted
         .events
         .iter()

@@ -8,25 +8,25 @@ use serde_json::Value;
 use streamkeeper_cli::Failure;
 use streamkeeper_cli::output::print;
 
-use super::bench::{Bench, Design};
+use super::bench::{Bench, BenchParameters};
 use super::compare::compare;
-use super::consistency::Replicas;
-use super::environment::{self, Ticks};
-use super::jobs::KEYS;
-use super::plan::{self, Planned};
-use super::processes::{Plan, Processes};
+use super::consistency::ReplicaConsistency;
+use super::environment::{self, CpuTicks};
+use super::jobs::JOB_SETTINGS;
+use super::plan::{self, ScheduledFault};
+use super::processes::{ClusterTopology, Processes};
 use super::report::{MAX_BYTES, Report, Settings, VERSION};
-use super::rest::Rest;
-use super::run::Run;
+use super::rest::BenchClient;
+use super::run::BenchProgress;
 use super::sections::sections;
-use super::sink::Seen;
+use super::sink::ArrivalLog;
 use super::{ensemble, html, text};
 
 /// How long to wait for all of the cluster's processes to start.
-const UP_WITHIN: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Duration of the steady-load phase when there are no faults.
-const WATCHED_S: u64 = 30;
+const FAULT_FREE_DURATION_S: u64 = 30;
 
 const PLAN_QUICK: &str = include_str!("plan-quick.txt");
 
@@ -95,14 +95,14 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     }
     let design = design(args);
     let seconds = if faults.is_empty() {
-        if args.quick { WATCHED_S / 3 } else { WATCHED_S }
+        if args.quick { FAULT_FREE_DURATION_S / 3 } else { FAULT_FREE_DURATION_S }
     } else {
         plan::duration_s(&faults, design.margin_s)
     };
     let wrong = |e: std::io::Error| Failure::usage(format!("--output {}: {e}", args.output.display()));
     std::fs::create_dir_all(&args.output).map_err(wrong)?;
     let output = args.output.canonicalize().map_err(wrong)?;
-    let run = Run::begin(estimate_s(&design, seconds))?;
+    let run = BenchProgress::begin(estimate_s(&design, seconds))?;
     // Declared before the processes: they are ended first.
     let work = tempfile::Builder::new().prefix("cluster-").tempdir_in(&output).map_err(wrong)?;
     let report = measured(args, &faults, design, seconds, run, work.path());
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
 }
 
 /// The faults that are asked for.
-fn planned(args: &ClusterBenchArgs) -> Result<Vec<Planned>, Failure> {
+fn planned(args: &ClusterBenchArgs) -> Result<Vec<ScheduledFault>, Failure> {
     if args.jobmanager.is_some() {
         if args.plan.is_some() {
             return Err(Failure::usage(
@@ -147,13 +147,13 @@ fn planned(args: &ClusterBenchArgs) -> Result<Vec<Planned>, Failure> {
     plan::parse(&text).map_err(wrong)
 }
 
-fn design(args: &ClusterBenchArgs) -> Design {
+fn design(args: &ClusterBenchArgs) -> BenchParameters {
     let (warm_up, measured, shares, margin_s) = if args.quick {
         (1, 3, vec![25.0, 50.0, 75.0], 6.0)
     } else {
         (2, 8, vec![10.0, 25.0, 50.0, 75.0, 90.0], 15.0)
     };
-    Design {
+    BenchParameters {
         warm_up: Duration::from_secs(warm_up),
         measured: Duration::from_secs(measured),
         shares,
@@ -165,7 +165,7 @@ fn design(args: &ClusterBenchArgs) -> Design {
 }
 
 /// About how long a run takes.
-fn estimate_s(design: &Design, watched_s: u64) -> u64 {
+fn estimate_s(design: &BenchParameters, watched_s: u64) -> u64 {
     let case = (design.warm_up + design.measured).as_secs_f64();
     let cases = (design.shares.len() + 1) as f64;
     (5.0 + cases * (case + 1.0 + case / 2.0)) as u64 + watched_s + 10
@@ -174,23 +174,23 @@ fn estimate_s(design: &Design, watched_s: u64) -> u64 {
 /// The whole run; when this returns, no process of it is left.
 fn measured(
     args: &ClusterBenchArgs,
-    faults: &[Planned],
-    design: Design,
+    faults: &[ScheduledFault],
+    design: BenchParameters,
     seconds: u64,
-    run: Run,
+    run: BenchProgress,
     work: &Path,
 ) -> Result<Report, Failure> {
     let began = chrono::Utc::now().format("%Y-%m-%d %H:%M:%S UTC").to_string();
     run.stage("measuring the machine");
     let mut environment =
         environment::look(work).map_err(|e| Failure::job(format!("{}: {e}", work.display())))?;
-    let ticks = Ticks::now();
-    let (seen, shares) = (Seen::default(), design.shares.clone());
+    let ticks = CpuTicks::now();
+    let (seen, shares) = (ArrivalLog::default(), design.shares.clone());
     let (warm_up_s, measured_s) = (design.warm_up.as_secs(), design.measured.as_secs());
     let mut bench = Bench {
         run,
         design,
-        rest: Rest::new(args.jobmanager.iter().cloned().collect())?,
+        rest: BenchClient::new(args.jobmanager.iter().cloned().collect())?,
         processes: None,
         seen,
         directory: work.to_owned(),
@@ -218,10 +218,11 @@ fn measured(
     };
     let stream = bench.stream()?;
     let (faulted, rows) = bench.watch(faults, seconds, stream.maximum.per_s)?;
-    let replicas = servers
-        .as_deref()
-        .map_or_else(|| Replicas::Unknown("the ZooKeeper servers are unknown".into()), ensemble::replicas);
-    environment.stolen_percent = Ticks::now().zip(ticks).and_then(|(now, then)| now.stolen_percent(&then));
+    let replicas = servers.as_deref().map_or_else(
+        || ReplicaConsistency::Unknown("the ZooKeeper servers are unknown".into()),
+        ensemble::replicas,
+    );
+    environment.stolen_percent = CpuTicks::now().zip(ticks).and_then(|(now, then)| now.stolen_percent(&then));
     let mut processes = bench.processes.as_ref().map(Processes::usage).unwrap_or_default();
     if !processes.is_empty() {
         processes.push(own_usage(&bench.run));
@@ -231,7 +232,8 @@ fn measured(
             .push("CPU time and memory of the cluster: the benchmark did not start its processes".into());
     }
     let own_s: Option<f64> = processes.iter().map(|process| process.cpu_s).sum();
-    if let (Some((now, then)), Some(own_s), true) = (Ticks::now().zip(ticks), own_s, !processes.is_empty()) {
+    if let (Some((now, then)), Some(own_s), true) = (CpuTicks::now().zip(ticks), own_s, !processes.is_empty())
+    {
         environment.others_percent = now.others_percent(&then, own_s);
     }
     few_values(&mut bench.not_measured, &stream.levels, "rows");
@@ -260,7 +262,7 @@ fn measured(
             sink: if args.jobmanager.is_none() { "print" } else { "files" }.into(),
             plan: faults.iter().map(|p| format!("{} {} {}", p.at_s, p.fault.name(), p.away_s)).collect(),
             configuration,
-            job_configuration: KEYS.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+            job_configuration: JOB_SETTINGS.iter().map(|(key, value)| format!("{key}={value}")).collect(),
         },
         environment,
         zookeeper,
@@ -281,7 +283,7 @@ fn slots(args: &ClusterBenchArgs) -> usize {
 /// Starts the cluster, and waits until it is complete. Where its ZooKeeper is.
 fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> {
     bench.run.stage("starting the cluster");
-    let plan = Plan {
+    let plan = ClusterTopology {
         job_managers: usize::from(args.job_managers),
         task_managers: usize::from(args.task_managers),
         slots: slots(args),
@@ -289,12 +291,12 @@ fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> 
     };
     let mut processes = Processes::new(&plan, &bench.directory, bench.seen.clone()).map_err(Failure::job)?;
     let servers = processes.zookeeper();
-    bench.rest = Rest::new(processes.rest())?;
+    bench.rest = BenchClient::new(processes.rest())?;
     processes.start_all().map_err(Failure::job)?;
     bench.processes = Some(processes);
     let (run, rest, wanted) = (&bench.run, &bench.rest, usize::from(args.task_managers));
     let died = &mut bench.processes;
-    let up = run.until(UP_WITHIN, || {
+    let up = run.until(STARTUP_TIMEOUT, || {
         if let Some(died) = died.as_mut().and_then(Processes::died) {
             return Err(Failure::job(died));
         }
@@ -305,7 +307,7 @@ fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> 
     up.map(|()| servers).ok_or_else(|| {
         Failure::job(format!(
             "the cluster did not start completely within {} s; use --keep to retain its logs",
-            UP_WITHIN.as_secs()
+            STARTUP_TIMEOUT.as_secs()
         ))
     })
 }
@@ -320,9 +322,9 @@ fn quorum(configuration: &Value) -> Option<String> {
     text(found, "value")
 }
 
-fn own_usage(run: &Run) -> super::report::Process {
+fn own_usage(run: &BenchProgress) -> super::report::ProcessUsage {
     let usage = streamkeeper_cli::resource_usage::Usage::now();
-    super::report::Process {
+    super::report::ProcessUsage {
         name: "bench".into(),
         starts: 1,
         wall_s: run.elapsed().as_secs_f64(),
@@ -331,7 +333,7 @@ fn own_usage(run: &Run) -> super::report::Process {
     }
 }
 
-fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::Level], what: &str) {
+fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::LoadLevel], what: &str) {
     for level in levels.iter().filter(|level| level.latency.p999_ms.is_none()) {
         not_measured.push(format!(
             "p99.9 of {what} at {} %: {} samples, but 1000 are needed",

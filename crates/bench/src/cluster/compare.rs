@@ -3,17 +3,17 @@
 //! Invariant: only runs with the same settings are compared, and a difference counts as significant only if
 //! it exceeds the variation within each of the two runs.
 
-use super::measure::{Figure, Latency};
-use super::report::{Report, Stage, VERSION};
+use super::measure::{Latency, Measurement};
+use super::report::{Report, VERSION, WorkloadResult};
 
 /// A difference is significant if it exceeds the noise of both runs by this factor.
-const TIMES_NOISE: f64 = 2.0;
+const NOISE_FACTOR: f64 = 2.0;
 
 /// If the slices of a run vary by this share of their mean, no conclusion is drawn.
-const TOO_NOISY: f64 = 0.5;
+const MAX_RELATIVE_NOISE: f64 = 0.5;
 
 /// The remark for a significant difference.
-const ABOVE: &str = "above the noise";
+const SIGNIFICANT: &str = "above the noise";
 
 /// The result of comparing this run with the previous one.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,7 +68,7 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
     }
     let mut figures = figures(&before, now);
     if before.environment.busy().or(now.environment.busy()).is_some() {
-        let doubtful = figures.iter_mut().filter(|difference| difference.remark.ends_with(ABOVE));
+        let doubtful = figures.iter_mut().filter(|difference| difference.remark.ends_with(SIGNIFICANT));
         doubtful.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
     }
     Comparison::Lines(remarks(&before, now), figures)
@@ -145,7 +145,13 @@ fn figures(before: &Report, now: &Report) -> Vec<Difference> {
     found
 }
 
-fn stage(found: &mut Vec<Difference>, what: &str, unit: &'static str, was: &Stage, is: &Stage) {
+fn stage(
+    found: &mut Vec<Difference>,
+    what: &str,
+    unit: &'static str,
+    was: &WorkloadResult,
+    is: &WorkloadResult,
+) {
     push(found, format!("{what}, maximum"), unit, was.maximum.per_s, is.maximum.per_s, true);
     if let (Some(was), Some(is)) = (was.maximum.per_cpu_s, is.maximum.per_cpu_s) {
         push(found, format!("{what}, per CPU second"), "", bare(was), bare(is), true);
@@ -166,16 +172,16 @@ fn latency(found: &mut Vec<Difference>, what: &str, was: &Latency, is: &Latency)
 }
 
 /// A figure of which it is not known how much it differs within a run.
-fn bare(value: f64) -> Figure {
-    Figure { value, noise: None }
+fn bare(value: f64) -> Measurement {
+    Measurement { value, noise: None }
 }
 
 fn push(
     found: &mut Vec<Difference>,
     name: String,
     unit: &'static str,
-    was: Figure,
-    is: Figure,
+    was: Measurement,
+    is: Measurement,
     more_is_better: bool,
 ) {
     let remark = if was.value == is.value {
@@ -184,15 +190,15 @@ fn push(
         let better = (is.value > was.value) == more_is_better;
         let word = if better { "better" } else { "worse" };
         match (was.noise, is.noise) {
-            (Some(a), Some(b)) if a.max(b) >= TOO_NOISY => {
+            (Some(a), Some(b)) if a.max(b) >= MAX_RELATIVE_NOISE => {
                 format!("inconclusive: it varied by ± {:.0} % within a run", a.max(b) * 100.0)
             }
             (Some(a), Some(b)) => {
                 let noise = (a * was.value).max(b * is.value);
-                if (is.value - was.value).abs() <= TIMES_NOISE * noise {
+                if (is.value - was.value).abs() <= NOISE_FACTOR * noise {
                     "within the noise".to_owned()
                 } else {
-                    format!("{word}, {ABOVE}")
+                    format!("{word}, {SIGNIFICANT}")
                 }
             }
             _ => format!("{word}; the noise of a single value is unknown"),
@@ -232,7 +238,7 @@ mod tests {
         let (now, mut last) = (report(), report());
         let maximum = |run: &mut Report, value, noise| {
             if let Some(stage) = &mut run.stream {
-                stage.maximum.per_s = Figure { value, noise: Some(noise) };
+                stage.maximum.per_s = Measurement { value, noise: Some(noise) };
             }
         };
         let mut first = |value, noise| {

@@ -7,7 +7,7 @@ use streamkeeper_zookeeper::compare_digests;
 
 /// The output rows, compared with those of a fault-free run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Rows {
+pub(super) struct RowConsistency {
     /// Of the undisturbed run.
     pub(super) expected: u64,
     /// In both, each as often.
@@ -24,7 +24,7 @@ pub(super) struct Rows {
 pub(super) fn compare<'a>(
     expected: impl Iterator<Item = &'a str>,
     actual: impl Iterator<Item = &'a str>,
-) -> Rows {
+) -> RowConsistency {
     let mut counts: HashMap<&str, i64> = HashMap::new();
     let (mut all, mut equal, mut extra) = (0u64, 0u64, 0u64);
     for row in expected {
@@ -41,13 +41,13 @@ pub(super) fn compare<'a>(
         }
     }
     let percent = if all + extra == 0 { 0.0 } else { 100.0 * equal as f64 / (all + extra) as f64 };
-    Rows { expected: all, equal, missing: all - equal, extra, percent }
+    RowConsistency { expected: all, equal, missing: all - equal, extra, percent }
 }
 
 /// The comparison of the ZooKeeper servers' data digests at equal zxids.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Replicas {
+pub(super) enum ReplicaConsistency {
     /// There is only one server.
     OneServer,
     /// They could not be asked, and why.
@@ -57,15 +57,20 @@ pub(super) enum Replicas {
 }
 
 /// Compares what servers say: each its zxids with their digests.
-pub(super) fn replicas(told: &[HashMap<u64, i64>]) -> Replicas {
+pub(super) fn replicas(told: &[HashMap<u64, i64>]) -> ReplicaConsistency {
     if told.len() < 2 {
-        return Replicas::OneServer;
+        return ReplicaConsistency::OneServer;
     }
     let compared = compare_digests(told);
     let Some(percent) = compared.percent() else {
-        return Replicas::Unknown("no two servers reported a digest for the same zxid".into());
+        return ReplicaConsistency::Unknown("no two servers reported a digest for the same zxid".into());
     };
-    Replicas::Compared { servers: told.len(), zxids: compared.zxids, equal: compared.equal, percent }
+    ReplicaConsistency::Compared {
+        servers: told.len(),
+        zxids: compared.zxids,
+        equal: compared.equal,
+        percent,
+    }
 }
 
 #[cfg(test)]
@@ -77,11 +82,11 @@ mod tests {
         let compare = |a: &str, b: &str| compare(a.split_whitespace(), b.split_whitespace());
         assert_eq!(
             compare("a b b", "b a b"),
-            Rows { expected: 3, equal: 3, missing: 0, extra: 0, percent: 100.0 }
+            RowConsistency { expected: 3, equal: 3, missing: 0, extra: 0, percent: 100.0 }
         );
         assert_eq!(
             compare("a b b c", "a b x c c"),
-            Rows { expected: 4, equal: 3, missing: 1, extra: 2, percent: 50.0 }
+            RowConsistency { expected: 4, equal: 3, missing: 1, extra: 2, percent: 50.0 }
         );
         assert_eq!(compare("a", "").percent, 0.0);
         assert_eq!(compare("", "").percent, 0.0, "nothing is no proof of anything");
@@ -90,9 +95,12 @@ mod tests {
     #[test]
     fn replicas_are_equal_where_they_can_be_compared() {
         let server = |pairs: &[(u64, i64)]| pairs.iter().copied().collect::<HashMap<_, _>>();
-        assert_eq!(replicas(&[server(&[(1, 5)])]), Replicas::OneServer);
+        assert_eq!(replicas(&[server(&[(1, 5)])]), ReplicaConsistency::OneServer);
         let two = [server(&[(1, 5), (2, 6), (3, 7)]), server(&[(2, 6), (3, 8), (4, 9)])];
-        assert_eq!(replicas(&two), Replicas::Compared { servers: 2, zxids: 2, equal: 1, percent: 50.0 });
-        assert!(matches!(replicas(&[server(&[(1, 5)]), server(&[(2, 5)])]), Replicas::Unknown(_)));
+        assert_eq!(
+            replicas(&two),
+            ReplicaConsistency::Compared { servers: 2, zxids: 2, equal: 1, percent: 50.0 }
+        );
+        assert!(matches!(replicas(&[server(&[(1, 5)]), server(&[(2, 5)])]), ReplicaConsistency::Unknown(_)));
     }
 }

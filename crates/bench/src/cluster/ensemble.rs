@@ -5,10 +5,10 @@ use std::time::Duration;
 use streamkeeper_zk_client::client::Wire;
 use streamkeeper_zookeeper::read_digests;
 
-use super::consistency::{self, Replicas};
+use super::consistency::{self, ReplicaConsistency};
 
 /// Timeout of a request to a server.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The version of the first server that tells it.
 pub(super) fn version(servers: &str) -> Option<String> {
@@ -20,11 +20,11 @@ pub(super) fn version(servers: &str) -> Option<String> {
 }
 
 /// The digests of all servers of `host:port,host:port/chroot`, compared.
-pub(super) fn replicas(servers: &str) -> Replicas {
+pub(super) fn replicas(servers: &str) -> ReplicaConsistency {
     let hosts = servers.split('/').next().unwrap_or_default();
     let servers: Vec<&str> = hosts.split(',').collect();
     if servers.len() < 2 {
-        return Replicas::OneServer;
+        return ReplicaConsistency::OneServer;
     }
     let told = servers.into_iter().map(|server| {
         let answer = ask(server, "hash")?;
@@ -33,15 +33,15 @@ pub(super) fn replicas(servers: &str) -> Replicas {
     });
     match told.collect::<Result<Vec<_>, String>>() {
         Ok(told) => consistency::replicas(&told),
-        Err(reason) => Replicas::Unknown(reason),
+        Err(reason) => ReplicaConsistency::Unknown(reason),
     }
 }
 
 fn ask(server: &str, word: &str) -> Result<String, String> {
     let asked = || {
-        let mut wire = Wire::connect(server, PATIENCE)?;
+        let mut wire = Wire::connect(server, REQUEST_TIMEOUT)?;
         wire.send_bytes(word.as_bytes())?;
-        wire.read_to_end(PATIENCE)
+        wire.read_to_end(REQUEST_TIMEOUT)
     };
     let answer =
         asked().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {server}: {e}"))?;
@@ -59,7 +59,7 @@ mod tests {
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();
         assert!(version(&server).is_some_and(|version| version.starts_with("3.9")), "{:?}", version(&server));
-        assert_eq!(replicas(&server), Replicas::OneServer);
-        assert!(matches!(replicas(&format!("{server},{server}/x")), Replicas::Unknown(_)));
+        assert_eq!(replicas(&server), ReplicaConsistency::OneServer);
+        assert!(matches!(replicas(&format!("{server},{server}/x")), ReplicaConsistency::Unknown(_)));
     }
 }

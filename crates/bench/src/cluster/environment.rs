@@ -10,23 +10,23 @@ use streamkeeper_cli::zookeeper_probe::median;
 use super::report::Environment;
 
 /// Number of fsyncs from which their latency is measured.
-const SYNCS: usize = 200;
+const FSYNC_SAMPLES: usize = 200;
 
 /// The time over which CPU usage is sampled.
-const LOOK: Duration = Duration::from_secs(1);
+const CPU_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 /// Clock ticks per second in `/proc`. The value is fixed on Linux.
 const TICKS_PER_S: f64 = 100.0;
 
 /// CPU ticks of all cores since boot: total, idle, and stolen by the hypervisor.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Ticks {
+pub(super) struct CpuTicks {
     all: u64,
     idle: u64,
     stolen: u64,
 }
 
-impl Ticks {
+impl CpuTicks {
     /// Up to now; `None`: it cannot be told here.
     pub(super) fn now() -> Option<Self> {
         ticks(&std::fs::read_to_string("/proc/stat").ok()?)
@@ -55,21 +55,21 @@ fn percent(part: u64, all: u64) -> Option<f64> {
 }
 
 /// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
-fn ticks(stat: &str) -> Option<Ticks> {
+fn ticks(stat: &str) -> Option<CpuTicks> {
     let line = stat.lines().next()?.strip_prefix("cpu ")?;
     let fields: Vec<u64> = line.split_whitespace().take(8).map(str::parse).collect::<Result<_, _>>().ok()?;
     let at = |index: usize| fields.get(index).copied().unwrap_or(0);
-    Some(Ticks { all: fields.iter().sum(), idle: at(3) + at(4), stolen: at(7) })
+    Some(CpuTicks { all: fields.iter().sum(), idle: at(3) + at(4), stolen: at(7) })
 }
 
-/// Looks around, before anything is started. The version of ZooKeeper, and what is stolen, come later. Takes [`LOOK`] and some syncs.
+/// Looks around, before anything is started. The version of ZooKeeper, and what is stolen, come later. Takes [`CPU_SAMPLE_TIME`] and some syncs.
 ///
 /// # Errors
 /// When nothing can be written to `directory`.
 pub(super) fn look(directory: &Path) -> std::io::Result<Environment> {
-    let before = Ticks::now();
-    std::thread::sleep(LOOK);
-    let busy_percent = Ticks::now().zip(before).and_then(|(now, before)| now.busy_percent(&before));
+    let before = CpuTicks::now();
+    std::thread::sleep(CPU_SAMPLE_TIME);
+    let busy_percent = CpuTicks::now().zip(before).and_then(|(now, before)| now.busy_percent(&before));
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let syncs = syncs(directory)?;
     let memory = field(&read("/proc/meminfo"), "MemTotal");
@@ -114,8 +114,8 @@ fn file_system(mounts: &str, directory: &Path) -> Option<String> {
 fn syncs(directory: &Path) -> std::io::Result<Vec<f64>> {
     let path = directory.join("fsync-probe");
     let mut file = File::create(&path)?;
-    let mut taken = Vec::with_capacity(SYNCS);
-    for _ in 0..SYNCS {
+    let mut taken = Vec::with_capacity(FSYNC_SAMPLES);
+    for _ in 0..FSYNC_SAMPLES {
         file.write_all(&[0; 4096])?;
         let begin = Instant::now();
         file.sync_data()?;
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn a_directory_is_looked_at_and_left_as_it_was() {
         let directory = tempfile::tempdir().expect("a directory");
-        assert_eq!(syncs(directory.path()).expect("written").len(), SYNCS);
+        assert_eq!(syncs(directory.path()).expect("written").len(), FSYNC_SAMPLES);
         assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
     }
 }

@@ -5,7 +5,7 @@
 //! own.
 
 /// Number of buckets per power of two.
-const HALF: u64 = 128;
+const BUCKETS_PER_DOUBLING: u64 = 128;
 
 /// The highest value that is distinguished: 2^36 µs, or 19 hours.
 const MAX_US: u64 = (1 << 36) - 1;
@@ -64,21 +64,21 @@ impl Histogram {
 }
 
 fn bucket(us: u64) -> usize {
-    if us < 2 * HALF {
+    if us < 2 * BUCKETS_PER_DOUBLING {
         return us as usize;
     }
-    let shift = u64::from(us.ilog2()) - u64::from(HALF.ilog2());
-    (shift * HALF + (us >> shift)) as usize
+    let shift = u64::from(us.ilog2()) - u64::from(BUCKETS_PER_DOUBLING.ilog2());
+    (shift * BUCKETS_PER_DOUBLING + (us >> shift)) as usize
 }
 
 /// The highest value of a bucket.
 fn highest(index: usize) -> u64 {
     let index = index as u64;
-    if index < 2 * HALF {
+    if index < 2 * BUCKETS_PER_DOUBLING {
         return index;
     }
-    let shift = index / HALF - 1;
-    ((index - shift * HALF + 1) << shift) - 1
+    let shift = index / BUCKETS_PER_DOUBLING - 1;
+    ((index - shift * BUCKETS_PER_DOUBLING + 1) << shift) - 1
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
         let mut last = 0;
         for us in (0..100_000).chain((0..36).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1u64 << bit) + 1])) {
             let told = highest(bucket(us));
-            assert!(told >= us && told - us <= us / HALF, "{us} is told as {told}");
+            assert!(told >= us && told - us <= us / BUCKETS_PER_DOUBLING, "{us} is told as {told}");
         }
         for index in 0..=bucket(MAX_US) {
             assert_eq!(bucket(highest(index)), index);

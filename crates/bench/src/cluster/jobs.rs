@@ -9,7 +9,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 /// The configuration of all jobs: one checkpoint per second, and practically unlimited retries.
-pub(super) const KEYS: [(&str, &str); 5] = [
+pub(super) const JOB_SETTINGS: [(&str, &str); 5] = [
     ("execution.checkpointing.interval", "1 s"),
     ("execution.checkpointing.tolerable-failed-checkpoints", "1000000"),
     ("restart-strategy.type", "fixed-delay"),
@@ -21,7 +21,7 @@ pub(super) const KEYS: [(&str, &str); 5] = [
 const LOAD_KEYS: u32 = 9973;
 
 /// A rate, in rows per second, that no source can reach.
-const AS_MANY_AS_GO: u64 = 1_000_000_000;
+const UNLIMITED_RATE: u64 = 1_000_000_000;
 
 /// The sink for sampled rows.
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +37,7 @@ pub(super) fn load(name: &str, per_s: Option<u64>, every: u64, sink: Sink<'_>) -
     let mut script = head(&format!("bench-{name}"));
     let pace = match per_s {
         Some(per_s) => format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'"),
-        None => format!("'rows-per-second' = '{AS_MANY_AS_GO}'"),
+        None => format!("'rows-per-second' = '{UNLIMITED_RATE}'"),
     };
     let _ = writeln!(
         script,
@@ -84,7 +84,7 @@ pub(super) fn check(name: &str, rows: u64, per_s: u64, paced: bool, directory: &
     let pace = if paced {
         format!("'rows-per-second' = '{per_s}', 'open-loop' = 'true'")
     } else {
-        format!("'rows-per-second' = '{AS_MANY_AS_GO}'")
+        format!("'rows-per-second' = '{UNLIMITED_RATE}'")
     };
     let directory = quoted(directory);
     let _ = write!(
@@ -107,7 +107,7 @@ END;
 
 fn head(name: &str) -> String {
     let mut script = format!("SET 'pipeline.name' = '{name}';\n");
-    for (key, value) in KEYS {
+    for (key, value) in JOB_SETTINGS {
         let _ = writeln!(script, "SET '{key}' = '{value}';");
     }
     script

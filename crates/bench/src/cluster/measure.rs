@@ -9,20 +9,20 @@ use super::histogram::Histogram;
 use super::schedule::{Arrivals, Schedule};
 
 /// A second counts as downtime unless its probe row reaches the sink within this time.
-pub(super) const PROBE_WITHIN_MS: i64 = 5_000;
+pub(super) const PROBE_TIMEOUT_MS: i64 = 5_000;
 
 /// A measurement window is divided into this many slices, to estimate the noise.
 pub(super) const SLICES: usize = 5;
 
 /// A measured value, and its variation within the run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(super) struct Figure {
+pub(super) struct Measurement {
     pub(super) value: f64,
     /// Half of the range over the parts of the window, as a share of their mean; `None`: not known.
     pub(super) noise: Option<f64>,
 }
 
-impl Figure {
+impl Measurement {
     /// A figure and those of the parts of its window.
     pub(super) fn of(value: f64, parts: &[f64]) -> Self {
         let mean = parts.iter().sum::<f64>() / parts.len().max(1) as f64;
@@ -36,10 +36,10 @@ impl Figure {
 /// Percentiles in milliseconds; `None` where there are not enough values.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Latency {
-    pub(super) p50_ms: Option<Figure>,
-    pub(super) p90_ms: Option<Figure>,
-    pub(super) p99_ms: Option<Figure>,
-    pub(super) p999_ms: Option<Figure>,
+    pub(super) p50_ms: Option<Measurement>,
+    pub(super) p90_ms: Option<Measurement>,
+    pub(super) p99_ms: Option<Measurement>,
+    pub(super) p999_ms: Option<Measurement>,
     pub(super) max_ms: Option<f64>,
 }
 
@@ -50,7 +50,7 @@ impl Latency {
         let figure = |share: f64| {
             let value = ms(whole.quantile(share)?);
             let parts: Option<Vec<f64>> = parts.iter().map(|part| part.quantile(share).map(ms)).collect();
-            Some(Figure::of(value, &parts.unwrap_or_default()))
+            Some(Measurement::of(value, &parts.unwrap_or_default()))
         };
         Self {
             p50_ms: figure(0.5),
@@ -64,12 +64,12 @@ impl Latency {
 
 /// A measurement window, in epoch milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Window {
+pub(super) struct MeasurementWindow {
     pub(super) from_ms: i64,
     pub(super) to_ms: i64,
 }
 
-impl Window {
+impl MeasurementWindow {
     fn slice(&self, time_ms: i64) -> usize {
         let share = (time_ms - self.from_ms) as f64 / (self.to_ms - self.from_ms).max(1) as f64;
         ((share * SLICES as f64) as usize).min(SLICES - 1)
@@ -82,7 +82,7 @@ impl Window {
 
 /// The latency and loss of the rows that were scheduled in a window.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Rows {
+pub(super) struct RowLatencies {
     pub(super) latency: Latency,
     /// Sampled rows that were due.
     pub(super) due: u64,
@@ -91,7 +91,12 @@ pub(super) struct Rows {
 }
 
 /// Of an open loop, whose rows were waited for until `given_up_ms`.
-pub(super) fn rows(arrivals: &Arrivals, schedule: &Schedule, window: Window, given_up_ms: i64) -> Rows {
+pub(super) fn rows(
+    arrivals: &Arrivals,
+    schedule: &Schedule,
+    window: MeasurementWindow,
+    given_up_ms: i64,
+) -> RowLatencies {
     let (mut whole, mut parts) = (Histogram::default(), vec![Histogram::default(); SLICES]);
     let mut missing = 0;
     for (n, due_ms) in schedule.due(window.from_ms, window.to_ms) {
@@ -105,18 +110,22 @@ pub(super) fn rows(arrivals: &Arrivals, schedule: &Schedule, window: Window, giv
         whole.record(latency_us);
         parts[window.slice(due_ms)].record(latency_us);
     }
-    Rows { latency: Latency::of(&whole, &parts), due: whole.total(), missing }
+    RowLatencies { latency: Latency::of(&whole, &parts), due: whole.total(), missing }
 }
 
 /// Things a second, of which one in `every` happened at these times (epoch ms).
-pub(super) fn rate(times_ms: impl Iterator<Item = i64>, window: Window, every: u64) -> Figure {
+pub(super) fn rate(
+    times_ms: impl Iterator<Item = i64>,
+    window: MeasurementWindow,
+    every: u64,
+) -> Measurement {
     let mut counts = [0u64; SLICES];
     for time_ms in times_ms.filter(|time| (window.from_ms..window.to_ms).contains(time)) {
         counts[window.slice(time_ms)] += 1;
     }
     let per_s = |count: u64, seconds: f64| (count * every) as f64 / seconds.max(1e-9);
     let parts = counts.map(|count| per_s(count, window.seconds() / SLICES as f64));
-    Figure::of(per_s(counts.iter().sum(), window.seconds()), &parts)
+    Measurement::of(per_s(counts.iter().sum(), window.seconds()), &parts)
 }
 
 /// Availability, with the seconds whose probe row did not arrive in time.
@@ -132,14 +141,18 @@ pub(super) struct Availability {
 
 /// The probe of a second is the first sampled row that is due in it. A second without a sampled row cannot be told from one that is down, and
 /// counts as that.
-pub(super) fn availability(arrivals: &Arrivals, schedule: &Schedule, window: Window) -> Availability {
+pub(super) fn availability(
+    arrivals: &Arrivals,
+    schedule: &Schedule,
+    window: MeasurementWindow,
+) -> Availability {
     let mut down = Vec::new();
     let seconds = window.seconds() as u64;
     for second in 0..seconds {
         let from_ms = window.from_ms + second as i64 * 1000;
         let probe = schedule.due(from_ms, from_ms + 1000).next();
         let arrived = probe.and_then(|(n, _)| arrivals.get(n));
-        if arrived.is_none_or(|probe| probe.latency_us() > PROBE_WITHIN_MS as u64 * 1000) {
+        if arrived.is_none_or(|probe| probe.latency_us() > PROBE_TIMEOUT_MS as u64 * 1000) {
             down.push(second);
         }
     }
@@ -149,7 +162,7 @@ pub(super) fn availability(arrivals: &Arrivals, schedule: &Schedule, window: Win
 
 /// One second of the timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Second {
+pub(super) struct TimelineSecond {
     /// Rows that arrived in it.
     pub(super) arrived: u64,
     /// Of the rows that were due in it; `None`: none was.
@@ -163,9 +176,9 @@ pub(super) struct Second {
 pub(super) fn timeline(
     arrivals: &Arrivals,
     schedule: &Schedule,
-    window: Window,
+    window: MeasurementWindow,
     given_up_ms: i64,
-) -> Vec<Second> {
+) -> Vec<TimelineSecond> {
     let mut arrived = vec![0u64; window.seconds() as usize];
     for arrival in arrivals.iter() {
         let second = (arrival.arrived_us / 1000 - window.from_ms).div_euclid(1000);
@@ -184,7 +197,7 @@ pub(super) fn timeline(
         }
         let ms = |us: u64| us as f64 / 1000.0;
         let (p50_ms, max_ms) = (histogram.quantile(0.5).map(ms), histogram.max().map(ms));
-        seconds.push(Second { arrived, p50_ms, max_ms, missing });
+        seconds.push(TimelineSecond { arrived, p50_ms, max_ms, missing });
     }
     seconds
 }

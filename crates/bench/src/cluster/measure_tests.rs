@@ -14,7 +14,7 @@ fn arrivals(latency_ms: impl Fn(i64) -> Option<i64>) -> Arrivals {
     arrivals
 }
 
-const WINDOW: Window = Window { from_ms: 0, to_ms: 10_000 };
+const WINDOW: MeasurementWindow = MeasurementWindow { from_ms: 0, to_ms: 10_000 };
 
 #[test]
 fn an_undisturbed_load_is_up_and_as_fast_as_it_is() {
@@ -23,10 +23,10 @@ fn an_undisturbed_load_is_up_and_as_fast_as_it_is() {
     assert_eq!((rows.due, rows.missing), (100, 0));
     let arrived = arrivals.iter().map(|arrival| arrival.arrived_us / 1000);
     assert_eq!(rate(arrived, WINDOW, SCHEDULE.every).value, 100.0);
-    let figure = Figure { value: 4.0, noise: Some(0.0) };
+    let figure = Measurement { value: 4.0, noise: Some(0.0) };
     // The parts have 20 values: enough for p90, not for p99.
     assert_eq!((rows.latency.p50_ms, rows.latency.p90_ms), (Some(figure), Some(figure)));
-    assert_eq!(rows.latency.p99_ms, Some(Figure { value: 4.0, noise: None }));
+    assert_eq!(rows.latency.p99_ms, Some(Measurement { value: 4.0, noise: None }));
     assert_eq!((rows.latency.p999_ms, rows.latency.max_ms), (None, Some(4.0)));
     assert_eq!(
         availability(&arrivals, &SCHEDULE, WINDOW),

@@ -12,7 +12,6 @@
 //! - orchestration: `run` (progress, Ctrl-C), `bench` (load cases), `watch` (fault injection), `command`
 //!   (options and driver)
 
-mod about;
 mod bench;
 mod charts;
 mod command;
@@ -20,6 +19,7 @@ mod compare;
 mod consistency;
 mod ensemble;
 mod environment;
+mod fault_injection;
 pub(crate) mod histogram;
 mod html;
 mod jobs;
@@ -32,12 +32,12 @@ mod report;
 mod requests;
 mod rest;
 mod run;
+mod run_info;
 #[cfg(test)]
 mod samples;
 mod schedule;
 mod sections;
 mod sink;
 mod text;
-mod watch;
 
 pub(crate) use self::command::{ClusterBenchArgs, run};

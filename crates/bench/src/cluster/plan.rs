@@ -20,7 +20,7 @@ const MAX_FAULTS: usize = 32;
 const MAX_END_S: f64 = 120.0;
 
 /// How long a killed process stays down, unless the line specifies it.
-const AWAY_S: f64 = 3.0;
+const DEFAULT_DOWNTIME_S: f64 = 3.0;
 
 /// The kind of an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Fault {
 
 /// A fault, with its start time and duration.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Planned {
+pub(super) struct ScheduledFault {
     /// Seconds after measuring begins.
     pub(super) at_s: f64,
     pub(super) fault: Fault,
@@ -58,19 +58,19 @@ pub(super) struct Planned {
 }
 
 /// Reads a plan. An error has the line, what is wrong in it, and what would be right.
-pub(super) fn parse(text: &str) -> Result<Vec<Planned>, String> {
-    let mut plan: Vec<Planned> = Vec::new();
+pub(super) fn parse(text: &str) -> Result<Vec<ScheduledFault>, String> {
+    let mut plan: Vec<ScheduledFault> = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let wrong = |column: usize, reason: String| Err(complaint(index + 1, column, line, &reason));
         let statement = line.split('#').next().unwrap_or_default();
         let words: Vec<(usize, &str)> = words(statement);
         let (at, fault, away) = match words.as_slice() {
             [] => continue,
-            [(column, _)] => return wrong(*column, format!("expected {FORM}")),
+            [(column, _)] => return wrong(*column, format!("expected {LINE_SYNTAX}")),
             [at, fault] => (at, fault, None),
             [at, fault, away] => (at, fault, Some(away)),
             [_, _, _, (column, word), ..] => {
-                return wrong(*column, format!("unexpected `{word}`: expected {FORM}"));
+                return wrong(*column, format!("unexpected `{word}`: expected {LINE_SYNTAX}"));
             }
         };
         let Some(at_s) = seconds(at.1) else {
@@ -81,7 +81,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Planned>, String> {
             return wrong(fault.0, format!("unknown fault `{}`; the faults are {known}", fault.1));
         };
         let away_s = match away {
-            None => AWAY_S,
+            None => DEFAULT_DOWNTIME_S,
             Some((column, word)) => match seconds(word) {
                 Some(away_s) if away_s > 0.0 => away_s,
                 _ => return wrong(*column, format!("`{word}` is not a positive number of seconds")),
@@ -109,21 +109,23 @@ pub(super) fn parse(text: &str) -> Result<Vec<Planned>, String> {
         if plan.len() == MAX_FAULTS {
             return wrong(at.0, format!("a plan can have at most {MAX_FAULTS} faults"));
         }
-        plan.push(Planned { at_s, fault: fault_is, away_s });
+        plan.push(ScheduledFault { at_s, fault: fault_is, away_s });
     }
     if plan.is_empty() {
-        return Err(format!("the plan has no fault: expected {FORM}; use --no-faults to run without faults"));
+        return Err(format!(
+            "the plan has no fault: expected {LINE_SYNTAX}; use --no-faults to run without faults"
+        ));
     }
     Ok(plan)
 }
 
 /// How long is measured with this plan, seconds: up to `margin_s` after the last fault is over.
-pub(super) fn duration_s(plan: &[Planned], margin_s: f64) -> u64 {
+pub(super) fn duration_s(plan: &[ScheduledFault], margin_s: f64) -> u64 {
     let end = plan.iter().map(|planned| planned.at_s + planned.away_s).fold(0.0, f64::max);
     (end + margin_s).ceil() as u64
 }
 
-const FORM: &str = "SECOND FAULT [SECONDS], such as `15 leader-kill 3`";
+const LINE_SYNTAX: &str = "SECOND FAULT [SECONDS], such as `15 leader-kill 3`";
 
 /// Words with the columns where they begin, from 1.
 fn words(line: &str) -> Vec<(usize, &str)> {
@@ -166,7 +168,7 @@ mod tests {
     #[test]
     fn a_plan_is_lines() {
         let plan = parse("# nothing\n\n 10 leader-kill # first\n12.5s worker-kill 1\n").expect("valid");
-        let expected = [(10.0, Fault::LeaderKill, AWAY_S), (12.5, Fault::WorkerKill, 1.0)];
+        let expected = [(10.0, Fault::LeaderKill, DEFAULT_DOWNTIME_S), (12.5, Fault::WorkerKill, 1.0)];
         assert_eq!(plan.iter().map(|p| (p.at_s, p.fault, p.away_s)).collect::<Vec<_>>(), expected);
         assert_eq!(duration_s(&plan, 15.0), 29);
     }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use streamkeeper_cli::resource_usage::Usage;
 
-use super::report::Process;
+use super::report::ProcessUsage;
 use super::rest::program;
-use super::sink::Seen;
+use super::sink::ArrivalLog;
 
 /// The role of a cluster process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum Role {
 
 /// The number of processes of each role, and their configuration.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct ClusterTopology {
     pub(super) job_managers: usize,
     pub(super) task_managers: usize,
     pub(super) slots: usize,
@@ -34,36 +34,36 @@ pub(super) struct Plan {
 }
 
 /// One cluster process, across its restarts.
-struct Member {
+struct ManagedProcess {
     name: String,
     role: Role,
     arguments: Vec<String>,
     /// Of a JobManager: its ports.
     rest_port: u16,
     rpc_port: u16,
-    life: Option<Life>,
+    life: Option<RunningChild>,
     starts: u32,
     wall: Duration,
     cpu_s: f64,
     peak_bytes: u64,
 }
 
-struct Life {
+struct RunningChild {
     child: Child,
     began: Instant,
 }
 
 /// All processes of the benchmark's cluster.
 pub(super) struct Processes {
-    members: Vec<Member>,
+    members: Vec<ManagedProcess>,
     directory: PathBuf,
     zookeeper_port: u16,
-    seen: Seen,
+    seen: ArrivalLog,
 }
 
 impl Processes {
     /// Chooses ports and directories; starts nothing yet.
-    pub(super) fn new(plan: &Plan, directory: &Path, seen: Seen) -> Result<Self, String> {
+    pub(super) fn new(plan: &ClusterTopology, directory: &Path, seen: ArrivalLog) -> Result<Self, String> {
         std::fs::create_dir_all(directory.join("logs"))
             .map_err(|e| format!("{}: {e}", directory.display()))?;
         // All are held until each is found, so that none is found twice.
@@ -74,7 +74,8 @@ impl Processes {
         let mut ports = ports.iter().filter_map(|socket| Some(socket.local_addr().ok()?.port()));
         let mut port = || ports.next().ok_or_else(|| "there is no free port".to_owned());
         let zookeeper_port = port()?;
-        let mut members = vec![Member::new("zk", Role::Keeper, keeper(directory, zookeeper_port), (0, 0))];
+        let mut members =
+            vec![ManagedProcess::new("zk", Role::Keeper, keeper(directory, zookeeper_port), (0, 0))];
         let shared = [
             format!("high-availability.zookeeper.quorum=127.0.0.1:{zookeeper_port}"),
             format!("execution.checkpointing.dir={}", directory.join("checkpoints").display()),
@@ -89,14 +90,14 @@ impl Processes {
             let (rest, rpc) = (port()?, port()?);
             let own = [format!("rest.port={rest}"), format!("jobmanager.rpc.port={rpc}")];
             let arguments = arguments("jobmanager", &own);
-            members.push(Member::new(&format!("jm{i}"), Role::JobManager, arguments, (rest, rpc)));
+            members.push(ManagedProcess::new(&format!("jm{i}"), Role::JobManager, arguments, (rest, rpc)));
         }
         for i in 0..plan.task_managers {
             let own = [
                 format!("taskmanager.numberOfTaskSlots={}", plan.slots),
                 format!("taskmanager.resource-id=tm{i}"),
             ];
-            members.push(Member::new(
+            members.push(ManagedProcess::new(
                 &format!("tm{i}"),
                 Role::TaskManager,
                 arguments("taskmanager", &own),
@@ -138,7 +139,7 @@ impl Processes {
         if let Some(output) = child.stdout.take() {
             self.seen.follow_output(output);
         }
-        member.life = Some(Life { child, began: Instant::now() });
+        member.life = Some(RunningChild { child, began: Instant::now() });
         member.starts += 1;
         Ok(())
     }
@@ -176,7 +177,7 @@ impl Processes {
     }
 
     /// What each has used.
-    pub(super) fn usage(&self) -> Vec<Process> {
+    pub(super) fn usage(&self) -> Vec<ProcessUsage> {
         self.members
             .iter()
             .map(|member| {
@@ -185,7 +186,7 @@ impl Processes {
                     member.wall + member.life.as_ref().map_or(Duration::ZERO, |life| life.began.elapsed());
                 // Where there is no /proc nothing was measured.
                 let known = usage.peak_bytes > 0;
-                Process {
+                ProcessUsage {
                     name: member.name.clone(),
                     starts: member.starts,
                     wall_s: wall.as_secs_f64(),
@@ -213,11 +214,11 @@ impl Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        self.members.iter_mut().rev().for_each(Member::end);
+        self.members.iter_mut().rev().for_each(ManagedProcess::end);
     }
 }
 
-impl Member {
+impl ManagedProcess {
     fn new(name: &str, role: Role, arguments: Vec<String>, (rest_port, rpc_port): (u16, u16)) -> Self {
         Self {
             name: name.to_owned(),

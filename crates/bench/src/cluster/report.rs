@@ -6,8 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::consistency::{Replicas, Rows};
-use super::measure::{Availability, Figure, Latency, Second};
+use super::consistency::{ReplicaConsistency, RowConsistency};
+use super::measure::{Availability, Latency, Measurement, TimelineSecond};
 
 /// The version of the JSON format. Reports of another version are not compared.
 pub(super) const VERSION: u32 = 1;
@@ -27,15 +27,15 @@ pub(super) struct Report {
     pub(super) settings: Settings,
     pub(super) environment: Environment,
     /// A load of requests, at ZooKeeper.
-    pub(super) zookeeper: Option<Stage>,
+    pub(super) zookeeper: Option<WorkloadResult>,
     /// A load of rows, through a job.
-    pub(super) stream: Option<Stage>,
+    pub(super) stream: Option<WorkloadResult>,
     /// What happened under the fault plan.
-    pub(super) faults: Option<Faulted>,
+    pub(super) faults: Option<FaultPhaseResult>,
     /// Whether the output was right.
-    pub(super) rows: Option<Rows>,
-    pub(super) replicas: Replicas,
-    pub(super) processes: Vec<Process>,
+    pub(super) rows: Option<RowConsistency>,
+    pub(super) replicas: ReplicaConsistency,
+    pub(super) processes: Vec<ProcessUsage>,
     /// What could not be measured, each with its reason.
     pub(super) not_measured: Vec<String>,
 }
@@ -105,15 +105,15 @@ impl Environment {
 
 /// The results of one workload: at maximum throughput, and at fractions of it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Stage {
-    pub(super) maximum: Maximum,
-    pub(super) levels: Vec<Level>,
+pub(super) struct WorkloadResult {
+    pub(super) maximum: MaxThroughput,
+    pub(super) levels: Vec<LoadLevel>,
 }
 
 /// The results at maximum throughput.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Maximum {
-    pub(super) per_s: Figure,
+pub(super) struct MaxThroughput {
+    pub(super) per_s: Measurement,
     /// Per second of CPU time of the cluster's processes; `None`: they are not ours.
     pub(super) per_cpu_s: Option<f64>,
     pub(super) latency: Option<Latency>,
@@ -121,11 +121,11 @@ pub(super) struct Maximum {
 
 /// The results at one open-loop load level.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Level {
+pub(super) struct LoadLevel {
     /// Of the maximum, percent.
     pub(super) share_percent: f64,
     pub(super) offered_per_s: f64,
-    pub(super) achieved_per_s: Figure,
+    pub(super) achieved_per_s: Measurement,
     pub(super) latency: Latency,
     /// Rows or requests whose latency was taken.
     pub(super) samples: u64,
@@ -135,7 +135,7 @@ pub(super) struct Level {
     pub(super) cpu_cores: Option<f64>,
 }
 
-impl Level {
+impl LoadLevel {
     /// Throughput over latency: things a second, for each millisecond of the median.
     pub(super) fn per_ms(&self) -> Option<f64> {
         let p50_ms = self.latency.p50_ms?.value;
@@ -150,19 +150,19 @@ impl Level {
 
 /// The results under fault injection.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Faulted {
+pub(super) struct FaultPhaseResult {
     pub(super) offered_per_s: f64,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<FaultRecord>,
     pub(super) availability: Availability,
     pub(super) latency: Latency,
     pub(super) samples: u64,
     pub(super) missing: u64,
-    pub(super) timeline: Vec<Second>,
+    pub(super) timeline: Vec<TimelineSecond>,
 }
 
 /// An injected fault, and the recovery from it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Event {
+pub(super) struct FaultRecord {
     pub(super) fault: String,
     /// The process: `jm0`.
     pub(super) victim: String,
@@ -180,7 +180,7 @@ pub(super) struct Event {
 
 /// The resource usage of a process, across its restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Process {
+pub(super) struct ProcessUsage {
     pub(super) name: String,
     /// How often it was started.
     pub(super) starts: u32,
@@ -213,11 +213,11 @@ mod tests {
 
     #[test]
     fn a_load_is_borne_when_it_arrives() {
-        let mut level = Level {
+        let mut level = LoadLevel {
             share_percent: 50.0,
             offered_per_s: 100.0,
-            achieved_per_s: Figure { value: 95.0, noise: None },
-            latency: Latency { p50_ms: Some(Figure { value: 5.0, noise: None }), ..Latency::default() },
+            achieved_per_s: Measurement { value: 95.0, noise: None },
+            latency: Latency { p50_ms: Some(Measurement { value: 5.0, noise: None }), ..Latency::default() },
             samples: 10,
             missing: 0,
             cpu_cores: None,

@@ -14,21 +14,21 @@ use streamkeeper_zk_client::jute::Write as _;
 use streamkeeper_zk_client::proto::{ConnectRequest, Request};
 
 use super::histogram::Histogram;
-use super::measure::{Figure, Latency, SLICES};
+use super::measure::{Latency, Measurement, SLICES};
 
 /// Number of outstanding requests when maximum throughput is measured.
-const UNDER_WAY: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 /// The payload of the znode.
 const DATA: [u8; 100] = [b'x'; 100];
 
 /// Timeout for the first response, and for the responses that are outstanding at the end.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The ephemeral znode that the benchmark writes and reads.
-pub(super) struct Target {
+pub(super) struct BenchZnode {
     server: String,
     path: String,
     /// Holds the znode.
@@ -37,8 +37,8 @@ pub(super) struct Target {
 
 /// The measured throughput and latency.
 #[derive(Debug, Clone)]
-pub(super) struct Answers {
-    pub(super) per_s: Figure,
+pub(super) struct RequestResults {
+    pub(super) per_s: Measurement,
     pub(super) latency: Latency,
     /// Requests that were due in the measured time (of an open loop), or were answered in it.
     pub(super) samples: u64,
@@ -48,13 +48,13 @@ pub(super) struct Answers {
 
 type Result<T> = std::result::Result<T, String>;
 
-impl Target {
+impl BenchZnode {
     /// Makes the znode, below the root of the first server that takes it.
     pub(super) fn new(servers: &str) -> Result<Self> {
         let options = Options {
             timeout: SESSION_TIMEOUT,
-            connect_timeout: PATIENCE,
-            request_timeout: PATIENCE,
+            connect_timeout: RESPONSE_TIMEOUT,
+            request_timeout: RESPONSE_TIMEOUT,
             ..Options::default()
         };
         let made = || {
@@ -81,8 +81,8 @@ impl Target {
         let connect = || {
             let mut stream = TcpStream::connect(&self.server)?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
-            stream.set_write_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+            stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
             let timeout_ms = i32::try_from(SESSION_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
             let request = ConnectRequest {
                 protocol_version: 0,
@@ -124,23 +124,23 @@ impl Target {
     }
 
     /// As many as go.
-    pub(super) fn maximum(&self, warm_up: Duration, measured: Duration) -> Result<Answers> {
+    pub(super) fn maximum(&self, warm_up: Duration, measured: Duration) -> Result<RequestResults> {
         let mut stream = self.connect()?;
         let lost = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
         let mut out = Vec::new();
-        (0..UNDER_WAY as u64).for_each(|number| self.append(number, &mut out));
+        (0..MAX_IN_FLIGHT as u64).for_each(|number| self.append(number, &mut out));
         let begin = Instant::now();
-        let mut sent_at: Vec<Instant> = vec![begin; UNDER_WAY];
+        let mut sent_at: Vec<Instant> = vec![begin; MAX_IN_FLIGHT];
         stream.write_all(&out).map_err(lost)?;
         let (from, to) = (begin + warm_up, begin + warm_up + measured);
-        let (mut answers, mut window) = (AnswerReader::default(), WindowOf::new(from, measured));
-        let (mut answered, mut number) = (0u64, UNDER_WAY as u64);
+        let (mut answers, mut window) = (ResponseReader::default(), WindowHistograms::new(from, measured));
+        let (mut answered, mut number) = (0u64, MAX_IN_FLIGHT as u64);
         while Instant::now() < to {
             let count = answers.read(&mut stream).map_err(lost)?;
             let now = Instant::now();
             out.clear();
             for _ in 0..count {
-                let slot = (answered % UNDER_WAY as u64) as usize;
+                let slot = (answered % MAX_IN_FLIGHT as u64) as usize;
                 window.note(now, now.duration_since(sent_at[slot]));
                 sent_at[slot] = now;
                 answered += 1;
@@ -154,7 +154,12 @@ impl Target {
     }
 
     /// So many a second, whatever becomes of them.
-    pub(super) fn open_loop(&self, per_s: f64, warm_up: Duration, measured: Duration) -> Result<Answers> {
+    pub(super) fn open_loop(
+        &self,
+        per_s: f64,
+        warm_up: Duration,
+        measured: Duration,
+    ) -> Result<RequestResults> {
         let mut sending = self.connect()?;
         let mut receiving = sending.try_clone().map_err(|e| format!("ZooKeeper at {}: {e}", self.server))?;
         let lost = |e: std::io::Error| format!("ZooKeeper at {}: {e}", self.server);
@@ -164,8 +169,9 @@ impl Target {
         let from = begin + warm_up;
         std::thread::scope(|scope| {
             let reader = scope.spawn(move || {
-                let (mut answers, mut window) = (AnswerReader::default(), WindowOf::new(from, measured));
-                let (mut arrived, mut answered) = (WindowOf::new(from, measured), 0);
+                let (mut answers, mut window) =
+                    (ResponseReader::default(), WindowHistograms::new(from, measured));
+                let (mut arrived, mut answered) = (WindowHistograms::new(from, measured), 0);
                 while answered < all {
                     match answers.read(&mut receiving) {
                         Ok(count) => {
@@ -212,20 +218,20 @@ impl Target {
             answers.refused(&self.server)?;
             // Both halves are one socket.
             let _ = sending.shutdown(std::net::Shutdown::Both);
-            Ok(Answers { per_s: arrived.answers(0).per_s, ..window.answers(missing) })
+            Ok(RequestResults { per_s: arrived.answers(0).per_s, ..window.answers(missing) })
         })
     }
 }
 
 /// Counts the responses on a connection.
 #[derive(Default)]
-struct AnswerReader {
+struct ResponseReader {
     bytes: Vec<u8>,
     /// How many were errors, and the last of them.
     errors: (u64, i32),
 }
 
-impl AnswerReader {
+impl ResponseReader {
     /// Waits for more; how many answers are complete by it.
     fn read(&mut self, stream: &mut impl Read) -> std::io::Result<u64> {
         let mut chunk = [0; 1 << 16];
@@ -269,14 +275,14 @@ impl AnswerReader {
 }
 
 /// The latency histograms of a measurement window and of its slices.
-struct WindowOf {
+struct WindowHistograms {
     from: Instant,
     measured: Duration,
     whole: Histogram,
     parts: Vec<Histogram>,
 }
 
-impl WindowOf {
+impl WindowHistograms {
     fn new(from: Instant, measured: Duration) -> Self {
         Self { from, measured, whole: Histogram::default(), parts: vec![Histogram::default(); SLICES] }
     }
@@ -293,12 +299,12 @@ impl WindowOf {
         true
     }
 
-    fn answers(&self, missing: u64) -> Answers {
+    fn answers(&self, missing: u64) -> RequestResults {
         let seconds = self.measured.as_secs_f64();
         let parts: Vec<f64> =
             self.parts.iter().map(|part| part.total() as f64 * SLICES as f64 / seconds).collect();
-        let per_s = Figure::of(self.whole.total() as f64 / seconds, &parts);
-        Answers {
+        let per_s = Measurement::of(self.whole.total() as f64 / seconds, &parts);
+        RequestResults {
             per_s,
             latency: Latency::of(&self.whole, &self.parts),
             samples: self.whole.total(),
@@ -322,7 +328,7 @@ mod tests {
             frame
         };
         let bytes = [answer(0), answer(-101), answer(0)].concat();
-        let mut reader = AnswerReader::default();
+        let mut reader = ResponseReader::default();
         let mut counted = 0;
         for byte in &bytes {
             counted += reader.read(&mut [*byte].as_slice()).expect("a byte");
@@ -336,7 +342,7 @@ mod tests {
         use streamkeeper_keeper::server::{Keeper, ServerOptions};
         let keeper = Keeper::start(ServerOptions::default()).expect("a keeper");
         let server = keeper.client_address().expect("an address").to_string();
-        let target = Target::new(&server).expect("a znode");
+        let target = BenchZnode::new(&server).expect("a znode");
         let (warm_up, measured) = (Duration::from_millis(10), Duration::from_millis(200));
         assert!(target.maximum(warm_up, measured).expect("measured").samples > 0);
         let open = target.open_loop(500.0, warm_up, measured).expect("measured");

@@ -15,20 +15,20 @@ use streamkeeper_net::blocking::Method;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a response.
-const MAX_ANSWER_BYTES: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A REST client for the cluster under test.
-pub(super) struct Rest {
-    way: rest_client::Rest,
+pub(super) struct BenchClient {
+    way: rest_client::RestClient,
     /// `host:port` of each JobManager.
     pub(super) addresses: Vec<String>,
 }
 
-impl Rest {
+impl BenchClient {
     pub(super) fn new(addresses: Vec<String>) -> Result<Self, Failure> {
         // What configuration its user has is not that of the run.
         let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
-        Ok(Self { way: rest_client::Rest::new(&config, TIMEOUT, MAX_ANSWER_BYTES, None)?, addresses })
+        Ok(Self { way: rest_client::RestClient::new(&config, TIMEOUT, MAX_RESPONSE_BYTES, None)?, addresses })
     }
 
     /// The answer of one.

@@ -9,16 +9,16 @@ use indicatif::{ProgressBar, ProgressStyle};
 use streamkeeper_cli::Failure;
 
 /// How often the run checks for an interrupt.
-const STEP: Duration = Duration::from_millis(20);
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The progress of a benchmark run.
-pub(super) struct Run {
+pub(super) struct BenchProgress {
     stop: Arc<AtomicBool>,
     bar: Option<ProgressBar>,
     began: Instant,
 }
 
-impl Run {
+impl BenchProgress {
     /// Begins a run that will take about so many seconds. From now on Ctrl-C asks it to stop.
     pub(super) fn begin(estimate_s: u64) -> Result<Self, Failure> {
         let stop = Arc::new(AtomicBool::new(false));
@@ -64,7 +64,7 @@ impl Run {
             if left.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(STEP));
+            std::thread::sleep(left.min(INTERRUPT_POLL_INTERVAL));
         }
     }
 
@@ -82,7 +82,7 @@ impl Run {
             if Instant::now() >= until {
                 return Ok(None);
             }
-            self.sleep(STEP)?;
+            self.sleep(INTERRUPT_POLL_INTERVAL)?;
         }
     }
 
@@ -102,7 +102,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for BenchProgress {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

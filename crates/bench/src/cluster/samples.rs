@@ -1,11 +1,14 @@
 //! A sample benchmark report for tests.
 
-use super::consistency::{Replicas, Rows};
-use super::measure::{Availability, Figure, Latency, Second};
-use super::report::{Environment, Event, Faulted, Level, Maximum, Process, Report, Settings, Stage, VERSION};
+use super::consistency::{ReplicaConsistency, RowConsistency};
+use super::measure::{Availability, Latency, Measurement, TimelineSecond};
+use super::report::{
+    Environment, FaultPhaseResult, FaultRecord, LoadLevel, MaxThroughput, ProcessUsage, Report, Settings,
+    VERSION, WorkloadResult,
+};
 
-fn figure(value: f64) -> Figure {
-    Figure { value, noise: Some(0.05) }
+fn figure(value: f64) -> Measurement {
+    Measurement { value, noise: Some(0.05) }
 }
 
 fn latency(p50: f64) -> Latency {
@@ -18,8 +21,8 @@ fn latency(p50: f64) -> Latency {
     }
 }
 
-fn stage(per_s: f64, p50: f64) -> Stage {
-    let level = |share: f64| Level {
+fn stage(per_s: f64, p50: f64) -> WorkloadResult {
+    let level = |share: f64| LoadLevel {
         share_percent: share,
         offered_per_s: per_s * share / 100.0,
         achieved_per_s: figure(per_s * share.min(80.0) / 100.0),
@@ -28,15 +31,15 @@ fn stage(per_s: f64, p50: f64) -> Stage {
         missing: 0,
         cpu_cores: Some(share / 50.0),
     };
-    Stage {
-        maximum: Maximum { per_s: figure(per_s), per_cpu_s: Some(per_s / 1.6), latency: None },
+    WorkloadResult {
+        maximum: MaxThroughput { per_s: figure(per_s), per_cpu_s: Some(per_s / 1.6), latency: None },
         levels: [10.0, 50.0, 90.0].map(level).to_vec(),
     }
 }
 
 /// A run with everything in it: a second down, a row wrong, a figure not measured.
 pub(super) fn report() -> Report {
-    let second = |second: u64| Second {
+    let second = |second: u64| TimelineSecond {
         arrived: if second == 3 { 0 } else { 1000 },
         p50_ms: Some(4.0),
         max_ms: Some(if second == 3 { 6_500.0 } else { 20.0 }),
@@ -79,9 +82,9 @@ pub(super) fn report() -> Report {
         },
         zookeeper: Some(stage(50_000.0, 0.4)),
         stream: Some(stage(400_000.0, 5.0)),
-        faults: Some(Faulted {
+        faults: Some(FaultPhaseResult {
             offered_per_s: 1000.0,
-            events: vec![Event {
+            events: vec![FaultRecord {
                 fault: "leader-kill".into(),
                 victim: "jm0".into(),
                 at_s: 3.0,
@@ -96,9 +99,9 @@ pub(super) fn report() -> Report {
             missing: 0,
             timeline: (0..8).map(second).collect(),
         }),
-        rows: Some(Rows { expected: 100, equal: 99, missing: 1, extra: 0, percent: 99.0 }),
-        replicas: Replicas::OneServer,
-        processes: vec![Process {
+        rows: Some(RowConsistency { expected: 100, equal: 99, missing: 1, extra: 0, percent: 99.0 }),
+        replicas: ReplicaConsistency::OneServer,
+        processes: vec![ProcessUsage {
             name: "jm0".into(),
             starts: 2,
             wall_s: 100.0,

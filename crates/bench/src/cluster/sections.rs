@@ -6,12 +6,12 @@
 use streamkeeper_cli::output::numbers::count;
 
 use super::compare::Comparison;
-use super::consistency::Replicas;
-use super::measure::{Figure, Latency, PROBE_WITHIN_MS};
+use super::consistency::ReplicaConsistency;
+use super::measure::{Latency, Measurement, PROBE_TIMEOUT_MS};
 use super::numbers::{figure, maybe, number, percent};
 use super::plot::Chart;
-use super::report::{Faulted, Report, Stage, ranges};
-use super::{about, charts};
+use super::report::{FaultPhaseResult, Report, WorkloadResult, ranges};
+use super::{charts, run_info};
 
 /// One section of the report.
 #[derive(Debug, Clone, Default)]
@@ -56,8 +56,8 @@ pub(super) fn sections(report: &Report, comparison: &Comparison) -> Vec<Section>
     if let Some(faulted) = &report.faults {
         all.push(faults(faulted));
     }
-    all.extend([consistency(report), about::processes(report), about::compared(comparison)]);
-    all.extend([about::environment(report), about::settings(report)]);
+    all.extend([consistency(report), run_info::processes(report), run_info::compared(comparison)]);
+    all.extend([run_info::environment(report), run_info::settings(report)]);
     if !report.not_measured.is_empty() {
         let mut section = Section::new("Not measured").table(&["what", "why"]);
         for line in &report.not_measured {
@@ -114,7 +114,7 @@ fn summary(report: &Report) -> Section {
             format!(
                 "share of {} seconds whose probe row reached the sink within {} s, {}",
                 faulted.availability.seconds,
-                PROBE_WITHIN_MS / 1000,
+                PROBE_TIMEOUT_MS / 1000,
                 match faulted.events.len() as u64 {
                     0 => "without any fault".to_owned(),
                     faults => format!("with {} injected", several(faults, "fault")),
@@ -136,7 +136,7 @@ fn summary(report: &Report) -> Section {
 }
 
 /// The latency at the level in the middle.
-fn half_load(section: &mut Section, what: &str, stage: &Stage) {
+fn half_load(section: &mut Section, what: &str, stage: &WorkloadResult) {
     let Some(level) = stage
         .levels
         .iter()
@@ -168,7 +168,7 @@ const OPEN_LOOP: &str = "The load is an open loop: each item is sent at a time f
  from that time, so stalls show up in full. A warm-up before each case is excluded. The column “per \
  s and ms” is throughput divided by the p50 latency.";
 
-fn levels(mut section: Section, stage: &Stage) -> Section {
+fn levels(mut section: Section, stage: &WorkloadResult) -> Section {
     section = section.table(&LEVELS);
     for level in &stage.levels {
         let latency = &level.latency;
@@ -202,7 +202,7 @@ fn levels(mut section: Section, stage: &Stage) -> Section {
     section
 }
 
-fn stream(report: &Report, stage: &Stage) -> Section {
+fn stream(report: &Report, stage: &WorkloadResult) -> Section {
     let way = match report.settings.sink.as_str() {
         "print" => {
             "A source generates rows. They are partitioned by key over both TaskManagers, counted in \
@@ -230,7 +230,7 @@ fn stream(report: &Report, stage: &Stage) -> Section {
     section
 }
 
-fn per_cpu(stage: &Stage, what: &str) -> String {
+fn per_cpu(stage: &WorkloadResult, what: &str) -> String {
     match stage.maximum.per_cpu_s {
         Some(per_s) => {
             format!("That is {} {what} per CPU second, over all processes of the cluster.", number(per_s))
@@ -239,7 +239,7 @@ fn per_cpu(stage: &Stage, what: &str) -> String {
     }
 }
 
-fn zookeeper(stage: &Stage) -> Section {
+fn zookeeper(stage: &WorkloadResult) -> Section {
     let section = Section::new("Requests to ZooKeeper")
         .say(
             "One client with one connection alternates setData and getData on a znode of 100 bytes. A write is answered once it is on disk. No job runs meanwhile.",
@@ -251,7 +251,7 @@ fn zookeeper(stage: &Stage) -> Section {
     section
 }
 
-fn faults(faulted: &Faulted) -> Section {
+fn faults(faulted: &FaultPhaseResult) -> Section {
     let availability = &faulted.availability;
     let (title, during) = match faulted.events.len() {
         0 => ("A steady load", "without any fault".to_owned()),
@@ -270,7 +270,7 @@ fn faults(faulted: &Faulted) -> Section {
             availability.down.len(),
             availability.seconds,
             percent(availability.percent),
-            PROBE_WITHIN_MS / 1000,
+            PROBE_TIMEOUT_MS / 1000,
             down(faulted)
         ))
         .say(format!(
@@ -296,7 +296,7 @@ fn faults(faulted: &Faulted) -> Section {
 }
 
 /// Which seconds are down, and what happened before.
-fn down(faulted: &Faulted) -> String {
+fn down(faulted: &FaultPhaseResult) -> String {
     let ranges = ranges(&faulted.availability.down);
     if ranges.is_empty() {
         return "No second was down.".into();
@@ -341,11 +341,11 @@ fn consistency(report: &Report) -> Section {
     section.say(format!("Replicas of ZooKeeper's data: {value} ({why})."))
 }
 
-fn replicas(replicas: &Replicas) -> (String, String) {
+fn replicas(replicas: &ReplicaConsistency) -> (String, String) {
     match replicas {
-        Replicas::OneServer => ("not applicable".into(), "one server: not applicable".into()),
-        Replicas::Unknown(reason) => ("not measured".into(), reason.clone()),
-        Replicas::Compared { servers, zxids, equal, percent: share } => (
+        ReplicaConsistency::OneServer => ("not applicable".into(), "one server: not applicable".into()),
+        ReplicaConsistency::Unknown(reason) => ("not measured".into(), reason.clone()),
+        ReplicaConsistency::Compared { servers, zxids, equal, percent: share } => (
             format!("{} %", percent(*share)),
             format!(
                 "the digests of {servers} servers match at {equal} of the {zxids} zxids that more \
@@ -360,6 +360,6 @@ fn several(number: u64, what: &str) -> String {
     format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-fn of(figure: Option<Figure>) -> String {
+fn of(figure: Option<Measurement>) -> String {
     maybe(figure.map(|figure| figure.value))
 }

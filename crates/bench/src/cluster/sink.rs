@@ -11,7 +11,7 @@ use super::jobs::{filed, printed};
 use super::schedule::{Arrival, Arrivals};
 
 /// How often the output directory is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Microseconds since 1970.
 pub(super) fn now_us() -> i64 {
@@ -21,9 +21,9 @@ pub(super) fn now_us() -> i64 {
 
 /// The arrived rows, by load name. Rows of unknown loads are dropped.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen(Arc<Mutex<HashMap<String, Arrivals>>>);
+pub(super) struct ArrivalLog(Arc<Mutex<HashMap<String, Arrivals>>>);
 
-impl Seen {
+impl ArrivalLog {
     /// Expects rows of this load.
     pub(super) fn expect(&self, name: &str) {
         self.lock().insert(name.to_owned(), Arrivals::default());
@@ -63,7 +63,7 @@ impl Seen {
     }
 
     /// Reads files as they appear in a directory, until the handle is dropped.
-    pub(super) fn follow_files(&self, name: &str, directory: &Path) -> Following {
+    pub(super) fn follow_files(&self, name: &str, directory: &Path) -> DirectoryPoller {
         let stop = Arc::new(AtomicBool::new(false));
         let (seen, name, directory, stopped) =
             (self.clone(), name.to_owned(), directory.to_owned(), stop.clone());
@@ -80,17 +80,17 @@ impl Seen {
                         }
                     }
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         });
-        Following(stop)
+        DirectoryPoller(stop)
     }
 }
 
 /// Polls a directory until it is dropped.
-pub(super) struct Following(Arc<AtomicBool>);
+pub(super) struct DirectoryPoller(Arc<AtomicBool>);
 
-impl Drop for Following {
+impl Drop for DirectoryPoller {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn what_is_printed_and_expected_is_seen() {
-        let seen = Seen::default();
+        let seen = ArrivalLog::default();
         seen.expect("a");
         let text = "hello\na:1> +I[7, 2026-01-02T03:04:05Z, x, 1]\nb> +I[8, 2026-01-02T03:04:05Z, x, 1]\n";
         seen.follow_output(text.as_bytes());
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn committed_files_are_seen_once() {
         let directory = tempfile::tempdir().expect("a directory");
-        let seen = Seen::default();
+        let seen = ArrivalLog::default();
         seen.expect("a");
         let _following = seen.follow_files("a", directory.path());
         let write = |name: &str, text: &str| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use streamkeeper_cli::zookeeper_probe::negotiated;
 
-use super::sheet::Line;
+use super::sheet::FormulaLine;
 use super::zab::Ensemble;
 
 /// A server's vote for itself. Votes are ordered as ZooKeeper orders them.
@@ -63,9 +63,9 @@ pub(super) fn fencing(rtt: f64, commit: f64) -> f64 {
     2.5 * rtt + commit
 }
 
-pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<Line> {
+pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<FormulaLine> {
     let note = "treats an election as a random draw, which it is not";
-    vec![Line::number(
+    vec![FormulaLine::number(
         format!("P(k) = 1 - (1 - 1/n)^k, k = {rounds}"),
         Some(article(servers, rounds)),
         "",
@@ -74,7 +74,7 @@ pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<Line> {
 }
 
 /// The inputs of the election model, besides the ensemble.
-pub(super) struct Given {
+pub(super) struct ElectionInputs {
     pub(super) rtt: f64,
     pub(super) rounds: u32,
     pub(super) session_timeout: Duration,
@@ -82,7 +82,7 @@ pub(super) struct Given {
     pub(super) votes: Vec<Vote>,
 }
 
-pub(super) fn corrected_lines(ensemble: &Ensemble, given: &Given) -> Vec<Line> {
+pub(super) fn corrected_lines(ensemble: &Ensemble, given: &ElectionInputs) -> Vec<FormulaLine> {
     let servers = ensemble.servers();
     let granted = negotiated(given.session_timeout, given.tick);
     let (least, most) = expiry(granted, given.tick);
@@ -96,31 +96,40 @@ pub(super) fn corrected_lines(ensemble: &Ensemble, given: &Given) -> Vec<Line> {
         None => format!("none: {} of {servers} servers are not a quorum", given.votes.len()),
     };
     vec![
-        Line::text(
+        FormulaLine::text(
             "latch, leads first",
             "candidate 1",
             "the lowest sequence number: first come, first served, deterministically",
         ),
-        Line::text(
+        FormulaLine::text(
             format!("latch, leads after {} deaths", given.rounds),
             next,
             "each candidate waits for its predecessor",
         ),
-        Line::number(
+        FormulaLine::number(
             "deposed by fencing = 2.5*RTT + commit",
             Some(fencing(given.rtt, ensemble.commit())),
             "ms",
             "a process that died: its port refuses connections",
         ),
-        Line::number("session timeout granted = min(max(asked, 2 ticks), 20 ticks)", ms(granted), "ms", ""),
-        Line::number(
+        FormulaLine::number(
+            "session timeout granted = min(max(asked, 2 ticks), 20 ticks)",
+            ms(granted),
+            "ms",
+            "",
+        ),
+        FormulaLine::number(
             "deposed by its session, at least 2/3*timeout",
             ms(least),
             "ms",
             "a host that is down or partitioned",
         ),
-        Line::number("deposed by its session, at most timeout + tick", ms(most), "ms", ""),
-        Line::text("ensemble, max (epoch, zxid, id) of a quorum", winner, "so no committed write is lost"),
+        FormulaLine::number("deposed by its session, at most timeout + tick", ms(most), "ms", ""),
+        FormulaLine::text(
+            "ensemble, max (epoch, zxid, id) of a quorum",
+            winner,
+            "so no committed write is lost",
+        ),
     ]
 }
 

@@ -6,21 +6,21 @@ use streamkeeper_cli::zookeeper_probe;
 use streamkeeper_cli::zookeeper_probe::{connect, median, read_latencies, scratch, write_latencies};
 use streamkeeper_zk_client::client::Error;
 
-use super::sheet::Line;
+use super::sheet::FormulaLine;
 
 /// The requested session timeout, which is the same as a cluster's.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for a watch notification.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The latency of writes, beside that of reads.
-pub(super) fn zab(server: &str) -> Result<Vec<Line>, Error> {
+pub(super) fn zab(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut client = connect(server, SESSION_TIMEOUT)?;
     let (reads, writes) = (read_latencies(&mut client, "/")?, write_latencies(&mut client, "/")?);
     client.close()?;
     let (read, write) = (median(&reads), median(&writes));
-    let line = |what: String, value: f64, note| Line::number(what, Some(value), "ms", note);
+    let line = |what: String, value: f64, note| FormulaLine::number(what, Some(value), "ms", note);
     Ok(vec![
         line(
             format!("read, median of {}", zookeeper_probe::SAMPLES),
@@ -35,7 +35,7 @@ pub(super) fn zab(server: &str) -> Result<Vec<Line>, Error> {
 }
 
 /// How soon the second candidate of a latch knows that the first has gone.
-pub(super) fn election(server: &str) -> Result<Vec<Line>, Error> {
+pub(super) fn election(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let (mut first, mut second) = (connect(server, SESSION_TIMEOUT)?, connect(server, SESSION_TIMEOUT)?);
     let (granted, mut taken) = (second.session_timeout(), Vec::new());
     for _ in 0..5 {
@@ -43,11 +43,11 @@ pub(super) fn election(server: &str) -> Result<Vec<Line>, Error> {
         second.exists(&leader, true)?;
         let begin = Instant::now();
         first.delete(&leader, -1)?;
-        let told = second.notification(PATIENCE)?;
+        let told = second.notification(WATCH_TIMEOUT)?;
         taken.push(begin.elapsed().as_secs_f64() * 1000.0);
         second.delete(&standby, -1)?;
         if told.is_none() {
-            return Err(Error::TimedOut(PATIENCE));
+            return Err(Error::TimedOut(WATCH_TIMEOUT));
         }
     }
     first.close()?;
@@ -58,13 +58,13 @@ pub(super) fn election(server: &str) -> Result<Vec<Line>, Error> {
     let asked = SESSION_TIMEOUT.as_millis();
     let granted = granted.as_secs_f64() * 1000.0;
     Ok(vec![
-        Line::number("handover", Some(median(&taken)), "ms", note),
-        Line::number(format!("session timeout granted for {asked} ms"), Some(granted), "ms", ""),
+        FormulaLine::number("handover", Some(median(&taken)), "ms", note),
+        FormulaLine::number(format!("session timeout granted for {asked} ms"), Some(granted), "ms", ""),
     ])
 }
 
 /// An ephemeral sequential znode as it is.
-pub(super) fn znode(server: &str) -> Result<Vec<Line>, Error> {
+pub(super) fn znode(server: &str) -> Result<Vec<FormulaLine>, Error> {
     let mut client = connect(server, SESSION_TIMEOUT)?;
     let path = scratch(&mut client, "/")?;
     client.set_data(&path, Some(b"changed"), 0)?;
@@ -77,8 +77,8 @@ pub(super) fn znode(server: &str) -> Result<Vec<Line>, Error> {
         stat.czxid, stat.mzxid, stat.version, stat.ephemeral_owner, stat.data_length
     );
     Ok(vec![
-        Line::text("path", path, "created as streamkeeper-probe-, ephemeral and sequential"),
-        Line::text("stat after a setData", stat, ""),
-        Line::text("our session", format!("{owner:#x}"), ""),
+        FormulaLine::text("path", path, "created as streamkeeper-probe-, ephemeral and sequential"),
+        FormulaLine::text("stat after a setData", stat, ""),
+        FormulaLine::text("our session", format!("{owner:#x}"), ""),
     ])
 }

@@ -19,7 +19,7 @@ use streamkeeper_cli::output::print;
 use streamkeeper_dataflow::config::ZOOKEEPER_QUORUM;
 
 use self::election::Vote;
-use self::sheet::Sheet;
+use self::sheet::ModelSheet;
 use self::zab::Ensemble;
 
 /// The highest server id.
@@ -162,9 +162,9 @@ fn configured() -> Result<Option<String>, Failure> {
     Ok(config.get(ZOOKEEPER_QUORUM).map(str::to_owned))
 }
 
-fn zab(args: &EnsembleArgs) -> Result<Sheet, Failure> {
+fn zab(args: &EnsembleArgs) -> Result<ModelSheet, Failure> {
     let ensemble = args.ensemble()?;
-    Ok(Sheet {
+    Ok(ModelSheet {
         model: "zab",
         given: json!({ "servers": args.servers, "rtt_ms": args.rtt, "fsync_ms": args.fsync }),
         article: zab::article_lines(&ensemble, args.rtt()),
@@ -173,7 +173,7 @@ fn zab(args: &EnsembleArgs) -> Result<Sheet, Failure> {
     })
 }
 
-fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
+fn election(args: &ElectionArgs) -> Result<ModelSheet, Failure> {
     let (ensemble, servers) = (args.ensemble.ensemble()?, args.ensemble.servers);
     let votes = match args.votes.is_empty() {
         // MAX_SERVERS fits.
@@ -187,14 +187,14 @@ fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
         return Err(Failure::usage(format!("--votes: at most one vote for each of the {servers} servers")));
     }
     let duration = |ms: f64| Duration::from_secs_f64(ms / 1000.0);
-    let given = election::Given {
+    let given = election::ElectionInputs {
         rtt: args.ensemble.rtt(),
         rounds: args.rounds,
         session_timeout: duration(args.session_timeout),
         tick: duration(args.tick_time),
         votes,
     };
-    Ok(Sheet {
+    Ok(ModelSheet {
         model: "election",
         given: json!({
             "servers": servers, "rtt_ms": args.ensemble.rtt, "fsync_ms": args.ensemble.fsync, "rounds": args.rounds,
@@ -206,11 +206,11 @@ fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
     })
 }
 
-fn znode(args: &ZnodeArgs) -> Result<Sheet, Failure> {
+fn znode(args: &ZnodeArgs) -> Result<ModelSheet, Failure> {
     if !streamkeeper_zk_client::path::is_valid(&args.name) {
         return Err(Failure::usage(format!("--name: {:?} is not a valid znode path", args.name)));
     }
-    Ok(Sheet {
+    Ok(ModelSheet {
         model: "znode",
         given: json!({ "name": args.name, "data_bytes": args.data_bytes }),
         article: znode::article_lines(),

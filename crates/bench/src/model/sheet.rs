@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 /// A formula and its value.
 #[derive(Debug, Clone)]
-pub(super) struct Line {
+pub(super) struct FormulaLine {
     formula: String,
     value: Value,
     unit: &'static str,
@@ -13,15 +13,15 @@ pub(super) struct Line {
 
 /// The complete output of one model.
 #[derive(Debug)]
-pub(super) struct Sheet {
+pub(super) struct ModelSheet {
     pub(super) model: &'static str,
     pub(super) given: Value,
-    pub(super) article: Vec<Line>,
-    pub(super) corrected: Vec<Line>,
-    pub(super) measured: Option<(String, Vec<Line>)>,
+    pub(super) article: Vec<FormulaLine>,
+    pub(super) corrected: Vec<FormulaLine>,
+    pub(super) measured: Option<(String, Vec<FormulaLine>)>,
 }
 
-impl Line {
+impl FormulaLine {
     /// A number; `None`: it is not defined.
     pub(super) fn number(
         formula: impl Into<String>,
@@ -54,10 +54,10 @@ impl Line {
     }
 }
 
-impl Sheet {
+impl ModelSheet {
     pub(super) fn text(&self) -> String {
-        let part = |title: &str, lines: &[Line]| {
-            format!("\n{title}\n{}", lines.iter().map(Line::shown).collect::<String>())
+        let part = |title: &str, lines: &[FormulaLine]| {
+            format!("\n{title}\n{}", lines.iter().map(FormulaLine::shown).collect::<String>())
         };
         let given = self.given.as_object().into_iter().flatten();
         let given: Vec<String> = given.map(|(name, value)| format!("{name} {value}")).collect();
@@ -71,7 +71,7 @@ impl Sheet {
     }
 
     pub(super) fn json(&self) -> Value {
-        let lines = |lines: &[Line]| lines.iter().map(Line::json).collect::<Vec<_>>();
+        let lines = |lines: &[FormulaLine]| lines.iter().map(FormulaLine::json).collect::<Vec<_>>();
         json!({
             "model": self.model,
             "given": self.given,
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn what_is_not_defined_says_so() {
-        let sheet = Sheet {
+        let sheet = ModelSheet {
             model: "zab",
             given: json!({ "servers": 1 }),
-            article: vec![Line::number("T", None, "ms", "why")],
+            article: vec![FormulaLine::number("T", None, "ms", "why")],
             corrected: vec![
-                Line::number("C", Some(1.25), "ms", ""),
-                Line::number("q", Some(2.0), "servers", ""),
-                Line::text("who", "3", ""),
+                FormulaLine::number("C", Some(1.25), "ms", ""),
+                FormulaLine::number("q", Some(2.0), "servers", ""),
+                FormulaLine::text("who", "3", ""),
             ],
             measured: None,
         };

@@ -4,7 +4,7 @@
 //! proposal is on its disk, and the write commits with the acknowledgement that completes the quorum
 //! (Junqueira, Reed, Serafini: Zab, DSN 2011; ZooKeeper's `Leader`).
 
-use super::sheet::Line;
+use super::sheet::FormulaLine;
 
 /// The modelled ensemble. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
@@ -83,31 +83,31 @@ pub(super) fn article(servers: usize, rtt: f64) -> Option<f64> {
     (servers > 1).then(|| 2.0 * servers as f64 / (servers as f64 - 1.0) * rtt)
 }
 
-pub(super) fn article_lines(ensemble: &Ensemble, rtt: f64) -> Vec<Line> {
+pub(super) fn article_lines(ensemble: &Ensemble, rtt: f64) -> Vec<FormulaLine> {
     let note = "decreases with every added server, ignores the disk, and divides by zero for n = 1";
-    vec![Line::number("T = 2n/(n-1)*R", article(ensemble.servers(), rtt), "ms", note)]
+    vec![FormulaLine::number("T = 2n/(n-1)*R", article(ensemble.servers(), rtt), "ms", note)]
 }
 
-pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<Line> {
+pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<FormulaLine> {
     let (servers, quorum, commit) = (ensemble.servers(), ensemble.quorum(), ensemble.commit());
     let count = |number: usize| Some(number as f64);
     let needed = quorum - 1;
     vec![
-        Line::number("quorum, q = floor(n/2) + 1", count(quorum), "servers", ""),
-        Line::number("tolerated failures, n - q", count(servers - quorum), "servers", ""),
-        Line::number(
+        FormulaLine::number("quorum, q = floor(n/2) + 1", count(quorum), "servers", ""),
+        FormulaLine::number("tolerated failures, n - q", count(servers - quorum), "servers", ""),
+        FormulaLine::number(
             "commit = q-th smallest of F_leader and RTT_i + F_i",
             Some(commit),
             "ms",
             "the leader's fsync runs concurrently with the followers', and counts as one of the q",
         ),
-        Line::number(
+        FormulaLine::number(
             format!("bound = F_leader + k-th fastest RTT_i + F_i, k = q - 1 = {needed}"),
             Some(ensemble.commit_in_turn()),
             "ms",
             "if the leader sent its proposal only after its own fsync",
         ),
-        Line::number(
+        FormulaLine::number(
             format!(
                 "k-th fastest follower, expected = RTT + F*(H({}) - H({}))",
                 servers - 1,
@@ -117,7 +117,7 @@ pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<Line> {
             "ms",
             "if fsync times are exponentially distributed",
         ),
-        Line::number(
+        FormulaLine::number(
             "sequential writes = 1000/commit",
             (commit > 0.0).then(|| 1000.0 / commit),
             "/s",

@@ -2,7 +2,7 @@
 
 use streamkeeper_zk_client::proto::StatPersisted;
 
-use super::sheet::Line;
+use super::sheet::FormulaLine;
 
 /// The largest request that servers accept with the default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
@@ -17,37 +17,41 @@ pub(super) fn sequential(path: &str, number: u32) -> String {
     format!("{path}{number:010}")
 }
 
-pub(super) fn article_lines() -> Vec<Line> {
+pub(super) fn article_lines() -> Vec<FormulaLine> {
     let tuple = "<name, data, ACL, ephemeral, sequence>";
-    vec![Line::text(
+    vec![FormulaLine::text(
         "ZNode",
         tuple,
         "two of the five are not properties of a znode, and its versions are missing",
     )]
 }
 
-pub(super) fn corrected_lines(path: &str, data: usize) -> Vec<Line> {
+pub(super) fn corrected_lines(path: &str, data: usize) -> Vec<FormulaLine> {
     let bytes = snapshot_bytes(path.len(), data);
     vec![
-        Line::text("ZNode", "<path, data, ACL, stat>", ""),
-        Line::text(
+        FormulaLine::text("ZNode", "<path, data, ACL, stat>", ""),
+        FormulaLine::text(
             "stat",
             "<czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, ephemeralOwner, dataLength, numChildren>",
             "the three versions are what conditional writes compare",
         ),
-        Line::text(
+        FormulaLine::text(
             "ephemeral",
             "ephemeralOwner != 0",
             "not a flag, but the session that owns the znode; it cannot have children",
         ),
-        Line::text(
+        FormulaLine::text(
             "sequence",
             sequential(path, 7),
             "a create mode: the name gets a ten-digit suffix, and the znode does not record it",
         ),
-        Line::text("also", "container, TTL", "deleted when empty, or when empty and unmodified for the TTL"),
-        Line::number("bytes in a snapshot = 16 + path + data + 60", Some(bytes as f64), "bytes", ""),
-        Line::number(
+        FormulaLine::text(
+            "also",
+            "container, TTL",
+            "deleted when empty, or when empty and unmodified for the TTL",
+        ),
+        FormulaLine::number("bytes in a snapshot = 16 + path + data + 60", Some(bytes as f64), "bytes", ""),
+        FormulaLine::number(
             "data, at most",
             Some((MAX_REQUEST_BYTES - path.len().min(MAX_REQUEST_BYTES)) as f64),
             "bytes",

@@ -89,14 +89,14 @@ impl Kind {
 }
 
 /// Generates the events of one kind, for a stream with a given number of bids.
-pub(crate) struct Rows {
+pub(crate) struct EventGenerator {
     kind: Kind,
     count: u64,
     events_per_second: u64,
     random: Random,
 }
 
-impl Rows {
+impl EventGenerator {
     pub(crate) fn new(kind: Kind, bids: u64, events_per_second: u64, seed: u64) -> Self {
         let random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
         Self { kind, count: kind.rows(bids), events_per_second, random }
@@ -236,7 +236,7 @@ mod tests {
 
     fn text(kind: Kind) -> String {
         let directory = tempfile::tempdir().expect("temp dir");
-        let bytes = Rows::new(kind, 5000, 10_000, 42).write(directory.path()).expect("writable");
+        let bytes = EventGenerator::new(kind, 5000, 10_000, 42).write(directory.path()).expect("writable");
         let name = format!("{}-0000.csv", kind.name());
         let text = std::fs::read_to_string(directory.path().join(name)).expect("text");
         assert_eq!(text.len() as u64, bytes);

@@ -21,19 +21,19 @@ use crate::cluster::histogram::Histogram;
 
 /// Warm-up time for JIT compilers and caches.
 const WARM_UP: Duration = Duration::from_secs(10);
-const MEASURED: Duration = Duration::from_secs(20);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(20);
 /// Number of rows with which a job's throughput is measured.
-const SPEED_ROWS: u64 = 1_000_000;
+const THROUGHPUT_ROWS: u64 = 1_000_000;
 /// Timeout for the first row, which includes the job's startup, and for the last rows.
-const PATIENCE: Duration = Duration::from_secs(120);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Minimum time between two produce requests.
-const STEP: Duration = Duration::from_millis(1);
-const STEP_ROWS: u64 = 4096;
+const MIN_SEND_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_ROWS_PER_REQUEST: u64 = 4096;
 /// The start of the `due` field, which is appended after a row's other fields.
-const DUE: &[u8] = b",\"due\":";
+const DUE_FIELD: &[u8] = b",\"due\":";
 
 /// A job that copies rows between topics, with the producer and the consumer that measure it.
-pub(super) struct Way<'a> {
+pub(super) struct CopyPipeline<'a> {
     job: Job,
     producer: Producer,
     arriving: Consumer,
@@ -41,7 +41,7 @@ pub(super) struct Way<'a> {
     rows: &'a [Vec<u8>],
 }
 
-impl<'a> Way<'a> {
+impl<'a> CopyPipeline<'a> {
     /// Ready when the job has copied a first row.
     pub(super) fn open(job: Job, (from, to): (&Topic, &Topic), rows: &'a [Vec<u8>]) -> Result<Self, Failure> {
         let arriving = open(to)?;
@@ -54,13 +54,14 @@ impl<'a> Way<'a> {
     /// How many rows a second it carries, if all are due at once.
     pub(super) fn speed(&mut self) -> Result<f64, Failure> {
         let begun = Instant::now();
-        self.load(f64::INFINITY, SPEED_ROWS, |_, _| ())?;
-        Ok(SPEED_ROWS as f64 / begun.elapsed().as_secs_f64())
+        self.load(f64::INFINITY, THROUGHPUT_ROWS, |_, _| ())?;
+        Ok(THROUGHPUT_ROWS as f64 / begun.elapsed().as_secs_f64())
     }
 
     /// By how many microseconds each row is late if so many are due in a second.
     pub(super) fn lateness(&mut self, per_s: f64) -> Result<Histogram, Failure> {
-        let (mut late, total) = (Histogram::default(), ((WARM_UP + MEASURED).as_secs_f64() * per_s) as u64);
+        let (mut late, total) =
+            (Histogram::default(), ((WARM_UP + MEASUREMENT_TIME).as_secs_f64() * per_s) as u64);
         self.load(per_s, total, |due, at| {
             if due >= WARM_UP {
                 late.record(at.saturating_sub(due).as_micros() as u64);
@@ -88,7 +89,7 @@ pub(super) fn some_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
     let (consumer, begun) = (open(topic)?, Instant::now());
     let mut rows = Vec::new();
     while rows.is_empty() {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > ARRIVAL_TIMEOUT {
             return Err(Failure::job(format!("cannot read any rows from topic `{}`", topic.name)));
         }
         next(&consumer, |row, _| rows.push(row.to_vec()))?;
@@ -108,7 +109,7 @@ fn write(
     let (mut written, mut row, mut partition) = (0, Vec::new(), 0);
     while written < total && !stop.load(Ordering::Relaxed) {
         let step = Instant::now();
-        let end = total.min(written + STEP_ROWS).min(due_at(step.duration_since(begun), per_s));
+        let end = total.min(written + MAX_ROWS_PER_REQUEST).min(due_at(step.duration_since(begun), per_s));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         partition = (partition + 1) % producer.partitions();
         for number in written..end {
@@ -117,8 +118,8 @@ fn write(
         }
         producer.send()?;
         // Whoever is behind does not wait.
-        if end - written < STEP_ROWS {
-            thread::sleep(STEP.saturating_sub(step.elapsed()));
+        if end - written < MAX_ROWS_PER_REQUEST {
+            thread::sleep(MIN_SEND_INTERVAL.saturating_sub(step.elapsed()));
         }
         written = end;
     }
@@ -139,7 +140,7 @@ fn due_at(time: Duration, per_s: f64) -> u64 {
 fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
     into.clear();
     into.extend_from_slice(row.strip_suffix(b"}").unwrap_or(row));
-    into.extend_from_slice(DUE);
+    into.extend_from_slice(DUE_FIELD);
     // Into memory it does not fail.
     let _ = write!(into, "{}}}", due.as_micros());
 }
@@ -148,7 +149,7 @@ fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
 fn stamped(row: &[u8]) -> Option<Duration> {
     let digits = row.strip_suffix(b"}")?;
     let start = digits.iter().rposition(|byte| !byte.is_ascii_digit())? + 1;
-    digits[..start].ends_with(DUE).then_some(())?;
+    digits[..start].ends_with(DUE_FIELD).then_some(())?;
     Some(Duration::from_micros(std::str::from_utf8(&digits[start..]).ok()?.parse().ok()?))
 }
 
@@ -164,7 +165,7 @@ fn arrive(
     while arrived < total {
         check_interrupted()?;
         job.check()?;
-        if begun.elapsed() > WARM_UP + MEASURED + PATIENCE {
+        if begun.elapsed() > WARM_UP + MEASUREMENT_TIME + ARRIVAL_TIMEOUT {
             let told = format!("the job cannot keep up: {arrived} of {total} rows have arrived");
             return Err(Failure::job(told));
         }

@@ -14,8 +14,8 @@ use streamkeeper_cli::output::numbers::count;
 use tempfile::TempDir;
 
 use self::engine::Engine;
-use self::events::{Kind, Rows};
-use self::latency::Way;
+use self::events::{EventGenerator, Kind};
+use self::latency::CopyPipeline;
 use self::topic::{Kafka, Topic};
 
 mod engine;
@@ -209,7 +209,7 @@ impl Bench<'_> {
     ) -> Result<(), Failure> {
         let measure = |engine: &Engine| {
             let checkpoints = directory()?;
-            Figures::of(&engine.run(&script(checkpoints.path()))?, rows)
+            QueryUsage::of(&engine.run(&script(checkpoints.path()))?, rows)
         };
         let ours = measure(&self.engine)?;
         let theirs = self.flink.as_ref().map(measure).transpose()?;
@@ -245,7 +245,7 @@ impl Bench<'_> {
         {
             let (from, to, checkpoints) = (kafka.topic("due")?, kafka.topic("late")?, directory()?);
             let job = engine.start(&script(checkpoints.path(), from.read(), &to))?;
-            let mut way = Way::open(job, (&from, &to), &some_rows)?;
+            let mut way = CopyPipeline::open(job, (&from, &to), &some_rows)?;
             let per_s = match self.args.rate {
                 Some(rate) => f64::from(rate),
                 None => way.speed()? / 2.0,
@@ -260,7 +260,7 @@ impl Bench<'_> {
 }
 
 /// The resource usage and throughput of one query.
-struct Figures {
+struct QueryUsage {
     wall_s: f64,
     cpu_s: f64,
     peak_mib: f64,
@@ -268,7 +268,7 @@ struct Figures {
     rate: f64,
 }
 
-impl Figures {
+impl QueryUsage {
     fn of(report: &Value, rows: u64) -> Result<Self, Failure> {
         let number = |key: &str| {
             let value = report.get(key).and_then(Value::as_f64);
@@ -295,7 +295,7 @@ fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
         |e: std::io::Error| Failure::job(format!("cannot generate events in {}: {e}", directory.display()));
     if !marker.exists() {
         eprintln!("Generating {} rows in {}", count(table.rows(args.bids)), directory.display());
-        let bytes = Rows::new(table, args.bids, 10_000, 42).write(&directory).map_err(fail)?;
+        let bytes = EventGenerator::new(table, args.bids, 10_000, 42).write(&directory).map_err(fail)?;
         std::fs::write(&marker, format!("{bytes}\n")).map_err(fail)?;
     }
     directory.canonicalize().map_err(fail)

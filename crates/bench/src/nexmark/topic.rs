@@ -28,8 +28,8 @@ impl Kafka {
 
     /// A new topic with a partition for each subtask.
     pub(super) fn topic(&self, what: &str) -> Result<Topic, Failure> {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        static NEXT_TOPIC_ID: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_TOPIC_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("streamkeeper-bench-{}-{number}-{what}", std::process::id());
         Client::new(self.settings.clone()).create_topic(&name, self.partitions).map_err(Failure::job)?;
         Ok(Topic { name, partitions: self.partitions, settings: self.settings.clone() })

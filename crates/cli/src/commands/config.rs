@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use streamkeeper_cluster::alerts::settings;
-use streamkeeper_cluster::documents::Change;
+use streamkeeper_cluster::documents::DocumentUpdate;
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::config::diff::diff;
 use streamkeeper_coordination::config::document::MAX_BYTES;
@@ -16,7 +16,7 @@ use streamkeeper_coordination::config::{Document, Scope};
 use streamkeeper_text::one_line;
 
 use crate::Failure;
-use crate::commands::cluster::{Documents, Listed, Target};
+use crate::commands::cluster::{ClusterTarget, DocumentListEntry, DocumentStore};
 use crate::output::print;
 use crate::output::screen::tell;
 
@@ -85,14 +85,14 @@ enum ConfigCommand {
         #[arg(long, value_name = "N")]
         expect: Option<u64>,
         #[command(flatten)]
-        note: Note,
+        note: RevisionArgs,
     },
     /// Restore an earlier revision's content and schema as a new revision.
     Rollback {
         scope: Scope,
         revision: u64,
         #[command(flatten)]
-        note: Note,
+        note: RevisionArgs,
     },
     /// Show the differences between two revisions.
     Diff {
@@ -122,7 +122,7 @@ enum ConfigCommand {
 }
 
 #[derive(Args, Debug)]
-struct Note {
+struct RevisionArgs {
     /// The reason for the change.
     #[arg(long, default_value = "", hide_default_value = true)]
     comment: String,
@@ -132,7 +132,7 @@ struct Note {
     author: Option<String>,
 }
 
-impl Note {
+impl RevisionArgs {
     fn author(&self) -> String {
         let user = || std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).ok();
         self.author.clone().or_else(user).unwrap_or_else(|| "unknown".into())
@@ -145,14 +145,15 @@ pub(crate) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         ConfigCommand::Keys { word } => return crate::commands::config_keys::run(word, args.json),
         _ => {}
     }
-    let target = Target { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: args.json };
-    let documents = Documents::open(args.zookeeper.as_deref(), &target)?;
+    let target =
+        ClusterTarget { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: args.json };
+    let documents = DocumentStore::open(args.zookeeper.as_deref(), &target)?;
     let outcome = execute(args, &documents);
     documents.close();
     outcome
 }
 
-fn execute(args: &ConfigArgs, documents: &Documents) -> Result<(), Failure> {
+fn execute(args: &ConfigArgs, documents: &DocumentStore) -> Result<(), Failure> {
     let json = args.json;
     match &args.command {
         ConfigCommand::Get { scope, revision } => get(documents, scope, *revision, json),
@@ -174,13 +175,17 @@ fn execute(args: &ConfigArgs, documents: &Documents) -> Result<(), Failure> {
                 documents,
                 scope,
                 note,
-                Change { data, schema, expected_revision, ..Change::default() },
+                DocumentUpdate { data, schema, expected_revision, ..DocumentUpdate::default() },
                 json,
             )
         }
-        ConfigCommand::Rollback { scope, revision, note } => {
-            write(documents, scope, note, Change { rollback_to: Some(*revision), ..Change::default() }, json)
-        }
+        ConfigCommand::Rollback { scope, revision, note } => write(
+            documents,
+            scope,
+            note,
+            DocumentUpdate { rollback_to: Some(*revision), ..DocumentUpdate::default() },
+            json,
+        ),
         ConfigCommand::Diff { scope, old, new } => show_diff(documents, scope, *old, *new, json),
         ConfigCommand::History { scope, limit } => {
             let lines = documents.history(scope, *limit)?.into_iter().map(|document| match json {
@@ -194,7 +199,7 @@ fn execute(args: &ConfigArgs, documents: &Documents) -> Result<(), Failure> {
     }
 }
 
-fn get(documents: &Documents, scope: &Scope, revision: Option<u64>, json: bool) -> Result<(), Failure> {
+fn get(documents: &DocumentStore, scope: &Scope, revision: Option<u64>, json: bool) -> Result<(), Failure> {
     let document = match revision {
         Some(revision) => documents.revision(scope, revision)?,
         None => in_force(documents, scope)?,
@@ -215,7 +220,7 @@ fn shown_of(scope: &Scope, data: Value) -> Value {
 }
 
 /// The revision in force. Tells of a znode whose content is ignored.
-fn in_force(documents: &Documents, scope: &Scope) -> Result<Document, Failure> {
+fn in_force(documents: &DocumentStore, scope: &Scope) -> Result<Document, Failure> {
     let (document, problem) = documents.in_force(scope)?;
     if let Some(problem) = problem {
         tell(&format!("warning: {scope}: {problem}"));
@@ -224,13 +229,14 @@ fn in_force(documents: &Documents, scope: &Scope) -> Result<Document, Failure> {
 }
 
 fn write(
-    documents: &Documents,
+    documents: &DocumentStore,
     scope: &Scope,
-    note: &Note,
-    change: Change,
+    note: &RevisionArgs,
+    change: DocumentUpdate,
     json: bool,
 ) -> Result<(), Failure> {
-    let change = Change { author: Some(note.author()), comment: Some(note.comment.clone()), ..change };
+    let change =
+        DocumentUpdate { author: Some(note.author()), comment: Some(note.comment.clone()), ..change };
     let (document, warning) = documents.write(scope, change)?;
     if let Some(warning) = warning {
         tell(&format!("warning: {warning}"));
@@ -245,7 +251,7 @@ fn write(
 }
 
 fn show_diff(
-    documents: &Documents,
+    documents: &DocumentStore,
     scope: &Scope,
     old: Option<u64>,
     new: Option<u64>,
@@ -280,9 +286,9 @@ fn show_diff(
     print(&changes.iter().map(|change| format!("{change}\n")).collect::<String>())
 }
 
-fn list(documents: &Documents, json: bool) -> Result<(), Failure> {
+fn list(documents: &DocumentStore, json: bool) -> Result<(), Failure> {
     let mut text = String::new();
-    for Listed { scope, in_force, problem } in documents.list()? {
+    for DocumentListEntry { scope, in_force, problem } in documents.list()? {
         if json {
             let mut shown =
                 in_force.map_or_else(|| json!({"scope": scope.to_string()}), |d| meta(&scope, &d));

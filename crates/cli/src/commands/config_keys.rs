@@ -4,14 +4,14 @@
 use serde_json::json;
 use streamkeeper_cluster::config as cluster;
 use streamkeeper_dataflow::config as dataflow;
-use streamkeeper_files::settings::{KNOWN, Known};
+use streamkeeper_files::settings::{S3_SETTINGS, S3Setting};
 use streamkeeper_keeper::config as keeper;
 
 use crate::Failure;
 use crate::output::print;
 
 /// The human-readable description of one setting.
-struct Row {
+struct SettingRow {
     name: String,
     default: String,
     /// With code in backquotes, and links of the manual.
@@ -19,14 +19,14 @@ struct Row {
 }
 
 /// A group of settings, in the order of the manual.
-struct List {
+struct SettingGroup {
     /// What they are about. Before their table in the manual stands `<!-- settings: NAME -->`.
     name: &'static str,
-    rows: Vec<Row>,
+    rows: Vec<SettingRow>,
 }
 
 /// The settings of `streamkeeper.yaml`.
-fn ours() -> Vec<List> {
+fn ours() -> Vec<SettingGroup> {
     let lists = [
         ("jobs", dataflow::JOBS),
         ("restarts", dataflow::RESTARTS),
@@ -39,24 +39,24 @@ fn ours() -> Vec<List> {
         ("security", cluster::SECURITY),
     ];
     let of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
-    let mut lists: Vec<List> = lists.map(|(name, list)| List { name, rows: of(list) }).into();
-    lists.push(List { name: "s3", rows: KNOWN.iter().map(row_of_s3).collect() });
+    let mut lists: Vec<SettingGroup> = lists.map(|(name, list)| SettingGroup { name, rows: of(list) }).into();
+    lists.push(SettingGroup { name: "s3", rows: S3_SETTINGS.iter().map(row_of_s3).collect() });
     lists
 }
 
 /// Those of `zoo.cfg`.
-fn of_keeper() -> Vec<List> {
-    let row = |key: &keeper::Declared| Row {
+fn of_keeper() -> Vec<SettingGroup> {
+    let row = |key: &keeper::KeyDeclaration| SettingRow {
         name: key.name.to_owned(),
         default: key.default(),
         help: key.help.to_owned(),
     };
     let lists = keeper::DECLARED.iter();
-    lists.map(|(name, list)| List { name, rows: list.iter().map(row).collect() }).collect()
+    lists.map(|(name, list)| SettingGroup { name, rows: list.iter().map(row).collect() }).collect()
 }
 
 /// `None`: it changes nothing.
-fn row(setting: &dataflow::Setting) -> Option<Row> {
+fn row(setting: &dataflow::Setting) -> Option<SettingRow> {
     let values = match setting.kind {
         dataflow::Kind::Ignored => return None,
         dataflow::Kind::OneOf([only]) => format!("only `{only}`"),
@@ -71,15 +71,19 @@ fn row(setting: &dataflow::Setting) -> Option<Row> {
     let older: Vec<String> = setting.older.iter().map(|name| format!("`{name}`")).collect();
     let older = if older.is_empty() { String::new() } else { format!("also as {}", older.join(", ")) };
     let parts = [values.as_str(), setting.help, older.as_str()].into_iter().filter(|part| !part.is_empty());
-    Some(Row {
+    Some(SettingRow {
         name: setting.name.to_owned(),
         default: if setting.default.is_empty() { setting.otherwise } else { setting.default }.to_owned(),
         help: parts.collect::<Vec<_>>().join("; "),
     })
 }
 
-fn row_of_s3(known: &Known) -> Row {
-    Row { name: format!("s3.{}", known.name), default: known.default.to_owned(), help: known.help.to_owned() }
+fn row_of_s3(known: &S3Setting) -> SettingRow {
+    SettingRow {
+        name: format!("s3.{}", known.name),
+        default: known.default.to_owned(),
+        help: known.help.to_owned(),
+    }
 }
 
 /// A sentence of the manual without its links.
@@ -97,7 +101,7 @@ fn plain(help: &str) -> String {
 
 /// What `streamkeeper sql --help` says of a few settings, a line each.
 pub(crate) fn often_needed() -> String {
-    const NAMES: [&str; 6] = [
+    const COMMON_KEYS: [&str; 6] = [
         "parallelism.default",
         "execution.checkpointing.interval",
         "execution.checkpointing.dir",
@@ -105,8 +109,8 @@ pub(crate) fn often_needed() -> String {
         "table.local-time-zone",
         "high-availability.zookeeper.quorum",
     ];
-    let rows = ours().into_iter().flat_map(|list| list.rows).filter(|row| NAMES.contains(&&*row.name));
-    let line = |row: Row| {
+    let rows = ours().into_iter().flat_map(|list| list.rows).filter(|row| COMMON_KEYS.contains(&&*row.name));
+    let line = |row: SettingRow| {
         let help = plain(&row.help).replace(". ", "; ").replace(": ", "; ");
         let begin = help.split("; ").next().unwrap_or_default();
         let default = if row.default.len() < 20 { format!(" ({})", row.default) } else { String::new() };
@@ -121,12 +125,12 @@ pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
     let mut text = String::new();
     let lists = ours().into_iter().map(|list| ("streamkeeper.yaml", list));
     for (file, list) in lists.chain(of_keeper().into_iter().map(|list| ("zoo.cfg", list))) {
-        let is_meant = |row: &Row| format!("{} {}", row.name, row.help).to_lowercase().contains(&word);
-        let found: Vec<Row> = list.rows.into_iter().filter(is_meant).collect();
+        let is_meant = |row: &SettingRow| format!("{} {}", row.name, row.help).to_lowercase().contains(&word);
+        let found: Vec<SettingRow> = list.rows.into_iter().filter(is_meant).collect();
         if !found.is_empty() && !json {
             text += &format!("{}# {file}: {}\n", if text.is_empty() { "" } else { "\n" }, list.name);
         }
-        for Row { name, default, help } in found {
+        for SettingRow { name, default, help } in found {
             let (default, help) = (plain(&default), plain(&help));
             text += &match json {
                 true => json!({"file": file, "key": name, "default": default, "help": help}).to_string(),
@@ -154,9 +158,9 @@ mod tests {
     const BEGIN: &str = "<!-- settings: ";
     const END: &str = "<!-- end of settings -->";
 
-    fn table(rows: &[Row]) -> String {
+    fn table(rows: &[SettingRow]) -> String {
         let mut table = "| key | default | |\n|---|---|---|\n".to_owned();
-        for Row { name, default, help } in rows {
+        for SettingRow { name, default, help } in rows {
             let _ = writeln!(table, "| `{name}` | {default} | {help} |");
         }
         table
@@ -166,11 +170,11 @@ mod tests {
     fn idle() -> String {
         let mut table =
             "| key | what it does in Apache ZooKeeper, and what is here |\n|---|---|\n".to_owned();
-        for (keys, effect) in keeper::IDLE {
+        for (keys, effect) in keeper::IGNORED_KEYS {
             let keys: Vec<String> = keys.iter().map(|key| format!("`{key}`")).collect();
             let _ = writeln!(table, "| {} | {effect} |", keys.join(", "));
         }
-        for (key, here, effect) in keeper::FIXED {
+        for (key, here, effect) in keeper::FIXED_FLAGS {
             let _ = writeln!(table, "| `{key}={}` | {effect} |", !here);
         }
         table

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::graph::{Chained, JobGraph, Vertex};
+use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress, open};
 use streamkeeper_sql::session::PlannedJob;
@@ -19,19 +19,19 @@ use tempfile::TempDir;
 use crate::Failure;
 use crate::commands::sql::{remove_checkpoints, start};
 use crate::output::numbers::{count, size};
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 
 /// How long an unbounded query runs.
-pub(crate) const ENOUGH: Duration = Duration::from_secs(10);
+pub(crate) const UNBOUNDED_RUN_TIME: Duration = Duration::from_secs(10);
 
 /// Timeout of the final measurement of state size.
-const PATIENCE: Duration = Duration::from_secs(2);
+const STATE_SIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const SAVEPOINT: &str = "state";
 
 /// The measurements of one operator.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Operator {
+pub(crate) struct OperatorProfile {
     pub(crate) does: String,
     pub(crate) rows_in: i64,
     pub(crate) rows_out: i64,
@@ -42,11 +42,11 @@ pub(crate) struct Operator {
 
 /// The measurements of one operator chain.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Task {
+pub(crate) struct TaskProfile {
     pub(crate) subtasks: usize,
     /// The tasks that it reads, and by which exchange.
     pub(crate) reads: Vec<(usize, String)>,
-    pub(crate) operators: Vec<Operator>,
+    pub(crate) operators: Vec<OperatorProfile>,
 }
 
 /// Runs the job in this process.
@@ -63,9 +63,9 @@ pub(crate) fn here(
     let graph = job.graph.clone();
     let is_endless = graph.vertices.iter().any(|vertex| vertex.unbounded);
     let (_, job) = start(job, &config, None, true)?;
-    let (began, mut states) = (Instant::now(), States::default());
-    let is_over = || is_interrupted() || (is_endless && began.elapsed() >= ENOUGH);
-    let waiting = Waiting::for_what("Running", quiet);
+    let (began, mut states) = (Instant::now(), StateSizes::default());
+    let is_over = || is_interrupted() || (is_endless && began.elapsed() >= UNBOUNDED_RUN_TIME);
+    let waiting = WaitIndicator::for_what("Running", quiet);
     // State is looked at more and more seldom, so that it takes no time.
     let mut next = Duration::from_secs(1);
     while !job.is_done() && !is_over() {
@@ -78,7 +78,7 @@ pub(crate) fn here(
     }
     let (took, mut tasks) = (began.elapsed(), tasks(&graph, &job));
     states.ask(&job);
-    states.look(&graph, PATIENCE);
+    states.look(&graph, STATE_SIZE_TIMEOUT);
     drop(waiting);
     states.put_into(&mut tasks);
     let checkpoints = job.checkpoints().map(Path::to_path_buf);
@@ -92,14 +92,14 @@ pub(crate) fn here(
 
 /// Measures the operators' state size with savepoints that are deleted immediately.
 #[derive(Default)]
-struct States {
+struct StateSizes {
     /// The savepoint that is being taken, and what becomes of it.
     asked: Option<(TempDir, Receiver<Result<CheckpointId, String>>)>,
     /// Bytes, by vertex and operator; empty before the first.
     bytes: Vec<Vec<u64>>,
 }
 
-impl States {
+impl StateSizes {
     /// Begins a savepoint, unless one is being taken.
     fn ask(&mut self, job: &JobHandle) {
         if self.asked.is_some() || job.is_done() {
@@ -132,7 +132,7 @@ impl States {
         self.asked = None;
     }
 
-    fn put_into(&self, tasks: &mut [Task]) {
+    fn put_into(&self, tasks: &mut [TaskProfile]) {
         for (task, bytes) in tasks.iter_mut().zip(&self.bytes) {
             for (operator, bytes) in task.operators.iter_mut().zip(bytes) {
                 operator.state = Some(*bytes);
@@ -141,12 +141,14 @@ impl States {
     }
 }
 
-fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<Task> {
+fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<TaskProfile> {
     let task = |(vertex, progress): (&Vertex, VertexProgress)| {
-        let operator = |(at, chained): (usize, &Chained)| {
+        let operator = |(at, chained): (usize, &ChainedOperator)| {
             let does = graph.descriptions.get(&chained.uid).map(|does| hidden(does).into_owned());
-            let mut operator =
-                Operator { does: does.unwrap_or_else(|| chained.name.clone()), ..Operator::default() };
+            let mut operator = OperatorProfile {
+                does: does.unwrap_or_else(|| chained.name.clone()),
+                ..OperatorProfile::default()
+            };
             for used in progress.subtasks.iter().filter_map(|metrics| metrics.operators().get(at).copied()) {
                 operator.rows_in += used.rows_in;
                 operator.rows_out += used.rows_out;
@@ -154,7 +156,7 @@ fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<Task> {
             }
             operator
         };
-        Task {
+        TaskProfile {
             subtasks: vertex.parallelism,
             reads: vertex.inputs().iter().map(|edge| (edge.from, edge.exchange.to_owned())).collect(),
             operators: vertex.chain.iter().enumerate().map(operator).collect(),
@@ -164,7 +166,7 @@ fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<Task> {
 }
 
 /// What people see of it.
-pub(crate) fn shown(tasks: &[Task], took: Duration, has_ended: bool) -> String {
+pub(crate) fn shown(tasks: &[TaskProfile], took: Duration, has_ended: bool) -> String {
     let ended = if has_ended { "The query finished" } else { "The query was stopped" };
     let mut out =
         format!("== Analysis ==\n{ended} after {:.1} s. Nothing was written.\n", took.as_secs_f64());

@@ -24,7 +24,7 @@ use crate::commands::session_file::SessionFile;
 use crate::commands::{explain_analyze, session_file};
 use crate::configuration::{load_configuration, set};
 use crate::output::progress::Totals;
-use crate::output::results::file::Place;
+use crate::output::results::file::OutputFile;
 use crate::output::results::{Format, Results, Settings, file as result_file, listed, terminal};
 use crate::output::screen::tell;
 use crate::output::{print, print_as_arrow, progress};
@@ -354,7 +354,7 @@ fn run_job(
         let out = match output {
             Some((path, _)) => {
                 let failed = |e| Failure::usage(format!("cannot write {}: {e}", path.display()));
-                let (created, out) = Place::create(path, !query.bounded).map_err(failed)?;
+                let (created, out) = OutputFile::create(path, !query.bounded).map_err(failed)?;
                 place = Some(created);
                 out
             }
@@ -403,7 +403,7 @@ fn run_job(
         Ok(_) if is_over => {
             results.finish().map_err(Failure::job)?;
             place
-                .map_or(Ok(()), Place::keep)
+                .map_or(Ok(()), OutputFile::keep)
                 .map_err(|e| Failure::job(format!("cannot write the result: {e}")))
         }
         Ok(status) => Err(Failure::job(format!("job {name} ended as {status:?}"))),

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use streamkeeper_cluster::access::Role;
-use streamkeeper_cluster::access::password::Hashed;
-use streamkeeper_cluster::access::users::{Proof, Users};
+use streamkeeper_cluster::access::password::PasswordHash;
+use streamkeeper_cluster::access::users::{UserCredential, Users};
 use streamkeeper_files::private;
 
 use crate::Failure;
@@ -15,7 +15,7 @@ use crate::commands::cluster::configuration;
 use crate::output::print;
 
 /// The configuration key of the users file.
-const FILE: &str = "security.rest.users";
+const USERS_FILE_KEY: &str = "security.rest.users";
 
 /// What `streamkeeper user` is asked to do.
 #[derive(Args, Debug)]
@@ -49,24 +49,24 @@ enum Command {
         #[arg(long)]
         certificate: bool,
         #[command(flatten)]
-        place: Place,
+        place: UsersFileArgs,
     },
     /// Remove a user.
     Remove {
         /// The user name.
         name: String,
         #[command(flatten)]
-        place: Place,
+        place: UsersFileArgs,
     },
     /// List users and their roles.
     List {
         #[command(flatten)]
-        place: Place,
+        place: UsersFileArgs,
     },
 }
 
 #[derive(Args, Debug)]
-struct Place {
+struct UsersFileArgs {
     /// The users file [default: security.rest.users].
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -75,14 +75,16 @@ struct Place {
     set: Vec<String>,
 }
 
-impl Place {
+impl UsersFileArgs {
     fn path(&self) -> Result<PathBuf, Failure> {
         if let Some(file) = &self.file {
             return Ok(file.clone());
         }
         let config = configuration(&self.set)?;
-        let named = config.get(FILE).map(PathBuf::from);
-        named.ok_or_else(|| Failure::usage(format!("no users file is configured: use --file, or set {FILE}")))
+        let named = config.get(USERS_FILE_KEY).map(PathBuf::from);
+        named.ok_or_else(|| {
+            Failure::usage(format!("no users file is configured: use --file, or set {USERS_FILE_KEY}"))
+        })
     }
 }
 
@@ -94,10 +96,10 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
             // A file that is broken is told before anybody types a password.
             read(&path, true)?;
             let proof = match certificate {
-                true => Proof::Certificate,
+                true => UserCredential::Certificate,
                 false => {
-                    let hashed = Hashed::new(&password(name)?);
-                    Proof::Password(hashed.map_err(Failure::job)?)
+                    let hashed = PasswordHash::new(&password(name)?);
+                    UserCredential::Password(hashed.map_err(Failure::job)?)
                 }
             };
             change(&path, true, |users| users.set(name, *role, proof).map_err(Failure::usage))?;
@@ -113,8 +115,8 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
         }
         Command::List { place } => {
             let users = read(&place.path()?, false)?;
-            let line = |(name, role, proof): (&str, Role, &Proof)| {
-                let by = if *proof == Proof::Certificate { "certificate" } else { "password" };
+            let line = |(name, role, proof): (&str, Role, &UserCredential)| {
+                let by = if *proof == UserCredential::Certificate { "certificate" } else { "password" };
                 format!("{:10}  {by:11}  {name}\n", role.name())
             };
             print(&users.iter().map(line).collect::<String>())

@@ -8,14 +8,14 @@ use super::facts::{AlertFacts, Facts};
 use super::finding::{Finding, Severity};
 
 /// The rules whose conditions `doctor` also checks itself, in more detail.
-const OWN: [Rule; 6] =
+const CHECKED_DIRECTLY: [Rule; 6] =
     [NO_LEADER, NO_STANDBY, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES];
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let Some(alerts) = facts.cluster.as_ref().ok().and_then(|cluster| cluster.alerts.as_ref()) else {
         return Vec::new();
     };
-    let found = alerts.iter().filter(|alert| !OWN.iter().any(|own| own.name == alert.rule));
+    let found = alerts.iter().filter(|alert| !CHECKED_DIRECTLY.iter().any(|own| own.name == alert.rule));
     let finding = |alert: &AlertFacts| Finding {
         severity: if alert.is_error { Severity::Error } else { Severity::Warn },
         check: rule(&alert.rule).map_or("alert", |rule| rule.name),

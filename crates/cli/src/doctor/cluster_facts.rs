@@ -12,24 +12,24 @@ use streamkeeper_net::blocking::Method;
 use super::facts::{AlertFacts, ClusterFacts, Facts};
 use super::processes::S3;
 use crate::Failure;
-use crate::rest_client::Rest;
+use crate::rest_client::RestClient;
 
 /// Timeout of a request to a JobManager.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum size of a response.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Maximum number of JobManagers that are queried.
-const MAX_ASKED: usize = 32;
+const MAX_JOB_MANAGERS: usize = 32;
 
 /// How JobManagers are asked.
-pub(super) fn way(config: &Config) -> Result<Rest, Failure> {
-    Rest::new(config, PATIENCE, MAX_ANSWER_BYTES, None)
+pub(super) fn way(config: &Config) -> Result<RestClient, Failure> {
+    RestClient::new(config, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES, None)
 }
 
 /// A path's answer, and the time of its `Date` in milliseconds since 1970.
-fn get(rest: &Rest, address: &str, path: &str) -> Result<(Value, Option<i64>), String> {
+fn get(rest: &RestClient, address: &str, path: &str) -> Result<(Value, Option<i64>), String> {
     let answer = rest.ask(address, &Method::GET, path, None).map_err(|e| e.reason.to_string())?;
     let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| chrono::DateTime::parse_from_rfc2822(date).ok());
@@ -44,7 +44,7 @@ fn get(rest: &Rest, address: &str, path: &str) -> Result<(Value, Option<i64>), S
 }
 
 /// What the cluster of a JobManager says.
-pub(super) fn cluster(rest: &Rest, address: &str) -> Result<ClusterFacts, String> {
+pub(super) fn cluster(rest: &RestClient, address: &str) -> Result<ClusterFacts, String> {
     let told = |path| {
         get(rest, address, path).map(|(value, _)| value).map_err(|error| format!("{address}: {error}"))
     };
@@ -95,8 +95,9 @@ fn alerts(told: &Value) -> Option<Vec<AlertFacts>> {
 }
 
 /// Asks each JobManager for its version and its time.
-pub(super) fn job_managers(rest: &Rest, facts: &mut Facts) {
-    for manager in facts.job_managers.iter_mut().take(MAX_ASKED).filter(|m| !m.rest_address.is_empty()) {
+pub(super) fn job_managers(rest: &RestClient, facts: &mut Facts) {
+    for manager in facts.job_managers.iter_mut().take(MAX_JOB_MANAGERS).filter(|m| !m.rest_address.is_empty())
+    {
         let now = chrono::Utc::now().timestamp_millis();
         match get(rest, &manager.rest_address, "/v1/streamkeeper/leader") {
             Ok((value, date)) => {

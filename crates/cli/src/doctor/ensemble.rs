@@ -9,7 +9,7 @@ use super::finding::Finding;
 
 /// The tolerated lag, in transactions. This many may be committed while the servers are queried one after
 /// another.
-const MUCH_LAG: i64 = 1_000;
+const MAX_LAG: i64 = 1_000;
 
 /// The response of a server that has no leader.
 const NOT_SERVING: &str = "not currently serving requests";
@@ -118,7 +118,7 @@ fn lag(members: &[&ServerFacts]) -> Option<Finding> {
     };
     let (address, most) =
         of.iter().map(|(address, zxid)| (*address, behind(*zxid))).max_by_key(|(_, lag)| *lag)?;
-    Some(if most > MUCH_LAG {
+    Some(if most > MAX_LAG {
         let seen = format!("{address} is {most} transactions behind");
         let why = "its clients read stale data, and if another server fails, writes wait for it";
         Finding::warn("lag", seen, why, "check its disk (fsync), network and memory")
@@ -129,7 +129,7 @@ fn lag(members: &[&ServerFacts]) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::Member;
+    use super::super::facts::EnsembleMember;
     use super::super::finding::Severity;
     use super::*;
 
@@ -145,7 +145,7 @@ mod tests {
         let members = [("a:1", "follower"), ("b:1", "leader"), ("c:1", "follower")];
         Facts {
             servers: members.map(|(address, mode)| member(address, mode, 0x2_0000_1000)).into(),
-            ensemble: ["1", "2", "3"].map(|id| Member { id: id.into(), observer: false }).into(),
+            ensemble: ["1", "2", "3"].map(|id| EnsembleMember { id: id.into(), observer: false }).into(),
             ..Facts::new("1")
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use streamkeeper_connectors::slots::Unread;
+use streamkeeper_connectors::slots::OrphanedSlot;
 
 /// All collected facts.
 #[derive(Debug)]
@@ -12,7 +12,7 @@ pub(super) struct Facts {
     pub(super) version: String,
     pub(super) servers: Vec<ServerFacts>,
     /// What `/zookeeper/config` names, without ports; empty: a server by itself, or it cannot be read.
-    pub(super) ensemble: Vec<Member>,
+    pub(super) ensemble: Vec<EnsembleMember>,
     /// A session at any of them, or why there is none.
     pub(super) session: Option<Result<SessionFacts, String>>,
     pub(super) znodes: ZnodeFacts,
@@ -50,14 +50,14 @@ pub(super) struct SlotFacts {
     /// How many databases were asked.
     pub(super) databases: usize,
     /// Those that nobody reads.
-    pub(super) unread: Vec<Unread>,
+    pub(super) unread: Vec<OrphanedSlot>,
     /// Why databases do not tell.
     pub(super) problems: Vec<String>,
 }
 
 /// A server in an ensemble's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct EnsembleMember {
     pub(super) id: String,
     pub(super) observer: bool,
 }

@@ -14,13 +14,13 @@ use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
 
 /// The result of one checklist item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum CheckStatus {
     Ok,
     NotOk,
     Unknown,
 }
 
-impl State {
+impl CheckStatus {
     fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -32,8 +32,8 @@ impl State {
 
 /// One item of the hardening checklist.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Item {
-    state: State,
+pub(super) struct ChecklistItem {
+    state: CheckStatus,
     /// As the manual has it.
     check: &'static str,
     seen: String,
@@ -41,40 +41,44 @@ pub(super) struct Item {
     change: String,
 }
 
-fn ok(check: &'static str, seen: impl Into<String>) -> Item {
-    Item { state: State::Ok, check, seen: seen.into(), change: String::new() }
+fn ok(check: &'static str, seen: impl Into<String>) -> ChecklistItem {
+    ChecklistItem { state: CheckStatus::Ok, check, seen: seen.into(), change: String::new() }
 }
 
-fn not_ok(check: &'static str, seen: impl Into<String>, change: &str) -> Item {
-    Item { state: State::NotOk, check, seen: seen.into(), change: change.to_owned() }
+fn not_ok(check: &'static str, seen: impl Into<String>, change: &str) -> ChecklistItem {
+    ChecklistItem { state: CheckStatus::NotOk, check, seen: seen.into(), change: change.to_owned() }
 }
 
-fn unknown(check: &'static str, seen: impl Into<String>, change: &str) -> Item {
-    Item { state: State::Unknown, ..not_ok(check, seen, change) }
+fn unknown(check: &'static str, seen: impl Into<String>, change: &str) -> ChecklistItem {
+    ChecklistItem { state: CheckStatus::Unknown, ..not_ok(check, seen, change) }
 }
 
-const LOGIN: &str =
+const LOGIN_REMEDY: &str =
     "set security.rest.users to a file that `streamkeeper user add` writes, or set security.rest.oidc.*";
-const REST_TLS: &str = "set security.ssl.rest.enabled, with security.ssl.rest.cert and .key";
-const INTERNAL_TLS: &str =
+const REST_TLS_REMEDY: &str = "set security.ssl.rest.enabled, with security.ssl.rest.cert and .key";
+const INTERNAL_TLS_REMEDY: &str =
     "set security.ssl.internal.enabled, with security.ssl.internal.cert, .key and .ca, on all hosts";
-const ZNODES: &str = "`standalone` with users protects its znodes at its next start; with --hosts, set \
+const ZNODES_REMEDY: &str = "`standalone` with users protects its znodes at its next start; with --hosts, set \
  security.hosts.secret; for other clusters, set high-availability.zookeeper.client.digest and .acl: \
  creator";
-const PORTS: &str = "use a firewall that lets only the cluster's hosts reach ZooKeeper's client port (2181) and its \
+const PORTS_REMEDY: &str = "use a firewall that lets only the cluster's hosts reach ZooKeeper's client port (2181) and its \
  quorum and election ports (2888, 3888)";
-const PASSWORDS: &str = "set STREAMKEEPER_SECRET_KEY_FILE for all JobManagers and TaskManagers, or security.hosts.secret; \
+const PASSWORDS_REMEDY: &str = "set STREAMKEEPER_SECRET_KEY_FILE for all JobManagers and TaskManagers, or security.hosts.secret; \
  then create the tables and submit the jobs again";
-const FILES: &str = "chmod 700, and UMask=0077 for the service";
-const AUDIT: &str = "set env.log.dir, or security.rest.audit-log: PATH";
+const FILES_REMEDY: &str = "chmod 700, and UMask=0077 for the service";
+const AUDIT_REMEDY: &str = "set env.log.dir, or security.rest.audit-log: PATH";
 
 /// The list, in the manual's order.
-pub(super) fn go_through(facts: &Facts) -> Vec<Item> {
+pub(super) fn go_through(facts: &Facts) -> Vec<ChecklistItem> {
     let mut items = match &facts.cluster {
         Ok(cluster) => of_cluster(cluster, facts),
         Err(reason) => {
-            let checks =
-                [("login", LOGIN), ("rest", REST_TLS), ("processes", INTERNAL_TLS), ("audit", AUDIT)];
+            let checks = [
+                ("login", LOGIN_REMEDY),
+                ("rest", REST_TLS_REMEDY),
+                ("processes", INTERNAL_TLS_REMEDY),
+                ("audit", AUDIT_REMEDY),
+            ];
             let seen = format!("the JobManager's configuration is unknown: {reason}");
             checks.map(|(check, change)| unknown(check, seen.as_str(), change)).into()
         }
@@ -86,7 +90,7 @@ pub(super) fn go_through(facts: &Facts) -> Vec<Item> {
     items
 }
 
-fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<Item> {
+fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<ChecklistItem> {
     let get = |key: &str| cluster.configuration.get(key).map(String::as_str);
     let is_true = |key| get(key).is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let is_local =
@@ -107,13 +111,15 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<Item> {
                 "login",
                 "anyone who can reach the REST API can run jobs with the privileges of the cluster's \
                  processes",
-                LOGIN,
+                LOGIN_REMEDY,
             ),
         },
         match (rest_tls, is_local("rest.bind-address")) {
             (true, _) => ok("rest", "the REST API uses TLS"),
             (false, true) => ok("rest", "the REST API is reachable from localhost only"),
-            (false, false) => not_ok("rest", "REST API passwords cross the network unencrypted", REST_TLS),
+            (false, false) => {
+                not_ok("rest", "REST API passwords cross the network unencrypted", REST_TLS_REMEDY)
+            }
         },
         match (is_true("security.ssl.internal.enabled"), is_local("jobmanager.bind-host") && local_workers) {
             (true, _) => ok("processes", "JobManagers and TaskManagers use mutual TLS"),
@@ -123,24 +129,26 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<Item> {
             (false, false) => not_ok(
                 "processes",
                 "anyone who can reach the JobManager and TaskManager ports can join the cluster",
-                INTERNAL_TLS,
+                INTERNAL_TLS_REMEDY,
             ),
         },
         match (has_login, audit) {
             (true, true) => ok("audit", "changes are in the audit log, with their users"),
-            (false, true) => not_ok("audit", "without authentication, the audit log records no users", LOGIN),
-            (_, false) => not_ok("audit", "there is no audit log", AUDIT),
+            (false, true) => {
+                not_ok("audit", "without authentication, the audit log records no users", LOGIN_REMEDY)
+            }
+            (_, false) => not_ok("audit", "there is no audit log", AUDIT_REMEDY),
         },
     ]
 }
 
-fn znodes(facts: &Facts) -> Item {
+fn znodes(facts: &Facts) -> ChecklistItem {
     let znodes = &facts.znodes;
     match (znodes.open.as_slice(), &facts.session) {
         ([first, ..], _) => not_ok(
             "znodes",
             format!("anyone can write to {} znodes, such as {first}", znodes.open.len()),
-            ZNODES,
+            ZNODES_REMEDY,
         ),
         ([], Some(Ok(_))) if znodes.there => {
             ok("znodes", "the cluster's znodes are restricted to the cluster")
@@ -148,15 +156,15 @@ fn znodes(facts: &Facts) -> Item {
         _ if !znodes.refused.is_empty() => {
             ok("znodes", "unauthenticated clients cannot read the cluster's znodes")
         }
-        _ => unknown("znodes", "ZooKeeper, or the cluster's znodes, could not be found", ZNODES),
+        _ => unknown("znodes", "ZooKeeper, or the cluster's znodes, could not be found", ZNODES_REMEDY),
     }
 }
 
-fn keepers(facts: &Facts) -> Item {
+fn keepers(facts: &Facts) -> ChecklistItem {
     let has = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
     let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
     match facts.servers.as_slice() {
-        [] => unknown("keepers", "no ZooKeeper server is known", PORTS),
+        [] => unknown("keepers", "no ZooKeeper server is known", PORTS_REMEDY),
         servers if servers.iter().all(|server| is_local(&server.address)) && facts.ensemble.len() < 2 => {
             ok("keepers", "ZooKeeper is used on localhost")
         }
@@ -165,7 +173,7 @@ fn keepers(facts: &Facts) -> Item {
         {
             ok("keepers", "only hosts with the shared secret can join the ensemble")
         }
-        _ => unknown("keepers", "cannot determine from here who can reach ZooKeeper's ports", PORTS),
+        _ => unknown("keepers", "cannot determine from here who can reach ZooKeeper's ports", PORTS_REMEDY),
     }
 }
 
@@ -176,26 +184,26 @@ fn is_of_hosts(facts: &Facts, server: &ServerFacts) -> bool {
         && facts.job_managers.iter().any(is_beside)
 }
 
-fn passwords(facts: &Facts) -> Item {
+fn passwords(facts: &Facts) -> ChecklistItem {
     let plain = facts.statements.iter().filter(|statement| has_plain_passwords(statement)).count();
     let managers = facts.job_managers.iter().map(|manager| &manager.warning);
     let mut told = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
     match plain {
         0 if told.any(|told| told.contains(NO_SECRET_KEY)) => {
-            not_ok("passwords", "the processes have no key to encrypt passwords in SQL", PASSWORDS)
+            not_ok("passwords", "the processes have no key to encrypt passwords in SQL", PASSWORDS_REMEDY)
         }
         0 if facts.znodes.there => ok("passwords", "ZooKeeper holds no plaintext passwords in SQL"),
-        0 => unknown("passwords", "no statements were found", PASSWORDS),
+        0 => unknown("passwords", "no statements were found", PASSWORDS_REMEDY),
         plain => not_ok(
             "passwords",
             format!("{plain} statements in ZooKeeper have plaintext passwords"),
-            PASSWORDS,
+            PASSWORDS_REMEDY,
         ),
     }
 }
 
-fn files(facts: &Facts) -> Item {
-    const KEYS: [&str; 4] = [
+fn files(facts: &Facts) -> ChecklistItem {
+    const DIRECTORY_KEYS: [&str; 4] = [
         "execution.checkpointing.dir",
         "execution.checkpointing.savepoint-dir",
         "high-availability.storageDir",
@@ -204,7 +212,7 @@ fn files(facts: &Facts) -> Item {
     let configured = facts
         .cluster
         .iter()
-        .flat_map(|cluster| KEYS.iter().filter_map(|key| cluster.configuration.get(*key)));
+        .flat_map(|cluster| DIRECTORY_KEYS.iter().filter_map(|key| cluster.configuration.get(*key)));
     let local = configured
         .map(|path| without_scheme(path))
         .filter(|path| !is_remote(path) && Path::new(path).is_dir());
@@ -213,26 +221,28 @@ fn files(facts: &Facts) -> Item {
         facts.task_managers.iter().filter_map(|worker| worker.warning.as_ref()).flat_map(|told| told.lines());
     match told.filter(|told| told.contains("chmod 700")).chain(open).next() {
         Some(open) if open.starts_with('/') => {
-            not_ok("files", format!("other users of this machine can read {open}"), FILES)
+            not_ok("files", format!("other users of this machine can read {open}"), FILES_REMEDY)
         }
-        Some(told) => not_ok("files", told, FILES),
+        Some(told) => not_ok("files", told, FILES_REMEDY),
         None if !facts.task_managers.is_empty() || !closed.is_empty() => {
             ok("files", "no TaskManager has data that other users can read")
         }
-        None => {
-            unknown("files", "no TaskManager was found, and the directories are not on this machine", FILES)
-        }
+        None => unknown(
+            "files",
+            "no TaskManager was found, and the directories are not on this machine",
+            FILES_REMEDY,
+        ),
     }
 }
 
 /// How many lines are not as they should be.
-pub(super) fn wrong(items: &[Item]) -> usize {
-    items.iter().filter(|item| item.state == State::NotOk).count()
+pub(super) fn wrong(items: &[ChecklistItem]) -> usize {
+    items.iter().filter(|item| item.state == CheckStatus::NotOk).count()
 }
 
 /// For people.
-pub(super) fn as_text(items: &[Item]) -> String {
-    let line = |item: &Item| {
+pub(super) fn as_text(items: &[ChecklistItem]) -> String {
+    let line = |item: &ChecklistItem| {
         let change = if item.change.is_empty() {
             String::new()
         } else {
@@ -244,8 +254,8 @@ pub(super) fn as_text(items: &[Item]) -> String {
 }
 
 /// For scripts.
-pub(super) fn as_json(items: &[Item]) -> String {
-    let of = |item: &Item| json!({ "state": item.state.name(), "check": item.check, "seen": item.seen, "change": item.change });
+pub(super) fn as_json(items: &[ChecklistItem]) -> String {
+    let of = |item: &ChecklistItem| json!({ "state": item.state.name(), "check": item.check, "seen": item.seen, "change": item.change });
     format!("{}\n", json!({ "security": items.iter().map(of).collect::<Vec<_>>() }))
 }
 
@@ -257,10 +267,13 @@ mod tests {
     const CHECKS: [&str; 8] =
         ["login", "rest", "processes", "znodes", "keepers", "passwords", "files", "audit"];
 
-    fn states(facts: &Facts) -> Vec<State> {
+    fn states(facts: &Facts) -> Vec<CheckStatus> {
         let items = go_through(facts);
         assert_eq!(items.iter().map(|item| item.check).collect::<Vec<_>>(), CHECKS);
-        assert!(items.iter().all(|item| (item.state == State::Ok) == item.change.is_empty()), "{items:?}");
+        assert!(
+            items.iter().all(|item| (item.state == CheckStatus::Ok) == item.change.is_empty()),
+            "{items:?}"
+        );
         items.into_iter().map(|item| item.state).collect()
     }
 
@@ -286,7 +299,7 @@ mod tests {
 
     #[test]
     fn an_open_cluster_is_told_everything_and_a_closed_one_nothing() {
-        use State::{NotOk, Ok as Fine, Unknown};
+        use CheckStatus::{NotOk, Ok as Fine, Unknown};
         let mut open = facts(&[("rest.bind-address", "0.0.0.0"), ("jobmanager.bind-host", "0.0.0.0")]);
         open.statements = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];
         assert_eq!(states(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);

@@ -8,13 +8,13 @@ use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host}
 use super::finding::Finding;
 
 /// A larger clock skew makes logs and events misleading. JobManagers report their time in whole seconds.
-const CLOCK_MS: i64 = 2_000;
+const MAX_CLOCK_SKEW_MS: i64 = 2_000;
 
 /// Stands for S3, which counts as a file system that all hosts share.
 pub(super) const S3: &str = "s3";
 
 /// File systems that several hosts can share.
-const SHARED: [&str; 12] = [
+const SHARED_FILE_SYSTEMS: [&str; 12] = [
     "nfs",
     "nfs4",
     "cifs",
@@ -157,7 +157,7 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
     // Of a second that is told in full, half is on either side.
     let managers =
         facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
-    let off = managers.filter(|(_, off)| off.abs() > CLOCK_MS);
+    let off = managers.filter(|(_, off)| off.abs() > MAX_CLOCK_SKEW_MS);
     let mut findings: Vec<Finding> = off
         .map(|(id, off)| {
             Finding::warn(
@@ -172,7 +172,7 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
             )
         })
         .collect();
-    let ahead = facts.task_managers.iter().filter(|worker| worker.ahead_ms > CLOCK_MS);
+    let ahead = facts.task_managers.iter().filter(|worker| worker.ahead_ms > MAX_CLOCK_SKEW_MS);
     findings.extend(ahead.map(|worker| {
         Finding::warn(
             "clock",
@@ -237,7 +237,7 @@ fn checkpoints(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
     Some(match cluster.checkpoint_file_system.as_deref() {
         Some(S3) => Finding::ok("checkpoints", format!("{directory}, which all hosts share")),
         _ if hosts.len() < 2 => Finding::ok("checkpoints", format!("{directory}, used on one host")),
-        Some(kind) if SHARED.contains(&kind) => Finding::ok("checkpoints", seen(kind)),
+        Some(kind) if SHARED_FILE_SYSTEMS.contains(&kind) => Finding::ok("checkpoints", seen(kind)),
         Some(kind) => Finding::warn("checkpoints", seen(kind), why, change),
         None => Finding::warn("checkpoints", seen("not on this machine"), why, change),
     })

@@ -11,22 +11,22 @@ use super::zookeeper_facts::middle_and_worst;
 use crate::zookeeper_probe::negotiated;
 
 /// The first ZooKeeper version with persistent watches.
-const OLDEST: (u32, u32) = (3, 6);
+const MIN_VERSION: (u32, u32) = (3, 6);
 
 /// Writes take longer than this on shared or slow disks.
 const SLOW_WRITE_MS: f64 = 20.0;
 
 /// Sessions expire when writes take this long.
-const LONG_WRITE_MS: f64 = 1_000.0;
+const CRITICAL_WRITE_MS: f64 = 1_000.0;
 
 /// An fsync of the transaction log that takes longer than this is reported as slow.
 const SLOW_FSYNC_MS: f64 = 20.0;
 
 /// A larger clock skew makes logs and events misleading.
-const CLOCK_MS: i64 = 1_000;
+const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 
 /// The size of `dataLogDir` above which a warning is reported.
-const MUCH_LOG: f64 = (10u64 << 30) as f64;
+const MAX_LOG_DIR_BYTES: f64 = (10u64 << 30) as f64;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = reach(facts);
@@ -115,7 +115,7 @@ fn version(server: &ServerFacts) -> Finding {
     };
     let seen = format!("{}: ZooKeeper {version}", server.address);
     match numbers(version) {
-        Some(numbers) if numbers < OLDEST => {
+        Some(numbers) if numbers < MIN_VERSION => {
             let why = "persistent watches (added in 3.6) are replaced by many one-time watches: more requests, \
              and slower notifications";
             Finding::error("version", seen, why, "upgrade the server to 3.6 or later")
@@ -163,7 +163,7 @@ fn purge(server: &ServerFacts) -> Finding {
             Finding::warn("purge", format!("{}: autopurge.purgeInterval is 0", server.address), why, change)
         }
         Some(hours) => Finding::ok("purge", format!("{}: every {hours} hours", server.address)),
-        None if logs > MUCH_LOG => Finding::warn(
+        None if logs > MAX_LOG_DIR_BYTES => Finding::warn(
             "purge",
             format!("{}: {:.1} GiB of logs", server.address, logs / f64::from(1 << 30)),
             why,
@@ -245,7 +245,7 @@ fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
             let (write, worst) = middle_and_worst(writes);
             let seen = format!("a write takes {write:.1} ms ({worst:.1} ms at worst), a read {read:.1} ms");
             let change = ZOOKEEPER_LATENCY.change;
-            findings.push(if write > LONG_WRITE_MS {
+            findings.push(if write > CRITICAL_WRITE_MS {
                 Finding::error("latency", seen, "sessions will expire, causing leader changes", change)
             } else if write > SLOW_WRITE_MS {
                 Finding::warn("latency", seen, ZOOKEEPER_LATENCY.means, change)
@@ -266,7 +266,7 @@ fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
     if let Some((off, within)) = session.clock {
         let way = if off < 0 { "behind" } else { "ahead of" };
         let seen = format!("the server's clock is {} ms {way} this machine's (± {within} ms)", off.abs());
-        findings.push(if off.abs() - within > CLOCK_MS {
+        findings.push(if off.abs() - within > MAX_CLOCK_SKEW_MS {
             Finding::warn(
                 "clock",
                 seen,
@@ -323,7 +323,7 @@ fn timeout(facts: &Facts, session: &SessionFacts) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::{JobManagerFacts, Member};
+    use super::super::facts::{EnsembleMember, JobManagerFacts};
     use super::super::finding::Severity;
     use super::*;
 
@@ -373,7 +373,7 @@ mod tests {
         let of = |count: usize| facts((0..count).map(|_| server(GOOD, "")).collect());
         assert_eq!(severity(&of(4), "ensemble"), Severity::Warn);
         let mut named = of(3);
-        named.ensemble = (1..=5).map(|id| Member { id: id.to_string(), observer: id > 3 }).collect();
+        named.ensemble = (1..=5).map(|id| EnsembleMember { id: id.to_string(), observer: id > 3 }).collect();
         assert!(
             worst(&named, "ensemble")
                 .is_some_and(|(_, seen)| seen.contains("5 servers, but 3 are configured"))

@@ -82,7 +82,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::slots::Unread;
+    use streamkeeper_connectors::slots::OrphanedSlot;
 
     use super::*;
 
@@ -95,7 +95,7 @@ mod tests {
         let mut facts = Facts::new("1");
         assert!(judge(&facts).is_empty(), "no database is followed");
         facts.slots =
-            SlotFacts { databases: 1, unread: vec![Unread { slot, bytes: 3 << 20 }], problems: vec![] };
+            SlotFacts { databases: 1, unread: vec![OrphanedSlot { slot, bytes: 3 << 20 }], problems: vec![] };
         let found = judge(&facts).remove(0);
         assert!(found.seen.contains("'a' of db:5432/shop") && found.seen.contains("3 MiB"), "{}", found.seen);
         assert!(found.change.ends_with("SELECT pg_drop_replication_slot('a');"), "{}", found.change);

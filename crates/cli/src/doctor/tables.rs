@@ -9,7 +9,7 @@ use crate::output::numbers::{count, size};
 const CHECK: &str = "tables";
 
 /// Rows older than this are reported as stale. A table's checkpoints are at most ten seconds apart.
-const OLD_MS: u64 = 60_000;
+const STALE_AFTER_MS: u64 = 60_000;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let tables = facts.cluster.as_ref().map_or(&[][..], |cluster| &cluster.tables);
@@ -44,7 +44,7 @@ fn fault(TableStatus { table, jobid, state, age_ms, problem, .. }: &TableStatus)
             old,
             format!("ALTER MATERIALIZED TABLE {table} RESUME"),
         ),
-        (_, Some(age)) if *age > OLD_MS => {
+        (_, Some(age)) if *age > STALE_AFTER_MS => {
             Finding::warn(CHECK, format!("the rows of {table} are {} s old", age / 1000), old, look)
         }
         _ => return None,

@@ -4,7 +4,7 @@ use super::facts::{Facts, ZnodeFacts};
 use super::finding::Finding;
 
 /// Maximum number of znodes that a finding lists.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let ZnodeFacts { root, there, count, more, large, wide, open, readable_secrets, refused, unread } =
@@ -82,8 +82,8 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 
 fn list(names: impl Iterator<Item = String>) -> String {
     let names: Vec<String> = names.collect();
-    let more = names.len().saturating_sub(NAMED);
-    let named = names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+    let more = names.len().saturating_sub(MAX_LISTED);
+    let named = names.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{named} and {more} more") } else { named }
 }
 

@@ -14,7 +14,7 @@ use streamkeeper_zk_client::proto::Code;
 use streamkeeper_zookeeper::Options;
 
 use super::facts::{
-    Facts, JobManagerFacts, Member, ServerFacts, SessionFacts, TaskManagerFacts, ZnodeFacts, host,
+    EnsembleMember, Facts, JobManagerFacts, ServerFacts, SessionFacts, TaskManagerFacts, ZnodeFacts, host,
 };
 use crate::zookeeper_probe::{
     connect_by, four_letter_word, median, read_latencies, scratch, write_latencies,
@@ -27,15 +27,15 @@ const MAX_SERVERS: usize = 50;
 const MAX_ZNODES: usize = 5_000;
 
 /// The znode size from which a warning is reported.
-const LARGE: i32 = 64 << 10;
+const LARGE_ZNODE_BYTES: i32 = 64 << 10;
 
 /// A znode with more children is slow to list, and the response approaches the maximum packet size.
-const WIDE: usize = 10_000;
+const MANY_CHILDREN: usize = 10_000;
 
 /// The default port of the admin server, which is assumed unless the configuration gives another.
 const ADMIN_PORT: u16 = 8080;
 
-const WORDS: [&str; 3] = ["srvr", "mntr", "conf"];
+const FOUR_LETTER_WORDS: [&str; 3] = ["srvr", "mntr", "conf"];
 
 /// Looks at everything in ZooKeeper.
 pub(super) fn zookeeper(facts: &mut Facts, options: &Options, layout: &Layout) {
@@ -83,7 +83,7 @@ fn server(address: &str, options: &Options) -> ServerFacts {
         known.then_some(answer)
     };
     let words = match unreachable {
-        None => WORDS.iter().map(|word| (*word, ask(word))).collect(),
+        None => FOUR_LETTER_WORDS.iter().map(|word| (*word, ask(word))).collect(),
         // A member of an ensemble without a leader takes no session, and says why.
         Some(_) => [("srvr", ask("srvr"))].into(),
     };
@@ -108,15 +108,17 @@ fn purge_interval(address: &str) -> Option<i64> {
 }
 
 /// The servers of `/zookeeper/config`, as dynamic configuration writes them: `server.1=host:2888:3888:participant;2181`.
-fn ensemble(client: &mut Client) -> Vec<Member> {
+fn ensemble(client: &mut Client) -> Vec<EnsembleMember> {
     let Ok((Some(text), _)) = client.get_data("/zookeeper/config", false) else { return Vec::new() };
     let text = String::from_utf8_lossy(&text).into_owned();
     members(&text)
 }
 
-fn members(text: &str) -> Vec<Member> {
+fn members(text: &str) -> Vec<EnsembleMember> {
     let servers = text.lines().filter_map(|line| line.strip_prefix("server.")?.split_once('='));
-    servers.map(|(id, spec)| Member { id: id.to_owned(), observer: spec.contains(":observer") }).collect()
+    servers
+        .map(|(id, spec)| EnsembleMember { id: id.to_owned(), observer: spec.contains(":observer") })
+        .collect()
 }
 
 fn session(
@@ -174,10 +176,10 @@ fn znodes(client: &mut Client, layout: &Layout) -> ZnodeFacts {
         };
         facts.there = true;
         facts.count += 1;
-        if stat.data_length > LARGE {
+        if stat.data_length > LARGE_ZNODE_BYTES {
             facts.large.push((path.clone(), stat.data_length));
         }
-        if children.len() > WIDE {
+        if children.len() > MANY_CHILDREN {
             facts.wide.push((path.clone(), children.len()));
         }
         if let Ok((acls, _)) = client.get_acl(&path) {
@@ -267,7 +269,7 @@ mod tests {
         let text =
             "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:observer;2181\nversion=0";
         let expected = [("1", false), ("2", true)];
-        let expected = expected.map(|(id, observer)| Member { id: id.into(), observer });
+        let expected = expected.map(|(id, observer)| EnsembleMember { id: id.into(), observer });
         assert_eq!(members(text), expected);
         assert!(members("").is_empty());
     }

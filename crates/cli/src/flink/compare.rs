@@ -17,21 +17,21 @@ use streamkeeper_types::schema::Field;
 
 use super::difference::{self, Difference, Row};
 use super::gateway::{Error, ZONE};
-use super::http::Http;
-use super::plan::{Part, Plan, Planned, order, targets};
+use super::http::FlinkHttpClient;
+use super::plan::{ComparisonPlanner, PlannedQuery, StatementAction, order, targets};
 use super::queries::only_queries;
 use super::report::{report, tell_of_types};
-use super::rows::Rows;
-use super::script::Translated;
-use super::session::{Remote, Script, interruption};
+use super::rows::RowCollector;
+use super::script::TranslatedStatement;
+use super::session::{FlinkSession, Script, interruption};
 use crate::Failure;
 use crate::commands::sql::{read_script, start};
 use crate::configuration::load_configuration;
 use crate::output::{print, progress};
 
 /// The exit code when results differ.
-const DIFFERENT: u8 = 1;
-const FAILED: u8 = 3;
+const EXIT_DIFFERENT: u8 = 1;
+const EXIT_FAILED: u8 = 3;
 
 /// What `streamkeeper compare` is asked to do.
 #[derive(Args, Debug)]
@@ -68,17 +68,17 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     let whole = Script::new(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
     let script = whole.with_text(only_queries(&whole.text, &whole.statements))?;
     let translated = script.translated(&config)?;
-    let http = Http::new(&args.target, &config).map_err(Failure::usage)?;
+    let http = FlinkHttpClient::new(&args.target, &config).map_err(Failure::usage)?;
     let mut session = script.session(config.clone());
-    let mut plan = Plan { script: &script, session: &mut session, written: HashMap::new() };
+    let mut plan = ComparisonPlanner { script: &script, session: &mut session, written: HashMap::new() };
     let targets = targets(&whole);
-    let parts: Vec<Part> = script
+    let parts: Vec<StatementAction> = script
         .statements
         .iter()
         .map(|statement| plan.part(statement, targets.get(&statement.span.start)))
         .collect::<Result<_, _>>()
         .map_err(|error| script.reject(&error))?;
-    if !parts.iter().any(|part| matches!(part, Part::Compare(_))) {
+    if !parts.iter().any(|part| matches!(part, StatementAction::Compare(_))) {
         return Err(Failure::usage(
             "the script has neither a SELECT nor an INSERT: there is nothing to compare",
         ));
@@ -87,18 +87,18 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     let interrupted = interruption()?;
     // Settings begin anew, and follow the script.
     let mut session = script.session(config);
-    let remote = Remote::open(http, &properties, interrupted.clone())?;
+    let remote = FlinkSession::open(http, &properties, interrupted.clone())?;
     let (mut total, mut equal, mut failed) = (0, 0, 0);
     for ((statement, translated), part) in script.statements.iter().zip(&translated).zip(parts) {
-        let mut both = Both { remote: &remote, session: &mut session, interrupted: &interrupted };
-        let explain = |error| Remote::explain(&script, statement, translated, error);
+        let mut both = EnginePair { remote: &remote, session: &mut session, interrupted: &interrupted };
+        let explain = |error| FlinkSession::explain(&script, statement, translated, error);
         let query = match part {
-            Part::Skip => continue,
-            Part::Do => {
+            StatementAction::Skip => continue,
+            StatementAction::Do => {
                 both.execute(&statement.node, translated).map_err(explain)?;
                 continue;
             }
-            Part::Compare(query) => query,
+            StatementAction::Compare(query) => query,
         };
         total += 1;
         let title = format!("{}: {}", script.place(statement.line), query.title);
@@ -132,19 +132,19 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
             total - equal - failed
         ),
     };
-    Err(Failure { message, code: if failed > 0 { FAILED } else { DIFFERENT } })
+    Err(Failure { message, code: if failed > 0 { EXIT_FAILED } else { EXIT_DIFFERENT } })
 }
 
 /// The Flink session and the local session that a comparison uses.
-struct Both<'a> {
-    remote: &'a Remote,
+struct EnginePair<'a> {
+    remote: &'a FlinkSession,
     session: &'a mut Session,
     interrupted: &'a AtomicBool,
 }
 
-impl Both<'_> {
+impl EnginePair<'_> {
     /// Executes a statement there that has no rows.
-    fn execute(&mut self, statement: &Statement, translated: &Translated) -> Result<(), Error> {
+    fn execute(&mut self, statement: &Statement, translated: &TranslatedStatement) -> Result<(), Error> {
         match statement {
             // It goes with the statements.
             Statement::Set(Some((key, value))) if key == ZONE => {
@@ -164,8 +164,13 @@ impl Both<'_> {
         Ok(())
     }
 
-    fn compare(&self, query: Planned, translated: &Translated, order: &[usize]) -> Result<Difference, Error> {
-        let Planned { columns, job, config, rows, .. } = query;
+    fn compare(
+        &self,
+        query: PlannedQuery,
+        translated: &TranslatedStatement,
+        order: &[usize],
+    ) -> Result<Difference, Error> {
+        let PlannedQuery { columns, job, config, rows, .. } = query;
         self.here(job, &config)?;
         let (here, is_ordered) = rows.finish(&columns, &config)?;
         let (there, is_ordered_there) = self.there(translated, &columns, &config)?;
@@ -188,7 +193,7 @@ impl Both<'_> {
 
     fn there(
         &self,
-        translated: &Translated,
+        translated: &TranslatedStatement,
         columns: &[Field],
         config: &Config,
     ) -> Result<(Vec<Row>, bool), Error> {
@@ -205,7 +210,7 @@ impl Both<'_> {
         config: &Config,
     ) -> Result<(Vec<Row>, bool), Error> {
         let max_rows = usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
-        let (rows, mut found) = (Rows::default(), None);
+        let (rows, mut found) = (RowCollector::default(), None);
         self.remote.gateway.execute(text, settings)?.pages(|page| {
             if found.is_none() {
                 if page.columns.len() != columns.len() {

@@ -17,7 +17,7 @@ pub(super) type Row = Vec<Option<String>>;
 
 /// How the values of a column are compared.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Compared {
+enum ColumnComparison {
     Exactly,
     /// As numbers, which may be so far apart.
     Nearly(f64),
@@ -25,7 +25,7 @@ enum Compared {
     Entries,
 }
 
-impl Compared {
+impl ColumnComparison {
     fn of(column: &Field) -> Self {
         fn has_entries(kind: &TypeKind) -> bool {
             match kind {
@@ -63,10 +63,11 @@ impl Difference {
 
 /// Compares the rows that are there in the end. `order`: the columns by which both are sorted; of none: in no order.
 pub(super) fn compare(columns: &[Field], here: Vec<Row>, there: Vec<Row>, order: &[usize]) -> Difference {
-    let compared: Vec<Compared> = columns.iter().map(Compared::of).collect();
+    let compared: Vec<ColumnComparison> = columns.iter().map(ColumnComparison::of).collect();
     let [here, there] = [here, there].map(|mut rows| {
         for row in &mut rows {
-            let maps = compared.iter().zip(row).filter(|(compared, _)| **compared == Compared::Entries);
+            let maps =
+                compared.iter().zip(row).filter(|(compared, _)| **compared == ColumnComparison::Entries);
             maps.for_each(|(_, value)| *value = value.as_deref().map(in_order));
         }
         rows
@@ -83,9 +84,9 @@ pub(super) fn compare(columns: &[Field], here: Vec<Row>, there: Vec<Row>, order:
     Difference { equal, only_here, only_there, misplaced }
 }
 
-fn are_equal(compared: Compared, a: &Option<String>, b: &Option<String>) -> bool {
+fn are_equal(compared: ColumnComparison, a: &Option<String>, b: &Option<String>) -> bool {
     match (compared, a, b) {
-        (Compared::Nearly(tolerance), Some(a), Some(b)) => {
+        (ColumnComparison::Nearly(tolerance), Some(a), Some(b)) => {
             a == b || are_near(tolerance, number(a), number(b))
         }
         _ => a == b,
@@ -122,15 +123,14 @@ fn without_equal(here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
 }
 
 /// Leaves out the rows that both have but for the last digits of their numbers.
-fn without_near(compared: &[Compared], here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
-    let near: Vec<(usize, f64)> =
-        compared
-            .iter()
-            .enumerate()
-            .filter_map(|(at, compared)| {
-                if let Compared::Nearly(tolerance) = compared { Some((at, *tolerance)) } else { None }
-            })
-            .collect();
+fn without_near(compared: &[ColumnComparison], here: Vec<Row>, there: Vec<Row>) -> (Vec<Row>, Vec<Row>) {
+    let near: Vec<(usize, f64)> = compared
+        .iter()
+        .enumerate()
+        .filter_map(|(at, compared)| {
+            if let ColumnComparison::Nearly(tolerance) = compared { Some((at, *tolerance)) } else { None }
+        })
+        .collect();
     if near.is_empty() || here.is_empty() || there.is_empty() {
         return (here, there);
     }
@@ -138,13 +138,15 @@ fn without_near(compared: &[Compared], here: Vec<Row>, there: Vec<Row>) -> (Vec<
     let mut groups: HashMap<Vec<Option<&str>>, [Vec<usize>; 2]> = HashMap::new();
     for (side, rows) in [&here, &there].into_iter().enumerate() {
         for (at, row) in rows.iter().enumerate() {
-            let value = |(compared, value): (&Compared, &'_ Option<String>)| match compared {
-                Compared::Nearly(_) => value.as_ref().map(|_| ""),
+            let value = |(compared, value): (&ColumnComparison, &'_ Option<String>)| match compared {
+                ColumnComparison::Nearly(_) => value.as_ref().map(|_| ""),
                 _ => None,
             };
             let mut key: Vec<Option<&str>> = compared.iter().zip(row).map(value).collect();
-            let exact =
-                compared.iter().zip(row).filter(|(compared, _)| !matches!(compared, Compared::Nearly(_)));
+            let exact = compared
+                .iter()
+                .zip(row)
+                .filter(|(compared, _)| !matches!(compared, ColumnComparison::Nearly(_)));
             key.extend(exact.map(|(_, value)| value.as_deref()));
             groups.entry(key).or_default()[side].push(at);
         }

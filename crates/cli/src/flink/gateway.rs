@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::http::Http;
-use super::response::{self, Cause, Page, Unreadable, page};
+use super::http::FlinkHttpClient;
+use super::response::{self, ResponseError, ResultPage, RootCause, page};
 use crate::Failure;
 
 /// The initial and the maximum delay before a result is polled again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
 /// The supported API versions, in order of preference.
 const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
@@ -26,7 +26,7 @@ const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
 pub(super) const ZONE: &str = "table.local-time-zone";
 
 /// The gateway's error for a type that JSON cannot represent.
-const NO_JSON: &str = "Could not map response to JSON";
+const JSON_MAPPING_ERROR: &str = "Could not map response to JSON";
 
 /// Why a statement produced no result.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) enum Error {
     /// The user does not wait any longer.
     Interrupted,
     /// Flink refused the statement, or its job failed.
-    Refused(Cause),
+    Refused(RootCause),
     /// The gateway cannot be spoken with.
     Gateway(String),
     /// Nobody could take the rows.
@@ -59,8 +59,8 @@ impl From<Error> for Failure {
 }
 
 /// An open SQL Gateway session.
-pub(super) struct Gateway {
-    http: Http,
+pub(super) struct GatewaySession {
+    http: FlinkHttpClient,
     /// `/v4/sessions/HANDLE`; empty: there is none yet.
     session: String,
     /// The gateway's configuration, as the session began with it.
@@ -70,14 +70,14 @@ pub(super) struct Gateway {
 
 /// A statement that the gateway is executing.
 pub(super) struct Operation<'a> {
-    gateway: &'a Gateway,
+    gateway: &'a GatewaySession,
     path: String,
 }
 
-impl Gateway {
+impl GatewaySession {
     /// Opens a session with these properties. `interrupted` is set by a user who does not wait any longer.
     pub(super) fn open(
-        http: Http,
+        http: FlinkHttpClient,
         properties: &BTreeMap<String, String>,
         interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Error> {
@@ -167,7 +167,7 @@ impl Gateway {
     }
 }
 
-impl Drop for Gateway {
+impl Drop for GatewaySession {
     fn drop(&mut self) {
         if self.session.is_empty() {
             return;
@@ -184,15 +184,18 @@ impl Drop for Gateway {
 
 impl Operation<'_> {
     /// Gives each page of the result to `take`, until that says that nobody wants more. A query that runs ends with this value.
-    pub(super) fn pages(self, mut take: impl FnMut(Page) -> Result<bool, Failure>) -> Result<(), Error> {
-        let (mut next, mut types, mut pause) = (Some(0), true, PAUSE.0);
+    pub(super) fn pages(
+        self,
+        mut take: impl FnMut(ResultPage) -> Result<bool, Failure>,
+    ) -> Result<(), Error> {
+        let (mut next, mut types, mut pause) = (Some(0), true, POLL_BACKOFF.0);
         while let Some(token) = next {
             let format = if types { "JSON" } else { "PLAIN_TEXT" };
             let path = format!("{}/result/{token}?rowFormat={format}", self.path);
             let read = match self.gateway.ask(Method::GET, &path, None) {
                 Ok(text) => page(&text, types),
-                Err(Error::Refused(cause)) if types && cause.message.contains(NO_JSON) => {
-                    Err(Unreadable::Value(cause.message))
+                Err(Error::Refused(cause)) if types && cause.message.contains(JSON_MAPPING_ERROR) => {
+                    Err(ResponseError::Value(cause.message))
                 }
                 Err(error) => return Err(error),
             };
@@ -207,21 +210,21 @@ impl Operation<'_> {
                     }
                 }
                 // Of types that JSON has no form for, the same page is there as text. The first page has the types of all.
-                Err(Unreadable::Value(_)) if types && token == 0 => {
+                Err(ResponseError::Value(_)) if types && token == 0 => {
                     types = false;
                     continue;
                 }
-                Err(Unreadable::Value(reason)) => {
+                Err(ResponseError::Value(reason)) => {
                     return Err(Error::Gateway(format!("cannot parse the SQL Gateway's rows: {reason}")));
                 }
-                Err(Unreadable::Answer) => return Err(self.gateway.is_none()),
+                Err(ResponseError::Answer) => return Err(self.gateway.is_none()),
             }
             if has_rows {
-                pause = PAUSE.0;
+                pause = POLL_BACKOFF.0;
             }
             if next.is_some() {
                 self.gateway.pause(if has_rows { Duration::ZERO } else { pause })?;
-                pause = (pause * 2).min(PAUSE.1);
+                pause = (pause * 2).min(POLL_BACKOFF.1);
             }
         }
         Ok(())

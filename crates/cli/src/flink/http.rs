@@ -11,29 +11,29 @@ use std::time::Duration;
 use hyper::header::WWW_AUTHENTICATE;
 use serde_json::Value;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_net::answer::Answer;
 use streamkeeper_net::blocking::{Client, Method, Server, StatusCode};
 use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_net::response::BufferedResponse;
 
-use crate::rest_client::{HINT, Rest};
+use crate::rest_client::{LOGIN_HINT, RestClient};
 
 /// Timeout of a whole request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum size of a response.
-const MAX_ANSWER_BYTES: usize = 256 << 20;
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// An HTTP client for one server and the path prefix of its API.
 #[derive(Clone)]
-pub(super) struct Http {
+pub(super) struct FlinkHttpClient {
     server: Server,
     config: Config,
     /// The way to it, once it has asked for a login.
-    with_login: Arc<OnceLock<Rest>>,
+    with_login: Arc<OnceLock<RestClient>>,
 }
 
-impl Http {
+impl FlinkHttpClient {
     /// The server at a URL; without `http://` before it, too.
     pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
         let url = url.trim();
@@ -51,7 +51,7 @@ impl Http {
             return wrong("expected http://HOST:PORT");
         }
         let settings = ClientSettings::new(CONNECT_TIMEOUT, trusting(None));
-        let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_ANSWER_BYTES);
+        let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_RESPONSE_BYTES);
         match Server::new(&format!("{scheme}://{rest}"), None, client) {
             Some(server) => Ok(Self { server, config: config.clone(), with_login: Arc::default() }),
             None => wrong("expected http://HOST:PORT"),
@@ -88,23 +88,23 @@ impl Http {
         if !wants_our_login(&answer) {
             return Ok((answer.status, answer.text()));
         }
-        let rest = Rest::new(&self.config, TIMEOUT, MAX_ANSWER_BYTES, Some(url));
+        let rest = RestClient::new(&self.config, TIMEOUT, MAX_RESPONSE_BYTES, Some(url));
         match self
             .with_login
             .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
         {
             Ok(()) => self.ask(method, path, body),
-            Err(_) => Err(format!("{self} requires valid credentials: {HINT}")),
+            Err(_) => Err(format!("{self} requires valid credentials: {LOGIN_HINT}")),
         }
     }
 }
 
-fn wants_our_login(answer: &Answer) -> bool {
+fn wants_our_login(answer: &BufferedResponse) -> bool {
     let mut ways = answer.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|way| way.to_str().ok());
     answer.status == StatusCode::UNAUTHORIZED && ways.any(|way| way.contains(r#"realm="Streamkeeper""#))
 }
 
-impl fmt::Display for Http {
+impl fmt::Display for FlinkHttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.server.fmt(f)
     }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_server_is_named_by_its_url() {
         let of = |url: &str| {
-            Http::new(url, &streamkeeper_sql::config::new())
+            FlinkHttpClient::new(url, &streamkeeper_sql::config::new())
                 .map(|http| (http.to_string(), http.host().to_owned()))
         };
         let expected = |url: &str, host: &str| Ok((url.to_owned(), host.to_owned()));

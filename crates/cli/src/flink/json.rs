@@ -7,9 +7,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// A JSON value as unparsed text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Json<'a>(&'a str);
+pub(super) struct RawJson<'a>(&'a str);
 
-impl<'a> Json<'a> {
+impl<'a> RawJson<'a> {
     /// `None`: the text is no JSON.
     pub(super) fn new(text: &'a str) -> Option<Self> {
         serde_json::from_str::<IgnoredAny>(text).ok().map(|_| Self(text.trim()))
@@ -93,13 +93,13 @@ mod tests {
     #[test]
     fn parts_are_as_they_are_written() {
         let text = r#" {"a,\"]" : [1.10, "x,\\", {"b":[]}, [] ], "b":{"c":null}, "d":"é"} "#;
-        let json = Json::new(text).expect("JSON");
-        let elements: Vec<_> = json.get("a,\"]").expect("there").elements().map(Json::text).collect();
+        let json = RawJson::new(text).expect("JSON");
+        let elements: Vec<_> = json.get("a,\"]").expect("there").elements().map(RawJson::text).collect();
         assert_eq!(elements, ["1.10", r#""x,\\""#, r#"{"b":[]}"#, "[]"]);
-        assert_eq!(json.get("b").and_then(|b| b.get("c")).map(Json::text), Some("null"));
-        assert_eq!(json.get("d").and_then(Json::read::<String>).as_deref(), Some("é"));
+        assert_eq!(json.get("b").and_then(|b| b.get("c")).map(RawJson::text), Some("null"));
+        assert_eq!(json.get("d").and_then(RawJson::read::<String>).as_deref(), Some("é"));
         assert!(json.get("c").is_none() && json.elements().next().is_none());
-        assert!(Json::new("[1,").is_none() && Json::new("").is_none());
-        assert_eq!(Json::new("[]").expect("JSON").elements().count(), 0);
+        assert!(RawJson::new("[1,").is_none() && RawJson::new("").is_none());
+        assert_eq!(RawJson::new("[]").expect("JSON").elements().count(), 0);
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// How an option or configuration key is translated for Flink.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum OptionTranslation {
     /// It goes as it is.
     Kept,
     /// It goes with another value.
@@ -38,7 +38,7 @@ const ADDED_KEYS: [&str; 8] = [
 ];
 
 /// Keys whose values are directories, which Flink requires as URIs.
-const DIRECTORIES: [&str; 5] = [
+const DIRECTORY_KEYS: [&str; 5] = [
     "execution.checkpointing.dir",
     "execution.checkpointing.savepoint-dir",
     "execution.state-recovery.path",
@@ -47,57 +47,62 @@ const DIRECTORIES: [&str; 5] = [
 ];
 
 /// What becomes of an option of a table. `connector`: that of the table, where it is known. Relative names are to `directory`.
-pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory: &Path) -> Fate {
+pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory: &Path) -> OptionTranslation {
     let is_files = connector.is_none_or(|connector| connector == "filesystem");
     match key {
-        "connector" if value == "zookeeper" => Fate::Refused("Flink has no ZooKeeper connector".into()),
-        "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => Fate::Refused(
+        "connector" if value == "zookeeper" => {
+            OptionTranslation::Refused("Flink has no ZooKeeper connector".into())
+        }
+        "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => OptionTranslation::Refused(
             "Flink would read the header of a CSV file as a row: use files without a header, and \
              remove this option"
                 .into(),
         ),
-        "csv.ignore-first-line" => Fate::Dropped,
+        "csv.ignore-first-line" => OptionTranslation::Dropped,
         "csv.columns-by-name"
         | "csv.decimal-separator"
         | "csv.decimal-separator.except"
         | "csv.date-order"
         | "csv.charset"
         | "csv.sheet"
-        | "json.multi-line" => Fate::Refused(format!(
+        | "json.multi-line" => OptionTranslation::Refused(format!(
             "Flink does not support '{key}': first convert the file to plain CSV or JSON with \
                  `streamkeeper sql` and --output"
         )),
-        "json.timestamp-format.standard" if value == "ANY" => {
-            Fate::Refused("Flink reads timestamps only in SQL or ISO-8601 format, without an offset".into())
-        }
+        "json.timestamp-format.standard" if value == "ANY" => OptionTranslation::Refused(
+            "Flink reads timestamps only in SQL or ISO-8601 format, without an offset".into(),
+        ),
         "format" if ["apache", "nginx", "syslog"].contains(&value) => {
-            Fate::Refused(format!("Flink has no format '{value}'"))
+            OptionTranslation::Refused(format!("Flink has no format '{value}'"))
         }
-        _ if ADDED_OPTIONS.contains(&key) => Fate::Dropped,
+        _ if ADDED_OPTIONS.contains(&key) => OptionTranslation::Dropped,
         "path" if is_files => path(value, directory),
-        _ => Fate::Kept,
+        _ => OptionTranslation::Kept,
     }
 }
 
-fn path(value: &str, directory: &Path) -> Fate {
+fn path(value: &str, directory: &Path) -> OptionTranslation {
     if value.ends_with(".zip") {
-        return Fate::Refused(
+        return OptionTranslation::Refused(
             "Flink cannot read .zip archives: unpack them, or compress the files with gzip".into(),
         );
     }
     if value.contains("://") || value.starts_with("file:") {
-        return Fate::Kept;
+        return OptionTranslation::Kept;
     }
     let whole = absolute(value, directory);
     // As a file of that name is one, and no pattern.
     if !whole.contains(['*', '?']) || Path::new(&whole).exists() {
-        return if whole == value { Fate::Kept } else { Fate::Changed(whole) };
+        return if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) };
     }
     let first = whole.find(['*', '?']).unwrap_or(whole.len());
     let parent = whole[..first].rfind('/').map_or("/", |end| if end == 0 { "/" } else { &whole[..end] });
     // What is below a directory that matches is read as well.
     let pattern = format!("{}(/.*)?", regular(&whole));
-    Fate::Replaced(vec![("path".into(), parent.into()), ("source.path.regex-pattern".into(), pattern)])
+    OptionTranslation::Replaced(vec![
+        ("path".into(), parent.into()),
+        ("source.path.regex-pattern".into(), pattern),
+    ])
 }
 
 /// A pattern with `*` and `?` as Java's regular expression.
@@ -115,11 +120,13 @@ fn regular(pattern: &str) -> String {
 }
 
 /// What becomes of a configuration key.
-pub(super) fn key(key: &str, value: &str, directory: &Path) -> Fate {
-    let change = |whole: String| if whole == value { Fate::Kept } else { Fate::Changed(whole) };
+pub(super) fn key(key: &str, value: &str, directory: &Path) -> OptionTranslation {
+    let change = |whole: String| {
+        if whole == value { OptionTranslation::Kept } else { OptionTranslation::Changed(whole) }
+    };
     if key.starts_with("streamkeeper.") || key.starts_with("java.") || ADDED_KEYS.contains(&key) {
-        Fate::Dropped
-    } else if DIRECTORIES.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
+        OptionTranslation::Dropped
+    } else if DIRECTORY_KEYS.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
         change(format!("file://{}", absolute(value, directory)))
     } else if key == "python.files" {
         let file = |file: &str| match file.trim() {
@@ -128,7 +135,7 @@ pub(super) fn key(key: &str, value: &str, directory: &Path) -> Fate {
         };
         change(value.split(',').map(file).collect::<Vec<_>>().join(","))
     } else {
-        Fate::Kept
+        OptionTranslation::Kept
     }
 }
 
@@ -146,36 +153,39 @@ mod tests {
     #[test]
     fn files_are_found_from_elsewhere() {
         let of = |value: &str| option(Some("filesystem"), "path", value, Path::new("/home/me"));
-        assert_eq!(of("data/./a.csv"), Fate::Changed("/home/me/data/a.csv".into()));
-        assert_eq!(of("/data"), Fate::Kept);
-        assert_eq!(of("s3://bucket/a"), Fate::Kept);
+        assert_eq!(of("data/./a.csv"), OptionTranslation::Changed("/home/me/data/a.csv".into()));
+        assert_eq!(of("/data"), OptionTranslation::Kept);
+        assert_eq!(of("s3://bucket/a"), OptionTranslation::Kept);
         let pattern = |path: &str, pattern: &str| {
-            Fate::Replaced(vec![
+            OptionTranslation::Replaced(vec![
                 ("path".into(), path.into()),
                 ("source.path.regex-pattern".into(), pattern.into()),
             ])
         };
         assert_eq!(of("in/*/a?.csv"), pattern("/home/me/in", r"/home/me/in/[^/]*/a[^/]\.csv(/.*)?"));
         assert_eq!(of("/*.csv"), pattern("/", r"/[^/]*\.csv(/.*)?"));
-        assert!(matches!(of("a.zip"), Fate::Refused(_)));
-        assert_eq!(option(Some("jdbc"), "path", "a", Path::new("/")), Fate::Kept);
+        assert!(matches!(of("a.zip"), OptionTranslation::Refused(_)));
+        assert_eq!(option(Some("jdbc"), "path", "a", Path::new("/")), OptionTranslation::Kept);
     }
 
     #[test]
     fn what_only_we_know_is_dropped_unless_the_rows_depend_on_it() {
         let here = Path::new("/here");
         let of = |key: &str, value: &str| option(None, key, value, here);
-        assert_eq!(of("seed", "1"), Fate::Dropped);
-        assert_eq!(of("csv.ignore-first-line", "false"), Fate::Dropped);
-        assert!(matches!(of("csv.ignore-first-line", "TRUE"), Fate::Refused(_)));
-        assert!(matches!(of("csv.decimal-separator", ","), Fate::Refused(_)));
-        assert!(matches!(of("connector", "zookeeper"), Fate::Refused(_)));
-        assert_eq!(of("csv.null-literal", ""), Fate::Kept);
-        assert_eq!(key("streamkeeper.data-plane-grace", "1 s", here), Fate::Dropped);
+        assert_eq!(of("seed", "1"), OptionTranslation::Dropped);
+        assert_eq!(of("csv.ignore-first-line", "false"), OptionTranslation::Dropped);
+        assert!(matches!(of("csv.ignore-first-line", "TRUE"), OptionTranslation::Refused(_)));
+        assert!(matches!(of("csv.decimal-separator", ","), OptionTranslation::Refused(_)));
+        assert!(matches!(of("connector", "zookeeper"), OptionTranslation::Refused(_)));
+        assert_eq!(of("csv.null-literal", ""), OptionTranslation::Kept);
+        assert_eq!(key("streamkeeper.data-plane-grace", "1 s", here), OptionTranslation::Dropped);
         let directory = key("execution.checkpointing.dir", "chk", here);
-        assert_eq!(directory, Fate::Changed("file:///here/chk".into()));
-        assert_eq!(key("execution.checkpointing.dir", "hdfs:///chk", here), Fate::Kept);
-        assert_eq!(key("python.files", "a.py, /b.zip", here), Fate::Changed("/here/a.py,/b.zip".into()));
-        assert_eq!(key("parallelism.default", "2", here), Fate::Kept);
+        assert_eq!(directory, OptionTranslation::Changed("file:///here/chk".into()));
+        assert_eq!(key("execution.checkpointing.dir", "hdfs:///chk", here), OptionTranslation::Kept);
+        assert_eq!(
+            key("python.files", "a.py, /b.zip", here),
+            OptionTranslation::Changed("/here/a.py,/b.zip".into())
+        );
+        assert_eq!(key("parallelism.default", "2", here), OptionTranslation::Kept);
     }
 }

@@ -14,11 +14,11 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_types::schema::Field;
 
 use super::queries;
-use super::rows::Rows;
+use super::rows::RowCollector;
 use super::session::Script;
 
 /// Number of characters of a query that serve as its title.
-const MAX_TITLE: usize = 60;
+const MAX_TITLE_CHARS: usize = 60;
 
 /// The tables of the INSERTs, by where their queries begin.
 pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
@@ -46,38 +46,38 @@ pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
 }
 
 /// What `compare` does with a statement.
-pub(super) enum Part {
+pub(super) enum StatementAction {
     /// It says something to a person.
     Skip,
     /// It changes what the statements behind it mean.
     Do,
-    Compare(Box<Planned>),
+    Compare(Box<PlannedQuery>),
 }
 
 /// A query that is ready to run locally.
-pub(super) struct Planned {
+pub(super) struct PlannedQuery {
     pub(super) title: String,
     pub(super) columns: Vec<Field>,
     pub(super) job: PlannedJob,
     pub(super) config: Config,
-    pub(super) rows: Arc<Rows>,
+    pub(super) rows: Arc<RowCollector>,
 }
 
 /// Plans the script in the local session.
-pub(super) struct Plan<'a> {
+pub(super) struct ComparisonPlanner<'a> {
     pub(super) script: &'a Script,
     pub(super) session: &'a mut Session,
     /// The tables that INSERTs would have written to, and how they begin where they are defined.
     pub(super) written: HashMap<String, String>,
 }
 
-impl Plan<'_> {
+impl ComparisonPlanner<'_> {
     /// Plans a statement; `target`: the table of the INSERT whose query it is.
     pub(super) fn part(
         &mut self,
         statement: &Spanned<Statement>,
         target: Option<&ObjectName>,
-    ) -> Result<Part, SqlError> {
+    ) -> Result<StatementAction, SqlError> {
         let refused = |reason: String| {
             let at = Location::new(statement.line, statement.column);
             SqlError::new(ErrorKind::Unsupported, reason).at(Span::new(at, at))
@@ -88,7 +88,7 @@ impl Plan<'_> {
             | Statement::Describe { .. }
             | Statement::Explain { .. }
             | Statement::Set(None) => {
-                return Ok(Part::Skip);
+                return Ok(StatementAction::Skip);
             }
             Statement::CreateTable(create) if create.as_query.is_some() => {
                 return Err(refused(
@@ -101,14 +101,16 @@ impl Plan<'_> {
             other => {
                 self.session.execute(other)?;
                 self.tell();
-                return Ok(Part::Do);
+                return Ok(StatementAction::Do);
             }
         }
-        let rows = Arc::new(Rows::default());
+        let rows = Arc::new(RowCollector::default());
         self.session.collect_into(Some(rows.clone()));
-        let StatementResult::Job(job) = self.session.execute(&statement.node)? else { return Ok(Part::Skip) };
+        let StatementResult::Job(job) = self.session.execute(&statement.node)? else {
+            return Ok(StatementAction::Skip);
+        };
         self.tell();
-        let Some(query) = job.query.clone() else { return Ok(Part::Skip) };
+        let Some(query) = job.query.clone() else { return Ok(StatementAction::Skip) };
         if query.limit.is_some_and(|limit| limit > 0) {
             return Err(refused(
                 "a LIMIT without ORDER BY returns arbitrary rows, which may differ in Flink: add an \
@@ -152,7 +154,7 @@ impl Plan<'_> {
         let columns = query.columns;
         let max_rows = usize::try_from(self.session.config().integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
         rows.begin(&columns, max_rows).map_err(|error| refused(error.to_string()))?;
-        Ok(Part::Compare(Box::new(Planned {
+        Ok(StatementAction::Compare(Box::new(PlannedQuery {
             title,
             columns,
             job: *job,
@@ -182,7 +184,7 @@ fn has_random_rows(definition: &str) -> bool {
 /// A query as a title.
 fn shorten(query: &str) -> String {
     let words = query.split_whitespace().collect::<Vec<_>>().join(" ");
-    match words.char_indices().nth(MAX_TITLE) {
+    match words.char_indices().nth(MAX_TITLE_CHARS) {
         Some((end, _)) => format!("{}…", &words[..end]),
         None => words,
     }

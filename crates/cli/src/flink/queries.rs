@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use streamkeeper_node::sql::scan::{Kind, Piece, pieces};
+use streamkeeper_node::sql::scan::{InputToken, Kind, pieces};
 use streamkeeper_sql::parser::{Spanned, Statement};
 
 /// The script with each INSERT as the query of its rows: what stands around these is blank.
@@ -40,7 +40,7 @@ pub(super) fn queries(source: &str) -> Vec<usize> {
 
 /// What is no query in a text of INSERTs: before and behind each, and the rest. A `;` that ends a query stays.
 fn around_queries(source: &str) -> Vec<Range<usize>> {
-    let pieces: Vec<Piece<'_>> = pieces(source).filter(|piece| piece.kind != Kind::Comment).collect();
+    let pieces: Vec<InputToken<'_>> = pieces(source).filter(|piece| piece.kind != Kind::Comment).collect();
     let (mut ranges, mut from, mut at) = (Vec::new(), 0, 0);
     while let Some(insert) = (at..pieces.len()).find(|at| pieces[*at].is("INSERT")) {
         let query = begin_of_query(&pieces, insert);
@@ -60,7 +60,7 @@ fn around_queries(source: &str) -> Vec<Range<usize>> {
 }
 
 /// The piece behind `INSERT INTO name [PARTITION (…)] [(columns)]`.
-fn begin_of_query(pieces: &[Piece<'_>], insert: usize) -> usize {
+fn begin_of_query(pieces: &[InputToken<'_>], insert: usize) -> usize {
     // INTO or OVERWRITE, and the first part of the name.
     let mut at = insert + 3;
     while pieces.get(at).is_some_and(|piece| piece.text == ".") {
@@ -73,11 +73,11 @@ fn begin_of_query(pieces: &[Piece<'_>], insert: usize) -> usize {
     while pieces.get(inner).is_some_and(|piece| piece.text == "(") {
         inner += 1;
     }
-    let begins = |piece: &Piece<'_>| ["SELECT", "WITH", "VALUES"].iter().any(|word| piece.is(word));
+    let begins = |piece: &InputToken<'_>| ["SELECT", "WITH", "VALUES"].iter().any(|word| piece.is(word));
     if inner > at && !pieces.get(inner).is_some_and(begins) { behind_brackets(pieces, at) } else { at }
 }
 
-fn behind_brackets(pieces: &[Piece<'_>], open: usize) -> usize {
+fn behind_brackets(pieces: &[InputToken<'_>], open: usize) -> usize {
     let mut depth = 0usize;
     for (at, piece) in pieces.iter().enumerate().skip(open) {
         match piece.text {
@@ -93,7 +93,7 @@ fn behind_brackets(pieces: &[Piece<'_>], open: usize) -> usize {
 }
 
 /// The piece behind a query: `;`, or `ON CONFLICT`.
-fn end_of_query(pieces: &[Piece<'_>], query: usize) -> usize {
+fn end_of_query(pieces: &[InputToken<'_>], query: usize) -> usize {
     let ends = |at: &usize| {
         let is_conflict = pieces[*at].is("ON") && pieces.get(at + 1).is_some_and(|next| next.is("CONFLICT"));
         pieces[*at].kind == Kind::Semicolon || is_conflict

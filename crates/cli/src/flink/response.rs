@@ -9,14 +9,14 @@ use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 use streamkeeper_formats::decode::RowDecoder;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
-use super::json::Json;
+use super::json::RawJson;
 
 /// Flink's row kinds, indexed by their numbers here.
 const KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
 
 /// One page of a statement's result.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Page {
+pub(super) struct ResultPage {
     /// What comes behind them; `None`: nothing.
     pub(super) next: Option<u64>,
     /// The job that the statement has begun.
@@ -30,7 +30,7 @@ pub(super) struct Page {
 
 /// Why a response could not be parsed.
 #[derive(Debug, PartialEq)]
-pub(super) enum Unreadable {
+pub(super) enum ResponseError {
     /// It is none of a SQL Gateway.
     Answer,
     /// A value is not of its column's type, for this reason.
@@ -38,28 +38,29 @@ pub(super) enum Unreadable {
 }
 
 /// The page in an answer; `None`: it is not ready. Without `types` all values are texts, as Flink shows them.
-pub(super) fn page(text: &str, types: bool) -> Result<Option<Page>, Unreadable> {
-    let answer = Json::new(text).ok_or(Unreadable::Answer)?;
-    let state: String = answer.get("resultType").and_then(Json::read).ok_or(Unreadable::Answer)?;
+pub(super) fn page(text: &str, types: bool) -> Result<Option<ResultPage>, ResponseError> {
+    let answer = RawJson::new(text).ok_or(ResponseError::Answer)?;
+    let state: String = answer.get("resultType").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
     if state == "NOT_READY" {
         return Ok(None);
     }
-    let results = answer.get("results").ok_or(Unreadable::Answer)?;
-    let columns: Vec<Value> = results.get("columns").and_then(Json::read).ok_or(Unreadable::Answer)?;
+    let results = answer.get("results").ok_or(ResponseError::Answer)?;
+    let columns: Vec<Value> = results.get("columns").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
     let column = |column: &Value| {
-        let name = column["name"].as_str().ok_or(Unreadable::Answer)?;
+        let name = column["name"].as_str().ok_or(ResponseError::Answer)?;
         let described = &column["logicalType"];
-        let unknown = || Unreadable::Value(format!("column `{name}` has the unsupported type {described}"));
+        let unknown =
+            || ResponseError::Value(format!("column `{name}` has the unsupported type {described}"));
         let data_type = if types { data_type(described).ok_or_else(unknown)? } else { DataType::string() };
         Ok(Field::new(name, data_type))
     };
     let columns: Vec<Field> = columns.iter().map(column).collect::<Result<_, _>>()?;
-    let data = results.get("data").ok_or(Unreadable::Answer)?;
-    let next = answer.get("nextResultUri").and_then(Json::read::<Option<String>>).flatten();
-    Ok(Some(Page {
+    let data = results.get("data").ok_or(ResponseError::Answer)?;
+    let next = answer.get("nextResultUri").and_then(RawJson::read::<Option<String>>).flatten();
+    Ok(Some(ResultPage {
         next: next.and_then(|next| token(&next)),
-        job: answer.get("jobID").and_then(Json::read),
-        is_query: answer.get("isQueryResult").and_then(Json::read).unwrap_or_default(),
+        job: answer.get("jobID").and_then(RawJson::read),
+        is_query: answer.get("isQueryResult").and_then(RawJson::read).unwrap_or_default(),
         rows: rows(data, &columns)?,
         columns,
     }))
@@ -71,7 +72,7 @@ fn token(uri: &str) -> Option<u64> {
     rest.split('?').next()?.parse().ok()
 }
 
-fn rows(data: Json<'_>, columns: &[Field]) -> Result<RecordBatch, Unreadable> {
+fn rows(data: RawJson<'_>, columns: &[Field]) -> Result<RecordBatch, ResponseError> {
     // By their numbers, since several columns may have one name.
     let numbered: Vec<Field> = (0..)
         .zip(columns)
@@ -79,23 +80,24 @@ fn rows(data: Json<'_>, columns: &[Field]) -> Result<RecordBatch, Unreadable> {
         .collect();
     let (mut lines, mut kinds) = (String::new(), Vec::new());
     for row in data.elements() {
-        let kind: String = row.get("kind").and_then(Json::read).ok_or(Unreadable::Answer)?;
-        kinds.push(KINDS.iter().position(|known| *known == kind).ok_or(Unreadable::Answer)? as i8);
+        let kind: String = row.get("kind").and_then(RawJson::read).ok_or(ResponseError::Answer)?;
+        kinds.push(KINDS.iter().position(|known| *known == kind).ok_or(ResponseError::Answer)? as i8);
         lines.push('{');
-        let fields = row.get("fields").ok_or(Unreadable::Answer)?;
+        let fields = row.get("fields").ok_or(ResponseError::Answer)?;
         for (number, value) in fields.elements().enumerate() {
             let comma = if number > 0 { "," } else { "" };
             lines.push_str(&format!("{comma}\"{number}\":{}", value.text()));
         }
         lines.push_str("}\n");
     }
-    let mut decoder = RowDecoder::new(&numbered).map_err(|e| Unreadable::Value(e.to_string()))?;
-    let decoded = decoder.decode(lines.as_bytes()).map_err(|e| Unreadable::Value(e.to_string()))?;
+    let mut decoder = RowDecoder::new(&numbered).map_err(|e| ResponseError::Value(e.to_string()))?;
+    let decoded = decoder.decode(lines.as_bytes()).map_err(|e| ResponseError::Value(e.to_string()))?;
     let mut fields: Vec<_> = to_arrow_schema(columns).fields().iter().cloned().collect();
     fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
     let mut arrays = decoded.columns().to_vec();
     arrays.push(Arc::new(Int8Array::from(kinds)) as ArrayRef);
-    RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays).map_err(|e| Unreadable::Value(e.to_string()))
+    RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)
+        .map_err(|e| ResponseError::Value(e.to_string()))
 }
 
 /// The type that Flink describes; `None`: there is none like it here.
@@ -141,14 +143,14 @@ fn data_type(described: &Value) -> Option<DataType> {
 /// Why a request was rejected: the root cause in Flink's stack trace, and its location in the statement if
 /// given.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cause {
+pub(super) struct RootCause {
     pub(super) message: String,
     /// Line and column, from 1.
     pub(super) place: Option<(u64, u64)>,
 }
 
 /// The cause in the answer to a request that was refused.
-pub(super) fn cause(text: &str) -> Option<Cause> {
+pub(super) fn cause(text: &str) -> Option<RootCause> {
     let answer: Value = serde_json::from_str(text).ok()?;
     let errors: Vec<&str> = answer["errors"].as_array()?.iter().filter_map(Value::as_str).collect();
     let whole = errors.iter().rfind(|error| error.contains("\n\tat ")).or(errors.last())?;
@@ -156,7 +158,7 @@ pub(super) fn cause(text: &str) -> Option<Cause> {
 }
 
 /// The innermost cause in Java's text of an exception.
-pub(super) fn root(trace: &str) -> Cause {
+pub(super) fn root(trace: &str) -> RootCause {
     // Other threads may have failed as well: their traces are indented.
     let last = trace.split("\nCaused by: ").last().unwrap_or(trace);
     // Of a grammar it is not told what else there could be.
@@ -177,7 +179,7 @@ pub(super) fn root(trace: &str) -> Cause {
         }
         _ => message.to_owned(),
     };
-    Cause { message, place: place(trace) }
+    RootCause { message, place: place(trace) }
 }
 
 /// `At line 1, column 18` in any of the messages.

@@ -9,7 +9,7 @@ use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS, time_zone};
 use streamkeeper_sql::expr::shown;
-use streamkeeper_sql::operators::materialized::Materialized;
+use streamkeeper_sql::operators::materialized::MaterializedChangelog;
 use streamkeeper_types::schema::Field;
 
 use super::difference::Row;
@@ -20,19 +20,19 @@ const CHUNK_ROWS: usize = 8192;
 
 /// Collects a query's rows from either engine until they are final.
 #[derive(Default)]
-pub(super) struct Rows(Mutex<Option<Held>>);
+pub(super) struct RowCollector(Mutex<Option<CollectedRows>>);
 
-struct Held {
-    rows: Materialized,
+struct CollectedRows {
+    rows: MaterializedChangelog,
     max_rows: usize,
     /// Some were taken back: the order in which they came is none.
     is_changed: bool,
 }
 
-impl Rows {
+impl RowCollector {
     /// To be called before there are any.
     pub(super) fn begin(&self, columns: &[Field], max_rows: usize) -> OperatorResult<()> {
-        let held = Held { rows: Materialized::new(columns)?, max_rows, is_changed: false };
+        let held = CollectedRows { rows: MaterializedChangelog::new(columns)?, max_rows, is_changed: false };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(held);
         Ok(())
     }
@@ -53,7 +53,7 @@ impl Rows {
     }
 }
 
-impl RowConsumer for Rows {
+impl RowConsumer for RowCollector {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let held = held.as_mut().ok_or_else(|| {

@@ -9,19 +9,19 @@ use std::path::Path;
 use sqlparser::ast::{Query, TableFactor, Visit, Visitor};
 use sqlparser::tokenizer::{Location, Span};
 use streamkeeper_node::sql::scan;
-use streamkeeper_node::sql::scan::{Kind, Piece};
+use streamkeeper_node::sql::scan::{InputToken, Kind};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Spanned, Statement, quote};
 use streamkeeper_sql::session::file_stem;
 
-use super::options::{self, Fate};
+use super::options::{self, OptionTranslation};
 
 /// The functions that read the live configuration, which Flink lacks.
-const OUR_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
+const CONFIG_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
 
 /// A statement, translated for Flink.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Translated {
+pub(super) struct TranslatedStatement {
     /// What has to be there before it: tables of files that it names.
     pub(super) before: Vec<String>,
     /// `None`: there is nothing to say.
@@ -33,7 +33,7 @@ pub(super) struct Translated {
 }
 
 /// Returns the CREATE TABLE statement for the files at a given path.
-pub(super) type Declare<'a> = dyn FnMut(&str) -> Result<String, SqlError> + 'a;
+pub(super) type FileTableDdl<'a> = dyn FnMut(&str) -> Result<String, SqlError> + 'a;
 
 /// A statement of `script` for Flink.
 ///
@@ -43,15 +43,20 @@ pub(super) fn translate(
     script: &str,
     statement: &Spanned<Statement>,
     directory: &Path,
-    declare: &mut Declare<'_>,
-) -> Result<Translated, SqlError> {
+    declare: &mut FileTableDdl<'_>,
+) -> Result<TranslatedStatement, SqlError> {
     let source = script.get(statement.span.clone()).unwrap_or_default();
-    let mut edits =
-        Edits { script, start: statement.span.start, source, changes: Vec::new(), dropped: Vec::new() };
+    let mut edits = StatementEdits {
+        script,
+        start: statement.span.start,
+        source,
+        changes: Vec::new(),
+        dropped: Vec::new(),
+    };
     if let Statement::Set(Some((key, value))) = &statement.node {
         return edits.set(key, value, directory);
     }
-    let pieces: Vec<Piece<'_>> = code(source).collect();
+    let pieces: Vec<InputToken<'_>> = code(source).collect();
     edits.refuse_functions(&pieces)?;
     edits.options(&pieces, 0, directory)?;
     if matches!(statement.node, Statement::AddJar(_) | Statement::RemoveJar(_) | Statement::CreateFunction(_))
@@ -59,7 +64,7 @@ pub(super) fn translate(
         edits.jars(&pieces, directory);
     }
     for hint in source_hints(source) {
-        let inner: Vec<Piece<'_>> = code(&source[hint.clone()]).collect();
+        let inner: Vec<InputToken<'_>> = code(&source[hint.clone()]).collect();
         edits.options(&inner, hint.start, directory)?;
     }
     let before = edits.files(&statement.node, &pieces, declare)?;
@@ -76,24 +81,24 @@ pub(super) fn translate(
 }
 
 /// The text without comments.
-fn code(text: &str) -> impl Iterator<Item = Piece<'_>> {
+fn code(text: &str) -> impl Iterator<Item = InputToken<'_>> {
     scan::pieces(text).filter(|piece| piece.kind != Kind::Comment)
 }
 
 /// What is in the hints `/*+ … */`.
 fn source_hints(text: &str) -> impl Iterator<Item = Range<usize>> {
-    let is_hint = |piece: &Piece<'_>| piece.kind == Kind::Comment && piece.text.starts_with("/*+");
+    let is_hint = |piece: &InputToken<'_>| piece.kind == Kind::Comment && piece.text.starts_with("/*+");
     scan::pieces(text).filter(is_hint).map(|piece| piece.start + 3..piece.end() - 2)
 }
 
 /// The text in quotes.
-fn unquoted(piece: &Piece<'_>) -> Option<String> {
+fn unquoted(piece: &InputToken<'_>) -> Option<String> {
     let inner = piece.text.strip_prefix('\'')?.strip_suffix('\'')?;
     (piece.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
 }
 
 /// The edits to apply to a statement's text.
-struct Edits<'a> {
+struct StatementEdits<'a> {
     script: &'a str,
     /// Where the statement begins in it.
     start: usize,
@@ -102,8 +107,8 @@ struct Edits<'a> {
     dropped: Vec<String>,
 }
 
-impl Edits<'_> {
-    fn done(mut self, before: Vec<String>) -> Translated {
+impl StatementEdits<'_> {
+    fn done(mut self, before: Vec<String>) -> TranslatedStatement {
         self.changes.sort_by_key(|(range, _)| range.start);
         let is_as_written = self.changes.is_empty();
         let (mut text, mut at) = (String::with_capacity(self.source.len()), 0);
@@ -114,11 +119,11 @@ impl Edits<'_> {
         }
         text.push_str(&self.source[at..]);
         let text = Some(text).filter(|text| !text.trim().is_empty());
-        Translated { before, text, is_as_written, dropped: self.dropped }
+        TranslatedStatement { before, text, is_as_written, dropped: self.dropped }
     }
 
     /// Flink has another current directory.
-    fn jars(&mut self, pieces: &[Piece<'_>], directory: &Path) {
+    fn jars(&mut self, pieces: &[InputToken<'_>], directory: &Path) {
         for (word, path) in pieces.iter().zip(pieces.iter().skip(1)) {
             if let Some(jar) =
                 unquoted(path).filter(|jar| word.is("JAR") && !jar.starts_with('/') && !jar.contains(':'))
@@ -129,16 +134,18 @@ impl Edits<'_> {
         }
     }
 
-    fn set(self, key: &str, value: &str, directory: &Path) -> Result<Translated, SqlError> {
+    fn set(self, key: &str, value: &str, directory: &Path) -> Result<TranslatedStatement, SqlError> {
         let (text, is_as_written, dropped) = match options::key(key, value, directory) {
-            Fate::Dropped => (None, false, vec![format!("the configuration key '{key}'")]),
-            Fate::Changed(value) => {
+            OptionTranslation::Dropped => (None, false, vec![format!("the configuration key '{key}'")]),
+            OptionTranslation::Changed(value) => {
                 (Some(format!("SET {} = {}", quote(key), quote(&value))), false, Vec::new())
             }
-            Fate::Refused(reason) => return Err(self.refused(reason, 0, self.source.len())),
-            Fate::Kept | Fate::Replaced(_) => (Some(self.source.to_owned()), true, Vec::new()),
+            OptionTranslation::Refused(reason) => return Err(self.refused(reason, 0, self.source.len())),
+            OptionTranslation::Kept | OptionTranslation::Replaced(_) => {
+                (Some(self.source.to_owned()), true, Vec::new())
+            }
         };
-        Ok(Translated { before: Vec::new(), text, is_as_written, dropped })
+        Ok(TranslatedStatement { before: Vec::new(), text, is_as_written, dropped })
     }
 
     /// An error at a place of the statement.
@@ -152,9 +159,9 @@ impl Edits<'_> {
         SqlError::new(ErrorKind::Unsupported, reason.to_string()).at(Span::new(at(from), at(from + length)))
     }
 
-    fn refuse_functions(&self, pieces: &[Piece<'_>]) -> Result<(), SqlError> {
+    fn refuse_functions(&self, pieces: &[InputToken<'_>]) -> Result<(), SqlError> {
         for pair in pieces.windows(2) {
-            if OUR_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
+            if CONFIG_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
                 let name = pair[0].text;
                 return Err(self.refused(
                     format!("Flink has no function {name}, which reads Streamkeeper's live configuration"),
@@ -167,7 +174,12 @@ impl Edits<'_> {
     }
 
     /// The lists of options in a part of the statement that begins at `offset`.
-    fn options(&mut self, pieces: &[Piece<'_>], offset: usize, directory: &Path) -> Result<(), SqlError> {
+    fn options(
+        &mut self,
+        pieces: &[InputToken<'_>],
+        offset: usize,
+        directory: &Path,
+    ) -> Result<(), SqlError> {
         let begins = |at: &usize| {
             let [word, open, key, equals] = &pieces[*at..at + 4] else { return false };
             ["WITH", "SET", "OPTIONS"].iter().any(|known| word.is(known))
@@ -182,7 +194,7 @@ impl Edits<'_> {
     /// `WITH ('key' = 'value', …)`, which begins at the piece `list`.
     fn list(
         &mut self,
-        pieces: &[Piece<'_>],
+        pieces: &[InputToken<'_>],
         list: usize,
         offset: usize,
         directory: &Path,
@@ -204,13 +216,13 @@ impl Edits<'_> {
         let (mut kept, mut is_changed) = (Vec::new(), false);
         for (name, value, key, last) in &pairs {
             let fate = options::option(connector.as_deref(), name, value, directory);
-            is_changed |= fate != Fate::Kept;
+            is_changed |= fate != OptionTranslation::Kept;
             match fate {
-                Fate::Kept => kept.push((name.clone(), value.clone())),
-                Fate::Changed(value) => kept.push((name.clone(), value)),
-                Fate::Replaced(pairs) => kept.extend(pairs),
-                Fate::Dropped => self.dropped.push(format!("the option '{name}'")),
-                Fate::Refused(reason) => {
+                OptionTranslation::Kept => kept.push((name.clone(), value.clone())),
+                OptionTranslation::Changed(value) => kept.push((name.clone(), value)),
+                OptionTranslation::Replaced(pairs) => kept.extend(pairs),
+                OptionTranslation::Dropped => self.dropped.push(format!("the option '{name}'")),
+                OptionTranslation::Refused(reason) => {
                     return Err(self.refused(reason, offset + key.start, last.end() - key.start));
                 }
             }
@@ -244,8 +256,8 @@ impl Edits<'_> {
     fn files(
         &mut self,
         statement: &Statement,
-        pieces: &[Piece<'_>],
-        declare: &mut Declare<'_>,
+        pieces: &[InputToken<'_>],
+        declare: &mut FileTableDdl<'_>,
     ) -> Result<Vec<String>, SqlError> {
         for pair in pieces.windows(2) {
             let is_table = ["TABLE", "DESCRIBE", "DESC"].iter().any(|word| pair[0].is(word));
@@ -255,7 +267,7 @@ impl Edits<'_> {
                 return Err(self.refused(reason, pair[1].start, pair[1].text.len()));
             }
         }
-        let mut named = NamedFiles::default();
+        let mut named = FileReferences::default();
         for query in queries(statement) {
             let _ = query.visit(&mut named);
         }
@@ -264,7 +276,7 @@ impl Edits<'_> {
         let mut places = places.map(|at| &pieces[at]);
         let mut before = Vec::new();
         for (path, has_alias) in named.0 {
-            let is_it = |piece: &&Piece<'_>| unquoted(piece).as_deref() == Some(path.as_str());
+            let is_it = |piece: &&InputToken<'_>| unquoted(piece).as_deref() == Some(path.as_str());
             let Some(piece) = places.find(is_it) else { continue };
             let declaration = declare(&path).map_err(|mut error| {
                 error.location = None;
@@ -293,7 +305,7 @@ impl Edits<'_> {
 }
 
 /// Whether a quoted text is an element of FROM.
-fn stands_for_a_table(pieces: &[Piece<'_>], at: usize) -> bool {
+fn stands_for_a_table(pieces: &[InputToken<'_>], at: usize) -> bool {
     let before = &pieces[at - 1];
     if pieces[at].kind != Kind::Quoted('\'') {
         return false;
@@ -333,9 +345,9 @@ fn queries(statement: &Statement) -> Vec<&Query> {
 
 /// The quoted file paths in FROM clauses, and whether each has an alias.
 #[derive(Default)]
-struct NamedFiles(Vec<(String, bool)>);
+struct FileReferences(Vec<(String, bool)>);
 
-impl Visitor for NamedFiles {
+impl Visitor for FileReferences {
     type Break = ();
 
     fn pre_visit_table_factor(&mut self, factor: &TableFactor) -> ControlFlow<()> {
@@ -356,7 +368,7 @@ mod tests {
     use super::*;
 
     /// Each statement as Flink gets it, with what was dropped.
-    fn translated(script: &str) -> Result<Vec<Translated>, String> {
+    fn translated(script: &str) -> Result<Vec<TranslatedStatement>, String> {
         let statements = parse_script(script).expect("SQL");
         let mut declare = |path: &str| Ok(format!("declare {path}"));
         let translate = |statement| translate(script, statement, Path::new("/here"), &mut declare);

@@ -14,16 +14,16 @@ use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
 use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
 
-use super::gateway::{Error, Gateway, ZONE};
-use super::http::Http;
-use super::options::{self, Fate};
-use super::response::Cause;
-use super::script::{Translated, translate};
+use super::gateway::{Error, GatewaySession, ZONE};
+use super::http::FlinkHttpClient;
+use super::options::{self, OptionTranslation};
+use super::response::RootCause;
+use super::script::{TranslatedStatement, translate};
 use crate::Failure;
 use crate::output::screen::tell;
 
 /// Prefixes of the keys that configure a cluster's processes rather than its jobs.
-const OF_PROCESSES: [&str; 9] = [
+const PROCESS_KEY_PREFIXES: [&str; 9] = [
     "blob.",
     "env.",
     "heartbeat.",
@@ -36,7 +36,7 @@ const OF_PROCESSES: [&str; 9] = [
 ];
 
 /// Flink's error for an ORDER BY that it supports only in batch mode.
-const UNSORTED: &str = "Sort on a non-time-attribute field is not supported";
+const STREAMING_SORT_ERROR: &str = "Sort on a non-time-attribute field is not supported";
 
 /// A parsed script.
 pub(super) struct Script {
@@ -85,7 +85,7 @@ impl Script {
     }
 
     /// All statements as Flink is given them. What is left out is told.
-    pub(super) fn translated(&self, config: &Config) -> Result<Vec<Translated>, Failure> {
+    pub(super) fn translated(&self, config: &Config) -> Result<Vec<TranslatedStatement>, Failure> {
         let mut files = self.session(config.clone());
         let mut declare = |path: &str| declare(&mut files, path, &self.directory);
         let translate = |statement| translate(&self.text, statement, &self.directory, &mut declare);
@@ -109,7 +109,7 @@ impl Script {
         let mut properties: BTreeMap<String, String> = config
             .entries()
             .iter()
-            .filter(|(key, _)| !OF_PROCESSES.iter().any(|of_process| key.starts_with(of_process)))
+            .filter(|(key, _)| !PROCESS_KEY_PREFIXES.iter().any(|of_process| key.starts_with(of_process)))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
         for pair in given {
@@ -123,8 +123,8 @@ impl Script {
         let mut kept = BTreeMap::new();
         for (key, value) in properties {
             match options::key(&key, &value, &self.directory) {
-                Fate::Changed(value) => drop(kept.insert(key, value)),
-                Fate::Dropped => {
+                OptionTranslation::Changed(value) => drop(kept.insert(key, value)),
+                OptionTranslation::Dropped => {
                     tracing::warn!("the configuration key '{key}' is omitted: Flink does not support it")
                 }
                 _ => drop(kept.insert(key, value)),
@@ -167,17 +167,17 @@ pub(super) fn interruption() -> Result<Arc<AtomicBool>, Failure> {
 }
 
 /// The script's session in Flink.
-pub(super) struct Remote {
-    pub(super) gateway: Gateway,
+pub(super) struct FlinkSession {
+    pub(super) gateway: GatewaySession,
 }
 
-impl Remote {
+impl FlinkSession {
     pub(super) fn open(
-        http: Http,
+        http: FlinkHttpClient,
         properties: &BTreeMap<String, String>,
         interrupted: Arc<AtomicBool>,
     ) -> Result<Self, Failure> {
-        Ok(Self { gateway: Gateway::open(http, properties, interrupted)? })
+        Ok(Self { gateway: GatewaySession::open(http, properties, interrupted)? })
     }
 
     /// Gives the session here the zone that the gateway is configured with, if nobody has named another.
@@ -198,7 +198,7 @@ impl Remote {
     ) -> Result<T, Error> {
         let mut settings = self.settings(session);
         let done = run(&settings);
-        if !matches!(&done, Err(Error::Refused(cause)) if cause.message.contains(UNSORTED)) {
+        if !matches!(&done, Err(Error::Refused(cause)) if cause.message.contains(STREAMING_SORT_ERROR)) {
             return done;
         }
         tell("Flink sorts only in batch mode, so this statement runs in batch mode");
@@ -212,7 +212,7 @@ impl Remote {
     }
 
     /// Makes what a statement needs, such as tables of files.
-    pub(super) fn prepare(&self, translated: &Translated, session: &Session) -> Result<(), Error> {
+    pub(super) fn prepare(&self, translated: &TranslatedStatement, session: &Session) -> Result<(), Error> {
         for text in &translated.before {
             self.gateway.execute(text, &self.settings(session))?.pages(|_| Ok(true))?;
         }
@@ -223,11 +223,11 @@ impl Remote {
     pub(super) fn explain(
         script: &Script,
         statement: &Spanned<Statement>,
-        translated: &Translated,
+        translated: &TranslatedStatement,
         error: Error,
     ) -> Failure {
         let Error::Refused(cause) = error else { return error.into() };
-        let Cause { message, place } = &cause;
+        let RootCause { message, place } = &cause;
         let message = format!("Flink: {message}");
         let within = place.filter(|_| translated.is_as_written).map(|(line, column)| {
             let column = if line == 1 { statement.column + column - 1 } else { column };

@@ -12,13 +12,13 @@ use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
 
 use super::gateway::{Error, ZONE};
-use super::http::Http;
-use super::response::{Page, root};
-use super::script::Translated;
-use super::session::{Remote, Script, follow, interruption};
+use super::http::FlinkHttpClient;
+use super::response::{ResultPage, root};
+use super::script::TranslatedStatement;
+use super::session::{FlinkSession, Script, follow, interruption};
 use crate::Failure;
 use crate::output::print;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 use crate::output::results::{Format, Results, Settings, grid, terminal};
 
 /// How often an awaited job's state is polled.
@@ -51,7 +51,7 @@ pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     let script = Script::new(submission.script.clone())?;
     let translated = script.translated(&submission.config)?;
     let properties = script.properties(&submission.config, submission.set)?;
-    let http = Http::new(submission.target, &submission.config).map_err(Failure::usage)?;
+    let http = FlinkHttpClient::new(submission.target, &submission.config).map_err(Failure::usage)?;
     let mut config = submission.config.clone();
     for (key, value) in submission.set.iter().filter_map(|pair| pair.split_once('=')) {
         // Flink takes keys and values that nobody knows here, but the zone is read here as well.
@@ -62,13 +62,13 @@ pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
         }
     }
     let mut session = script.session(config);
-    let remote = Remote::open(http, &properties, interruption()?)?;
+    let remote = FlinkSession::open(http, &properties, interruption()?)?;
     remote.take_zone(&mut session)?;
     let mut jobs = Vec::new();
     for (statement, translated) in script.statements.iter().zip(&translated) {
-        let mut run = Run { submission: &submission, remote: &remote, session: &mut session };
+        let mut run = FlinkRun { submission: &submission, remote: &remote, session: &mut session };
         let begun = run.statement(&statement.node, translated);
-        jobs.extend(begun.map_err(|error| Remote::explain(&script, statement, translated, error))?);
+        jobs.extend(begun.map_err(|error| FlinkSession::explain(&script, statement, translated, error))?);
     }
     if submission.detached {
         return Ok(());
@@ -76,15 +76,19 @@ pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     jobs.iter().try_for_each(|job| wait(&submission, &remote, &session, job))
 }
 
-struct Run<'a> {
+struct FlinkRun<'a> {
     submission: &'a Submission<'a>,
-    remote: &'a Remote,
+    remote: &'a FlinkSession,
     session: &'a mut Session,
 }
 
-impl Run<'_> {
+impl FlinkRun<'_> {
     /// Executes one statement; gives the job that it has begun.
-    fn statement(&mut self, statement: &Statement, translated: &Translated) -> Result<Option<Job>, Error> {
+    fn statement(
+        &mut self,
+        statement: &Statement,
+        translated: &TranslatedStatement,
+    ) -> Result<Option<Job>, Error> {
         let known = follow(self.session, statement);
         if let Statement::Set(Some((key, value))) = statement
             && key == ZONE
@@ -181,7 +185,7 @@ impl Run<'_> {
     }
 
     /// Shows what a statement says that is no query.
-    fn show(&self, pages: &[Page]) -> Result<(), Failure> {
+    fn show(&self, pages: &[ResultPage]) -> Result<(), Failure> {
         let Some(first) = pages.first() else { return Ok(()) };
         let names: Vec<String> = first.columns.iter().map(|column| column.name.clone()).collect();
         let rows: Vec<Vec<String>> = pages.iter().flat_map(|page| cells(page, self.session)).collect();
@@ -201,7 +205,7 @@ fn is_updating(plan: &str) -> bool {
 }
 
 /// The texts of a page.
-fn cells(page: &Page, session: &Session) -> Vec<Vec<String>> {
+fn cells(page: &ResultPage, session: &Session) -> Vec<Vec<String>> {
     let zone = time_zone(session.config());
     let cell = |row: usize| {
         let columns = page.columns.iter().zip(page.rows.columns());
@@ -225,8 +229,13 @@ fn name(statement: &Statement) -> String {
 }
 
 /// Waits for the end of a job.
-fn wait(submission: &Submission<'_>, remote: &Remote, session: &Session, job: &Job) -> Result<(), Failure> {
-    let waiting = Waiting::for_what(&format!("{}  RUNNING", job.name), submission.json);
+fn wait(
+    submission: &Submission<'_>,
+    remote: &FlinkSession,
+    session: &Session,
+    job: &Job,
+) -> Result<(), Failure> {
+    let waiting = WaitIndicator::for_what(&format!("{}  RUNNING", job.name), submission.json);
     loop {
         let mut state = None;
         remote.gateway.execute("SHOW JOBS", &remote.settings(session))?.pages(|page| {
@@ -253,7 +262,7 @@ fn wait(submission: &Submission<'_>, remote: &Remote, session: &Session, job: &J
 }
 
 /// Why a job has failed, by the JobManager's REST API: that of the user, or what the gateway uses on its own host.
-fn reason(submission: &Submission<'_>, remote: &Remote, job: &str) -> String {
+fn reason(submission: &Submission<'_>, remote: &FlinkSession, job: &str) -> String {
     let of_gateway = || {
         let host = remote.gateway.host();
         let known = remote.gateway.properties.get("rest.address")?;
@@ -264,7 +273,7 @@ fn reason(submission: &Submission<'_>, remote: &Remote, job: &str) -> String {
     let unknown =
         "its JobManager has the cause; specify it with -m HOST:PORT to see the cause here".to_owned();
     let Some(address) = submission.jobmanager.map(str::to_owned).or_else(of_gateway) else { return unknown };
-    let asked = Http::new(&address, &submission.config)
+    let asked = FlinkHttpClient::new(&address, &submission.config)
         .and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));
     let answer: Option<Value> = asked.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
     let trace =

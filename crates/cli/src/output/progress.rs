@@ -13,12 +13,12 @@ use super::numbers::count;
 use crate::resource_usage::Usage;
 
 /// Time between two progress lines when the output is not a terminal.
-const QUIET_INTERVAL: Duration = Duration::from_secs(10);
+const NON_TTY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A temporary terminal line that shows what a command is waiting for, and for how long.
-pub(crate) struct Waiting(Option<ProgressBar>);
+pub(crate) struct WaitIndicator(Option<ProgressBar>);
 
-impl Waiting {
+impl WaitIndicator {
     /// Begins to wait; `quiet` shows nothing.
     pub(crate) fn for_what(what: &str, quiet: bool) -> Self {
         let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
@@ -53,7 +53,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitIndicator {
     fn drop(&mut self) {
         if let Some(bar) = &self.0 {
             bar.finish_and_clear();
@@ -141,7 +141,7 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
         if let Some(bar) = &bar {
             bar.set_message(line(job, &totals, rate));
             bar.tick();
-        } else if !quiet && last_line.elapsed() >= QUIET_INTERVAL {
+        } else if !quiet && last_line.elapsed() >= NON_TTY_INTERVAL {
             last_line = Instant::now();
             eprintln!("{:>6.0} s  {}", started.elapsed().as_secs_f64(), line(job, &totals, rate));
         }

@@ -10,22 +10,22 @@ use unicode_width::UnicodeWidthChar;
 
 /// The height of the live display that is currently on the terminal. There is one terminal, so there is one
 /// display.
-static PICTURE: Mutex<usize> = Mutex::new(0);
+static LIVE_DISPLAY_LINES: Mutex<usize> = Mutex::new(0);
 
 fn picture() -> MutexGuard<'static, usize> {
-    PICTURE.lock().unwrap_or_else(PoisonError::into_inner)
+    LIVE_DISPLAY_LINES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Says what is no result, on standard error.
 pub(crate) fn tell(text: &str) {
     // Nothing is left to tell it to when standard error is closed.
-    let _ = writeln!(Told, "{}", visible(text));
+    let _ = writeln!(StderrWriter, "{}", visible(text));
 }
 
 /// A writer to standard error that first erases the live display.
-pub(crate) struct Told;
+pub(crate) struct StderrWriter;
 
-impl Write for Told {
+impl Write for StderrWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.write_all(bytes).map(|()| bytes.len())
     }

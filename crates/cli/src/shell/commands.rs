@@ -1,6 +1,6 @@
 //! Parses the shell's own commands, such as `HELP`, `SOURCE` and `\o`.
 
-use streamkeeper_node::sql::scan::{Kind, Piece, pieces};
+use streamkeeper_node::sql::scan::{InputToken, Kind, pieces};
 
 /// A command that the shell executes itself.
 #[derive(Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
 
 /// Reads a statement as a command of the shell; `None`: it is SQL.
 pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
-    let words: Vec<Piece<'_>> = pieces(statement).filter(|piece| piece.kind != Kind::Comment).collect();
+    let words: Vec<InputToken<'_>> = pieces(statement).filter(|piece| piece.kind != Kind::Comment).collect();
     let first = words.first()?;
     if first.is("SOURCE") {
         let file = match &words[1..] {

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage};
 const MAX_ENDED: usize = 100;
 
 /// How long the shell waits for a cancelled job to stop. A slower job stops in the background.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A local job, with its state and handle.
 struct Job {
@@ -91,7 +91,7 @@ impl Jobs {
         };
         handle.cancel();
         let began = Instant::now();
-        while !handle.is_done() && began.elapsed() < PATIENCE {
+        while !handle.is_done() && began.elapsed() < CANCEL_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
         }
     }

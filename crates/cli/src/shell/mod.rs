@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_node::sql::statements::{Complete, Shape, split};
+use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{ShowKind, Spanned, Statement, parse_script};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
@@ -31,9 +31,9 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use self::commands::{COMMANDS, Command, command, command_line};
 use self::history::History;
 use self::jobs::{Jobs, told};
-use self::terminal::{Interrupt, Line, Terminal};
+use self::terminal::{Interrupt, PromptResult, Terminal};
 use crate::Failure;
-use crate::commands::cluster::{Remote, job_ids};
+use crate::commands::cluster::{RemoteCluster, job_ids};
 use crate::commands::sql::{Script, SqlArgs, configuration, read_script, start};
 use crate::commands::{explain_analyze, session_file};
 use crate::output::results::file::format_of;
@@ -49,11 +49,11 @@ const CONTINUATION: &str = "  -> ";
 const MAX_TYPED_BYTES: usize = 1 << 20;
 
 /// Maximum nesting depth of SOURCE commands.
-const MAX_SOURCES: usize = 16;
+const MAX_SOURCE_DEPTH: usize = 16;
 
 /// Whether the shell continues after a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum ShellFlow {
     Statement,
     /// The user leaves.
     End,
@@ -63,7 +63,7 @@ enum Next {
 struct Shell {
     session: Rc<RefCell<Session>>,
     /// The cluster that runs the jobs, if this process does not.
-    cluster: Option<Remote>,
+    cluster: Option<RemoteCluster>,
     jobs: Jobs,
     /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
     inserts: Option<Vec<String>>,
@@ -96,7 +96,7 @@ struct Output {
 pub(crate) fn run(args: &SqlArgs, is_typed: bool) -> Result<(), Failure> {
     let mut session = Session::new(configuration(args)?);
     let interrupt = Interrupt::watch().map_err(Failure::job)?;
-    let connect = |address: &String| Remote::new(address, &mut session, interrupt.flag());
+    let connect = |address: &String| RemoteCluster::new(address, &mut session, interrupt.flag());
     let cluster = args.jobmanager.as_ref().map(connect).transpose()?;
     session_file::name_tables(&args.table, &mut session)?;
     let session = Rc::new(RefCell::new(session));
@@ -148,12 +148,12 @@ impl Shell {
             let prompt = if typed.is_empty() { PROMPT } else { CONTINUATION };
             let Some(terminal) = &mut self.terminal else { return };
             let next = match terminal.line(prompt, &typed) {
-                Line::Dropped => {
+                PromptResult::Dropped => {
                     typed.clear();
                     continue;
                 }
-                Line::End => self.leave(),
-                Line::Text(line) => {
+                PromptResult::End => self.leave(),
+                PromptResult::Text(line) => {
                     typed.push_str(&line);
                     match self.take(&mut typed) {
                         Some(next) => next,
@@ -162,20 +162,20 @@ impl Shell {
                 }
             };
             typed.clear();
-            if next == Next::End {
+            if next == ShellFlow::End {
                 return;
             }
         }
     }
 
     /// Executes what was typed if it is complete; `None`: there is more to come.
-    fn take(&mut self, typed: &mut String) -> Option<Next> {
+    fn take(&mut self, typed: &mut String) -> Option<ShellFlow> {
         if typed.len() > MAX_TYPED_BYTES {
             tell(&format!(
                 "error: the input is longer than {} MiB; put it into a file and SOURCE it",
                 MAX_TYPED_BYTES >> 20
             ));
-            return Some(Next::Statement);
+            return Some(ShellFlow::Statement);
         }
         let line = command_line(typed);
         if line.is_none() && split(typed).1.is_some() {
@@ -194,15 +194,15 @@ impl Shell {
         }
         Some(done.unwrap_or_else(|failure| {
             tell(&failure.message);
-            Next::Statement
+            ShellFlow::Statement
         }))
     }
 
     /// Executes statements that are complete, one after the other, until one fails. The last one of a `file` needs no `;`.
-    fn execute(&mut self, text: &str, file: Option<&str>) -> Result<Next, Failure> {
+    fn execute(&mut self, text: &str, file: Option<&str>) -> Result<ShellFlow, Failure> {
         let (mut parts, rest) = split(text);
         if let Some(start) = rest {
-            parts.push(Complete { start, end: text.len(), shape: Shape::Usual });
+            parts.push(CompleteStatement { start, end: text.len(), shape: ResultLayout::Usual });
         }
         for part in parts {
             if self.interrupt.is_pressed() {
@@ -218,18 +218,18 @@ impl Shell {
                     for statement in parse_script(&placed).map_err(reject)? {
                         self.statement(&statement, &placed, part.shape, &reject)?;
                     }
-                    Next::Statement
+                    ShellFlow::Statement
                 }
             };
-            if next == Next::End {
+            if next == ShellFlow::End {
                 return Ok(next);
             }
         }
-        Ok(Next::Statement)
+        Ok(ShellFlow::Statement)
     }
 
     /// Does what the shell does itself.
-    fn obey(&mut self, command: Command) -> Result<Next, Failure> {
+    fn obey(&mut self, command: Command) -> Result<ShellFlow, Failure> {
         match command {
             Command::Help => {
                 let lines = COMMANDS.iter().map(|(name, what)| format!("  {name:36} {what}\n"));
@@ -239,9 +239,9 @@ impl Shell {
             Command::Clear if self.terminal.is_some() => print_as_it_is("\x1b[H\x1b[2J\x1b[3J")?,
             Command::Clear => {}
             Command::Source(file) => {
-                if self.sources == MAX_SOURCES {
+                if self.sources == MAX_SOURCE_DEPTH {
                     return Err(Failure::usage(format!(
-                        "SOURCE is nested more than {MAX_SOURCES} files deep"
+                        "SOURCE is nested more than {MAX_SOURCE_DEPTH} files deep"
                     )));
                 }
                 let (text, name) = read_script(Some(Path::new(&file)), None)?;
@@ -262,21 +262,21 @@ impl Shell {
             }
             Command::Sql(statement) => return self.execute(&statement, None),
         }
-        Ok(Next::Statement)
+        Ok(ShellFlow::Statement)
     }
 
     /// The user leaves; if jobs would end with the shell, the second time.
-    fn leave(&mut self) -> Next {
+    fn leave(&mut self) -> ShellFlow {
         let running = self.jobs.running();
         if running == 0 || std::mem::replace(&mut self.is_warned, true) || self.terminal.is_none() {
-            return Next::End;
+            return ShellFlow::End;
         }
         let jobs =
             if running == 1 { "a job is running".to_owned() } else { format!("{running} jobs are running") };
         tell(&format!(
             "{jobs} in this shell and would end with it: see SHOW JOBS; or quit again to exit anyway"
         ));
-        Next::Statement
+        ShellFlow::Statement
     }
 
     /// Shows a result.
@@ -294,7 +294,7 @@ impl Shell {
         &mut self,
         statement: &Spanned<Statement>,
         text: &str,
-        shape: Shape,
+        shape: ResultLayout,
         reject: &dyn Fn(SqlError) -> Failure,
     ) -> Result<(), Failure> {
         self.is_warned = false;
@@ -403,7 +403,7 @@ impl Shell {
     }
 
     fn rows_of_jobs(&self) -> Result<Vec<[String; 4]>, Failure> {
-        self.cluster.as_ref().map_or_else(|| Ok(self.jobs.rows()), Remote::jobs)
+        self.cluster.as_ref().map_or_else(|| Ok(self.jobs.rows()), RemoteCluster::jobs)
     }
 
     fn show_jobs(&mut self) -> Result<(), Failure> {

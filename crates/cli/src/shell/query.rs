@@ -11,25 +11,25 @@ use std::time::{Duration, Instant, SystemTime};
 
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_node::sql::job_spec::query_name;
-use streamkeeper_node::sql::statements::Shape;
+use streamkeeper_node::sql::statements::ResultLayout;
 use streamkeeper_sql::config::RESULT_MODE;
 use streamkeeper_sql::session::{PlannedJob, QueryRows, Session};
 
 use super::{Output, Shell};
 use crate::Failure;
-use crate::commands::cluster::Ended;
+use crate::commands::cluster::QueryEnd;
 use crate::commands::sql::start;
 use crate::output::results::{Format, Results, Settings, terminal};
 use crate::output::{progress, screen};
 
 /// A result that is final within this time gets no intermediate display.
-const FIRST_LOOK: Duration = Duration::from_millis(300);
+const FIRST_DRAW_DELAY: Duration = Duration::from_millis(300);
 
 /// The minimum time between two redraws, both absolute and as a multiple of the last redraw's duration.
-const PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
+const REDRAW_THROTTLE: (Duration, u32) = (Duration::from_millis(200), 10);
 
 /// Number of terminal lines that are reserved for everything but rows.
-const OTHER_LINES: usize = 6;
+const RESERVED_LINES: usize = 6;
 
 impl Shell {
     /// Runs a query whose rows go to `results`, and shows them.
@@ -38,7 +38,7 @@ impl Shell {
         mut planned: PlannedJob,
         session: &Session,
         source: &str,
-        shape: Shape,
+        shape: ResultLayout,
         results: &Arc<Results>,
     ) -> Result<(), Failure> {
         let Some(mut query) = planned.query.clone() else {
@@ -50,7 +50,7 @@ impl Shell {
         planned.name = query_name(source);
         let size = self.size();
         let (format, out) = self.place_for_rows(shape)?;
-        let most_shown = (size.is_some() && self.format.is_none()).then_some(terminal::MOST_SHOWN);
+        let most_shown = (size.is_some() && self.format.is_none()).then_some(terminal::MAX_TERMINAL_ROWS);
         let settings =
             Settings { most_shown, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
         let is_table = config.get(RESULT_MODE).is_none_or(|mode| mode.eq_ignore_ascii_case("table"));
@@ -60,8 +60,12 @@ impl Shell {
         }
         results.begin(&query, &settings, out).map_err(Failure::usage)?;
         let is_live = query.changelog && query.bounded && !settings.changes && self.terminal.is_some();
-        let live =
-            size.filter(|_| is_live).map(|size| Live { results, query: &query, settings: &settings, size });
+        let live = size.filter(|_| is_live).map(|size| LiveTable {
+            results,
+            query: &query,
+            settings: &settings,
+            size,
+        });
         let pressed = self.interrupt.flag();
         let is_over = || pressed.load(Ordering::Relaxed) || results.is_satisfied();
         let began = SystemTime::now();
@@ -74,8 +78,8 @@ impl Shell {
             let ended = match &self.cluster {
                 Some(cluster) => {
                     cluster.select(planned, source, session, &**results, &is_over).map(|ended| match ended {
-                        Ended::Finished => JobStatus::Finished,
-                        Ended::Early => JobStatus::Canceled,
+                        QueryEnd::Finished => JobStatus::Finished,
+                        QueryEnd::Early => JobStatus::Canceled,
                     })
                 }
                 None => {
@@ -111,18 +115,18 @@ impl Shell {
     }
 
     /// The form of rows: a file's name says it, unless the user does.
-    pub(super) fn format_of_rows(&self, shape: Shape) -> Format {
+    pub(super) fn format_of_rows(&self, shape: ResultLayout) -> Format {
         let is_read = self.terminal.is_some() || self.output.is_some() || std::io::stdout().is_terminal();
         let usual = if is_read { Format::Table } else { Format::Changelog };
         let of_file = self.output.as_ref().and_then(|output| self.format.or(output.format));
         of_file.unwrap_or_else(|| match shape {
-            Shape::Vertical => Format::Vertical,
-            Shape::Usual => self.format.unwrap_or(usual),
+            ResultLayout::Vertical => Format::Vertical,
+            ResultLayout::Usual => self.format.unwrap_or(usual),
         })
     }
 
     /// Where rows go, and in which form.
-    fn place_for_rows(&mut self, shape: Shape) -> Result<(Format, Box<dyn Write + Send>), Failure> {
+    fn place_for_rows(&mut self, shape: ResultLayout) -> Result<(Format, Box<dyn Write + Send>), Failure> {
         let format = self.format_of_rows(shape);
         let Some(Output { path, file, is_used, .. }) = &mut self.output else {
             return Ok((format, terminal::output()));
@@ -142,21 +146,21 @@ impl Shell {
 }
 
 /// The live table of a running query.
-struct Live<'a> {
+struct LiveTable<'a> {
     results: &'a Results,
     query: &'a QueryRows,
     settings: &'a Settings,
     size: (usize, usize),
 }
 
-impl Live<'_> {
+impl LiveTable<'_> {
     /// Draws the table again and again until nobody holds the other end of the channel; then it removes it.
     fn draw_until(&self, is_done: &Receiver<()>) {
         let began = Instant::now();
-        let mut pause = FIRST_LOOK;
+        let mut pause = FIRST_DRAW_DELAY;
         while is_done.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
             let drawing = Instant::now();
-            let room = self.size.1.saturating_sub(OTHER_LINES);
+            let room = self.size.1.saturating_sub(RESERVED_LINES);
             let Some((table, rows)) = self.results.preview(self.query, self.settings, room) else { continue };
             let seconds = began.elapsed().as_secs();
             let more = match rows {
@@ -165,7 +169,7 @@ impl Live<'_> {
                 rows => format!("{rows} rows"),
             };
             screen::draw(&format!("{table}{more} after {seconds} s; Ctrl-C ends the query\n"), self.size);
-            pause = PAUSE.0.max(drawing.elapsed() * PAUSE.1);
+            pause = REDRAW_THROTTLE.0.max(drawing.elapsed() * REDRAW_THROTTLE.1);
         }
         screen::erase();
     }

@@ -14,7 +14,7 @@ use rustyline::hint::Hinter;
 use rustyline::history::DefaultHistory;
 use rustyline::validate::Validator;
 use rustyline::{Behavior, CompletionType, Config, Editor, Helper};
-use streamkeeper_node::sql::completion::{Found, complete};
+use streamkeeper_node::sql::completion::{CompletionCandidates, complete};
 use streamkeeper_sql::session::Session;
 
 use super::history::{History, MAX_ENTRIES};
@@ -23,7 +23,7 @@ use super::history::{History, MAX_ENTRIES};
 const MAX_FILES: usize = 200;
 
 /// The result of one prompt.
-pub(super) enum Line {
+pub(super) enum PromptResult {
     Text(String),
     /// Ctrl-C.
     Dropped,
@@ -69,14 +69,14 @@ impl Terminal {
     }
 
     /// Asks for a line that follows `earlier` ones of the same statement.
-    pub(super) fn line(&mut self, prompt: &str, earlier: &str) -> Line {
+    pub(super) fn line(&mut self, prompt: &str, earlier: &str) -> PromptResult {
         if let Some(completion) = self.editor.helper_mut() {
             earlier.clone_into(&mut completion.earlier);
         }
         match self.editor.readline(prompt) {
-            Ok(line) => Line::Text(line),
-            Err(ReadlineError::Interrupted) => Line::Dropped,
-            Err(_) => Line::End,
+            Ok(line) => PromptResult::Text(line),
+            Err(ReadlineError::Interrupted) => PromptResult::Dropped,
+            Err(_) => PromptResult::End,
         }
     }
 
@@ -111,8 +111,8 @@ impl Completer for Completion {
         let found = complete(&self.session.borrow(), &text, self.earlier.len() + position);
         let pair = |word: String| Pair { display: word.clone(), replacement: word };
         let (start, words) = match found {
-            Found::Words(start, words) => (start, words.into_iter().map(pair).collect()),
-            Found::File(start) => {
+            CompletionCandidates::Words(start, words) => (start, words.into_iter().map(pair).collect()),
+            CompletionCandidates::File(start) => {
                 let typed = text.get(start..self.earlier.len() + position).unwrap_or_default();
                 let directory = typed.rfind('/').map_or(0, |at| at + 1);
                 (start + directory, files(&typed[..directory], &typed[directory..]))

@@ -18,12 +18,12 @@ use streamkeeper_text::one_line;
 use crate::lock::lock;
 use crate::logs::RotatingFile;
 
-/// Files that record changes are retained for this long, up to [`MOST_KEPT`] files.
-const KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-const MOST_KEPT: usize = 100;
+/// Files that record changes are retained for this long, up to [`MAX_RETAINED_FILES`] files.
+const RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+const MAX_RETAINED_FILES: usize = 100;
 
 /// Client-supplied text is truncated to this many characters.
-const MAX_TEXT: usize = 300;
+const MAX_FIELD_CHARS: usize = 300;
 
 /// Location and rotation limits of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct AuditOptions {
 
 /// One line of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// When it was answered, in milliseconds since 1970.
     pub time_ms: i64,
     /// Who asked; empty: nobody knows.
@@ -64,13 +64,13 @@ pub struct Entry {
 
 /// The audit log.
 #[derive(Debug)]
-pub struct Audit {
+pub struct AuditLogWriter {
     done: Mutex<RotatingFile>,
     /// `None`: there can be no file beside the other one, which may be `/dev/stdout`.
     refused: Option<Mutex<RotatingFile>>,
 }
 
-impl Audit {
+impl AuditLogWriter {
     /// Goes on at the end of the file.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Audit {
         if let Some(directory) = path.parent().filter(|directory| *directory != Path::new("")) {
             private::create_dir_all(directory)?;
         }
-        let done = RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(KEPT_FOR, MOST_KEPT);
+        let done = RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(RETENTION, MAX_RETAINED_FILES);
         let refused = RotatingFile::open(&beside(path), *max_bytes, *kept).inspect_err(|error| {
             tracing::warn!(
                 "rejected requests are recorded in this log instead, because {} cannot be written: \
@@ -92,12 +92,12 @@ impl Audit {
     }
 
     /// Writes a line, before the answer goes out.
-    pub fn write(&self, entry: &Entry, is_refused: bool) {
-        let short = |text: &str| match text.char_indices().nth(MAX_TEXT) {
+    pub fn write(&self, entry: &AuditEntry, is_refused: bool) {
+        let short = |text: &str| match text.char_indices().nth(MAX_FIELD_CHARS) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text.to_owned(),
         };
-        let entry = Entry {
+        let entry = AuditEntry {
             method: short(&entry.method),
             path: short(&hidden(&entry.path)),
             user: short(&entry.user),
@@ -123,6 +123,13 @@ fn beside(path: &Path) -> PathBuf {
     path.with_extension(format!("refused{ending}"))
 }
 
+#[deprecated(note = "renamed to `AuditEntry`")]
+#[doc(hidden)]
+pub use self::AuditEntry as Entry;
+#[deprecated(note = "renamed to `AuditLogWriter`")]
+#[doc(hidden)]
+pub use self::AuditLogWriter as Audit;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,9 +138,9 @@ mod tests {
     fn what_is_refused_pushes_out_nothing_that_was_done() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.audit.jsonl");
-        let audit =
-            Audit::open(&AuditOptions { path: path.clone(), max_bytes: 2_000, kept: 1 }).expect("opened");
-        let entry = |path: String| Entry {
+        let audit = AuditLogWriter::open(&AuditOptions { path: path.clone(), max_bytes: 2_000, kept: 1 })
+            .expect("opened");
+        let entry = |path: String| AuditEntry {
             time_ms: 1,
             user: "ann".into(),
             role: "see",
@@ -147,7 +154,7 @@ mod tests {
         audit.write(&entry("/jobs".into()), false);
         for _ in 0..100 {
             let method = "M".repeat(60_000);
-            audit.write(&Entry { method, ..entry("ü".repeat(60_000)) }, true);
+            audit.write(&AuditEntry { method, ..entry("ü".repeat(60_000)) }, true);
         }
         assert_eq!(std::fs::read_to_string(&path).expect("read").lines().count(), 1);
         let refused = std::fs::read_to_string(directory.path().join("a.audit.refused.jsonl")).expect("read");

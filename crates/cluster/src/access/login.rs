@@ -15,37 +15,37 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::sync::oneshot;
 
-use super::password::Hashed;
-use super::turns::{Client, Number, Turns};
+use super::login_throttle::{LoginClient, LoginThrottle, VerificationId};
+use super::password::PasswordHash;
 use super::users::Users;
-use super::{Refusal, User};
+use super::{AuthenticationError, User};
 use crate::lock::lock;
 
 /// Maximum number of cached verification results.
-const MAX_KNOWN: usize = 1_000;
+const MAX_CACHED_LOGINS: usize = 1_000;
 
 /// Throttling considers only this many characters of a user name.
-const MAX_NAME: usize = 100;
+const MAX_NAME_CHARS: usize = 100;
 
 /// How long a correct password stays cached after its last use.
-const RIGHT: Duration = Duration::from_secs(300);
-const WRONG: Duration = Duration::from_secs(30);
+const SUCCESS_CACHE_TTL: Duration = Duration::from_secs(300);
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// Verifies passwords through a throttled queue, and caches the results.
-pub(super) struct Logins {
-    queue: Arc<Queue>,
+pub(super) struct PasswordVerifier {
+    queue: Arc<VerificationQueue>,
     /// What has come of a name and a password, as a sum of both with a key that nobody else has; and until when that counts.
     known: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
     key: Option<hmac::Key>,
 }
 
-impl std::fmt::Debug for Logins {
+impl std::fmt::Debug for PasswordVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Logins")
     }
 }
 
-impl Default for Logins {
+impl Default for PasswordVerifier {
     fn default() -> Self {
         Self {
             queue: Arc::default(),
@@ -56,25 +56,30 @@ impl Default for Logins {
     }
 }
 
-impl Logins {
+impl PasswordVerifier {
     /// Whose name and password these are, which a client at this address sends; `proof`: both in Base64, with a colon between them.
-    pub(super) async fn judge(&self, users: &Users, proof: &str, client: IpAddr) -> Result<User, Refusal> {
-        let wrong = || Refusal::Wrong("Invalid user name or password.".to_owned());
+    pub(super) async fn judge(
+        &self,
+        users: &Users,
+        proof: &str,
+        client: IpAddr,
+    ) -> Result<User, AuthenticationError> {
+        let wrong = || AuthenticationError::Wrong("Invalid user name or password.".to_owned());
         let plain = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let plain = plain.ok_or_else(wrong)?;
         let (name, password) = plain.split_once(':').ok_or_else(wrong)?;
         // Who does not exist is not told from who has another password, not even by the time that it takes.
         let (role, hashed) = match users.of_password(name) {
             Some((role, hashed)) => (Some(role), hashed.clone()),
-            None => (None, Hashed::of_nobody()),
+            None => (None, PasswordHash::of_nobody()),
         };
         // With the kept password in it: when that changes, nothing is known any more.
         let sum = self.sum(&format!("{name}:{password}\n{hashed}"));
         let is_right = match sum.and_then(|sum| self.recall(&sum)) {
             Some(known) => known,
             None => {
-                let name = name.chars().take(MAX_NAME).collect();
-                let client = Client { address: network(client), name };
+                let name = name.chars().take(MAX_NAME_CHARS).collect();
+                let client = LoginClient { address: network(client), name };
                 self.check(hashed, password.to_owned(), client, sum).await?
             }
         };
@@ -86,15 +91,15 @@ impl Logins {
 
     async fn check(
         &self,
-        hashed: Hashed,
+        hashed: PasswordHash,
         password: String,
-        client: Client,
+        client: LoginClient,
         sum: Option<[u8; 32]>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, AuthenticationError> {
         let (turn, comes) = oneshot::channel();
         lock(&self.queue).join(client.clone(), turn, Instant::now());
         call_next(&self.queue);
-        let turn = comes.await.map_err(|_| Refusal::Busy)?;
+        let turn = comes.await.map_err(|_| AuthenticationError::Busy)?;
         // Somebody before may have asked the same.
         if let Some(known) = sum.and_then(|sum| self.recall(&sum)) {
             return Ok(known);
@@ -105,7 +110,8 @@ impl Logins {
             lock(&turn.0).learn(&client, is_right, Instant::now());
             (is_right, turn)
         };
-        let (is_right, turn) = tokio::task::spawn_blocking(check).await.map_err(|_| Refusal::Busy)?;
+        let (is_right, turn) =
+            tokio::task::spawn_blocking(check).await.map_err(|_| AuthenticationError::Busy)?;
         sum.into_iter().for_each(|sum| self.remember(sum, is_right));
         // Whoever is next may find it there.
         drop(turn);
@@ -122,7 +128,7 @@ impl Logins {
         let (is_right, until) = known.get_mut(sum).filter(|(_, until)| *until > now)?;
         // Who goes on working does not wait again behind those who guess.
         if *is_right {
-            *until = now + RIGHT;
+            *until = now + SUCCESS_CACHE_TTL;
         }
         Some(*is_right)
     }
@@ -130,15 +136,15 @@ impl Logins {
     fn remember(&self, sum: [u8; 32], is_right: bool) {
         let now = Instant::now();
         let mut known = lock(&self.known);
-        if known.len() >= MAX_KNOWN {
+        if known.len() >= MAX_CACHED_LOGINS {
             known.retain(|_, (_, until)| *until > now);
         }
         // Those who guess do not drive out those who were let in.
-        if known.len() >= MAX_KNOWN {
+        if known.len() >= MAX_CACHED_LOGINS {
             known.retain(|_, (is_right, _)| *is_right);
         }
-        if known.len() < MAX_KNOWN {
-            known.insert(sum, (is_right, now + if is_right { RIGHT } else { WRONG }));
+        if known.len() < MAX_CACHED_LOGINS {
+            known.insert(sum, (is_right, now + if is_right { SUCCESS_CACHE_TTL } else { FAILURE_CACHE_TTL }));
         }
     }
 }
@@ -151,12 +157,12 @@ fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-type Queue = Mutex<Turns<oneshot::Sender<Turn>>>;
+type VerificationQueue = Mutex<LoginThrottle<oneshot::Sender<VerificationPermit>>>;
 
 /// A permit to verify one password. Dropping it admits the next waiting request.
-struct Turn(Arc<Queue>, Number);
+struct VerificationPermit(Arc<VerificationQueue>, VerificationId);
 
-impl Drop for Turn {
+impl Drop for VerificationPermit {
     fn drop(&mut self) {
         lock(&self.0).done(self.1);
         call_next(&self.0);
@@ -164,11 +170,11 @@ impl Drop for Turn {
 }
 
 /// Tells whose turn it is, if it is anybody's.
-fn call_next(queue: &Arc<Queue>) {
+fn call_next(queue: &Arc<VerificationQueue>) {
     let next = lock(queue).next(Instant::now());
     if let Some((number, next)) = next {
         // Who does not listen any more gives it back at once.
-        drop(next.send(Turn(queue.clone(), number)));
+        drop(next.send(VerificationPermit(queue.clone(), number)));
     }
 }
 
@@ -182,21 +188,24 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let kept = "$pbkdf2-sha256$1000$c2FsdCtzYWx0$SoqmdMTLvsmM9wUU9DXdbzV85NZuqE3dykxvpqL6bpQ";
         let users: Users = format!("bob:operate:{kept}\n").parse().expect("users");
-        let logins = Logins::default();
+        let logins = PasswordVerifier::default();
         let client = IpAddr::from([127, 0, 0, 1]);
         let judge =
             |users: &Users, text: &str| runtime.block_on(logins.judge(users, &STANDARD.encode(text), client));
         let bob = User { name: "bob".into(), role: Role::Operate };
         assert_eq!(judge(&users, "bob:open sesame"), Ok(bob.clone()));
-        assert!(matches!(judge(&users, "bob:open"), Err(Refusal::Wrong(_))));
-        assert!(matches!(judge(&users, "eve:open sesame"), Err(Refusal::Wrong(_))));
-        assert!(matches!(runtime.block_on(logins.judge(&users, "%%%", client)), Err(Refusal::Wrong(_))));
+        assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
+        assert!(matches!(judge(&users, "eve:open sesame"), Err(AuthenticationError::Wrong(_))));
+        assert!(matches!(
+            runtime.block_on(logins.judge(&users, "%%%", client)),
+            Err(AuthenticationError::Wrong(_))
+        ));
         // What is known needs no turn.
         let (turn, _comes) = oneshot::channel();
-        let client = Client { address: client, name: "bob".into() };
+        let client = LoginClient { address: client, name: "bob".into() };
         lock(&logins.queue).join(client, turn, Instant::now());
         assert!(lock(&logins.queue).next(Instant::now()).is_some());
         assert_eq!(judge(&users, "bob:open sesame"), Ok(bob));
-        assert!(matches!(judge(&users, "bob:open"), Err(Refusal::Wrong(_))));
+        assert!(matches!(judge(&users, "bob:open"), Err(AuthenticationError::Wrong(_))));
     }
 }

@@ -6,12 +6,12 @@
 //! - [`audit`]: the audit log
 
 pub mod audit;
-mod keys;
+mod jwks;
 mod login;
+mod login_throttle;
 pub mod password;
 mod role;
 mod tokens;
-mod turns;
 pub mod users;
 
 use std::net::IpAddr;
@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
-use streamkeeper_tls::renewed::Renewed;
+use streamkeeper_tls::reload::Reloadable;
 use streamkeeper_tls::subject::subject_name;
 
-use self::login::Logins;
-use self::password::Hashed;
+use self::login::PasswordVerifier;
+use self::password::PasswordHash;
 pub use self::role::Role;
 pub use self::tokens::TokenSettings;
-use self::tokens::Tokens;
+use self::tokens::TokenValidator;
 use self::users::Users;
 
 /// An authenticated user.
@@ -40,7 +40,7 @@ pub struct User {
 
 /// Why a client could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AuthenticationError {
     /// He has not said who he is.
     Unknown,
     /// What he says is not so, or not any more.
@@ -60,13 +60,13 @@ pub struct AccessSettings {
 
 /// Authenticates clients. Its files are reloaded when they change.
 #[derive(Debug)]
-pub struct Access {
-    users: Option<Renewed<Arc<Users>>>,
-    logins: Logins,
-    tokens: Option<Tokens>,
+pub struct Authenticator {
+    users: Option<Reloadable<Arc<Users>>>,
+    logins: PasswordVerifier,
+    tokens: Option<TokenValidator>,
 }
 
-impl Access {
+impl Authenticator {
     /// Reads who may. `None`: nobody has to log in.
     ///
     /// # Errors
@@ -80,12 +80,12 @@ impl Access {
                 let path = path.clone();
                 move || read(&path)
             };
-            Renewed::new(format!("REST API users ({})", path.display()), vec![path], read)
+            Reloadable::new(format!("REST API users ({})", path.display()), vec![path], read)
         });
         Ok(Some(Self {
             users: users.transpose()?,
-            logins: Logins::default(),
-            tokens: settings.tokens.map(Tokens::new).transpose()?,
+            logins: PasswordVerifier::default(),
+            tokens: settings.tokens.map(TokenValidator::new).transpose()?,
         }))
     }
 
@@ -98,34 +98,38 @@ impl Access {
         authorization: Option<&str>,
         certificate: Option<&CertificateDer<'_>>,
         client: IpAddr,
-    ) -> Result<User, Refusal> {
-        let users = self.users.as_ref().map(Renewed::current);
+    ) -> Result<User, AuthenticationError> {
+        let users = self.users.as_ref().map(Reloadable::current);
         let Some(authorization) = authorization else {
             let subject = certificate.and_then(|certificate| subject_name(certificate));
-            let Some(subject) = subject else { return Err(Refusal::Unknown) };
+            let Some(subject) = subject else { return Err(AuthenticationError::Unknown) };
             let role = users.as_ref().and_then(|users| users.of_certificate(&subject));
             // A browser that has shown a certificate for something else can still log in.
-            return role.map(|role| User { name: subject, role }).ok_or(Refusal::Unknown);
+            return role.map(|role| User { name: subject, role }).ok_or(AuthenticationError::Unknown);
         };
         let (scheme, proof) = authorization.split_once(' ').unwrap_or((authorization, ""));
         match (scheme.to_ascii_lowercase().as_str(), users, &self.tokens) {
             ("basic", Some(users), _) => self.logins.judge(&users, proof.trim(), client).await,
-            ("bearer", _, Some(tokens)) => tokens.judge(proof.trim()).await.map_err(Refusal::Wrong),
-            ("basic", None, _) => {
-                Err(Refusal::Wrong("This cluster does not use password authentication: send a token.".into()))
+            ("bearer", _, Some(tokens)) => {
+                tokens.judge(proof.trim()).await.map_err(AuthenticationError::Wrong)
             }
-            ("bearer", ..) => Err(Refusal::Wrong(
+            ("basic", None, _) => Err(AuthenticationError::Wrong(
+                "This cluster does not use password authentication: send a token.".into(),
+            )),
+            ("bearer", ..) => Err(AuthenticationError::Wrong(
                 "This cluster does not accept tokens: send a user name and password.".into(),
             )),
-            _ => Err(Refusal::Wrong("The Authorization header must use the Basic or Bearer scheme.".into())),
+            _ => Err(AuthenticationError::Wrong(
+                "The Authorization header must use the Basic or Bearer scheme.".into(),
+            )),
         }
     }
 
     /// What a protocol checks a user's password by. One whom there is not cannot be told from others by it.
-    pub fn password(&self, name: &str) -> Hashed {
-        let users = self.users.as_ref().map(Renewed::current);
+    pub fn password(&self, name: &str) -> PasswordHash {
+        let users = self.users.as_ref().map(Reloadable::current);
         let known = users.as_ref().and_then(|users| users.of_password(name));
-        known.map_or_else(|| Hashed::of_unknown(name), |(_, hashed)| hashed.clone())
+        known.map_or_else(|| PasswordHash::of_unknown(name), |(_, hashed)| hashed.clone())
     }
 
     /// The user whom a certificate proves that TLS has verified.
@@ -151,3 +155,10 @@ fn read(path: &Path) -> Result<Arc<Users>, String> {
     let text = text.map_err(|error| format!("security.rest.users {}: {error}", path.display()))?;
     text.parse().map(Arc::new).map_err(|problem| format!("security.rest.users {}: {problem}", path.display()))
 }
+
+#[deprecated(note = "renamed to `AuthenticationError`")]
+#[doc(hidden)]
+pub use self::AuthenticationError as Refusal;
+#[deprecated(note = "renamed to `Authenticator`")]
+#[doc(hidden)]
+pub use self::Authenticator as Access;

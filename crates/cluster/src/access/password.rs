@@ -21,14 +21,14 @@ const SCRAM: &str = "scram-sha-256";
 
 /// Iteration count for new passwords. PostgreSQL drivers compute these iterations, and some reject higher
 /// counts.
-const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
+const DEFAULT_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
 
 /// Maximum iteration count. With more, a login would take minutes.
-const MOST_ROUNDS: u32 = 10_000_000;
+const MAX_ROUNDS: u32 = 10_000_000;
 
 /// A salted password hash, in SCRAM or PBKDF2 format.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Hashed {
+pub struct PasswordHash {
     is_scram: bool,
     rounds: NonZeroU32,
     salt: Vec<u8>,
@@ -42,7 +42,7 @@ fn scram_keys(salted: &[u8]) -> Vec<u8> {
     [stored.as_ref(), hmac::sign(&key, b"Server Key").as_ref()].concat()
 }
 
-impl Hashed {
+impl PasswordHash {
     /// Of a new password.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl Hashed {
 
     /// One that takes as long as a new one, and that no password has.
     pub(super) fn of_nobody() -> Self {
-        Self { is_scram: true, rounds: ROUNDS, salt: vec![0; 16], sum: vec![0; 64] }
+        Self { is_scram: true, rounds: DEFAULT_ROUNDS, salt: vec![0; 16], sum: vec![0; 64] }
     }
 
     /// The same with a salt of its own for each name, as if there were such a user.
@@ -93,13 +93,13 @@ impl Hashed {
 }
 
 /// It can be tried out against guesses, so that no log shows it.
-impl fmt::Debug for Hashed {
+impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("…")
     }
 }
 
-impl fmt::Display for Hashed {
+impl fmt::Display for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &[u8]| STANDARD_NO_PAD.encode(bytes).replace('+', ".");
         let name = if self.is_scram { SCRAM } else { PBKDF2 };
@@ -107,7 +107,7 @@ impl fmt::Display for Hashed {
     }
 }
 
-impl FromStr for Hashed {
+impl FromStr for PasswordHash {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -121,8 +121,8 @@ impl FromStr for Hashed {
         let ["", name @ (SCRAM | PBKDF2), rounds, salt, sum] = parts[..] else { return Err(wrong()) };
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).map_err(|_| wrong());
         let rounds = rounds.parse::<NonZeroU32>().map_err(|_| wrong())?;
-        if rounds.get() > MOST_ROUNDS {
-            return Err(format!("the password hash has {rounds} rounds; the maximum is {MOST_ROUNDS}"));
+        if rounds.get() > MAX_ROUNDS {
+            return Err(format!("the password hash has {rounds} rounds; the maximum is {MAX_ROUNDS}"));
         }
         let hashed = Self { is_scram: name == SCRAM, rounds, salt: bytes(salt)?, sum: bytes(sum)? };
         if hashed.sum.len() < 16 || hashed.is_scram && hashed.sum.len() != 64 {
@@ -133,6 +133,10 @@ impl FromStr for Hashed {
     }
 }
 
+#[deprecated(note = "renamed to `PasswordHash`")]
+#[doc(hidden)]
+pub use self::PasswordHash as Hashed;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,12 +146,12 @@ mod tests {
 
     #[test]
     fn a_kept_password_is_known_again_and_no_other() {
-        let kept: Hashed = PASSLIB.parse().expect("it is well formed");
+        let kept: PasswordHash = PASSLIB.parse().expect("it is well formed");
         assert!(kept.is_of("open sesame") && !kept.is_of("open sesam"));
         assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB.to_owned(), "…".to_owned()));
-        let new = Hashed::new("x").expect("random bytes");
-        assert!(new.is_of("x") && new != Hashed::new("x").expect("random bytes"));
-        assert!(!new.is_of("y") && !Hashed::of_unknown("x").is_of("x"));
+        let new = PasswordHash::new("x").expect("random bytes");
+        assert!(new.is_of("x") && new != PasswordHash::new("x").expect("random bytes"));
+        assert!(!new.is_of("y") && !PasswordHash::of_unknown("x").is_of("x"));
         assert_eq!(kept.for_scram().2, kept.keys_of("open sesame"), "both forms serve SCRAM");
         assert_eq!(new.to_string().parse(), Ok(new));
     }
@@ -163,7 +167,10 @@ mod tests {
             "$pbkdf2-sha256$1000$c2FsdA$!!!!",
             "$6$rounds$salt$sum",
         ] {
-            assert!(text.parse::<Hashed>().is_err_and(|e| text.is_empty() || !e.contains(text)), "{text}");
+            assert!(
+                text.parse::<PasswordHash>().is_err_and(|e| text.is_empty() || !e.contains(text)),
+                "{text}"
+            );
         }
     }
 }

@@ -9,12 +9,12 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
 
-use super::keys::Keys;
+use super::jwks::JwksSource;
 use super::{Role, User};
 use crate::time::now_ms;
 
 /// Tolerated clock skew between the provider and this process.
-const TOLERANCE: i64 = 30;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 30;
 
 /// OIDC settings: the trusted issuer, and how token claims map to roles.
 #[derive(Debug, Clone)]
@@ -35,17 +35,17 @@ pub struct TokenSettings {
 
 /// Validates JWTs against the OIDC settings and the provider's keys.
 #[derive(Debug)]
-pub(super) struct Tokens {
+pub(super) struct TokenValidator {
     settings: TokenSettings,
-    keys: Keys,
+    keys: JwksSource,
 }
 
-impl Tokens {
+impl TokenValidator {
     pub(super) fn new(settings: TokenSettings) -> Result<Self, String> {
         let is_url = |text: &String| text.starts_with("https://") || text.starts_with("http://");
         let keys = match settings.keys.clone() {
-            Some(path) if !is_url(&path) => Keys::of_file(path.into())?,
-            url => Keys::of_provider(settings.issuer.clone(), url, settings.authorities.clone()),
+            Some(path) if !is_url(&path) => JwksSource::of_file(path.into())?,
+            url => JwksSource::of_provider(settings.issuer.clone(), url, settings.authorities.clone()),
         };
         Ok(Self { settings, keys })
     }
@@ -84,12 +84,12 @@ impl TokenSettings {
         let time = |name: &str| claims[name].as_f64().map(|seconds| seconds as i64);
         match time("exp") {
             None => return Err("The token has no expiration time (`exp` claim).".to_owned()),
-            Some(end) if end.saturating_add(TOLERANCE) <= now => {
+            Some(end) if end.saturating_add(MAX_CLOCK_SKEW_SECONDS) <= now => {
                 return Err("The token has expired.".to_owned());
             }
             Some(_) => {}
         }
-        if time("nbf").is_some_and(|begin| begin.saturating_sub(TOLERANCE) > now) {
+        if time("nbf").is_some_and(|begin| begin.saturating_sub(MAX_CLOCK_SKEW_SECONDS) > now) {
             return Err("The token is not valid yet.".to_owned());
         }
         let name = ["preferred_username", "email", "sub"].iter().find_map(|name| claims[*name].as_str());
@@ -169,7 +169,7 @@ mod tests {
         let key = json!({ "kty": "EC", "crv": "P-256", "kid": "a", "x": text(&point[1..33]), "y": text(&point[33..]) });
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, json!({ "keys": [{ "kty": "oct" }, key] }).to_string()).expect("written");
-        let tokens = Tokens::new(settings(Some(file.path().display().to_string()))).expect("keys");
+        let tokens = TokenValidator::new(settings(Some(file.path().display().to_string()))).expect("keys");
         let token = |by: &EcdsaKeyPair, head: Value| {
             let claims = json!({
                 "iss": "https://id.example", "aud": "streamkeeper", "exp": i64::from(u32::MAX), "sub": "ann",

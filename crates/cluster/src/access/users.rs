@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::password::Hashed;
+use super::password::PasswordHash;
 use super::role::Role;
 
 /// Maximum number of users in the file.
@@ -19,29 +19,29 @@ const CERTIFICATE: &str = "certificate";
 
 /// How a user authenticates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proof {
+pub enum UserCredential {
     /// By a password.
-    Password(Hashed),
+    Password(PasswordHash),
     /// By a certificate for his name, written as in RFC 2253: `CN=prometheus,O=Example`.
     Certificate,
 }
 
 /// All users, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Users(BTreeMap<String, (Role, Proof)>);
+pub struct Users(BTreeMap<String, (Role, UserCredential)>);
 
 impl Users {
     /// Adds a user, or puts another in the place of the one of this name.
     ///
     /// # Errors
     /// When there cannot be such a name.
-    pub fn set(&mut self, name: &str, role: Role, proof: Proof) -> Result<(), String> {
+    pub fn set(&mut self, name: &str, role: Role, proof: UserCredential) -> Result<(), String> {
         if name.trim() != name || name.is_empty() || name.starts_with('#') || name.contains(char::is_control)
         {
             return Err("a user name must not be empty, start with # or have leading or trailing whitespace"
                 .to_owned());
         }
-        if proof != Proof::Certificate && name.contains(':') {
+        if proof != UserCredential::Certificate && name.contains(':') {
             return Err("the name of a user with a password must not contain a colon".to_owned());
         }
         self.0.insert(name.to_owned(), (role, proof));
@@ -57,29 +57,29 @@ impl Users {
     }
 
     /// Names, roles and proofs.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, Role, &Proof)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, Role, &UserCredential)> {
         self.0.iter().map(|(name, (role, proof))| (name.as_str(), *role, proof))
     }
 
     /// Role and password of a user who has one.
-    pub(super) fn of_password(&self, name: &str) -> Option<(Role, &Hashed)> {
+    pub(super) fn of_password(&self, name: &str) -> Option<(Role, &PasswordHash)> {
         match self.0.get(name)? {
-            (role, Proof::Password(hashed)) => Some((*role, hashed)),
-            (_, Proof::Certificate) => None,
+            (role, UserCredential::Password(hashed)) => Some((*role, hashed)),
+            (_, UserCredential::Certificate) => None,
         }
     }
 
     /// The role of whom a certificate proves.
     pub(super) fn of_certificate(&self, subject: &str) -> Option<Role> {
-        self.0.get(subject).filter(|(_, proof)| *proof == Proof::Certificate).map(|(role, _)| *role)
+        self.0.get(subject).filter(|(_, proof)| *proof == UserCredential::Certificate).map(|(role, _)| *role)
     }
 }
 
 impl fmt::Display for Users {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.iter().try_for_each(|(name, role, proof)| match proof {
-            Proof::Password(hashed) => writeln!(f, "{name}:{role}:{hashed}"),
-            Proof::Certificate => writeln!(f, "{name}:{role}:{CERTIFICATE}"),
+            UserCredential::Password(hashed) => writeln!(f, "{name}:{role}:{hashed}"),
+            UserCredential::Certificate => writeln!(f, "{name}:{role}:{CERTIFICATE}"),
         })
     }
 }
@@ -103,8 +103,8 @@ impl FromStr for Users {
                 ));
             };
             let proof = match proof {
-                CERTIFICATE => Proof::Certificate,
-                hashed => Proof::Password(hashed.parse().map_err(wrong)?),
+                CERTIFICATE => UserCredential::Certificate,
+                hashed => UserCredential::Password(hashed.parse().map_err(wrong)?),
             };
             if users.0.contains_key(name) {
                 return Err(wrong("duplicate user".into()));
@@ -114,6 +114,10 @@ impl FromStr for Users {
         Ok(users)
     }
 }
+
+#[deprecated(note = "renamed to `UserCredential`")]
+#[doc(hidden)]
+pub use self::UserCredential as Proof;
 
 #[cfg(test)]
 mod tests {
@@ -132,7 +136,7 @@ mod tests {
         assert!(users.remove("bob") && !users.remove("bob"));
         for name in ["", " a", "#a", "a:b", "a\nb"] {
             assert!(
-                users.set(name, Role::See, Proof::Password(KEPT.parse().expect("kept"))).is_err(),
+                users.set(name, Role::See, UserCredential::Password(KEPT.parse().expect("kept"))).is_err(),
                 "{name}"
             );
         }

@@ -3,26 +3,26 @@
 
 use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
 
-use super::core::Cause;
-use super::observe::{Seen, called};
+use super::core::AlertCondition;
+use super::observe::{RuleMatches, called};
 use super::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
 use super::settings::Settings;
-use crate::jobmanager::view::{CheckpointView, JobView, Outcome};
+use crate::jobmanager::view::{CheckpointOutcome, CheckpointView, JobView};
 
 /// A checkpoint that takes less than this is never reported as slow, whatever the interval.
-const SLOW_MS: i64 = 5_000;
+const MIN_SLOW_CHECKPOINT_MS: i64 = 5_000;
 
 /// `since`: when the job was first seen.
-pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> Seen {
+pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> RuleMatches {
     let interval = job.checkpointing.as_ref().and_then(|checkpointing| checkpointing.interval_ms);
     let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()).filter(|_| !job.rests())
     else {
         return Vec::new();
     };
-    let mut seen = Seen::new();
+    let mut seen = RuleMatches::new();
     seen.extend(slow(job, interval, settings, now));
     let completed = job.history.checkpoints.iter().filter_map(|checkpoint| match checkpoint.outcome {
-        Outcome::Completed(at) => Some(at),
+        CheckpointOutcome::Completed(at) => Some(at),
         _ => None,
     });
     let completed = completed.max();
@@ -32,7 +32,7 @@ pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> 
     let intervals = without as f64 / interval.max(took).max(1) as f64;
     if intervals >= settings.threshold(&NO_CHECKPOINT).max(1.0) {
         let failed = job.history.checkpoints.iter().rev().find_map(|checkpoint| match &checkpoint.outcome {
-            Outcome::Failed(_, reason) => Some(format!("; the last one failed: {reason}")),
+            CheckpointOutcome::Failed(_, reason) => Some(format!("; the last one failed: {reason}")),
             _ => None,
         });
         let under_way = || {
@@ -54,12 +54,15 @@ pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> 
 }
 
 /// A recent notice of the job that files of its checkpoints are missing.
-pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
+pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let notices = job.notices.iter().filter(|notice| notice.text.starts_with(FILES_LOST));
     let last = notices.max_by_key(|notice| notice.last_ms)?;
     (now - last.last_ms < settings.time_ms(&CHECKPOINT_FILES_LOST)).then(|| {
         let text = Some(format!("{}: {}", called(job), last.sentence()));
-        Cause { happened: Some(last.last_ms), ..Cause::new(&CHECKPOINT_FILES_LOST, &*job.id, text) }
+        AlertCondition {
+            happened: Some(last.last_ms),
+            ..AlertCondition::new(&CHECKPOINT_FILES_LOST, &*job.id, text)
+        }
     })
 }
 
@@ -72,17 +75,18 @@ fn slow(
 ) -> Option<(&'static super::rules::Rule, Option<String>)> {
     let is_one = |checkpoint: &&CheckpointView| checkpoint.savepoint.is_none();
     let took = |checkpoint: &CheckpointView| match checkpoint.outcome {
-        Outcome::InProgress => now - checkpoint.triggered_ms,
+        CheckpointOutcome::InProgress => now - checkpoint.triggered_ms,
         _ => checkpoint.duration_ms(),
     };
     let checkpoints = [job.history.in_progress().filter(is_one), job.history.latest_completed()];
     let slowest = checkpoints.into_iter().flatten().max_by_key(|checkpoint| took(checkpoint))?;
     let took = took(slowest);
     let intervals = took as f64 / interval.max(1) as f64;
-    if took < SLOW_MS || intervals < settings.threshold(&SLOW_CHECKPOINT).max(1.0) {
+    if took < MIN_SLOW_CHECKPOINT_MS || intervals < settings.threshold(&SLOW_CHECKPOINT).max(1.0) {
         return None;
     }
-    let end = if slowest.outcome == Outcome::InProgress { now } else { slowest.triggered_ms + took };
+    let end =
+        if slowest.outcome == CheckpointOutcome::InProgress { now } else { slowest.triggered_ms + took };
     let why = longest(job, slowest, end).map(|why| format!(": {why}")).unwrap_or_default();
     let text = format!(
         "{}: checkpoint {} takes {} s, with an interval of {} s{why}",
@@ -125,11 +129,11 @@ mod tests {
     use streamkeeper_dataflow::config::Config;
     use streamkeeper_dataflow::element::BarrierKind;
     use streamkeeper_dataflow::notice::{Kind, Notice};
-    use streamkeeper_dataflow::task::Passage;
+    use streamkeeper_dataflow::task::BarrierTimings;
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;
-    use crate::jobmanager::view::{CheckpointHistory, Checkpointing, Handed};
+    use crate::jobmanager::view::{CheckpointHistory, CheckpointSettingsView, CheckpointedSize};
 
     #[test]
     fn lost_files_raise_an_alert_for_an_hour() {
@@ -151,25 +155,25 @@ mod tests {
         let mut history = CheckpointHistory::default();
         let mut look = |change: &dyn Fn(&mut CheckpointHistory), now| {
             change(&mut history);
-            let checkpointing = Checkpointing::from(&Config::default().job());
-            let checkpointing = Some(Checkpointing { interval_ms: Some(2_000), ..checkpointing });
+            let checkpointing = CheckpointSettingsView::from(&Config::default().job());
+            let checkpointing = Some(CheckpointSettingsView { interval_ms: Some(2_000), ..checkpointing });
             let job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
             let job = JobView { history: Arc::new(history.clone()), checkpointing, ..job };
             let seen = super::look(&job, 0, &Settings::default(), now).into_iter();
             seen.filter_map(|(rule, text)| Some((rule.name, text?))).collect::<Vec<_>>()
         };
-        let state = Handed { bytes: 7, written: 7 };
+        let state = CheckpointedSize { bytes: 7, written: 7 };
         let begin = |history: &mut CheckpointHistory| {
             history.triggered(1, BarrierKind::Checkpoint, None, 0);
-            history.passed(1, (0, 0), Passage::default(), 10);
+            history.passed(1, (0, 0), BarrierTimings::default(), 10);
             history.acknowledged(1, &[(0, 0)], state, 20);
-            history.passed(1, (1, 0), Passage::default(), 20);
+            history.passed(1, (1, 0), BarrierTimings::default(), 20);
         };
         assert!(look(&begin, 4_000).is_empty());
         let text = "job hourly (ab): checkpoint 1 takes 6 s, with an interval of 2 s: the barrier took 6 s to reach v1 [1]";
         assert_eq!(look(&|_| {}, 6_000), [("slow-checkpoint", text.to_owned())]);
         let end = |history: &mut CheckpointHistory| {
-            history.passed(1, (1, 1), Passage::default(), 6_000);
+            history.passed(1, (1, 1), BarrierTimings::default(), 6_000);
             history.acknowledged(1, &[(1, 0), (1, 1)], state, 20_000);
             history.completed(1, 20_000);
         };

@@ -6,43 +6,43 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::group::{Held, causes as causes_of};
-use super::rules::{Rule, Severity, Time};
+use super::delivery_retry::REMINDER_ID;
+use super::group::{ActiveCondition, causes as causes_of};
+use super::rules::{Rule, RuleTiming, Severity};
 use super::settings::Settings;
-use super::state::{Alert, Change, Follows, Message, Phase, State, kept};
-use super::way::REMINDER;
+use super::state::{Alert, AlertChange, AlertMessage, AlertPhase, AlertState, RootCause, kept};
 
 /// Maximum number of firing alerts. Further alerts do not fire.
 pub(super) const MAX_FIRING: usize = 150;
 
 /// How many of [`MAX_FIRING`] are reserved for root causes.
-const FOR_CAUSES: usize = 50;
+const RESERVED_FOR_ROOT_CAUSES: usize = 50;
 
 /// Maximum number of state changes awaiting delivery. Beyond it, the oldest messages are dropped.
 const MAX_CHANGES: usize = 150;
 
 /// Maximum number of state changes in one message.
-const MAX_TOGETHER: usize = 50;
+const MAX_CHANGES_PER_MESSAGE: usize = 50;
 
 /// Maximum number of messages in a burst. Later changes are batched.
-const BURST: i64 = 10;
+const MAX_BURST: i64 = 10;
 
 /// After a burst, at most one message is sent per this interval.
-const CALM_MS: i64 = 10_000;
+const BATCH_INTERVAL_MS: i64 = 10_000;
 
 /// An alert that fires again within this time after it resolved is considered flapping.
-const FLAPPING_MS: i64 = 600_000;
+const FLAPPING_WINDOW_MS: i64 = 600_000;
 
 /// Dependent alerts that still fire this long after their root cause resolved are notified separately.
-const AFTERMATH_MS: i64 = 600_000;
+const AFTERMATH_WINDOW_MS: i64 = 600_000;
 
 /// Maximum factor by which flapping extends the time that a condition must be absent before its alert
 /// resolves.
-const MAX_CALM: i64 = 64;
+const MAX_FLAPPING_FACTOR: i64 = 64;
 
 /// An observation that matches an alert rule.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Cause {
+pub(super) struct AlertCondition {
     pub(super) rule: &'static Rule,
     pub(super) subject: String,
     /// What was seen; `None`: it cannot be told yet whether the condition holds. Then everything stays as it is.
@@ -53,7 +53,7 @@ pub(super) struct Cause {
     pub(super) has_lost: bool,
 }
 
-impl Cause {
+impl AlertCondition {
     pub(super) fn new(rule: &'static Rule, subject: impl Into<String>, text: Option<String>) -> Self {
         Self { rule, subject: subject.into(), text, happened: None, has_lost: false }
     }
@@ -63,42 +63,42 @@ impl Cause {
         Self::new(rule, "", Some(text))
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> AlertKey {
         (self.rule.name.to_owned(), self.subject.clone())
     }
 }
 
 /// Identifies an alert: its rule and its subject.
-pub(super) type Key = (String, String);
+pub(super) type AlertKey = (String, String);
 
 /// The alert state machine of one leader or one standby.
 #[derive(Debug, Default)]
-pub(super) struct Core {
-    pub(super) state: State,
+pub(super) struct AlertEvaluator {
+    pub(super) state: AlertState,
     /// Alerts that somebody else keeps, from which those here may follow.
     beside: Vec<Alert>,
     /// Conditions that hold, and have not held for long enough yet: since when.
-    pub(super) pending: BTreeMap<Key, i64>,
+    pub(super) pending: BTreeMap<AlertKey, i64>,
     /// Alerts whose conditions do not hold: since when.
-    calm: BTreeMap<Key, i64>,
+    calm: BTreeMap<AlertKey, i64>,
     /// Alerts that have ended: when, and how often they had come back before.
-    ended: BTreeMap<Key, (i64, u32)>,
+    ended: BTreeMap<AlertKey, (i64, u32)>,
     /// What is seen of alerts that last, as it was last: what is told and kept is how they began.
-    seen: BTreeMap<Key, String>,
+    seen: BTreeMap<AlertKey, String>,
     /// What each cause has brought about.
-    brings: BTreeMap<Key, BTreeMap<String, u32>>,
+    brings: BTreeMap<AlertKey, BTreeMap<String, u32>>,
     /// When there may be a whole burst again.
     rested: i64,
 }
 
-impl Core {
+impl AlertEvaluator {
     /// Goes on with what a leader before has kept.
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: AlertState) -> Self {
         Self { state, ..Self::default() }
     }
 
     /// What is to be kept.
-    pub(super) fn state(&self) -> &State {
+    pub(super) fn state(&self) -> &AlertState {
         &self.state
     }
 
@@ -116,7 +116,12 @@ impl Core {
     }
 
     /// Takes what is seen now: all causes there are. Gives what has begun or ended; the state has changed if there is any, or a message to send.
-    pub(super) fn step(&mut self, settings: &Settings, causes: &[Cause], now: i64) -> Vec<Change> {
+    pub(super) fn step(
+        &mut self,
+        settings: &Settings,
+        causes: &[AlertCondition],
+        now: i64,
+    ) -> Vec<AlertChange> {
         self.state.silences.retain(|silence| silence.until_ms > now);
         let mut changes = self.begin(settings, causes, now);
         let ended = self.end(settings, causes, now);
@@ -126,16 +131,17 @@ impl Core {
         self.tell(settings, now);
         self.pack(settings, now);
         let firing = &self.state.firing;
-        let lasts = |(rule, subject): &Key| firing.iter().any(|of| of.is(rule, subject));
+        let lasts = |(rule, subject): &AlertKey| firing.iter().any(|of| of.is(rule, subject));
         self.seen.extend(causes.iter().filter_map(|cause| Some((cause.key(), kept(cause.text.as_deref()?)))));
         self.seen.retain(|key, _| lasts(key));
-        self.ended.retain(|key, (at, _)| now - *at < FLAPPING_MS || lasts(key));
+        self.ended.retain(|key, (at, _)| now - *at < FLAPPING_WINDOW_MS || lasts(key));
         changes
     }
 
-    fn begin(&mut self, settings: &Settings, causes: &[Cause], now: i64) -> Vec<Change> {
+    fn begin(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
         let mut pending = BTreeMap::new();
-        let (mut seen, mut held): (Vec<(Key, Option<&Cause>)>, Vec<Held<'_>>) = (Vec::new(), Vec::new());
+        let (mut seen, mut held): (Vec<(AlertKey, Option<&AlertCondition>)>, Vec<ActiveCondition<'_>>) =
+            (Vec::new(), Vec::new());
         for cause in causes {
             let key = cause.key();
             self.calm.remove(&key);
@@ -148,7 +154,7 @@ impl Core {
                 pending.insert(key.clone(), since);
             }
             if (cause.text.is_some() || firing.is_some()) && !self.is_mended(cause, now) {
-                held.push(Held {
+                held.push(ActiveCondition {
                     rule: cause.rule,
                     subject: &cause.subject,
                     since,
@@ -160,7 +166,12 @@ impl Core {
         let beside = std::mem::take(&mut self.beside);
         for alert in &beside {
             if let Some(rule) = alert.rule() {
-                held.push(Held { rule, subject: &alert.subject, since: alert.since_ms, has_lost: false });
+                held.push(ActiveCondition {
+                    rule,
+                    subject: &alert.subject,
+                    since: alert.since_ms,
+                    has_lost: false,
+                });
                 seen.push(((alert.rule.clone(), alert.subject.clone()), None));
             }
         }
@@ -176,8 +187,8 @@ impl Core {
         let mut due = BTreeSet::new();
         for (place, one) in held.iter().enumerate() {
             let must_last = match one.rule.time {
-                Time::For(_) => settings.time_ms(one.rule),
-                Time::Within(_) => 0,
+                RuleTiming::For(_) => settings.time_ms(one.rule),
+                RuleTiming::Within(_) => 0,
             };
             if seen[place].1.is_some() && now - one.since >= must_last {
                 due.extend(
@@ -188,7 +199,8 @@ impl Core {
         let mut begun = Vec::new();
         for (_, place) in due {
             let Some((key, cause)) = seen[place].1.map(|cause| (&seen[place].0, cause)) else { continue };
-            let room = if origins[place].is_some() { MAX_FIRING - FOR_CAUSES } else { MAX_FIRING };
+            let room =
+                if origins[place].is_some() { MAX_FIRING - RESERVED_FOR_ROOT_CAUSES } else { MAX_FIRING };
             if self.state.firing.len() >= room {
                 continue;
             }
@@ -201,7 +213,7 @@ impl Core {
                 ..Alert::default()
             };
             self.state.firing.push(alert.clone());
-            begun.push(Change { phase: Phase::Firing, alert, at_ms: now, brings: BTreeMap::new() });
+            begun.push(AlertChange { phase: AlertPhase::Firing, alert, at_ms: now, brings: BTreeMap::new() });
         }
         let follows =
             seen.iter().zip(&origins).filter_map(|((key, _), origin)| Some((key, &seen[(*origin)?].0)));
@@ -212,13 +224,13 @@ impl Core {
     }
 
     /// Says of each alert what it follows from: the cause that is seen, or the last one, until it has been over for a while.
-    fn attribute(&mut self, follows: &BTreeMap<Key, Key>, beside: &[Alert], now: i64) {
-        let firing: BTreeSet<Key> = self.state.firing.iter().chain(beside).map(key_of).collect();
-        let mut worst: BTreeMap<Key, Severity> = BTreeMap::new();
+    fn attribute(&mut self, follows: &BTreeMap<AlertKey, AlertKey>, beside: &[Alert], now: i64) {
+        let firing: BTreeSet<AlertKey> = self.state.firing.iter().chain(beside).map(key_of).collect();
+        let mut worst: BTreeMap<AlertKey, Severity> = BTreeMap::new();
         for alert in &mut self.state.firing {
             let known = follows.get(&key_of(alert)).filter(|cause| firing.contains(*cause));
             if let Some((rule, subject)) = known.cloned() {
-                alert.follows = Some(Follows { rule, subject, ended_ms: None });
+                alert.follows = Some(RootCause { rule, subject, ended_ms: None });
             }
             alert.follows = alert.follows.take().and_then(|mut cause| {
                 let key = (cause.rule.clone(), cause.subject.clone());
@@ -229,7 +241,7 @@ impl Core {
                     return Some(cause);
                 }
                 let ended = *cause.ended_ms.get_or_insert(now);
-                (now - ended < AFTERMATH_MS).then_some(cause)
+                (now - ended < AFTERMATH_WINDOW_MS).then_some(cause)
             });
         }
         for alert in &mut self.state.firing {
@@ -237,7 +249,7 @@ impl Core {
         }
     }
 
-    fn end(&mut self, settings: &Settings, causes: &[Cause], now: i64) -> Vec<Change> {
+    fn end(&mut self, settings: &Settings, causes: &[AlertCondition], now: i64) -> Vec<AlertChange> {
         let seen: BTreeSet<(&str, &str)> =
             causes.iter().map(|cause| (cause.rule.name, cause.subject.as_str())).collect();
         let (mut lasting, mut ended) = (Vec::new(), Vec::new());
@@ -250,7 +262,8 @@ impl Core {
             let since =
                 *self.calm.entry(key.clone()).and_modify(|since| *since = (*since).min(now)).or_insert(now);
             let came_back = self.ended.get(&key).map_or(0, |(_, times)| *times);
-            let must_last = settings.settle_ms().saturating_mul((1_i64 << came_back.min(32)).min(MAX_CALM));
+            let must_last =
+                settings.settle_ms().saturating_mul((1_i64 << came_back.min(32)).min(MAX_FLAPPING_FACTOR));
             if now - since < must_last {
                 lasting.push(alert);
                 continue;
@@ -258,7 +271,12 @@ impl Core {
             self.calm.remove(&key);
             self.ended.insert(key, (now, came_back + 1));
             let alert = alert.as_told();
-            ended.push(Change { phase: Phase::Resolved, alert, at_ms: now, brings: BTreeMap::new() });
+            ended.push(AlertChange {
+                phase: AlertPhase::Resolved,
+                alert,
+                at_ms: now,
+                brings: BTreeMap::new(),
+            });
         }
         self.state.firing = lasting;
         ended
@@ -267,7 +285,7 @@ impl Core {
     /// Tells the causes that nobody has heard of, those that have got worse, and again those that last.
     fn tell(&mut self, settings: &Settings, now: i64) {
         let every = settings.repeat_ms();
-        let State { firing, changes, silences, .. } = &mut self.state;
+        let AlertState { firing, changes, silences, .. } = &mut self.state;
         for alert in firing.iter_mut().filter(|alert| alert.follows.is_none() && alert.acknowledged.is_none())
         {
             if silences.iter().any(|silence| silence.chosen.has(alert)) {
@@ -277,26 +295,26 @@ impl Core {
             let is_wanted = settings.receivers.values().any(|of| of.wants(severity));
             let is_new = settings.receivers.values().any(|of| of.wants(severity) && !of.wants(own));
             let phase = match alert.told_ms {
-                0 if is_wanted => Phase::Firing,
+                0 if is_wanted => AlertPhase::Firing,
                 0 => continue,
-                _ if is_new && !alert.is_told_worst => Phase::Firing,
-                told if every > 0 && now - told >= every => Phase::Lasting,
+                _ if is_new && !alert.is_told_worst => AlertPhase::Firing,
+                told if every > 0 && now - told >= every => AlertPhase::Lasting,
                 _ => continue,
             };
             alert.told_ms = now;
             alert.is_told_worst |= severity > own;
             let brings = self.brings.get(&key_of(alert)).cloned().unwrap_or_default();
-            changes.push(Change { phase, alert: alert.clone(), at_ms: now, brings });
+            changes.push(AlertChange { phase, alert: alert.clone(), at_ms: now, brings });
         }
     }
 
     /// Puts changes into messages, unless there were many of late.
     fn pack(&mut self, settings: &Settings, now: i64) {
         // A clock may be set back.
-        self.rested = self.rested.clamp(now, now + BURST * CALM_MS);
-        while !self.state.changes.is_empty() && self.rested <= now + (BURST - 1) * CALM_MS {
-            let count = self.state.changes.len().min(MAX_TOGETHER);
-            let changes: Vec<Change> = self.state.changes.drain(..count).collect();
+        self.rested = self.rested.clamp(now, now + MAX_BURST * BATCH_INTERVAL_MS);
+        while !self.state.changes.is_empty() && self.rested <= now + (MAX_BURST - 1) * BATCH_INTERVAL_MS {
+            let count = self.state.changes.len().min(MAX_CHANGES_PER_MESSAGE);
+            let changes: Vec<AlertChange> = self.state.changes.drain(..count).collect();
             let wants = |(name, receiver): (&String, &super::settings::Receiver)| {
                 changes.iter().any(|change| receiver.wants(change.alert.severity())).then(|| name.clone())
             };
@@ -309,10 +327,10 @@ impl Core {
             }
             self.state.last_id += 1;
             let left_out = std::mem::take(&mut self.state.left_out);
-            self.state.messages.push(Message { id: self.state.last_id, changes, to, left_out });
-            self.rested += CALM_MS;
+            self.state.messages.push(AlertMessage { id: self.state.last_id, changes, to, left_out });
+            self.rested += BATCH_INTERVAL_MS;
         }
-        let waiting = |state: &State| {
+        let waiting = |state: &AlertState| {
             state.changes.len() + state.messages.iter().map(|message| message.changes.len()).sum::<usize>()
         };
         while waiting(&self.state) > MAX_CHANGES {
@@ -327,21 +345,24 @@ impl Core {
     }
 
     /// The message that each receiver gets next.
-    pub(super) fn due<'a>(&'a self, settings: &'a Settings) -> impl Iterator<Item = (&'a str, &'a Message)> {
+    pub(super) fn due<'a>(
+        &'a self,
+        settings: &'a Settings,
+    ) -> impl Iterator<Item = (&'a str, &'a AlertMessage)> {
         let next = |name: &String| self.state.messages.iter().find(|message| message.to.contains(name));
         settings.receivers.keys().filter_map(move |name| Some((name.as_str(), next(name)?)))
     }
 
     /// All that lasts, for those who forget what they are not told again.
-    pub(super) fn lasting(&self, now: i64) -> Message {
-        let change = |alert: &Alert| Change {
-            phase: Phase::Lasting,
+    pub(super) fn lasting(&self, now: i64) -> AlertMessage {
+        let change = |alert: &Alert| AlertChange {
+            phase: AlertPhase::Lasting,
             alert: alert.clone(),
             at_ms: now,
             brings: self.brings.get(&key_of(alert)).cloned().unwrap_or_default(),
         };
         let changes = self.state.firing.iter().filter(|alert| alert.told_ms > 0).map(change).collect();
-        Message { id: REMINDER, changes, to: BTreeSet::new(), left_out: 0 }
+        AlertMessage { id: REMINDER_ID, changes, to: BTreeSet::new(), left_out: 0 }
     }
 
     /// How many messages a receiver has not got yet.
@@ -376,12 +397,12 @@ impl Core {
         (now_there < expected).then_some(expected)
     }
 
-    fn find(&self, (rule, subject): &Key) -> Option<&Alert> {
+    fn find(&self, (rule, subject): &AlertKey) -> Option<&Alert> {
         self.state.firing.iter().find(|alert| alert.is(rule, subject))
     }
 }
 
-fn key_of(alert: &Alert) -> Key {
+fn key_of(alert: &Alert) -> AlertKey {
     (alert.rule.clone(), alert.subject.clone())
 }
 
@@ -400,23 +421,23 @@ mod tests {
         Settings::read(&json!({ "receivers": { "ops": ops }, "settle": "10 s" })).expect("valid")
     }
 
-    fn cause(rule: &'static Rule, subject: &str) -> Cause {
-        Cause::new(rule, subject, Some(format!("{subject} is ill")))
+    fn cause(rule: &'static Rule, subject: &str) -> AlertCondition {
+        AlertCondition::new(rule, subject, Some(format!("{subject} is ill")))
     }
 
     /// Lets time pass, a second at a time, and gives what is told and when: phases by subject.
     struct World {
-        core: Core,
+        core: AlertEvaluator,
         settings: Settings,
         now: i64,
-        told: Vec<(i64, Phase, String)>,
+        told: Vec<(i64, AlertPhase, String)>,
         messages: usize,
     }
 
     impl World {
         fn new() -> Self {
             Self {
-                core: Core::default(),
+                core: AlertEvaluator::default(),
                 settings: settings("warning"),
                 now: START,
                 told: Vec::new(),
@@ -424,7 +445,7 @@ mod tests {
             }
         }
 
-        fn pass(&mut self, seconds: i64, causes: &[Cause]) {
+        fn pass(&mut self, seconds: i64, causes: &[AlertCondition]) {
             for _ in 0..seconds {
                 self.core.step(&self.settings, causes, self.now);
                 while let Some((name, message)) = self.next_due() {
@@ -441,7 +462,7 @@ mod tests {
             }
         }
 
-        fn next_due(&self) -> Option<(String, Message)> {
+        fn next_due(&self) -> Option<(String, AlertMessage)> {
             let due = self.core.due(&self.settings).next();
             due.map(|(name, message)| (name.to_owned(), message.clone()))
         }
@@ -449,11 +470,11 @@ mod tests {
         /// Another leader goes on with what is kept.
         fn change_leader(&mut self) {
             let kept = serde_json::to_string(self.core.state()).expect("JSON");
-            self.core = Core::new(serde_json::from_str(&kept).expect("readable"));
+            self.core = AlertEvaluator::new(serde_json::from_str(&kept).expect("readable"));
         }
     }
 
-    fn told(of: &[(i64, Phase, &str)]) -> Vec<(i64, Phase, String)> {
+    fn told(of: &[(i64, AlertPhase, &str)]) -> Vec<(i64, AlertPhase, String)> {
         of.iter().map(|(at, phase, subject)| (*at, *phase, (*subject).to_owned())).collect()
     }
 
@@ -465,7 +486,7 @@ mod tests {
         assert!(world.told.is_empty(), "it was short");
         world.pass(400, &[cause(&BACK_PRESSURE, "a")]);
         world.pass(30, &[]);
-        assert_eq!(world.told, told(&[(71, Phase::Firing, "a"), (441, Phase::Resolved, "a")]));
+        assert_eq!(world.told, told(&[(71, AlertPhase::Firing, "a"), (441, AlertPhase::Resolved, "a")]));
         assert!(world.core.state().firing.is_empty() && world.core.state().messages.is_empty());
     }
 
@@ -473,7 +494,7 @@ mod tests {
     fn what_is_found_out_later_is_shown() {
         let mut world = World::new();
         world.pass(60, &[cause(&BACK_PRESSURE, "a")]);
-        world.pass(1, &[Cause { text: Some("it is key x".into()), ..cause(&BACK_PRESSURE, "a") }]);
+        world.pass(1, &[AlertCondition { text: Some("it is key x".into()), ..cause(&BACK_PRESSURE, "a") }]);
         world.pass(1, &[]);
         assert_eq!(world.core.firing().map(|alert| alert.text).collect::<Vec<_>>(), ["it is key x"]);
     }
@@ -482,19 +503,19 @@ mod tests {
     fn a_cause_is_told_before_its_effects_and_for_all_of_them() {
         let mut world = World::new();
         world.settings = settings("error");
-        let lost = Cause::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
-        let slots = |job: usize| Cause { has_lost: true, ..cause(&SLOTS, &job.to_string()) };
-        let mut causes: Vec<Cause> = (0..60).map(slots).collect();
+        let lost = AlertCondition::of_cluster(&TASKMANAGER_LOST, "one is gone".into());
+        let slots = |job: usize| AlertCondition { has_lost: true, ..cause(&SLOTS, &job.to_string()) };
+        let mut causes: Vec<AlertCondition> = (0..60).map(slots).collect();
         world.pass(10, std::slice::from_ref(&lost));
         causes.push(lost);
         world.pass(600, &causes);
-        assert_eq!(world.told, told(&[(25, Phase::Firing, "")]), "the cause is as bad as what follows");
+        assert_eq!(world.told, told(&[(25, AlertPhase::Firing, "")]), "the cause is as bad as what follows");
         assert_eq!((world.core.brings.len(), world.core.state().firing.len()), (1, 61));
         // What is left of it later is nobody's affair, unless it stays.
         world.pass(100, &causes[..1]);
-        assert_eq!(world.told[1..], told(&[(620, Phase::Resolved, "")]));
+        assert_eq!(world.told[1..], told(&[(620, AlertPhase::Resolved, "")]));
         world.pass(600, &causes[..1]);
-        assert_eq!(world.told[2..], told(&[(1_221, Phase::Firing, "0")]));
+        assert_eq!(world.told[2..], told(&[(1_221, AlertPhase::Firing, "0")]));
     }
 
     #[test]
@@ -502,19 +523,19 @@ mod tests {
         let mut world = World::new();
         world.pass(5, &[cause(&JOB_FAILED, "a")]);
         world.change_leader();
-        let unknown = Cause { text: None, ..cause(&JOB_FAILED, "a") };
+        let unknown = AlertCondition { text: None, ..cause(&JOB_FAILED, "a") };
         world.pass(50, &[unknown]);
         world.pass(5, &[cause(&JOB_FAILED, "a")]);
-        assert_eq!(world.told, told(&[(0, Phase::Firing, "a")]));
+        assert_eq!(world.told, told(&[(0, AlertPhase::Firing, "a")]));
         world.pass(5, &[]);
         world.change_leader();
         world.pass(20, &[]);
-        assert_eq!(world.told[1..], told(&[(75, Phase::Resolved, "a")]));
+        assert_eq!(world.told[1..], told(&[(75, AlertPhase::Resolved, "a")]));
         // What was not delivered is.
         world.core.step(&world.settings, &[cause(&JOB_FAILED, "b")], world.now);
         world.change_leader();
         world.pass(1, &[cause(&JOB_FAILED, "b")]);
-        assert_eq!(world.told[2..], told(&[(85, Phase::Firing, "b")]));
+        assert_eq!(world.told[2..], told(&[(85, AlertPhase::Firing, "b")]));
     }
 
     #[test]
@@ -538,7 +559,7 @@ mod tests {
         world.pass(60, &causes);
         assert!(world.told.len() == 40 && world.messages <= 20, "{} in {}", world.told.len(), world.messages);
         world.pass(60, &[]);
-        assert_eq!(world.told.iter().filter(|(_, phase, _)| *phase == Phase::Resolved).count(), 40);
+        assert_eq!(world.told.iter().filter(|(_, phase, _)| *phase == AlertPhase::Resolved).count(), 40);
     }
 
     #[test]
@@ -546,16 +567,16 @@ mod tests {
         let mut world = World::new();
         world.settings.repeat = Some("1 h".to_owned().try_into().expect("a duration"));
         world.pass(2 * 3_600 + 10, &[cause(&JOB_FAILED, "a")]);
-        let phases: Vec<Phase> = world.told.iter().map(|(_, phase, _)| *phase).collect();
-        assert_eq!(phases, [Phase::Firing, Phase::Lasting, Phase::Lasting]);
+        let phases: Vec<AlertPhase> = world.told.iter().map(|(_, phase, _)| *phase).collect();
+        assert_eq!(phases, [AlertPhase::Firing, AlertPhase::Lasting, AlertPhase::Lasting]);
     }
 
     #[test]
     fn the_queue_is_bounded_and_says_what_it_has_lost() {
         let settings = settings("warning");
-        let (mut core, mut now) = (Core::default(), START);
+        let (mut core, mut now) = (AlertEvaluator::default(), START);
         for round in 0..50 {
-            let causes: Vec<Cause> =
+            let causes: Vec<AlertCondition> =
                 (0..MAX_FIRING + 9).map(|job| cause(&JOB_FAILED, &format!("{round} {job}"))).collect();
             core.step(&settings, &causes, now);
             now += 3_600_000;
@@ -577,7 +598,7 @@ mod tests {
         world.settings.receivers = receivers;
         world.pass(5, &[cause(&JOB_FAILED, "a")]);
         world.pass(20, &[]);
-        assert_eq!(world.told, told(&[(5, Phase::Firing, "a"), (20, Phase::Resolved, "a")]));
+        assert_eq!(world.told, told(&[(5, AlertPhase::Firing, "a"), (20, AlertPhase::Resolved, "a")]));
     }
 
     #[test]
@@ -585,13 +606,13 @@ mod tests {
         let mut world = World::new();
         world.settings = settings("error");
         world.pass(301, &[cause(&BACK_PRESSURE, "a"), cause(&JOB_FAILED, "b")]);
-        assert_eq!(world.told, told(&[(0, Phase::Firing, "b")]));
+        assert_eq!(world.told, told(&[(0, AlertPhase::Firing, "b")]));
         assert_eq!(world.core.state().firing.len(), 2);
     }
 
     #[test]
     fn fewer_than_there_were_are_noticed_until_that_is_how_it_is() {
-        let mut core = Core::default();
+        let mut core = AlertEvaluator::default();
         let settings = settings("warning");
         let (hour, mut now) = (3_600_000, START);
         assert_eq!(core.fewer(&TASKMANAGER_LOST, 3, hour, now), None);

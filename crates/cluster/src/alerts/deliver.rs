@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 
 use axum::http::{Request, header};
 use serde_json::Value;
-use streamkeeper_net::answer::Meaning;
 use streamkeeper_net::client::{Client, ClientSettings, trusting, whole};
+use streamkeeper_net::response::ResponseClass;
 
-use super::message::{Sender, as_json, bodies, summary};
+use super::message::{ClusterIdentity, as_json, bodies, summary};
 use super::settings::{Receiver, Webhook, check_url};
 use super::smtp;
-use super::state::{Change, Message};
+use super::state::{AlertChange, AlertMessage};
 use crate::time::now_ms;
 
 /// Timeout of a delivery to a receiver.
-const PATIENCE: Duration = Duration::from_secs(15);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a command receiver may run.
-const RUN: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a receiver's response.
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Why a message was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Failure {
+pub(super) struct DeliveryError {
     pub(super) reason: String,
     /// It was understood, and will not be taken: another attempt with the same text is of no use.
     pub(super) is_refused: bool,
@@ -38,9 +38,9 @@ pub(super) struct Failure {
 }
 
 /// The result of a delivery. On success, it may describe recipients that will never get the message.
-pub(super) type Outcome = Result<Option<String>, Failure>;
+pub(super) type DeliveryResult = Result<Option<String>, DeliveryError>;
 
-impl From<String> for Failure {
+impl From<String> for DeliveryError {
     fn from(reason: String) -> Self {
         Self { reason, is_refused: false, pause: Duration::ZERO, taken: BTreeSet::new() }
     }
@@ -49,13 +49,13 @@ impl From<String> for Failure {
 /// Delivers what the receiver wants to know of a message, without what it has `taken` before.
 pub(super) fn deliver(
     receiver: &Receiver,
-    message: &Message,
-    sender: &Sender,
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
     taken: &BTreeSet<usize>,
-) -> Outcome {
-    let wanted = |change: &&Change| receiver.wants(change.alert.severity());
+) -> DeliveryResult {
+    let wanted = |change: &&AlertChange| receiver.wants(change.alert.severity());
     let changes = message.changes.iter().filter(wanted).cloned().collect();
-    let message = Message { changes, ..message.clone() };
+    let message = AlertMessage { changes, ..message.clone() };
     if let Some(command) = &receiver.command {
         return run(command, &message, sender).map(|()| None);
     }
@@ -69,40 +69,42 @@ pub(super) fn deliver(
                 _ => Ok(None),
             }
         };
-        let sent = tokio::time::timeout(PATIENCE, sending).await;
-        sent.unwrap_or_else(|_| Err(format!("no response within {} s", PATIENCE.as_secs()).into()))
+        let sent = tokio::time::timeout(DELIVERY_TIMEOUT, sending).await;
+        sent.unwrap_or_else(|_| Err(format!("no response within {} s", DELIVERY_TIMEOUT.as_secs()).into()))
     })
 }
 
 async fn post(
     webhook: &Webhook,
-    message: &Message,
-    sender: &Sender,
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
     taken: &BTreeSet<usize>,
-) -> Result<(), Failure> {
+) -> Result<(), DeliveryError> {
     let url = webhook.url.resolve()?;
     check_url(&url)?;
     let key = webhook.key.as_ref().map(|key| key.resolve()).transpose()?;
-    let client = Client::new(ClientSettings::new(PATIENCE, trusting(webhook.authorities.clone())));
+    let client = Client::new(ClientSettings::new(DELIVERY_TIMEOUT, trusting(webhook.authorities.clone())));
     let bodies = bodies(webhook.shape, message, sender, key.as_deref(), now_ms());
     for (at, body) in bodies.iter().enumerate().filter(|(at, _)| !taken.contains(at)) {
         let mut request = Request::post(&url).header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) = key.as_deref().filter(|_| webhook.shape != super::settings::Shape::PagerDuty) {
+        if let Some(key) =
+            key.as_deref().filter(|_| webhook.shape != super::settings::WebhookFormat::PagerDuty)
+        {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }
         // The address may be a secret, and so is an error that names it.
         let request =
             request.body(body.to_string()).map_err(|_| "the webhook's URL or key is invalid".to_owned())?;
-        let failed = |reason: String| Failure { taken: (0..at).collect(), ..reason.into() };
+        let failed = |reason: String| DeliveryError { taken: (0..at).collect(), ..reason.into() };
         let answer = client.send(request).await.map_err(|error| failed(error.to_string()))?;
         // It has the message, whatever else it says, and for however long.
         if answer.status().is_success() {
             continue;
         }
-        let answer = whole(answer, MAX_ANSWER_BYTES).await.map_err(|error| failed(error.to_string()))?;
-        let pause = if let Meaning::Again(pause) = answer.meaning() { pause } else { Duration::ZERO };
+        let answer = whole(answer, MAX_RESPONSE_BYTES).await.map_err(|error| failed(error.to_string()))?;
+        let pause = if let ResponseClass::Again(pause) = answer.meaning() { pause } else { Duration::ZERO };
         let is_refused = matches!(answer.status.as_u16(), 400 | 413 | 422);
-        return Err(Failure {
+        return Err(DeliveryError {
             is_refused,
             pause,
             ..failed(format!("the webhook responded with {}", answer.said()))
@@ -112,7 +114,7 @@ async fn post(
 }
 
 /// Runs a program, which gets the message as JSON on standard input, and the first of its alerts in environment variables.
-fn run(command: &[String], message: &Message, sender: &Sender) -> Result<(), Failure> {
+fn run(command: &[String], message: &AlertMessage, sender: &ClusterIdentity) -> Result<(), DeliveryError> {
     let (Some(program), Some(change)) = (command.first(), message.changes.first()) else { return Ok(()) };
     let told = as_json(message, sender);
     let first = &told["alerts"][0];
@@ -151,13 +153,15 @@ fn run(command: &[String], message: &Message, sender: &Sender) -> Result<(), Fai
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
             Ok(Some(status)) => return Err(format!("{program} failed with {status}").into()),
-            Ok(None) if began.elapsed() < RUN => std::thread::sleep(Duration::from_millis(20)),
+            Ok(None) if began.elapsed() < COMMAND_TIMEOUT => std::thread::sleep(Duration::from_millis(20)),
             Ok(None) => {
                 let _ = child.kill();
                 let _ = child.wait();
-                return Err(
-                    format!("{program} did not exit within {} s, and was killed", RUN.as_secs()).into()
-                );
+                return Err(format!(
+                    "{program} did not exit within {} s, and was killed",
+                    COMMAND_TIMEOUT.as_secs()
+                )
+                .into());
             }
             Err(error) => return Err(error.to_string().into()),
         }

@@ -10,11 +10,11 @@ use super::rules::{ALL_RULES, Rule, TASKMANAGER_LOST, TASKMANAGERS_DIE};
 use super::state::Alert;
 
 /// A root cause may be detected up to this long after the alerts that it causes.
-const SLACK_MS: i64 = 30_000;
+const DETECTION_SLACK_MS: i64 = 30_000;
 
 /// An alert condition that currently holds.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Held<'a> {
+pub(super) struct ActiveCondition<'a> {
     pub(super) rule: &'static Rule,
     /// As that of an [`Alert`].
     pub(super) subject: &'a str,
@@ -24,10 +24,10 @@ pub(super) struct Held<'a> {
 }
 
 /// From which of the others each follows in the end; `None`: it is a cause.
-pub(super) fn causes(held: &[Held<'_>]) -> Vec<Option<usize>> {
+pub(super) fn causes(held: &[ActiveCondition<'_>]) -> Vec<Option<usize>> {
     let places: BTreeMap<(&str, &str), usize> =
         held.iter().enumerate().map(|(place, one)| ((one.rule.name, one.subject), place)).collect();
-    let before = |one: &Held<'_>| {
+    let before = |one: &ActiveCondition<'_>| {
         let found = one.rule.follows.iter().flat_map(|name| {
             let of_cluster = places.get(&(*name, "")).filter(|_| !one.subject.is_empty());
             // Of the cluster as a whole any server or process may be the cause.
@@ -39,7 +39,7 @@ pub(super) fn causes(held: &[Held<'_>]) -> Vec<Option<usize>> {
             let cause = &held[*place];
             let is_loss = [&TASKMANAGER_LOST, &TASKMANAGERS_DIE].contains(&cause.rule);
             let is_concerned = !is_loss || one.has_lost || one.subject.is_empty();
-            is_concerned && cause.since <= one.since.saturating_add(SLACK_MS)
+            is_concerned && cause.since <= one.since.saturating_add(DETECTION_SLACK_MS)
         });
         found.next()
     };
@@ -71,16 +71,16 @@ pub(super) fn in_order(mut alerts: Vec<Alert>) -> Vec<Alert> {
 #[cfg(test)]
 mod tests {
     use super::super::rules::{BACK_PRESSURE, NO_CHECKPOINT, SLOTS, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY};
-    use super::super::state::Follows;
+    use super::super::state::RootCause;
     use super::*;
 
-    fn held(rule: &'static Rule, subject: &'static str, since: i64) -> Held<'static> {
-        Held { rule, subject, since, has_lost: false }
+    fn held(rule: &'static Rule, subject: &'static str, since: i64) -> ActiveCondition<'static> {
+        ActiveCondition { rule, subject, since, has_lost: false }
     }
 
     #[test]
     fn what_follows_is_found_by_job_and_by_what_came_first() {
-        let lost = |rule, subject, since| Held { has_lost: true, ..held(rule, subject, since) };
+        let lost = |rule, subject, since| ActiveCondition { has_lost: true, ..held(rule, subject, since) };
         let found = causes(&[
             lost(&SLOTS, "a", 20),
             held(&SLOTS, "b", 20),
@@ -90,7 +90,7 @@ mod tests {
             held(&BACK_PRESSURE, "c", 80),
         ]);
         assert_eq!(found, [Some(4), None, Some(4), Some(5), None, None]);
-        let later = [held(&NO_CHECKPOINT, "c", 90), held(&BACK_PRESSURE, "c", 90 + SLACK_MS + 1)];
+        let later = [held(&NO_CHECKPOINT, "c", 90), held(&BACK_PRESSURE, "c", 90 + DETECTION_SLACK_MS + 1)];
         assert_eq!(causes(&later), [None, None]);
         let of_server = [held(&ZOOKEEPER_LATENCY, "", 9), held(&ZOOKEEPER_DISK, "zk1:2181", 9)];
         assert_eq!(causes(&of_server), [Some(1), None]);
@@ -102,7 +102,7 @@ mod tests {
             rule: rule.name.into(),
             subject: subject.into(),
             since_ms,
-            follows: cause.map(|cause| Follows { rule: cause.name.into(), ..Follows::default() }),
+            follows: cause.map(|cause| RootCause { rule: cause.name.into(), ..RootCause::default() }),
             ..Alert::default()
         };
         let sorted = in_order(vec![

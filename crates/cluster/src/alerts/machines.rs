@@ -4,27 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
-use super::core::Cause;
+use super::core::AlertCondition;
 use super::rules::{CHECKPOINT_DISK, CLOCK, MEMORY, TASKMANAGERS_DIE};
 use super::settings::Settings;
 use crate::jobmanager::view::{ClusterView, TaskManagerView};
 
 /// A TaskManager that is disconnected for this long without having shut down is considered dead.
-const DEAD_MS: i64 = 2_000;
+const DEATH_TIMEOUT_MS: i64 = 2_000;
 
 /// This much free space never raises an alert, however small a share of the disk it is.
-const MUCH_DISK: u64 = 50 << 30;
-const MUCH_MEMORY: u64 = 16 << 30;
+const AMPLE_DISK_BYTES: u64 = 50 << 30;
+const AMPLE_MEMORY_BYTES: u64 = 16 << 30;
 
 /// Maximum number of departed TaskManagers that are remembered.
-const MAX_GONE: usize = 32;
+const MAX_DEPARTED: usize = 32;
 
 /// Maximum number of jobs that an alert lists.
-const MAX_NAMED: usize = 3;
+const MAX_LISTED_JOBS: usize = 3;
 
 /// Used and free space of the file system that holds a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Disk {
+pub(super) struct DiskUsage {
     pub(super) directory: PathBuf,
     /// Bytes that are taken, and that can still be had.
     pub(super) used: u64,
@@ -33,23 +33,23 @@ pub(super) struct Disk {
 
 /// Tracks current and departed TaskManagers across evaluations.
 #[derive(Debug, Default)]
-pub(super) struct Machines {
+pub(super) struct TaskManagerTracker {
     /// Those that are connected or were at the last look, with the jobs that ran there.
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, TrackedTaskManager>,
     /// Those that have gone, the last behind the others.
-    gone: VecDeque<Gone>,
+    gone: VecDeque<DepartedTaskManager>,
     /// When this leader first looked.
     since: Option<i64>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct TrackedTaskManager {
     jobs: BTreeSet<String>,
     lost_since: Option<i64>,
 }
 
 #[derive(Debug)]
-struct Gone {
+struct DepartedTaskManager {
     worker: String,
     at: i64,
     /// It has not left of itself.
@@ -57,9 +57,9 @@ struct Gone {
     jobs: BTreeSet<String>,
 }
 
-impl Machines {
+impl TaskManagerTracker {
     /// All that concerns TaskManagers and their machines.
-    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<Cause> {
+    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
         self.see(view, now);
         let mut causes = memory(view, settings);
         causes.extend(super::spill::look(&view.jobs, *self.since.get_or_insert(now), settings, now));
@@ -70,7 +70,7 @@ impl Machines {
 
     /// The TaskManagers that have gone last.
     pub(super) fn lost(&self, count: u64) -> String {
-        let count = usize::try_from(count).unwrap_or(usize::MAX).min(MAX_NAMED);
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(MAX_LISTED_JOBS);
         let names: Vec<&str> = self.gone.iter().rev().take(count).map(|gone| &*gone.worker).collect();
         names.join(", ")
     }
@@ -89,7 +89,7 @@ impl Machines {
             view.task_managers.iter().map(|worker| (&*worker.id, worker.connected)).collect();
         for (id, _) in members.iter().filter(|(_, is_connected)| **is_connected) {
             let jobs = jobs.remove(id).unwrap_or_default();
-            self.known.insert((*id).to_owned(), Known { jobs, lost_since: None });
+            self.known.insert((*id).to_owned(), TrackedTaskManager { jobs, lost_since: None });
             // It was away for a moment.
             self.gone.retain(|gone| gone.worker != *id);
         }
@@ -97,21 +97,21 @@ impl Machines {
         self.known.retain(|id, known| {
             let has_died = match members.get(&**id) {
                 Some(true) => return true,
-                Some(false) if now - *known.lost_since.get_or_insert(now) < DEAD_MS => return true,
+                Some(false) if now - *known.lost_since.get_or_insert(now) < DEATH_TIMEOUT_MS => return true,
                 found => found.is_some(),
             };
             let jobs = std::mem::take(&mut known.jobs);
-            gone.push_back(Gone { worker: id.clone(), at: now, has_died, jobs });
+            gone.push_back(DepartedTaskManager { worker: id.clone(), at: now, has_died, jobs });
             false
         });
-        let too_many = gone.len().saturating_sub(MAX_GONE);
+        let too_many = gone.len().saturating_sub(MAX_DEPARTED);
         gone.drain(..too_many);
     }
 
     /// TaskManagers that die again and again where the same job runs.
-    fn deaths(&self, view: &ClusterView, settings: &Settings, now: i64) -> Option<Cause> {
+    fn deaths(&self, view: &ClusterView, settings: &Settings, now: i64) -> Option<AlertCondition> {
         let within = settings.time_ms(&TASKMANAGERS_DIE);
-        let died: Vec<&Gone> =
+        let died: Vec<&DepartedTaskManager> =
             self.gone.iter().filter(|gone| gone.has_died && now - gone.at < within).collect();
         if (died.len() as f64) < settings.threshold(&TASKMANAGERS_DIE).max(2.0) {
             return None;
@@ -123,13 +123,13 @@ impl Machines {
                 view.jobs.iter().find(|job| job.id == *id).map_or_else(|| id.clone(), super::observe::called)
             })
             .collect();
-        let named = suspects.iter().take(MAX_NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
+        let named = suspects.iter().take(MAX_LISTED_JOBS).map(String::as_str).collect::<Vec<_>>().join(", ");
         let text = match suspects.len() {
             0 => return None,
             1 => format!("{} TaskManagers have died, each while running {named}", died.len()),
             _ => format!("{} TaskManagers have died, each while running these jobs: {named}", died.len()),
         };
-        Some(Cause::of_cluster(&TASKMANAGERS_DIE, text))
+        Some(AlertCondition::of_cluster(&TASKMANAGERS_DIE, text))
     }
 }
 
@@ -137,14 +137,14 @@ fn gib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 30)
 }
 
-fn memory(view: &ClusterView, settings: &Settings) -> Vec<Cause> {
+fn memory(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
     let of = |worker: &TaskManagerView| {
         let process = &worker.process;
         let left = 100.0 * process.free_bytes as f64 / process.physical_bytes as f64;
         // Of another system than Linux nothing is known.
         let is_little = worker.connected
             && process.physical_bytes > 0
-            && process.free_bytes < MUCH_MEMORY
+            && process.free_bytes < AMPLE_MEMORY_BYTES
             && left <= settings.threshold(&MEMORY);
         let text = || {
             format!(
@@ -156,13 +156,13 @@ fn memory(view: &ClusterView, settings: &Settings) -> Vec<Cause> {
                 gib(process.resident_bytes)
             )
         };
-        is_little.then(|| Cause::new(&MEMORY, &*worker.id, Some(text())))
+        is_little.then(|| AlertCondition::new(&MEMORY, &*worker.id, Some(text())))
     };
     view.task_managers.iter().filter_map(of).collect()
 }
 
 /// Clocks that differ from this JobManager's. If all do, it is this one that is wrong.
-fn clocks(view: &ClusterView, settings: &Settings) -> Vec<Cause> {
+fn clocks(view: &ClusterView, settings: &Settings) -> Vec<AlertCondition> {
     let most = settings.threshold(&CLOCK).max(0.1) * 1e3;
     let workers: Vec<&TaskManagerView> =
         view.task_managers.iter().filter(|worker| worker.connected).collect();
@@ -178,27 +178,27 @@ fn clocks(view: &ClusterView, settings: &Settings) -> Vec<Cause> {
     {
         let text =
             format!("the leading JobManager's clock is {} those of all TaskManagers", by(-first.ahead_ms));
-        return vec![Cause::of_cluster(&CLOCK, text)];
+        return vec![AlertCondition::of_cluster(&CLOCK, text)];
     }
     let of = |worker: &&&TaskManagerView| {
         let text =
             format!("the clock of TaskManager {} is {} the JobManager's", worker.id, by(worker.ahead_ms));
-        Cause::new(&CLOCK, &*worker.id, Some(text))
+        AlertCondition::new(&CLOCK, &*worker.id, Some(text))
     };
     off.iter().map(of).collect()
 }
 
 /// Disks that are nearly full.
-pub(super) fn disks(disks: &[Disk], settings: &Settings) -> Vec<Cause> {
-    let of = |disk: &Disk| {
+pub(super) fn disks(disks: &[DiskUsage], settings: &Settings) -> Vec<AlertCondition> {
+    let of = |disk: &DiskUsage| {
         let percent = 100.0 * disk.used as f64 / (disk.used + disk.free).max(1) as f64;
         let place = disk.directory.display();
         let text = format!(
             "the checkpoint disk is {percent:.0} % full: {:.1} GiB are free in {place}",
             gib(disk.free)
         );
-        (percent >= settings.threshold(&CHECKPOINT_DISK) && disk.free < MUCH_DISK)
-            .then(|| Cause::of_cluster(&CHECKPOINT_DISK, text))
+        (percent >= settings.threshold(&CHECKPOINT_DISK) && disk.free < AMPLE_DISK_BYTES)
+            .then(|| AlertCondition::of_cluster(&CHECKPOINT_DISK, text))
     };
     disks.iter().filter_map(of).take(1).collect()
 }
@@ -226,7 +226,7 @@ mod tests {
         job
     }
 
-    fn texts(causes: Vec<Cause>) -> Vec<String> {
+    fn texts(causes: Vec<AlertCondition>) -> Vec<String> {
         causes.into_iter().filter_map(|cause| cause.text).collect()
     }
 
@@ -234,7 +234,7 @@ mod tests {
     fn memory_and_clocks_are_told_by_machine() {
         let look = |workers: Vec<TaskManagerView>| {
             let view = ClusterView { task_managers: workers, ..ClusterView::default() };
-            texts(Machines::default().look(&view, &Settings::default(), 0))
+            texts(TaskManagerTracker::default().look(&view, &Settings::default(), 0))
         };
         assert!(look(vec![worker("a", true), TaskManagerView::default()]).is_empty());
         let mut full = worker("a", true);
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_job_that_takes_its_neighbours_along_is_named() {
-        let mut machines = Machines::default();
+        let mut machines = TaskManagerTracker::default();
         let mut look = |workers: &[(&str, bool)], jobs: &[JobView], second: i64| {
             let workers = workers.iter().map(|(id, connected)| worker(id, *connected)).collect();
             let view = ClusterView { task_managers: workers, jobs: jobs.to_vec(), ..ClusterView::default() };
@@ -284,8 +284,11 @@ mod tests {
 
     #[test]
     fn a_disk_is_told_before_it_is_full() {
-        let disk =
-            |used: u64, free: u64| Disk { directory: "/shared".into(), used: used << 30, free: free << 30 };
+        let disk = |used: u64, free: u64| DiskUsage {
+            directory: "/shared".into(),
+            used: used << 30,
+            free: free << 30,
+        };
         let told = |disk| texts(disks(&[disk], &Settings::default()));
         assert!(told(disk(80, 20)).is_empty() && told(disk(9_500, 500)).is_empty());
         assert_eq!(told(disk(95, 5)), ["the checkpoint disk is 95 % full: 5.0 GiB are free in /shared"]);

@@ -8,22 +8,22 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Value, json};
 
-use super::settings::Shape;
-use super::state::{Change, Message, Phase};
+use super::settings::WebhookFormat;
+use super::state::{AlertChange, AlertMessage, AlertPhase};
 
 /// Maximum number of alerts that a human-readable message lists individually.
-const NAMED: usize = 15;
+const MAX_LISTED_ALERTS: usize = 15;
 
 /// Maximum length of PagerDuty's `dedup_key`.
-const MAX_KEY: usize = 255;
+const MAX_DEDUP_KEY_BYTES: usize = 255;
 
 /// Alertmanager considers an alert resolved if it is not refreshed for this long. Alerts are resent every
 /// minute.
-const BEYOND_MS: i64 = 300_000;
+const ALERTMANAGER_EXPIRY_MS: i64 = 300_000;
 
 /// The cluster's name and web UI address, as included in alert messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Sender {
+pub(super) struct ClusterIdentity {
     /// Its place in ZooKeeper.
     pub(super) cluster: String,
     /// Its web page.
@@ -36,11 +36,11 @@ fn time(ms: i64) -> String {
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
-fn word(phase: Phase) -> &'static str {
+fn word(phase: AlertPhase) -> &'static str {
     match phase {
-        Phase::Firing => "firing",
-        Phase::Lasting => "lasting",
-        Phase::Resolved => "resolved",
+        AlertPhase::Firing => "firing",
+        AlertPhase::Lasting => "lasting",
+        AlertPhase::Resolved => "resolved",
     }
 }
 
@@ -51,12 +51,12 @@ fn brings(brings: &BTreeMap<String, u32>) -> String {
 }
 
 /// An alert's name that stays the same from its begin to its end.
-fn key(sender: &Sender, change: &Change) -> String {
+fn key(sender: &ClusterIdentity, change: &AlertChange) -> String {
     format!("{}:{}:{}:{}", sender.cluster, change.alert.rule, change.alert.subject, change.alert.since_ms)
 }
 
 /// Our own form, for webhooks and commands.
-pub(super) fn as_json(message: &Message, sender: &Sender) -> Value {
+pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     let alerts = message.changes.iter().map(|change| {
         let alert = &change.alert;
         let rule = alert.rule();
@@ -70,7 +70,7 @@ pub(super) fn as_json(message: &Message, sender: &Sender) -> Value {
             "means": rule.map_or("", |rule| rule.means),
             "change": rule.map_or("", |rule| rule.change),
             "since": time(alert.since_ms),
-            "ended": (change.phase == Phase::Resolved).then(|| time(change.at_ms)),
+            "ended": (change.phase == AlertPhase::Resolved).then(|| time(change.at_ms)),
             "key": key(sender, change),
         })
     });
@@ -85,15 +85,15 @@ pub(super) fn as_json(message: &Message, sender: &Sender) -> Value {
 }
 
 /// It in a line.
-pub(super) fn summary(message: &Message) -> String {
+pub(super) fn summary(message: &AlertMessage) -> String {
     let count = |phase| message.changes.iter().filter(|change| change.phase == phase).count();
     match message.changes.as_slice() {
         [change] => {
             format!("[{}] {}{}", word(change.phase), change.alert.text, brings(&change.brings))
         }
         _ => {
-            let counts =
-                [Phase::Firing, Phase::Lasting, Phase::Resolved].map(|phase| (count(phase), word(phase)));
+            let counts = [AlertPhase::Firing, AlertPhase::Lasting, AlertPhase::Resolved]
+                .map(|phase| (count(phase), word(phase)));
             let counts =
                 counts.iter().filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
             format!("{} alerts: {}", message.changes.len(), counts.collect::<Vec<_>>().join(", "))
@@ -102,18 +102,22 @@ pub(super) fn summary(message: &Message) -> String {
 }
 
 /// For people. `quoted` makes a text harmless where it goes.
-pub(super) fn as_text(message: &Message, sender: &Sender, quoted: impl Fn(&str) -> String) -> String {
+pub(super) fn as_text(
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
+    quoted: impl Fn(&str) -> String,
+) -> String {
     let mut text = String::new();
-    for Change { phase, alert, at_ms, brings: found } in message.changes.iter().take(NAMED) {
+    for AlertChange { phase, alert, at_ms, brings: found } in message.changes.iter().take(MAX_LISTED_ALERTS) {
         let (rule, seen) = (quoted(&alert.rule), quoted(&alert.text));
         text.push_str(&format!("[{}] {rule}: {seen}{}\n", word(*phase), brings(found)));
-        if *phase == Phase::Resolved {
+        if *phase == AlertPhase::Resolved {
             text.push_str(&format!("  lasted {} s\n", (at_ms - alert.since_ms).max(0) / 1_000));
         } else if let Some(rule) = alert.rule() {
             text.push_str(&format!("  {}\n  To do: {}\n", quoted(rule.means), quoted(rule.change)));
         }
     }
-    let more = message.changes.len().saturating_sub(NAMED) as u64 + message.left_out;
+    let more = message.changes.len().saturating_sub(MAX_LISTED_ALERTS) as u64 + message.left_out;
     if more > 0 {
         text.push_str(&format!("and {more} more\n"));
     }
@@ -123,30 +127,30 @@ pub(super) fn as_text(message: &Message, sender: &Sender, quoted: impl Fn(&str) 
 
 /// What is sent to a webhook now: one request after the other.
 pub(super) fn bodies(
-    shape: Shape,
-    message: &Message,
-    sender: &Sender,
+    shape: WebhookFormat,
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
     key: Option<&str>,
     now: i64,
 ) -> Vec<Value> {
     match shape {
-        Shape::Json => vec![as_json(message, sender)],
-        Shape::Slack => {
+        WebhookFormat::Json => vec![as_json(message, sender)],
+        WebhookFormat::Slack => {
             let quoted = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
             vec![json!({ "text": as_text(message, sender, quoted) })]
         }
-        Shape::Teams => vec![teams(message, sender)],
-        Shape::PagerDuty => {
-            let told = message.changes.iter().filter(|change| change.phase != Phase::Lasting);
+        WebhookFormat::Teams => vec![teams(message, sender)],
+        WebhookFormat::PagerDuty => {
+            let told = message.changes.iter().filter(|change| change.phase != AlertPhase::Lasting);
             told.map(|change| pager_duty(change, sender, key.unwrap_or_default())).collect()
         }
-        Shape::Alertmanager => {
+        WebhookFormat::Alertmanager => {
             vec![message.changes.iter().map(|change| alertmanager(change, sender, now)).collect()]
         }
     }
 }
 
-fn teams(message: &Message, sender: &Sender) -> Value {
+fn teams(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     // In a text block these have a meaning.
     let quoted = |text: &str| {
         text.chars().fold(String::new(), |mut quoted, c| {
@@ -169,15 +173,15 @@ fn teams(message: &Message, sender: &Sender) -> Value {
     json!({ "type": "message", "attachments": [attachment] })
 }
 
-fn pager_duty(change: &Change, sender: &Sender, routing_key: &str) -> Value {
+fn pager_duty(change: &AlertChange, sender: &ClusterIdentity, routing_key: &str) -> Value {
     let alert = &change.alert;
     let mut key = key(sender, change);
-    if key.len() > MAX_KEY {
+    if key.len() > MAX_DEDUP_KEY_BYTES {
         key = format!("{:x}", xxhash_rust::xxh3::xxh3_128(key.as_bytes()));
     }
     let event = json!({
         "routing_key": routing_key,
-        "event_action": if change.phase == Phase::Resolved { "resolve" } else { "trigger" },
+        "event_action": if change.phase == AlertPhase::Resolved { "resolve" } else { "trigger" },
         "dedup_key": key,
         "client": "Streamkeeper",
         "client_url": sender.page,
@@ -196,10 +200,10 @@ fn pager_duty(change: &Change, sender: &Sender, routing_key: &str) -> Value {
     event
 }
 
-fn alertmanager(change: &Change, sender: &Sender, now: i64) -> Value {
+fn alertmanager(change: &AlertChange, sender: &ClusterIdentity, now: i64) -> Value {
     let alert = &change.alert;
     let rule = alert.rule();
-    let end = if change.phase == Phase::Resolved { change.at_ms } else { now + BEYOND_MS };
+    let end = if change.phase == AlertPhase::Resolved { change.at_ms } else { now + ALERTMANAGER_EXPIRY_MS };
     json!({
         "labels": {
             "alertname": alert.rule,
@@ -225,8 +229,8 @@ mod tests {
     use super::super::state::Alert;
     use super::*;
 
-    fn message(phases: &[Phase]) -> Message {
-        let change = |phase: &Phase| Change {
+    fn message(phases: &[AlertPhase]) -> AlertMessage {
+        let change = |phase: &AlertPhase| AlertChange {
             phase: *phase,
             alert: Alert {
                 rule: "job-failed".into(),
@@ -239,41 +243,43 @@ mod tests {
             at_ms: 61_000,
             brings: BTreeMap::new(),
         };
-        Message { id: 7, changes: phases.iter().map(change).collect(), to: BTreeSet::new(), left_out: 0 }
+        AlertMessage { id: 7, changes: phases.iter().map(change).collect(), to: BTreeSet::new(), left_out: 0 }
     }
 
-    fn sender() -> Sender {
-        Sender { cluster: "/streamkeeper/default".into(), page: "http://a:8081/".into() }
+    fn sender() -> ClusterIdentity {
+        ClusterIdentity { cluster: "/streamkeeper/default".into(), page: "http://a:8081/".into() }
     }
 
     #[test]
     fn each_receiver_gets_its_form_and_users_text_stays_text() {
-        let both = message(&[Phase::Firing, Phase::Resolved]);
+        let both = message(&[AlertPhase::Firing, AlertPhase::Resolved]);
         let of = |shape| bodies(shape, &both, &sender(), Some("routing"), 600_000);
-        let own = &of(Shape::Json)[0];
+        let own = &of(WebhookFormat::Json)[0];
         assert_eq!(
             (&own["id"], &own["alerts"][0]["status"], &own["alerts"][1]["ended"]),
             (&7.into(), &"firing".into(), &"1970-01-01T00:01:01.000Z".into())
         );
         assert_eq!(own["alerts"][0]["key"], own["alerts"][1]["key"]);
-        let slack = of(Shape::Slack)[0]["text"].as_str().expect("text").to_owned();
+        let slack = of(WebhookFormat::Slack)[0]["text"].as_str().expect("text").to_owned();
         assert!(
             slack.contains("job &lt;b&gt;\"*x*\" has failed") && slack.contains("lasted 60 s"),
             "{slack}"
         );
-        let teams = of(Shape::Teams)[0].to_string();
+        let teams = of(WebhookFormat::Teams)[0].to_string();
         assert!(teams.contains(r"\\*x\\*"), "{teams}");
-        let pager = of(Shape::PagerDuty);
+        let pager = of(WebhookFormat::PagerDuty);
         let actions: Vec<&Value> = pager.iter().map(|event| &event["event_action"]).collect();
         assert_eq!(
             (actions, &pager[0]["dedup_key"]),
             (vec![&json!("trigger"), &json!("resolve")], &pager[1]["dedup_key"])
         );
-        let far = Sender { cluster: "/x".repeat(200), ..sender() };
-        let key = |phase| bodies(Shape::PagerDuty, &message(&[phase]), &far, None, 0)[0]["dedup_key"].clone();
-        assert_eq!(key(Phase::Firing), key(Phase::Resolved));
-        assert!(key(Phase::Firing).as_str().is_some_and(|key| key.len() <= MAX_KEY));
-        let manager = &of(Shape::Alertmanager)[0];
+        let far = ClusterIdentity { cluster: "/x".repeat(200), ..sender() };
+        let key = |phase| {
+            bodies(WebhookFormat::PagerDuty, &message(&[phase]), &far, None, 0)[0]["dedup_key"].clone()
+        };
+        assert_eq!(key(AlertPhase::Firing), key(AlertPhase::Resolved));
+        assert!(key(AlertPhase::Firing).as_str().is_some_and(|key| key.len() <= MAX_DEDUP_KEY_BYTES));
+        let manager = &of(WebhookFormat::Alertmanager)[0];
         assert_eq!(manager[0]["labels"], manager[1]["labels"]);
         assert_eq!(manager[1]["endsAt"], "1970-01-01T00:01:01.000Z");
         // By when it is sent, which may be long after it has begun.
@@ -282,11 +288,11 @@ mod tests {
 
     #[test]
     fn many_are_summed_up() {
-        let many = message(&[Phase::Firing; 20]);
+        let many = message(&[AlertPhase::Firing; 20]);
         assert_eq!(summary(&many), "20 alerts: 20 firing");
         assert!(as_text(&many, &sender(), str::to_owned).contains("and 5 more\n"));
-        assert_eq!(summary(&message(&[Phase::Resolved])), "[resolved] job <b>\"*x*\" has failed");
-        let mut loss = message(&[Phase::Firing]);
+        assert_eq!(summary(&message(&[AlertPhase::Resolved])), "[resolved] job <b>\"*x*\" has failed");
+        let mut loss = message(&[AlertPhase::Firing]);
         loss.changes[0].brings = [("slots".to_owned(), 60), ("no-checkpoint".to_owned(), 2)].into();
         assert!(
             summary(&loss).ends_with("; also causing: 2 x no-checkpoint, 60 x slots"),

@@ -14,12 +14,13 @@
 //! - `message`: each receiver's message format; `deliver`, `smtp`: delivery
 //! - `watch`: the alerting thread; `way`: delivery retries; `standby`: detection of a missing leader
 
+mod acknowledgement;
 mod certificates;
 mod checkpoints;
 mod core;
 mod deliver;
+mod delivery_retry;
 mod group;
-mod hands;
 mod machines;
 mod message;
 mod observe;
@@ -32,7 +33,6 @@ mod standby;
 pub mod state;
 mod tasks;
 mod watch;
-mod way;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -40,10 +40,10 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-pub use self::hands::Act;
-use self::message::Sender;
+pub use self::acknowledgement::AlertAction;
+use self::message::ClusterIdentity;
 use self::settings::{Receiver, Settings};
-use self::state::{Alert, Change, Chosen, Message, Person, Phase, Silence};
+use self::state::{ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, Silence};
 use crate::error::Result;
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
@@ -64,11 +64,11 @@ pub struct AlertOptions {
 }
 
 /// How long to wait until an operator's action is persisted.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A receiver's backlog and last delivery error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Delivery {
+pub struct DeliveryStatus {
     /// Messages that it has not got yet.
     pub waiting: usize,
     /// Why the last attempt has failed.
@@ -77,13 +77,13 @@ pub struct Delivery {
 
 /// The current alerts, silences, receivers and settings, for display.
 #[derive(Debug, Clone, Default)]
-pub struct Shown {
+pub struct AlertsSnapshot {
     /// Those that last: causes first, each before what follows from it.
     pub firing: Vec<Alert>,
     /// Of what nobody is told for a time.
     pub silences: Vec<Silence>,
     /// By receiver.
-    pub receivers: BTreeMap<String, Delivery>,
+    pub receivers: BTreeMap<String, DeliveryStatus>,
     /// What is in force.
     pub settings: Arc<Settings>,
     /// Its revision; 0: nobody has written any.
@@ -95,9 +95,9 @@ pub struct Shown {
 /// A handle to a JobManager's alerting, which runs as long as the JobManager does. Clones share it.
 #[derive(Clone)]
 pub struct Alerts {
-    sender: Sender,
-    shown: Arc<Mutex<Shown>>,
-    events: watch::Events,
+    sender: ClusterIdentity,
+    shown: Arc<Mutex<AlertsSnapshot>>,
+    events: watch::AlertingSender,
 }
 
 impl std::fmt::Debug for Alerts {
@@ -114,7 +114,7 @@ impl Alerts {
     pub fn start(handle: JobManagerHandle, options: AlertOptions) -> Result<Self> {
         let cluster = handle.cluster().layout().base().to_owned();
         let scheme = if options.tls.is_some() { "https" } else { "http" };
-        let sender = Sender { cluster, page: format!("{scheme}://{}/", options.page) };
+        let sender = ClusterIdentity { cluster, page: format!("{scheme}://{}/", options.page) };
         let (events, inbox) = channel();
         let alerts = Self { sender, shown: Arc::default(), events };
         watch::start(handle, options, alerts.clone(), inbox)?;
@@ -125,19 +125,24 @@ impl Alerts {
     ///
     /// # Errors
     /// Why it is not.
-    pub fn act(&self, act: Act, chosen: Chosen, by: Person) -> std::result::Result<Vec<Alert>, String> {
+    pub fn act(
+        &self,
+        act: AlertAction,
+        chosen: AlertSelector,
+        by: ActionAuthor,
+    ) -> std::result::Result<Vec<Alert>, String> {
         let (done, outcome) = channel();
-        let asked = self.events.send(watch::Event::Asked(act, chosen, by, done));
+        let asked = self.events.send(watch::AlertingEvent::Asked(act, chosen, by, done));
         asked.map_err(|_| "alerting has stopped on this JobManager")?;
-        outcome.recv_timeout(PATIENCE).map_err(|_| "timed out waiting for ZooKeeper".to_owned())?
+        outcome.recv_timeout(ACTION_TIMEOUT).map_err(|_| "timed out waiting for ZooKeeper".to_owned())?
     }
 
     /// What can be seen of them now. Only the leader sees all.
-    pub fn shown(&self) -> Shown {
+    pub fn shown(&self) -> AlertsSnapshot {
         self.lock().clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shown> {
+    fn lock(&self) -> MutexGuard<'_, AlertsSnapshot> {
         lock(&self.shown)
     }
 
@@ -155,10 +160,10 @@ impl Alerts {
             told_ms: now,
             ..Alert::default()
         };
-        let change = |phase| Change { phase, alert: alert.clone(), at_ms: now, brings: BTreeMap::new() };
-        let message = Message {
+        let change = |phase| AlertChange { phase, alert: alert.clone(), at_ms: now, brings: BTreeMap::new() };
+        let message = AlertMessage {
             id: now.unsigned_abs(),
-            changes: vec![change(Phase::Firing), change(Phase::Resolved)],
+            changes: vec![change(AlertPhase::Firing), change(AlertPhase::Resolved)],
             to: BTreeSet::new(),
             left_out: 0,
         };
@@ -172,7 +177,7 @@ impl Alerts {
                 )
             };
             let sent: Vec<_> = chosen.map(send).collect();
-            let outcome = |sent: std::thread::ScopedJoinHandle<'_, deliver::Outcome>| match sent
+            let outcome = |sent: std::thread::ScopedJoinHandle<'_, deliver::DeliveryResult>| match sent
                 .join()
                 .unwrap_or_else(|_| Err("the delivery thread panicked".to_owned().into()))
             {
@@ -184,3 +189,13 @@ impl Alerts {
         })
     }
 }
+
+#[deprecated(note = "renamed to `AlertAction`")]
+#[doc(hidden)]
+pub use self::AlertAction as Act;
+#[deprecated(note = "renamed to `AlertsSnapshot`")]
+#[doc(hidden)]
+pub use self::AlertsSnapshot as Shown;
+#[deprecated(note = "renamed to `DeliveryStatus`")]
+#[doc(hidden)]
+pub use self::DeliveryStatus as Delivery;

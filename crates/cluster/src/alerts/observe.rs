@@ -1,7 +1,7 @@
 //! Derives alert conditions from the leader's view of its jobs and TaskManagers. Performs no I/O.
 //!
 //! Rates and intervals need two observations, which a new leader does not have yet. Until it does, it reports
-//! the condition as unknown ([`Cause::text`] is `None`), so a leader change neither fires nor resolves an
+//! the condition as unknown ([`AlertCondition::text`] is `None`), so a leader change neither fires nor resolves an
 //! alert.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,7 +10,7 @@ use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::notice::Kind;
 use streamkeeper_dataflow::stall::STALL_MESSAGE;
 
-use super::core::Cause;
+use super::core::AlertCondition;
 use super::rules::{
     BACK_PRESSURE, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, MALFORMED_ROWS, ROWS_LOST,
     Rule, SKEW, SLOTS, TASK_HANGS,
@@ -20,54 +20,54 @@ use super::{checkpoints, tasks};
 use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView, WAITS_FOR_SLOTS};
 
 /// Fewer late or malformed rows than this never raise an alert, whatever their share.
-const FEW_ROWS: u64 = 10;
+const MIN_AFFECTED_ROWS: u64 = 10;
 
 /// A split that holds back the watermark is reported at least this often.
-const HELD_BACK_MS: i64 = 75 * 1_000;
+const HELD_BACK_REPORT_INTERVAL_MS: i64 = 75 * 1_000;
 
 /// Event time that is this far ahead of the wall clock is attributed to a producer's wrong clock.
-const AHEAD_SECONDS: i64 = 60;
+const MAX_EVENT_TIME_LEAD_SECONDS: i64 = 60;
 
 /// The window over which event-time progress is compared with the wall clock.
-const PACE_MS: i64 = 5_000;
+const PACE_WINDOW_MS: i64 = 5_000;
 
 /// How long a job's problems are attributed to the loss of a TaskManager, at most.
-const LOSS_MS: i64 = 3_600_000;
+const LOSS_IMPACT_MS: i64 = 3_600_000;
 
 /// Number of samples retained for a rate, spread evenly over its window.
-const LOOKS: i64 = 20;
+const SAMPLES_PER_WINDOW: i64 = 20;
 
 /// Earlier observations of all jobs, by job id.
 #[derive(Debug, Default)]
-pub(super) struct Memory(BTreeMap<String, OfJob>);
+pub(super) struct JobObservations(BTreeMap<String, JobObservation>);
 
 #[derive(Debug)]
-struct OfJob {
+struct JobObservation {
     /// When it was first seen.
     since: i64,
     /// Its watermark at the first look, and the least that it was behind the clock since.
     event_time: Option<(i64, i64)>,
-    pace: Pace,
-    restarts: Growth,
-    read: Growth,
-    late: Growth,
-    malformed: Growth,
+    pace: EventTimePace,
+    restarts: CounterWindow,
+    read: CounterWindow,
+    late: CounterWindow,
+    malformed: CounterWindow,
 }
 
 /// How fast event time advances relative to the wall clock.
 #[derive(Debug, Default)]
-struct Pace {
+struct EventTimePace {
     /// The latest look that counts, and the event time then.
     last: Option<(i64, i64)>,
     /// Event time goes by faster than the clock: the job makes up for what it has missed, or reads old rows, as fast as it can.
     is_catching_up: bool,
 }
 
-impl Pace {
+impl EventTimePace {
     fn look(&mut self, event_time: i64, now: i64) {
         let (at, before) = *self.last.get_or_insert((now, event_time));
         let passed = now - at;
-        if !(0..PACE_MS).contains(&passed) {
+        if !(0..PACE_WINDOW_MS).contains(&passed) {
             self.is_catching_up = event_time - before > passed + passed / 5;
             self.last = Some((now, event_time));
         }
@@ -76,19 +76,19 @@ impl Pace {
 
 /// The increase of a counter over a sliding window.
 #[derive(Debug, Default)]
-struct Growth {
+struct CounterWindow {
     last: Option<u64>,
     total: u64,
     /// Totals, and when each was reached; the first is as old as the time that counts.
     looks: VecDeque<(i64, u64)>,
 }
 
-impl Growth {
+impl CounterWindow {
     /// Takes the number as it is now. It begins anew where tasks do.
     fn add(&mut self, value: u64, within: i64, now: i64) {
         let last = self.last.replace(value).unwrap_or(value);
         self.total += if value >= last { value - last } else { value };
-        if self.looks.back().is_none_or(|(at, _)| now - at >= within / LOOKS || *at > now) {
+        if self.looks.back().is_none_or(|(at, _)| now - at >= within / SAMPLES_PER_WINDOW || *at > now) {
             self.looks.push_back((now, self.total));
         }
         while self.looks.get(1).is_some_and(|(at, _)| now - at >= within) {
@@ -119,9 +119,9 @@ fn sum(job: &JobView, of_sources: bool, name: &str) -> u64 {
     values.map(|value| value.unsigned_abs()).sum()
 }
 
-impl Memory {
+impl JobObservations {
     /// All that concerns jobs.
-    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<Cause> {
+    pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<AlertCondition> {
         let mut causes = Vec::new();
         // Whoever makes a query waits for it, and sees himself what becomes of it.
         let jobs: Vec<&JobView> = view.jobs.iter().filter(|job| !job.is_query).collect();
@@ -133,18 +133,21 @@ impl Memory {
         causes.extend(live.values().filter_map(|job| deadlocked(job, settings, now)));
         for job in live.into_values() {
             causes.extend(checkpoints::files_lost(job, settings, now));
-            let known = self.0.entry(job.id.clone()).or_insert_with(|| OfJob {
+            let known = self.0.entry(job.id.clone()).or_insert_with(|| JobObservation {
                 since: now,
                 event_time: None,
-                pace: Pace::default(),
-                restarts: Growth::default(),
-                read: Growth::default(),
-                late: Growth::default(),
-                malformed: Growth::default(),
+                pace: EventTimePace::default(),
+                restarts: CounterWindow::default(),
+                read: CounterWindow::default(),
+                late: CounterWindow::default(),
+                malformed: CounterWindow::default(),
             });
             let has_lost = has_lost(job, now);
             let seen = known.look(job, settings, now).into_iter();
-            causes.extend(seen.map(|(rule, text)| Cause { has_lost, ..Cause::new(rule, &*job.id, text) }));
+            causes.extend(seen.map(|(rule, text)| AlertCondition {
+                has_lost,
+                ..AlertCondition::new(rule, &*job.id, text)
+            }));
         }
         causes
     }
@@ -153,14 +156,14 @@ impl Memory {
 /// Whether a job has lost a TaskManager of late, or waits for the slots that it had.
 fn has_lost(job: &JobView, now: i64) -> bool {
     let is_loss = |failure: &Failure| {
-        failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_MS
+        failure.task.is_none() && !failure.worker.is_empty() && now - failure.at_ms < LOSS_IMPACT_MS
     };
     let waits = job.problems.iter().any(|problem| problem.starts_with(WAITS_FOR_SLOTS));
     job.failures.entries.iter().any(is_loss) || (waits && job.started_ms > 0)
 }
 
 /// Jobs that have failed of late, unless somebody has submitted them again.
-fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<Cause> {
+fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<AlertCondition> {
     let within = settings.time_ms(&JOB_FAILED);
     let ended = |job: &&&JobView| {
         job.state == JobState::Failed && i64::try_from(job.ended_ms).is_ok_and(|ended| now - ended < within)
@@ -174,37 +177,38 @@ fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<Cause> {
     let cause = |job: &&JobView| {
         let error = job.error.as_deref().unwrap_or("the cause is unknown");
         let text = format!("{} has failed: {error}", called(job));
-        Cause {
+        AlertCondition {
             happened: i64::try_from(job.ended_ms).ok(),
             has_lost: has_lost(job, now),
-            ..Cause::new(&JOB_FAILED, &*job.id, Some(text))
+            ..AlertCondition::new(&JOB_FAILED, &*job.id, Some(text))
         }
     };
     failed.map(cause).collect()
 }
 
 /// What a job has lost of late, whether or not it runs.
-fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
+fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let within = settings.time_ms(&ROWS_LOST);
     let of_late = |notice: &&NoticeView| notice.kind.is_loss() && now - notice.last_ms < within;
     let last = job.notices.iter().filter(of_late).max_by_key(|notice| notice.last_ms)?;
     let text = Some(format!("{}: {}", called(job), last.sentence()));
-    Some(Cause { happened: Some(last.last_ms), ..Cause::new(&ROWS_LOST, &*job.id, text) })
+    Some(AlertCondition { happened: Some(last.last_ms), ..AlertCondition::new(&ROWS_LOST, &*job.id, text) })
 }
 
 /// The latest deadlock of a job, if it is recent.
-fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
+fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> {
     let last = job.failures.entries.iter().rfind(|failure| failure.message.starts_with(STALL_MESSAGE))?;
     let text = Some(format!("{}: {}", called(job), last.message));
-    let cause = Cause { happened: Some(last.at_ms), ..Cause::new(&DEADLOCK, &*job.id, text) };
+    let cause =
+        AlertCondition { happened: Some(last.at_ms), ..AlertCondition::new(&DEADLOCK, &*job.id, text) };
     (now - last.at_ms < settings.time_ms(&DEADLOCK)).then_some(cause)
 }
 
 /// Matching rules, each with a description of the condition, or `None` if it is unknown yet.
-pub(super) type Seen = Vec<(&'static Rule, Option<String>)>;
+pub(super) type RuleMatches = Vec<(&'static Rule, Option<String>)>;
 
-impl OfJob {
-    fn look(&mut self, job: &JobView, settings: &Settings, now: i64) -> Seen {
+impl JobObservation {
+    fn look(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let mut seen = self.restarts(job, settings, now);
         seen.extend(checkpoints::look(job, self.since, settings, now));
         if let Some(reason) = job.problems.iter().find(|problem| problem.starts_with(WAITS_FOR_SLOTS)) {
@@ -224,7 +228,7 @@ impl OfJob {
         seen
     }
 
-    fn restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> Seen {
+    fn restarts(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let within = settings.time_ms(&JOB_RESTARTS);
         self.restarts.add(u64::from(job.restarts), within, now);
         // Of a young job all of them count, also those before the first look.
@@ -244,10 +248,12 @@ impl OfJob {
         }
     }
 
-    fn event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> Seen {
+    fn event_time(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         // It is said again as long as it is so.
         let held_back = job.notices.iter().filter(|notice| notice.kind == Kind::HeldBack);
-        if let Some(notice) = held_back.filter(|notice| now - notice.last_ms < HELD_BACK_MS).last() {
+        if let Some(notice) =
+            held_back.filter(|notice| now - notice.last_ms < HELD_BACK_REPORT_INTERVAL_MS).last()
+        {
             return vec![(&EVENT_TIME, Some(format!("{}: {}", called(job), notice.text)))];
         }
         let Some(slowest) = job.event_time() else { return Vec::new() };
@@ -265,14 +271,17 @@ impl OfJob {
         vec![(&EVENT_TIME, Some(text))]
     }
 
-    fn rows(&mut self, job: &JobView, settings: &Settings, now: i64) -> Seen {
+    fn rows(&mut self, job: &JobView, settings: &Settings, now: i64) -> RuleMatches {
         let read = sum(job, true, "numRecordsIn");
         let (late, malformed) =
             (sum(job, false, "numLateRecordsDropped"), sum(job, false, "numRecordsInErrors"));
         let longest = settings.time_ms(&LATE_ROWS).max(settings.time_ms(&MALFORMED_ROWS));
         self.read.add(read, longest, now);
         // One row from tomorrow makes all others late.
-        let ahead = job.event_time().map(|time| (time - now) / 1_000).filter(|ahead| *ahead >= AHEAD_SECONDS);
+        let ahead = job
+            .event_time()
+            .map(|time| (time - now) / 1_000)
+            .filter(|ahead| *ahead >= MAX_EVENT_TIME_LEAD_SECONDS);
         let ahead = ahead.map(|ahead| {
             format!(
                 ": its event time is {ahead} s ahead of the wall clock, because the producer of some row \
@@ -288,7 +297,7 @@ impl OfJob {
             growth.add(value, within, now);
             let rows = growth.within();
             let percent = rows as f64 * 100.0 / self.read.within().max(rows).max(1) as f64;
-            if rows >= FEW_ROWS && percent >= settings.threshold(rule) {
+            if rows >= MIN_AFFECTED_ROWS && percent >= settings.threshold(rule) {
                 let why = ahead.as_deref().filter(|_| rule.name == LATE_ROWS.name).unwrap_or_default();
                 let text = format!(
                     "{}: {rows} rows {what} within {} s ({percent:.1} %){why}",
@@ -315,8 +324,8 @@ mod tests {
 
     use super::*;
     use crate::jobmanager::view::{
-        CheckpointHistory, CheckpointView, Checkpointing, Outcome, SubtaskView, VertexShape, VertexView,
-        of_documents,
+        CheckpointHistory, CheckpointOutcome, CheckpointSettingsView, CheckpointView, SubtaskView,
+        VertexDescription, VertexView, of_documents,
     };
 
     const SECOND: i64 = 1_000;
@@ -326,12 +335,12 @@ mod tests {
     }
 
     fn with_metrics(metrics: &[(&'static str, i64)], waits: f64) -> JobView {
-        let shape = VertexShape {
+        let shape = VertexDescription {
             name: "flights[Source]".into(),
             parallelism: 1,
             is_source: true,
             is_unbounded: true,
-            ..VertexShape::default()
+            ..VertexDescription::default()
         };
         let subtask = SubtaskView {
             state: "RUNNING",
@@ -351,7 +360,7 @@ mod tests {
         }
     }
 
-    fn names(memory: &mut Memory, jobs: Vec<JobView>, now: i64) -> Vec<&'static str> {
+    fn names(memory: &mut JobObservations, jobs: Vec<JobView>, now: i64) -> Vec<&'static str> {
         let causes = memory.look(&ClusterView { jobs, ..ClusterView::default() }, &Settings::default(), now);
         causes.iter().filter(|cause| cause.text.is_some()).map(|cause| cause.rule.name).collect()
     }
@@ -360,7 +369,7 @@ mod tests {
     fn a_failed_job_is_forgotten_when_one_of_its_name_runs_or_after_a_day() {
         let failed =
             JobView { state: JobState::Failed, ended_ms: 5_000, error: Some("no room".into()), ..job("a") };
-        let look = |jobs: Vec<JobView>, now| names(&mut Memory::default(), jobs, now);
+        let look = |jobs: Vec<JobView>, now| names(&mut JobObservations::default(), jobs, now);
         assert_eq!(look(vec![failed.clone()], 6_000), ["job-failed"]);
         assert!(look(vec![failed.clone()], 25 * 3_600_000).is_empty());
         let query = JobView { is_query: true, ..failed.clone() };
@@ -380,13 +389,13 @@ mod tests {
             task: None,
             worker: String::new(),
         });
-        assert_eq!(names(&mut Memory::default(), vec![stalled.clone()], 599 * SECOND), ["deadlock"]);
-        assert!(names(&mut Memory::default(), vec![stalled], 600 * SECOND).is_empty());
+        assert_eq!(names(&mut JobObservations::default(), vec![stalled.clone()], 599 * SECOND), ["deadlock"]);
+        assert!(names(&mut JobObservations::default(), vec![stalled], 600 * SECOND).is_empty());
     }
 
     #[test]
     fn restarts_count_for_a_while() {
-        let mut memory = Memory::default();
+        let mut memory = JobObservations::default();
         let mut seen = Vec::new();
         for minute in 0..40 {
             let restarts = u32::try_from(minute).expect("few").min(5);
@@ -405,20 +414,23 @@ mod tests {
             kind: BarrierKind::Checkpoint,
             savepoint: None,
             triggered_ms: completed.unwrap_or(0) - took,
-            outcome: completed.map_or(Outcome::InProgress, Outcome::Completed),
+            outcome: completed.map_or(CheckpointOutcome::InProgress, CheckpointOutcome::Completed),
             passed: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             operators: BTreeMap::new(),
         };
-        let look = |memory: &mut Memory, checkpoint, now| {
+        let look = |memory: &mut JobObservations, checkpoint, now| {
             let history =
                 CheckpointHistory { checkpoints: [checkpoint].into(), ..CheckpointHistory::default() };
             let settings = Config::default().job();
-            let checkpointing = Checkpointing { interval_ms: Some(1_000), ..Checkpointing::from(&settings) };
+            let checkpointing = CheckpointSettingsView {
+                interval_ms: Some(1_000),
+                ..CheckpointSettingsView::from(&settings)
+            };
             let job = JobView { history: Arc::new(history), checkpointing: Some(checkpointing), ..job("a") };
             names(memory, vec![job], now)
         };
-        let mut memory = Memory::default();
+        let mut memory = JobObservations::default();
         assert!(look(&mut memory, checkpoint(None, 0), 0).is_empty());
         assert_eq!(look(&mut memory, checkpoint(None, 0), 5_000), ["slow-checkpoint", "no-checkpoint"]);
         assert!(look(&mut memory, checkpoint(Some(6_000), 10), 10_000).is_empty());
@@ -428,7 +440,7 @@ mod tests {
 
     #[test]
     fn late_rows_count_by_their_share() {
-        let mut memory = Memory::default();
+        let mut memory = JobObservations::default();
         let mut look = |read, late, second| {
             let job = with_metrics(&[("numRecordsIn", read), ("numLateRecordsDropped", late)], 0.0);
             names(&mut memory, vec![job], second * SECOND)
@@ -443,7 +455,7 @@ mod tests {
 
     #[test]
     fn a_watermark_that_stands_still_is_noticed_and_a_replay_is_not() {
-        let mut memory = Memory::default();
+        let mut memory = JobObservations::default();
         let mut look = |watermark, second| {
             names(
                 &mut memory,
@@ -465,10 +477,10 @@ mod tests {
     fn waiting_for_slots_and_for_slow_tasks_is_noticed() {
         let mut waits = with_metrics(&[("numRecordsIn", 1)], 950.0);
         waits.problems = vec![format!("{WAITS_FOR_SLOTS}: 4 needed, 2 available")];
-        assert_eq!(names(&mut Memory::default(), vec![waits], 0), ["slots", "back-pressure"]);
+        assert_eq!(names(&mut JobObservations::default(), vec![waits], 0), ["slots", "back-pressure"]);
         for (waits, seen) in [(1_000.0, &["back-pressure"][..]), (450.0, &["back-pressure"]), (50.0, &[])] {
             let stuck = with_metrics(&[("numRecordsIn", 1)], waits);
-            assert_eq!(names(&mut Memory::default(), vec![stuck], 0), seen);
+            assert_eq!(names(&mut JobObservations::default(), vec![stuck], 0), seen);
         }
     }
 }

@@ -34,14 +34,14 @@ pub struct Threshold {
 
 /// How long a condition must hold, or the window in which events are counted, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Time {
+pub enum RuleTiming {
     /// It fires when the condition has held for so long.
     For(i64),
     /// The condition is about what has happened within this time.
     Within(i64),
 }
 
-impl Time {
+impl RuleTiming {
     /// The milliseconds.
     pub fn ms(self) -> i64 {
         match self {
@@ -62,7 +62,7 @@ pub struct Rule {
     /// `None`: there is nothing to count.
     pub threshold: Option<Threshold>,
     /// Unless the settings say otherwise.
-    pub time: Time,
+    pub time: RuleTiming,
     /// What follows from it.
     pub means: &'static str,
     /// What to do.
@@ -85,7 +85,7 @@ pub const JOB_FAILED: Rule = Rule {
     severity: Severity::Error,
     when: "a job has failed permanently, and no job with the same name is running",
     threshold: None,
-    time: Time::Within(DAY),
+    time: RuleTiming::Within(DAY),
     means: "the job produces no more output; its last checkpoint is retained",
     change: "fix the reported error, and resubmit the job: streamkeeper run --from-savepoint …/chk-N, with a \
      checkpoint that `streamkeeper info JOB` lists",
@@ -98,7 +98,7 @@ pub const JOB_RESTARTS: Rule = Rule {
     severity: Severity::Error,
     when: "a job has restarted repeatedly",
     threshold: from(3.0, "restarts"),
-    time: Time::Within(10 * MINUTE),
+    time: RuleTiming::Within(10 * MINUTE),
     means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
     change: "check the causes: streamkeeper events JOB",
     follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
@@ -110,7 +110,7 @@ pub const NO_CHECKPOINT: Rule = Rule {
     severity: Severity::Error,
     when: "a job has completed no checkpoint for several checkpoint intervals",
     threshold: from(5.0, "intervals"),
-    time: Time::For(30 * SECOND),
+    time: RuleTiming::For(30 * SECOND),
     means: "nothing is committed, and a restart goes back to the last checkpoint",
     change: "streamkeeper events JOB shows why checkpoints fail; back pressure and slow checkpoint storage \
      delay them",
@@ -135,7 +135,7 @@ pub const SLOW_CHECKPOINT: Rule = Rule {
     severity: Severity::Warning,
     when: "a checkpoint takes several times the checkpoint interval",
     threshold: from(3.0, "intervals"),
-    time: Time::For(0),
+    time: RuleTiming::For(0),
     means: "commits are delayed, and a restart reprocesses more input",
     change: "check which phase the alert names: slow writes point to the checkpoint disk or file server, \
      slow barriers to slow tasks",
@@ -157,7 +157,7 @@ pub const CHECKPOINT_FILES_LOST: Rule = Rule {
     severity: Severity::Error,
     when: "a file that a job's checkpoints refer to was missing or truncated",
     threshold: None,
-    time: Time::Within(60 * MINUTE),
+    time: RuleTiming::Within(60 * MINUTE),
     means: "the job writes a full checkpoint at once; earlier checkpoints may not restore, so a failure before that would have lost its state",
     change: "find what deletes files in the checkpoint directory, such as a cleanup script or an S3 lifecycle rule; the JobManager's log names the file",
     follows: &[],
@@ -170,7 +170,7 @@ pub const EVENT_TIME: Rule = Rule {
     when: "a job's watermark lag exceeds its lowest lag by the threshold, or an idle partition or file \
      holds back the watermark",
     threshold: from(300.0, "seconds"),
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "window results are delayed, or never emitted",
     change: "check for an idle source (the alert names a partition without rows; see \
      table.exec.source.idle-timeout); if the job cannot keep up: streamkeeper rescale JOB -p N",
@@ -192,7 +192,7 @@ pub const TASK_HANGS: Rule = Rule {
     severity: Severity::Error,
     when: "a task is stuck in one call, such as a write to a table whose database does not respond",
     threshold: from(30.0, "seconds"),
-    time: Time::For(0),
+    time: RuleTiming::For(0),
     means: "the job makes no progress, and completes no checkpoint",
     change: "check whether the database, disk or function that the alert names responds",
     follows: &[],
@@ -204,7 +204,7 @@ pub const DEADLOCK: Rule = Rule {
     severity: Severity::Error,
     when: "tasks of a job all waited for one another for 30 s",
     threshold: None,
-    time: Time::Within(10 * MINUTE),
+    time: RuleTiming::Within(10 * MINUTE),
     means: "their region restarted from the last checkpoint, if the restart strategy allowed it",
     change: "check the network between the TaskManagers of the tasks that the alert names; if it is healthy, report a bug with that wait cycle",
     follows: &[],
@@ -216,7 +216,7 @@ pub const SKEW: Rule = Rule {
     severity: Severity::Warning,
     when: "one subtask is busy with most of the rows, while the others are idle",
     threshold: from(80.0, "percent"),
-    time: Time::For(20 * SECOND),
+    time: RuleTiming::For(20 * SECOND),
     means: "that subtask limits the job's throughput, and a higher parallelism does not help",
     change: "filter out the hot key if it is a placeholder (an empty string, a default), or aggregate in two \
      phases, by another column first",
@@ -230,7 +230,7 @@ pub const BACK_PRESSURE: Rule = Rule {
     when: "a task is back-pressured by downstream tasks, or a source by an operator of its own chain, and \
      the job is not catching up",
     threshold: from(50.0, "percent"),
-    time: Time::For(40 * SECOND),
+    time: RuleTiming::For(40 * SECOND),
     means: "the job reads more slowly than it could, and its checkpoints take longer",
     change: "speed up the slow task: streamkeeper rescale JOB -p N, or use a faster sink or function",
     follows: &["task-hangs", "skew", "slots"],
@@ -242,7 +242,7 @@ pub const LATE_ROWS: Rule = Rule {
     severity: Severity::Warning,
     when: "a share of a job's rows was dropped as late",
     threshold: from(1.0, "percent"),
-    time: Time::Within(MINUTE),
+    time: RuleTiming::Within(MINUTE),
     means: "these rows are missing from the results",
     change: "increase the delay in the table's WATERMARK, if these rows should be included",
     follows: &[],
@@ -254,7 +254,7 @@ pub const MALFORMED_ROWS: Rule = Rule {
     severity: Severity::Warning,
     when: "a share of a job's rows could not be parsed, and was skipped or filled with NULLs",
     threshold: from(1.0, "percent"),
-    time: Time::Within(MINUTE),
+    time: RuleTiming::Within(MINUTE),
     means: "these rows, or some of their values, are missing from the results",
     change: "compare what the source sends with the table's columns and format",
     follows: &[],
@@ -266,7 +266,7 @@ pub const ROWS_LOST: Rule = Rule {
     severity: Severity::Error,
     when: "a job has lost rows: a transaction could not be committed, or input was deleted before it was read",
     threshold: None,
-    time: Time::Within(DAY),
+    time: RuleTiming::Within(DAY),
     means: "these rows are missing from the results, and a restart alone does not recover them",
     change: "`streamkeeper info JOB` shows the cause, and the checkpoint from which the rows can be \
      recovered, if there is one",
@@ -279,7 +279,7 @@ pub const NO_LEADER: Rule = Rule {
     severity: Severity::Error,
     when: "there is no leading JobManager",
     threshold: None,
-    time: Time::For(20 * SECOND),
+    time: RuleTiming::For(20 * SECOND),
     means: "without a leader, no job can be started, moved or stopped; without ZooKeeper as well, running \
      tasks continue for streamkeeper.data-plane-grace",
     change: "start a JobManager, or check its log (env.log.dir)",
@@ -292,7 +292,7 @@ pub const NO_STANDBY: Rule = Rule {
     severity: Severity::Warning,
     when: "only one of several JobManagers is left",
     threshold: None,
-    time: Time::For(30 * SECOND),
+    time: RuleTiming::For(30 * SECOND),
     means: "if the last JobManager dies, tasks keep running, but nothing is committed until it is restarted",
     change: "start a second JobManager, on another host",
     follows: &[],
@@ -304,7 +304,7 @@ pub const TASKMANAGER_LOST: Rule = Rule {
     severity: Severity::Warning,
     when: "the number of TaskManagers has dropped; after an hour, the lower number becomes the expected one",
     threshold: None,
-    time: Time::For(30 * SECOND),
+    time: RuleTiming::For(30 * SECOND),
     means: "its jobs restart elsewhere if there are free slots, and the cluster may not survive another loss",
     change: "restart the TaskManager; streamkeeper events shows why it was lost",
     follows: &["taskmanagers-die"],
@@ -316,7 +316,7 @@ pub const TASKMANAGERS_DIE: Rule = Rule {
     severity: Severity::Warning,
     when: "several TaskManagers have died while running the same job",
     threshold: from(2.0, "TaskManagers"),
-    time: Time::Within(10 * MINUTE),
+    time: RuleTiming::Within(10 * MINUTE),
     means: "the job may be crashing them, for example by exhausting memory, and all jobs on them restart too",
     change: "cancel the job, or give it dedicated TaskManagers, and check their logs and the system log (out \
      of memory)",
@@ -329,7 +329,7 @@ pub const MEMORY: Rule = Rule {
     severity: Severity::Warning,
     when: "a TaskManager's free memory is at or below the threshold, and below 16 GiB",
     threshold: from(10.0, "percent"),
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "when memory runs out, the operating system kills the process, and all jobs on it restart",
     change: "add TaskManagers or memory, reduce the slots (taskmanager.numberOfTaskSlots), or set a state \
      TTL (table.exec.state.ttl)",
@@ -342,7 +342,7 @@ pub const SPILL_DISK: Rule = Rule {
     severity: Severity::Error,
     when: "a job could not spill state, because the spill directory is full or unusable",
     threshold: None,
-    time: Time::Within(90 * SECOND),
+    time: RuleTiming::Within(90 * SECOND),
     means: "state grows in memory beyond its budget, and the job fails when memory runs out",
     change: "repair the directory or free space on its disk, and spilling resumes; or set io.tmp.dirs to another directory and restart the TaskManager",
     follows: &[],
@@ -354,7 +354,7 @@ pub const CHECKPOINT_DISK: Rule = Rule {
     severity: Severity::Warning,
     when: "the checkpoint disk's usage has reached the threshold, and less than 50 GiB are free",
     threshold: from(90.0, "percent"),
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "when it is full no checkpoint completes, and nothing is committed",
     change: "delete unneeded checkpoints (streamkeeper gc lists them), or move execution.checkpointing.dir \
      to a larger disk",
@@ -367,7 +367,7 @@ pub const CLOCK: Rule = Rule {
     severity: Severity::Warning,
     when: "a TaskManager's clock differs from the leading JobManager's",
     threshold: from(2.0, "seconds"),
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "processing time and the timestamps of logs and events differ between hosts, and reported lag is \
      wrong",
     change: "synchronize all clocks with NTP",
@@ -380,7 +380,7 @@ pub const SLOTS: Rule = Rule {
     severity: Severity::Error,
     when: "a job is waiting for slots",
     threshold: None,
-    time: Time::For(15 * SECOND),
+    time: RuleTiming::For(15 * SECOND),
     means: "the job does not run until enough slots are free",
     change: "add a TaskManager, or raise taskmanager.numberOfTaskSlots",
     follows: &["taskmanagers-die", "taskmanager-lost"],
@@ -392,7 +392,7 @@ pub const ZOOKEEPER_LOST: Rule = Rule {
     severity: Severity::Error,
     when: "the leading JobManager has no connection to ZooKeeper",
     threshold: None,
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "jobs keep running, but no checkpoint completes, and no standby can take over",
     change: "check that a majority of the ZooKeeper servers is running and reachable: streamkeeper doctor",
     follows: &[],
@@ -404,7 +404,7 @@ pub const ZOOKEEPER_REFUSES: Rule = Rule {
     severity: Severity::Error,
     when: "ZooKeeper rejects a JobManager's writes, for lack of space or permission",
     threshold: None,
-    time: Time::For(10 * SECOND),
+    time: RuleTiming::For(10 * SECOND),
     means: "until this is fixed, the JobManager cannot lead, or its jobs make no progress",
     change: "check the ZooKeeper servers' ACLs, quota or disk, depending on the reported reason",
     follows: &[],
@@ -416,7 +416,7 @@ pub const ZOOKEEPER_QUORUM: Rule = Rule {
     severity: Severity::Error,
     when: "the ZooKeeper ensemble cannot tolerate another server failure",
     threshold: None,
-    time: Time::For(30 * SECOND),
+    time: RuleTiming::For(30 * SECOND),
     means: "if one more server fails, ZooKeeper loses its quorum and accepts no writes",
     change: "start the servers that are down; replace a permanently lost one with an empty data directory \
      and its old myid",
@@ -429,7 +429,7 @@ pub const ZOOKEEPER_LATENCY: Rule = Rule {
     severity: Severity::Warning,
     when: "ZooKeeper's request latency is high",
     threshold: from(200.0, "milliseconds"),
-    time: Time::For(MINUTE),
+    time: RuleTiming::For(MINUTE),
     means: "every checkpoint, job submission and leader change waits for ZooKeeper writes",
     change: "use faster disks for the servers' dataLogDir, or move the servers closer",
     follows: &["zookeeper-disk"],
@@ -441,7 +441,7 @@ pub const ZOOKEEPER_DISK: Rule = Rule {
     severity: Severity::Warning,
     when: "a ZooKeeper server is slow to fsync its transaction log",
     threshold: from(100.0, "milliseconds"),
-    time: Time::For(MINUTE),
+    time: RuleTiming::For(MINUTE),
     means: "every write waits for the fsync, and so does every checkpoint",
     change: "put dataLogDir on a dedicated low-latency disk",
     follows: &[],
@@ -453,7 +453,7 @@ pub const CERTIFICATE: Rule = Rule {
     severity: Severity::Warning,
     when: "a certificate of the leading JobManager is about to expire",
     threshold: from(21.0, "days"),
-    time: Time::For(0),
+    time: RuleTiming::For(0),
     means: "once it has expired, the processes reject each other's connections",
     change: "install a new certificate at security.ssl.internal.cert and .ca on all hosts, and restart the \
      processes one at a time",
@@ -529,6 +529,10 @@ pub fn rule(name: &str) -> Option<&'static Rule> {
     ALL_RULES.iter().find(|rule| rule.name == name)
 }
 
+#[deprecated(note = "renamed to `RuleTiming`")]
+#[doc(hidden)]
+pub use self::RuleTiming as Time;
+
 #[cfg(test)]
 mod tests {
     use std::fmt::Write;
@@ -541,10 +545,10 @@ mod tests {
     const BEGIN: &str = "<!-- rules -->\n";
     const END: &str = "<!-- end of rules -->\n";
 
-    fn time(time: Time) -> String {
+    fn time(time: RuleTiming) -> String {
         let (word, ms) = match time {
-            Time::For(ms) => ("for", ms),
-            Time::Within(ms) => ("within", ms),
+            RuleTiming::For(ms) => ("for", ms),
+            RuleTiming::Within(ms) => ("within", ms),
         };
         match ms {
             0 => String::new(),

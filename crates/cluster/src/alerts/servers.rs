@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use streamkeeper_zookeeper::{Options, four_letter_word_by};
 
-use super::core::Cause;
+use super::core::AlertCondition;
 use super::rules::{ZOOKEEPER_DISK, ZOOKEEPER_QUORUM};
 use super::settings::Settings;
 
 /// Timeout of a four-letter-word request.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of servers that are queried.
 const MAX_SERVERS: usize = 16;
 
 /// The status that one ZooKeeper server reported.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Server {
+pub(super) struct ServerSample {
     pub(super) address: String,
     /// Whether it serves clients.
     pub(super) serves: bool,
@@ -27,9 +27,10 @@ pub(super) struct Server {
 }
 
 /// Asks all servers that a session may be at. Blocks.
-pub(super) fn ask(options: &Options) -> Vec<Server> {
-    let word =
-        |address: &str, word| four_letter_word_by(address, word, PATIENCE, options.security.tls.as_ref());
+pub(super) fn ask(options: &Options) -> Vec<ServerSample> {
+    let word = |address: &str, word| {
+        four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
+    };
     let hosts = options
         .quorum
         .split('/')
@@ -54,23 +55,23 @@ pub(super) fn ask(options: &Options) -> Vec<Server> {
             line?.trim().parse().ok()
         };
         let syncs = number("zk_cnt_fsynctime\t").zip(number("zk_sum_fsynctime\t"));
-        Server { address, serves, syncs }
+        ServerSample { address, serves, syncs }
     };
     hosts.take(MAX_SERVERS).map(server).collect()
 }
 
 /// The current and the previous sample of each ZooKeeper server.
 #[derive(Debug, Default)]
-pub(super) struct Servers {
-    now: Vec<Server>,
-    before: Vec<Server>,
+pub(super) struct EnsembleMonitor {
+    now: Vec<ServerSample>,
+    before: Vec<ServerSample>,
     /// The mean time of a sync between the two latest looks, by address.
     sync_ms: BTreeMap<String, f64>,
 }
 
-impl Servers {
+impl EnsembleMonitor {
     /// Takes what they tell now.
-    pub(super) fn take(&mut self, told: Vec<Server>) {
+    pub(super) fn take(&mut self, told: Vec<ServerSample>) {
         self.before = std::mem::replace(&mut self.now, told);
         for server in &self.now {
             let earlier = self.before.iter().find(|earlier| earlier.address == server.address);
@@ -87,10 +88,10 @@ impl Servers {
         }
     }
 
-    pub(super) fn judge(&self, settings: &Settings) -> Vec<Cause> {
+    pub(super) fn judge(&self, settings: &Settings) -> Vec<AlertCondition> {
         let mut causes = Vec::new();
         // One question without an answer may be chance.
-        let is_away = |server: &&Server| {
+        let is_away = |server: &&ServerSample| {
             let earlier = self.before.iter().find(|earlier| earlier.address == server.address);
             !server.serves && earlier.is_some_and(|earlier| !earlier.serves)
         };
@@ -103,13 +104,13 @@ impl Servers {
                 self.now.len(),
                 away.join(", ")
             );
-            causes.push(Cause::of_cluster(&ZOOKEEPER_QUORUM, text));
+            causes.push(AlertCondition::of_cluster(&ZOOKEEPER_QUORUM, text));
         }
         let slow = self.sync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
         causes.extend(slow.map(|(address, ms)| {
             let text =
                 format!("ZooKeeper server {address}: an fsync of its transaction log takes {ms:.0} ms");
-            Cause::new(&ZOOKEEPER_DISK, address, Some(text))
+            AlertCondition::new(&ZOOKEEPER_DISK, address, Some(text))
         }));
         causes
     }
@@ -119,18 +120,18 @@ impl Servers {
 mod tests {
     use super::*;
 
-    fn server(address: &str, serves: bool, syncs: (f64, f64)) -> Server {
-        Server { address: address.into(), serves, syncs: serves.then_some(syncs) }
+    fn server(address: &str, serves: bool, syncs: (f64, f64)) -> ServerSample {
+        ServerSample { address: address.into(), serves, syncs: serves.then_some(syncs) }
     }
 
-    fn rules(servers: &Servers) -> Vec<(&'static str, String)> {
+    fn rules(servers: &EnsembleMonitor) -> Vec<(&'static str, String)> {
         let causes = servers.judge(&Settings::default());
         causes.into_iter().map(|cause| (cause.rule.name, cause.subject)).collect()
     }
 
     #[test]
     fn a_majority_without_room_and_a_slow_disk_are_noticed() {
-        let mut servers = Servers::default();
+        let mut servers = EnsembleMonitor::default();
         let three = |gone: bool, sum| {
             vec![
                 server("a", true, (10.0, sum)),

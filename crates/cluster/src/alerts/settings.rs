@@ -18,10 +18,10 @@ use super::rules::{Rule, Severity, rule};
 const MAX_RECEIVERS: usize = 16;
 
 /// Maximum length of a receiver's name.
-const MAX_NAME: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 /// The longest duration that can be configured.
-const MAX_MS: i64 = 366 * 24 * 3_600_000;
+const MAX_DURATION_MS: i64 = 366 * 24 * 3_600_000;
 
 /// The content of the `alerts` document.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -33,10 +33,10 @@ pub struct Settings {
     pub receivers: BTreeMap<String, Receiver>,
     /// How often an alert that lasts is told again.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub repeat: Option<Span>,
+    pub repeat: Option<ConfiguredDuration>,
     /// How long all must be well before an alert has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub settle: Option<Span>,
+    pub settle: Option<ConfiguredDuration>,
 }
 
 /// User overrides for one rule.
@@ -51,36 +51,36 @@ pub struct RuleSettings {
     pub threshold: Option<f64>,
     /// In place of the rule's own time.
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
-    pub time: Option<Span>,
+    pub time: Option<ConfiguredDuration>,
 }
 
 /// A duration, with the text in which it was configured.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Span {
+pub struct ConfiguredDuration {
     text: String,
     ms: i64,
 }
 
-impl Span {
+impl ConfiguredDuration {
     /// Milliseconds.
     pub fn ms(&self) -> i64 {
         self.ms
     }
 }
 
-impl TryFrom<String> for Span {
+impl TryFrom<String> for ConfiguredDuration {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
         let ms = parse_duration(&text).map_err(|reason| format!("`{text}`: {reason}"))?.as_millis();
-        let ms = i64::try_from(ms).ok().filter(|ms| *ms <= MAX_MS);
+        let ms = i64::try_from(ms).ok().filter(|ms| *ms <= MAX_DURATION_MS);
         ms.map(|ms| Self { ms, text: text.clone() }).ok_or_else(|| format!("`{text}` is longer than a year"))
     }
 }
 
-impl From<Span> for String {
-    fn from(span: Span) -> Self {
+impl From<ConfiguredDuration> for String {
+    fn from(span: ConfiguredDuration) -> Self {
         span.text
     }
 }
@@ -106,7 +106,7 @@ pub struct Receiver {
 impl Receiver {
     /// Whether it takes an alert for ended that it is not told of again.
     pub(super) fn forgets(&self) -> bool {
-        self.webhook.as_ref().is_some_and(|webhook| webhook.shape == Shape::Alertmanager)
+        self.webhook.as_ref().is_some_and(|webhook| webhook.shape == WebhookFormat::Alertmanager)
     }
 }
 
@@ -118,7 +118,7 @@ pub struct Webhook {
     pub url: Text,
     /// What it understands.
     #[serde(default)]
-    pub shape: Shape,
+    pub shape: WebhookFormat,
     /// Of PagerDuty the routing key; for others it is sent as a bearer token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Text>,
@@ -130,7 +130,7 @@ pub struct Webhook {
 /// The payload format of a webhook.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Shape {
+pub enum WebhookFormat {
     /// Our own.
     #[default]
     Json,
@@ -152,7 +152,7 @@ pub struct Email {
     pub server: String,
     /// How it is encrypted.
     #[serde(default)]
-    pub tls: Tls,
+    pub tls: SmtpTls,
     /// Who logs in; without it nobody does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
@@ -171,7 +171,7 @@ pub struct Email {
 /// How the connection to an SMTP server is encrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Tls {
+pub enum SmtpTls {
     /// From STARTTLS on, without which nothing is sent.
     #[default]
     Starttls,
@@ -239,7 +239,7 @@ impl Settings {
             ));
         }
         for (name, receiver) in &settings.receivers {
-            if name.is_empty() || name.len() > MAX_NAME || name.chars().any(char::is_control) {
+            if name.is_empty() || name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
                 return Err(format!("`{}` is not a valid receiver name", name.escape_debug()));
             }
             receiver.check().map_err(|reason| format!("receiver {name}: {reason}"))?;
@@ -260,17 +260,20 @@ impl Settings {
 
     /// A rule's time, in milliseconds.
     pub fn time_ms(&self, rule: &Rule) -> i64 {
-        self.rules.get(rule.name).and_then(|of| of.time.as_ref()).map_or(rule.time.ms(), Span::ms)
+        self.rules
+            .get(rule.name)
+            .and_then(|of| of.time.as_ref())
+            .map_or(rule.time.ms(), ConfiguredDuration::ms)
     }
 
     /// How often an alert that lasts is told again, in milliseconds; 0: never.
     pub fn repeat_ms(&self) -> i64 {
-        self.repeat.as_ref().map_or(24 * 3_600_000, Span::ms)
+        self.repeat.as_ref().map_or(24 * 3_600_000, ConfiguredDuration::ms)
     }
 
     /// How long all must be well before an alert has ended, in milliseconds.
     pub fn settle_ms(&self) -> i64 {
-        self.settle.as_ref().map_or(30_000, Span::ms)
+        self.settle.as_ref().map_or(30_000, ConfiguredDuration::ms)
     }
 }
 
@@ -325,7 +328,7 @@ impl Webhook {
         if matches!(self.key, Some(Text::Plain(_))) {
             return Err(plain("key"));
         }
-        if self.shape == Shape::PagerDuty && self.key.is_none() {
+        if self.shape == WebhookFormat::PagerDuty && self.key.is_none() {
             return Err("PagerDuty needs its integration's routing key as `key`".into());
         }
         Ok(())
@@ -441,6 +444,16 @@ pub fn merge(data: &mut Value, change: Value) {
         }
     }
 }
+
+#[deprecated(note = "renamed to `ConfiguredDuration`")]
+#[doc(hidden)]
+pub use self::ConfiguredDuration as Span;
+#[deprecated(note = "renamed to `SmtpTls`")]
+#[doc(hidden)]
+pub use self::SmtpTls as Tls;
+#[deprecated(note = "renamed to `WebhookFormat`")]
+#[doc(hidden)]
+pub use self::WebhookFormat as Shape;
 
 #[cfg(test)]
 mod tests {

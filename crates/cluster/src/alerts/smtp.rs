@@ -16,28 +16,28 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::deliver::{Failure, Outcome};
-use super::message::{Sender, as_text, summary};
-use super::settings::{Email, Tls};
-use super::state::{Message, Phase};
+use super::deliver::{DeliveryError, DeliveryResult};
+use super::message::{ClusterIdentity, as_text, summary};
+use super::settings::{Email, SmtpTls};
+use super::state::{AlertMessage, AlertPhase};
 
 /// Maximum number of lines in a reply.
-const MAX_LINES: usize = 100;
-const MAX_LINE: u64 = 4_096;
+const MAX_REPLY_LINES: usize = 100;
+const MAX_LINE_BYTES: u64 = 4_096;
 
 /// The greeting that this client sends.
 const EHLO: &str = "EHLO streamkeeper";
 
 /// Bytes of text per encoded word, so that the word with its delimiters fits in 75 characters.
-const WORD: usize = 42;
+const ENCODED_WORD_BYTES: usize = 42;
 
 /// An SMTP reply: its code and text.
-struct Reply {
+struct SmtpReply {
     code: u16,
     text: String,
 }
 
-impl Reply {
+impl SmtpReply {
     /// For a person.
     fn refusal(&self, what: &str) -> String {
         let text: String = self.text.chars().take(300).collect();
@@ -45,18 +45,18 @@ impl Reply {
     }
 }
 
-struct Connection<S>(BufReader<S>);
+struct SmtpConnection<S>(BufReader<S>);
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> SmtpConnection<S> {
     fn new(stream: S) -> Self {
         Self(BufReader::new(stream))
     }
 
-    async fn reply(&mut self) -> io::Result<Reply> {
+    async fn reply(&mut self) -> io::Result<SmtpReply> {
         let mut text = String::new();
-        for _ in 0..MAX_LINES {
+        for _ in 0..MAX_REPLY_LINES {
             let mut line = Vec::new();
-            (&mut self.0).take(MAX_LINE).read_until(b'\n', &mut line).await?;
+            (&mut self.0).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
             let line = String::from_utf8_lossy(&line);
             let code = line.get(..3).and_then(|code| code.parse().ok()).filter(|_| line.ends_with('\n'));
             let code = code
@@ -70,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     .map(|c| if c.is_control() { ' ' } else { c }),
             );
             if !rest.starts_with('-') {
-                return Ok(Reply { code, text });
+                return Ok(SmtpReply { code, text });
             }
             text.push('\n');
         }
@@ -78,13 +78,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Wants a reply whose code begins with this digit. `what` is told where it is another one.
-    async fn expect(&mut self, what: &str, wanted: u16) -> Result<Reply, Failure> {
+    async fn expect(&mut self, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
         let reply = self.reply().await.map_err(|error| format!("{what}: {error}"))?;
         if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
     }
 
     /// Sends a line, and gives the reply.
-    async fn ask(&mut self, line: &str, what: &str) -> Result<Reply, Failure> {
+    async fn ask(&mut self, line: &str, what: &str) -> Result<SmtpReply, DeliveryError> {
         let asked = async {
             self.0.write_all(format!("{line}\r\n").as_bytes()).await?;
             self.0.flush().await?;
@@ -94,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Sends a line, and wants such a reply.
-    async fn say(&mut self, line: &str, what: &str, wanted: u16) -> Result<Reply, Failure> {
+    async fn say(&mut self, line: &str, what: &str, wanted: u16) -> Result<SmtpReply, DeliveryError> {
         let reply = self.ask(line, what).await?;
         if reply.code / 100 == wanted { Ok(reply) } else { Err(reply.refusal(what).into()) }
     }
@@ -103,26 +103,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 /// Sends a message to all addresses that do not have it, which are `taken`.
 pub(super) async fn send(
     email: &Email,
-    message: &Message,
-    sender: &Sender,
+    message: &AlertMessage,
+    sender: &ClusterIdentity,
     taken: &BTreeSet<usize>,
-) -> Outcome {
+) -> DeliveryResult {
     let unreachable = |error: io::Error| format!("cannot connect to {}: {error}", email.server);
     let stream = TcpStream::connect(&email.server).await.map_err(unreachable)?;
     let text = text(email, message, sender);
     match email.tls {
-        Tls::None => {
-            let mut connection = Connection::new(stream);
+        SmtpTls::None => {
+            let mut connection = SmtpConnection::new(stream);
             connection.expect("SMTP greeting", 2).await?;
             converse(connection, email, &text, taken).await
         }
-        Tls::Always => {
-            let mut connection = Connection::new(secured(email, stream).await.map_err(unreachable)?);
+        SmtpTls::Always => {
+            let mut connection = SmtpConnection::new(secured(email, stream).await.map_err(unreachable)?);
             connection.expect("SMTP greeting", 2).await?;
             converse(connection, email, &text, taken).await
         }
-        Tls::Starttls => {
-            let mut connection = Connection::new(stream);
+        SmtpTls::Starttls => {
+            let mut connection = SmtpConnection::new(stream);
             connection.expect("SMTP greeting", 2).await?;
             let abilities = connection.say(EHLO, "EHLO", 2).await?.text;
             if !offers(&abilities, "STARTTLS") {
@@ -139,7 +139,7 @@ pub(super) async fn send(
                 return Err("the mail server sent plaintext data after STARTTLS".to_owned().into());
             }
             let stream = secured(email, connection.0.into_inner()).await.map_err(unreachable)?;
-            converse(Connection::new(stream), email, &text, taken).await
+            converse(SmtpConnection::new(stream), email, &text, taken).await
         }
     }
 }
@@ -156,11 +156,11 @@ fn offers(abilities: &str, word: &str) -> bool {
 }
 
 async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
-    mut connection: Connection<S>,
+    mut connection: SmtpConnection<S>,
     email: &Email,
     text: &str,
     taken: &BTreeSet<usize>,
-) -> Outcome {
+) -> DeliveryResult {
     let abilities = connection.say(EHLO, "EHLO", 2).await?.text;
     if let (Some(user), Some(password)) = (&email.user, &email.password) {
         let password = password.resolve()?;
@@ -181,8 +181,8 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     let before = taken.len();
     for (at, to) in email.to.iter().enumerate().filter(|(at, _)| !taken.contains(at)).collect::<Vec<_>>() {
         match connection.ask(&format!("RCPT TO:<{to}>"), to).await? {
-            Reply { code: 200..=299, .. } => drop(taken.insert(at)),
-            reply @ Reply { code: 400..=499, .. } => later.push(reply.refusal(to)),
+            SmtpReply { code: 200..=299, .. } => drop(taken.insert(at)),
+            reply @ SmtpReply { code: 400..=499, .. } => later.push(reply.refusal(to)),
             reply => never.push(reply.refusal(to)),
         }
     }
@@ -199,14 +199,14 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     match later.is_empty() {
         true => Ok(Some(refused).filter(|refused| !refused.is_empty())),
         // Whoever cannot take it now may later, but nobody's next mail waits for that for long.
-        false => Err(Failure { taken, is_refused: true, ..refused.into() }),
+        false => Err(DeliveryError { taken, is_refused: true, ..refused.into() }),
     }
 }
 
 /// Headers and body, with the end of the last line.
-fn text(email: &Email, message: &Message, sender: &Sender) -> String {
+fn text(email: &Email, message: &AlertMessage, sender: &ClusterIdentity) -> String {
     let host = email.from.rsplit('@').next().unwrap_or("localhost");
-    let is_bad = message.changes.iter().any(|change| change.phase != Phase::Resolved);
+    let is_bad = message.changes.iter().any(|change| change.phase != AlertPhase::Resolved);
     let cluster = xxhash_rust::xxh3::xxh3_64(sender.cluster.as_bytes());
     let made = message.changes.first().map_or(0, |change| change.at_ms);
     let mut text = format!("From: <{}>\r\n", email.from);
@@ -236,8 +236,10 @@ fn words(text: &str) -> String {
     let mut words = Vec::new();
     let mut rest = text;
     while !rest.is_empty() && words.len() < 5 {
-        let end =
-            (1..=WORD.min(rest.len())).rev().find(|end| rest.is_char_boundary(*end)).unwrap_or(rest.len());
+        let end = (1..=ENCODED_WORD_BYTES.min(rest.len()))
+            .rev()
+            .find(|end| rest.is_char_boundary(*end))
+            .unwrap_or(rest.len());
         let (word, more) = rest.split_at(end);
         words.push(format!("=?utf-8?B?{}?=", STANDARD.encode(word)));
         rest = more;
@@ -250,13 +252,13 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::net::TcpListener;
 
-    use super::super::state::{Alert, Change};
+    use super::super::state::{Alert, AlertChange};
     use super::*;
 
     fn email() -> Email {
         Email {
             server: "a:25".into(),
-            tls: Tls::None,
+            tls: SmtpTls::None,
             user: None,
             password: None,
             from: "streamkeeper@example.com".into(),
@@ -265,7 +267,7 @@ mod tests {
         }
     }
 
-    fn message() -> Message {
+    fn message() -> AlertMessage {
         let alert = Alert {
             rule: "job-failed".into(),
             subject: String::new(),
@@ -274,13 +276,13 @@ mod tests {
             told_ms: 0,
             ..Alert::default()
         };
-        let change = Change { phase: Phase::Firing, alert, at_ms: 0, brings: Default::default() };
-        Message { id: 3, changes: vec![change], to: BTreeSet::new(), left_out: 0 }
+        let change = AlertChange { phase: AlertPhase::Firing, alert, at_ms: 0, brings: Default::default() };
+        AlertMessage { id: 3, changes: vec![change], to: BTreeSet::new(), left_out: 0 }
     }
 
     #[test]
     fn users_text_is_no_header_and_no_command() {
-        let text = text(&email(), &message(), &Sender::default());
+        let text = text(&email(), &message(), &ClusterIdentity::default());
         assert!(
             text.lines().all(|line| line.len() <= 78 && line.is_ascii() && !line.starts_with('.')),
             "{text}"
@@ -321,7 +323,7 @@ mod tests {
             let email =
                 Email { server: address, to: ["ada", "bob", "cy"].map(str::to_owned).into(), ..email() };
             let taken = taken.iter().copied().collect();
-            let sent = runtime.block_on(super::send(&email, &message(), &Sender::default(), &taken));
+            let sent = runtime.block_on(super::send(&email, &message(), &ClusterIdentity::default(), &taken));
             (sent, answering.join().expect("it has ended"))
         };
         // Those behind it get it, and it is told who does not.

@@ -5,7 +5,7 @@
 
 use streamkeeper_dataflow::spill::is_spill_failure;
 
-use super::core::Cause;
+use super::core::AlertCondition;
 use super::observe::called;
 use super::rules::SPILL_DISK;
 use super::settings::Settings;
@@ -15,10 +15,15 @@ use crate::jobmanager::view::{JobView, NoticeView};
 const REPLAY_MS: i64 = 15_000;
 
 /// Maximum number of jobs that the alert lists.
-const MAX_NAMED: usize = 3;
+const MAX_LISTED_JOBS: usize = 3;
 
 /// `leads_since`: when this leader first looked.
-pub(super) fn look(jobs: &[JobView], leads_since: i64, settings: &Settings, now: i64) -> Option<Cause> {
+pub(super) fn look(
+    jobs: &[JobView],
+    leads_since: i64,
+    settings: &Settings,
+    now: i64,
+) -> Option<AlertCondition> {
     let within = settings.time_ms(&SPILL_DISK);
     let is_recent = |notice: &&NoticeView| now - notice.last_ms < within && is_spill_failure(&notice.text);
     let is_adopted = |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|at| at < leads_since);
@@ -33,13 +38,13 @@ pub(super) fn look(jobs: &[JobView], leads_since: i64, settings: &Settings, now:
         }
     }
     let Some((_, notice)) = failures.first() else {
-        return is_unknown.then(|| Cause::new(&SPILL_DISK, "", None));
+        return is_unknown.then(|| AlertCondition::new(&SPILL_DISK, "", None));
     };
-    let mut names: Vec<String> = failures.iter().take(MAX_NAMED).map(|(job, _)| called(job)).collect();
-    if failures.len() > MAX_NAMED {
-        names.push(format!("and {} more", failures.len() - MAX_NAMED));
+    let mut names: Vec<String> = failures.iter().take(MAX_LISTED_JOBS).map(|(job, _)| called(job)).collect();
+    if failures.len() > MAX_LISTED_JOBS {
+        names.push(format!("and {} more", failures.len() - MAX_LISTED_JOBS));
     }
-    Some(Cause::of_cluster(&SPILL_DISK, format!("{}: {}", names.join(", "), notice.text)))
+    Some(AlertCondition::of_cluster(&SPILL_DISK, format!("{}: {}", names.join(", "), notice.text)))
 }
 
 #[cfg(test)]
@@ -49,13 +54,13 @@ mod tests {
 
     use streamkeeper_coordination::jobs::Job;
     use streamkeeper_dataflow::notice::{Kind, Notice};
-    use streamkeeper_dataflow::spill::Spilled;
+    use streamkeeper_dataflow::spill::SpilledRows;
 
     use super::*;
     use crate::jobmanager::view::of_documents;
 
     fn failure() -> String {
-        let mut spilled = Spilled::new(Path::new("/dev/null/spill"), false);
+        let mut spilled = SpilledRows::new(Path::new("/dev/null/spill"), false);
         spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("it is no directory").to_string()
     }
 

@@ -7,7 +7,7 @@ use crate::peer::says_that_it_leads;
 use crate::peer::tls::RestTls;
 
 /// How long a leader may take to confirm that it leads.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the JobManager with this REST API says that it leads, which it tells everybody. Blocks.
 pub(super) fn leads(rest_address: &str, tls: Option<&RestTls>) -> bool {
@@ -15,7 +15,11 @@ pub(super) fn leads(rest_address: &str, tls: Option<&RestTls>) -> bool {
         return false;
     };
     let asked = says_that_it_leads(rest_address, tls.cloned());
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, asked).await }).ok().flatten().unwrap_or(false)
+    runtime
+        .block_on(async { tokio::time::timeout(LEADER_PROBE_TIMEOUT, asked).await })
+        .ok()
+        .flatten()
+        .unwrap_or(false)
 }
 
 /// Whether, of all that stand for election, `me` is the first that has not led. Only that one speaks when nobody leads.

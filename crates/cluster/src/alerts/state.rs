@@ -9,7 +9,7 @@ use super::rules::{Rule, Severity, rule};
 use crate::journal::cut;
 
 /// Maximum length of an alert's text.
-const MAX_TEXT: usize = 300;
+const MAX_TEXT_BYTES: usize = 300;
 
 /// An alert: a rule that fires for one subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct Alert {
     pub told_ms: i64,
     /// What it follows from; `None`: it is a cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follows: Option<Follows>,
+    pub follows: Option<RootCause>,
     /// How bad the worst is that follows from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worst: Option<Severity>,
@@ -37,12 +37,12 @@ pub struct Alert {
     pub is_told_worst: bool,
     /// Who sees to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub acknowledged: Option<Person>,
+    pub acknowledged: Option<ActionAuthor>,
 }
 
 /// The alert that caused another alert.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Follows {
+pub struct RootCause {
     /// Its rule.
     pub rule: String,
     /// Its subject.
@@ -55,7 +55,7 @@ pub struct Follows {
 
 /// The user who acted on an alert, with the time and a comment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Person {
+pub struct ActionAuthor {
     /// The name.
     pub name: String,
     /// When.
@@ -96,7 +96,7 @@ impl Alert {
 /// Selects alerts by rule and subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Chosen {
+pub struct AlertSelector {
     /// Those of this rule; empty: of any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub rule: String,
@@ -105,7 +105,7 @@ pub struct Chosen {
     pub subject: String,
 }
 
-impl Chosen {
+impl AlertSelector {
     /// Whether an alert is among them.
     pub(crate) fn has(&self, alert: &Alert) -> bool {
         (self.rule.is_empty() || self.rule == alert.rule) && alert.subject.starts_with(&self.subject)
@@ -116,16 +116,16 @@ impl Chosen {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
     /// Which.
-    pub chosen: Chosen,
+    pub chosen: AlertSelector,
     /// Until when.
     pub until_ms: i64,
     /// Who wants that.
-    pub by: Person,
+    pub by: ActionAuthor,
 }
 
 /// An alert that a user resolved manually while its condition still held.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mended {
+pub struct ManualResolution {
     /// Its rule.
     pub rule: String,
     /// Its subject.
@@ -137,7 +137,7 @@ pub struct Mended {
 /// The stage of an alert's life that a notification reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Phase {
+pub enum AlertPhase {
     /// It has begun.
     Firing,
     /// It lasts, and is told again.
@@ -148,9 +148,9 @@ pub enum Phase {
 
 /// A state change of an alert, to be notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct AlertChange {
     /// What has become of it.
-    pub phase: Phase,
+    pub phase: AlertPhase,
     /// The alert.
     pub alert: Alert,
     /// When, in milliseconds since 1970.
@@ -162,11 +162,11 @@ pub struct Change {
 
 /// State changes that are delivered in one notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Message {
+pub struct AlertMessage {
     /// No other message of the cluster has it. Who gets one twice, since a leader died in between, can tell by it.
     pub id: u64,
     /// The changes.
-    pub changes: Vec<Change>,
+    pub changes: Vec<AlertChange>,
     /// Receivers that do not have it yet.
     pub to: BTreeSet<String>,
     /// Changes before it that found no room, and are told nowhere.
@@ -177,13 +177,13 @@ pub struct Message {
 /// The complete persistent alert state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct State {
+pub struct AlertState {
     /// Alerts that last.
     pub firing: Vec<Alert>,
     /// Changes that are in no message yet.
-    pub changes: Vec<Change>,
+    pub changes: Vec<AlertChange>,
     /// Messages that not everybody has, in order.
-    pub messages: Vec<Message>,
+    pub messages: Vec<AlertMessage>,
     /// The id of the latest message.
     pub last_id: u64,
     /// How many of something there were: fewer are an alert.
@@ -195,10 +195,35 @@ pub struct State {
     pub silences: Vec<Silence>,
     /// Alerts that were ended by hand.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub mended: Vec<Mended>,
+    pub mended: Vec<ManualResolution>,
 }
 
-/// A text of users as it is kept: on one line, and no longer than [`MAX_TEXT`].
+/// A text of users as it is kept: on one line, and no longer than [`MAX_TEXT_BYTES`].
 pub(crate) fn kept(text: &str) -> String {
-    cut(text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect(), MAX_TEXT)
+    cut(text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect(), MAX_TEXT_BYTES)
 }
+
+#[deprecated(note = "renamed to `ActionAuthor`")]
+#[doc(hidden)]
+pub use self::ActionAuthor as Person;
+#[deprecated(note = "renamed to `AlertChange`")]
+#[doc(hidden)]
+pub use self::AlertChange as Change;
+#[deprecated(note = "renamed to `AlertMessage`")]
+#[doc(hidden)]
+pub use self::AlertMessage as Message;
+#[deprecated(note = "renamed to `AlertPhase`")]
+#[doc(hidden)]
+pub use self::AlertPhase as Phase;
+#[deprecated(note = "renamed to `AlertSelector`")]
+#[doc(hidden)]
+pub use self::AlertSelector as Chosen;
+#[deprecated(note = "renamed to `AlertState`")]
+#[doc(hidden)]
+pub use self::AlertState as State;
+#[deprecated(note = "renamed to `ManualResolution`")]
+#[doc(hidden)]
+pub use self::ManualResolution as Mended;
+#[deprecated(note = "renamed to `RootCause`")]
+#[doc(hidden)]
+pub use self::RootCause as Follows;

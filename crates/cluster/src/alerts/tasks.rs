@@ -1,18 +1,18 @@
 //! Alert conditions for a job's tasks: a stuck task, data skew, and back pressure. Performs no I/O.
 
-use super::observe::{Seen, called};
+use super::observe::{RuleMatches, called};
 use super::rules::{BACK_PRESSURE, SKEW, TASK_HANGS};
 use super::settings::Settings;
-use crate::jobmanager::view::{JobView, OperatorShape, SubtaskView, VertexView};
+use crate::jobmanager::view::{JobView, OperatorDescription, SubtaskView, VertexView};
 
 /// The input rate from which the busiest subtask's share of the rows is meaningful.
-const FEW_ROWS: f64 = 1.0;
+const MIN_ROWS_PER_SECOND: f64 = 1.0;
 
 /// The longest time that one batch is assumed to take, whatever share of the rows its subtask gets.
-const LONGEST_BATCH_MS: u64 = 300_000;
+const MAX_BATCH_MS: u64 = 300_000;
 
 /// Whatever the tasks can be seen to suffer from.
-pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> Seen {
+pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> RuleMatches {
     let waits = || back_pressure(job, settings).filter(|_| !is_catching_up);
     let found =
         [(&TASK_HANGS, hangs(job, settings)), (&SKEW, skew(job, settings)), (&BACK_PRESSURE, waits())];
@@ -54,9 +54,7 @@ fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
     };
     let hangs: Vec<_> = calls
         .filter(|(.., call)| call.ms as f64 >= least && (call.is_outside || is_unbounded))
-        .filter(|(at, index, call)| {
-            call.is_outside || call.ms >= LONGEST_BATCH_MS || !has_hot_key(*at, *index)
-        })
+        .filter(|(at, index, call)| call.is_outside || call.ms >= MAX_BATCH_MS || !has_hot_key(*at, *index))
         .collect();
     let (at, index, call) = hangs.iter().max_by_key(|(.., call)| (call.is_outside, call.ms))?;
     let others = match hangs.len() {
@@ -69,14 +67,14 @@ fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
 
 /// A subtask that is busy while its siblings are mostly idle, because it gets most of the rows. Shares are
 /// percentages.
-struct Skewed {
+struct SkewedSubtask {
     index: usize,
     load: f64,
     load_of_others: f64,
     rows: f64,
 }
 
-fn skewed(vertex: &VertexView, settings: &Settings) -> Option<Skewed> {
+fn skewed(vertex: &VertexView, settings: &Settings) -> Option<SkewedSubtask> {
     let subtasks = vertex.subtasks.iter().enumerate();
     let (index, busiest) = subtasks.max_by(|(_, one), (_, other)| busy(one).total_cmp(&busy(other)))?;
     let others = (vertex.subtasks.len() - 1) as f64;
@@ -86,7 +84,7 @@ fn skewed(vertex: &VertexView, settings: &Settings) -> Option<Skewed> {
     let of_late = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
     // Rows count when their batch is begun. Where that takes longer than the seconds of a rate, as on a busy machine, all rows so far tell more.
     let is_at_one_batch =
-        of_late(busiest) < FEW_ROWS && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
+        of_late(busiest) < MIN_ROWS_PER_SECOND && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
     let rows = |subtask: &SubtaskView| match is_at_one_batch {
         true => subtask.metric("numRecordsIn").unwrap_or_default() as f64,
         false => of_late(subtask),
@@ -95,15 +93,15 @@ fn skewed(vertex: &VertexView, settings: &Settings) -> Option<Skewed> {
     let is_skewed = others > 0.0
         && load >= settings.threshold(&SKEW).max(1.0)
         && load_of_others <= load / 2.0
-        && (of_late(busiest) >= FEW_ROWS || is_at_one_batch && busiest.hot_key.is_some())
+        && (of_late(busiest) >= MIN_ROWS_PER_SECOND || is_at_one_batch && busiest.hot_key.is_some())
         && rows(busiest) >= 2.0 * rest(&rows);
-    let rows = 100.0 * rows(busiest) / (rows(busiest) + others * rest(&rows)).max(FEW_ROWS);
-    is_skewed.then_some(Skewed { index, load, load_of_others, rows })
+    let rows = 100.0 * rows(busiest) / (rows(busiest) + others * rest(&rows)).max(MIN_ROWS_PER_SECOND);
+    is_skewed.then_some(SkewedSubtask { index, load, load_of_others, rows })
 }
 
 fn skew(job: &JobView, settings: &Settings) -> Option<String> {
     let of_vertex = |(at, vertex): (usize, &VertexView)| {
-        let Skewed { index, load, load_of_others, rows } = skewed(vertex, settings)?;
+        let SkewedSubtask { index, load, load_of_others, rows } = skewed(vertex, settings)?;
         let key = vertex.subtasks[index].hot_key.as_ref();
         let key = key
             .map(|key| format!(": key {} accounts for {} % of them", key.key, key.percent))
@@ -119,10 +117,13 @@ fn skew(job: &JobView, settings: &Settings) -> Option<String> {
 }
 
 /// A source task that is busy for at least this share of the time is saturated: it never waits for input.
-const FULL: f64 = 90.0;
+const SATURATED_PERCENT: f64 = 90.0;
 
 /// Which operator of a subtask takes how much of its time, in percent, if that is most of what the subtask works.
-fn slowest<'a>(vertex: &'a VertexView, subtask: &SubtaskView) -> Option<(usize, &'a OperatorShape, f64)> {
+fn slowest<'a>(
+    vertex: &'a VertexView,
+    subtask: &SubtaskView,
+) -> Option<(usize, &'a OperatorDescription, f64)> {
     let share = |at: usize| Some(subtask.operators.get(at)?.rate("busyTimeMsPerSecond")? / 10.0);
     let operators = vertex.shape.chain.iter().enumerate();
     let shares = operators.filter_map(|(at, operator)| Some((at, operator, share(at)?)));
@@ -139,7 +140,9 @@ fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
     let of_vertex = |vertex: &VertexView| {
         let subtask = busiest(vertex).filter(|_| vertex.shape.is_unbounded)?;
         let (at, operator, share) = slowest(vertex, subtask)?;
-        let is_slow = busy(subtask) >= FULL && at > 0 && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
+        let is_slow = busy(subtask) >= SATURATED_PERCENT
+            && at > 0
+            && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
         is_slow.then(|| {
             format!(
                 "{}: {} could read faster: {share:.0} % of its time is spent in {}",
@@ -273,7 +276,7 @@ mod tests {
         assert_eq!(rules(61_000, false, true), ["skew"]);
         assert_eq!(rules(61_000, false, false), ["task-hangs"]);
         assert_eq!(rules(61_000, true, true), ["task-hangs"], "it waits for somebody else");
-        assert_eq!(rules(LONGEST_BATCH_MS, false, true), ["task-hangs", "skew"]);
+        assert_eq!(rules(MAX_BATCH_MS, false, true), ["task-hangs", "skew"]);
     }
 
     #[test]
@@ -286,7 +289,8 @@ mod tests {
     #[test]
     fn a_function_that_makes_its_source_slow_is_named() {
         let mut job = job_of(&[(&[], &[&[]])]);
-        let operator = |name: &str| OperatorShape { name: name.into(), ..OperatorShape::default() };
+        let operator =
+            |name: &str| OperatorDescription { name: name.into(), ..OperatorDescription::default() };
         let shape = std::sync::Arc::make_mut(&mut job.vertices[0].shape);
         shape.chain = ["clicks[Source]", "Calc", "totals[Sink]"].map(operator).into();
         shape.chain[1].does = "Calc(select=[slow(n)])".into();

@@ -1,4 +1,4 @@
-//! The alerting thread: observes the cluster, runs [`Core`], persists its state in ZooKeeper, and starts
+//! The alerting thread: observes the cluster, runs [`AlertEvaluator`], persists its state in ZooKeeper, and starts
 //! deliveries.
 //!
 //! Invariant: the leader stores a message in ZooKeeper before it sends it, and removes it only after
@@ -11,111 +11,111 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver as Inbox, RecvTimeoutError, Sender as Outbox};
 use std::time::{Duration, Instant};
 
-use streamkeeper_coordination::Followed;
+use streamkeeper_coordination::WatchedSubtree;
 use streamkeeper_coordination::alerts::{AlertDocument, AlertSettings};
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_zookeeper::{State as Session, block_on};
 
+use super::acknowledgement::AlertAction;
 use super::certificates::first_to_expire;
-use super::core::{Cause, Core};
-use super::deliver::{Outcome, deliver};
+use super::core::{AlertCondition, AlertEvaluator};
+use super::deliver::{DeliveryResult, deliver};
+use super::delivery_retry::DeliveryRetry;
 use super::group::in_order;
-use super::hands::Act;
-use super::machines::{Disk, Machines, disks};
-use super::observe::Memory;
+use super::machines::{DiskUsage, TaskManagerTracker, disks};
+use super::observe::JobObservations;
 use super::rules::{
     CERTIFICATE, NO_LEADER, NO_STANDBY, TASKMANAGER_LOST, ZOOKEEPER_LATENCY, ZOOKEEPER_LOST,
     ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES,
 };
-use super::servers::{Server, Servers, ask};
+use super::servers::{EnsembleMonitor, ServerSample, ask};
 use super::settings::Settings;
-use super::state::{Alert, Change, Chosen, Message, Person, Phase, State};
-use super::way::Way;
-use super::{AlertOptions, Alerts, Delivery, standby};
+use super::state::{ActionAuthor, Alert, AlertChange, AlertMessage, AlertPhase, AlertSelector, AlertState};
+use super::{AlertOptions, Alerts, DeliveryStatus, standby};
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::ClusterView;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::time::now_ms;
 
 /// Time between two evaluations. It grows when an evaluation is slow.
-const PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_EVALUATION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Evaluating the jobs takes at most 1/N of the time.
-const SHARE: u32 = 20;
+const DUTY_CYCLE_DIVISOR: u32 = 20;
 
 /// How often the election candidates are read.
-const CANDIDATES_MS: i64 = 2_000;
+const CANDIDATE_POLL_INTERVAL_MS: i64 = 2_000;
 
 /// How often the ZooKeeper servers are queried; they may log each query. It is shorter only if the alert
 /// settings need an earlier result.
-const SERVERS_MS: i64 = 30_000;
+const SERVER_POLL_INTERVAL_MS: i64 = 30_000;
 
 /// How often disk usage is checked.
-const DISKS_MS: i64 = 10_000;
+const DISK_POLL_INTERVAL_MS: i64 = 10_000;
 
 /// Timeout of this thread's ZooKeeper requests.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// After this long, a reduced number of JobManagers or TaskManagers becomes the expected number.
-const FORGET_MS: i64 = 3_600_000;
+const BASELINE_RESET_MS: i64 = 3_600_000;
 
 /// Which evaluator produced a message: the leader's for an epoch, or this process's local one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum By {
+pub(super) enum MessageOrigin {
     /// The leader of an epoch.
     Leader(u64),
     /// This process, for itself.
     Itself,
 }
 
-pub(super) enum Event {
+pub(super) enum AlertingEvent {
     /// What has become of a message, by receiver and id.
-    Sent(By, String, u64, Outcome),
+    Sent(MessageOrigin, String, u64, DeliveryResult),
     /// What ZooKeeper's servers tell.
-    Servers(Vec<Server>),
+    Servers(Vec<ServerSample>),
     /// How full the disks of checkpoints are.
-    Disks(Vec<Disk>),
+    Disks(Vec<DiskUsage>),
     /// Somebody does something about alerts, and waits for the outcome.
-    Asked(Act, Chosen, Person, Outbox<Done>),
+    Asked(AlertAction, AlertSelector, ActionAuthor, Outbox<ActionResult>),
 }
 
 /// The alerts that an operator's action affected, or why it failed.
-type Done = std::result::Result<Vec<Alert>, String>;
+type ActionResult = std::result::Result<Vec<Alert>, String>;
 
 /// Sends events to the alerting thread.
-pub(super) type Events = Outbox<Event>;
+pub(super) type AlertingSender = Outbox<AlertingEvent>;
 
 /// The alerting state that this process has only while it leads.
-struct Leading {
+struct LeaderAlerting {
     epoch: u64,
-    core: Core,
+    core: AlertEvaluator,
     /// `None`: it has to be taken anew.
     document: Option<AlertDocument>,
     /// What was written last.
-    kept: State,
+    kept: AlertState,
     /// What has begun or ended, and is not in the journal yet.
-    news: Vec<Change>,
-    memory: Memory,
-    machines: Machines,
+    news: Vec<AlertChange>,
+    memory: JobObservations,
+    machines: TaskManagerTracker,
 }
 
-struct Watch {
+struct AlertingThread {
     handle: JobManagerHandle,
     options: AlertOptions,
     alerts: Alerts,
-    events: Events,
+    events: AlertingSender,
     /// What was done, for those who wait until it is written down.
-    done: Vec<(Outbox<Done>, Done)>,
-    settings: Option<Followed<AlertSettings>>,
-    leading: Option<Leading>,
+    done: Vec<(Outbox<ActionResult>, ActionResult)>,
+    settings: Option<WatchedSubtree<AlertSettings>>,
+    leading: Option<LeaderAlerting>,
     /// Of what cannot be kept in ZooKeeper.
-    own: Core,
-    ways: BTreeMap<(By, String), Way>,
-    servers: Servers,
-    disks: Vec<Disk>,
+    own: AlertEvaluator,
+    ways: BTreeMap<(MessageOrigin, String), DeliveryRetry>,
+    servers: EnsembleMonitor,
+    disks: Vec<DiskUsage>,
     /// When the disks were looked at; `None`: somebody is looking, and may wait for a file server.
     looked_at_disks: Option<i64>,
     candidates: Vec<String>,
@@ -133,11 +133,11 @@ pub(super) fn start(
     handle: JobManagerHandle,
     options: AlertOptions,
     alerts: Alerts,
-    inbox: Inbox<Event>,
+    inbox: Inbox<AlertingEvent>,
 ) -> Result<()> {
     // Ids of messages of this process alone are no other's.
-    let own = Core::new(State { last_id: now_ms().unsigned_abs(), ..State::default() });
-    let watch = Watch {
+    let own = AlertEvaluator::new(AlertState { last_id: now_ms().unsigned_abs(), ..AlertState::default() });
+    let watch = AlertingThread {
         handle,
         options,
         events: alerts.events.clone(),
@@ -147,7 +147,7 @@ pub(super) fn start(
         leading: None,
         own,
         ways: BTreeMap::new(),
-        servers: Servers::default(),
+        servers: EnsembleMonitor::default(),
         disks: Vec::new(),
         looked_at_disks: Some(0),
         candidates: Vec::new(),
@@ -164,16 +164,17 @@ pub(super) fn start(
     Ok(())
 }
 
-impl Watch {
-    fn run(mut self, inbox: &Inbox<Event>) {
-        let mut next = Instant::now() + PAUSE;
+impl AlertingThread {
+    fn run(mut self, inbox: &Inbox<AlertingEvent>) {
+        let mut next = Instant::now() + EVALUATION_INTERVAL;
         loop {
             match inbox.recv_timeout(next.saturating_duration_since(Instant::now())) {
                 Ok(event) => self.take(event),
                 Err(RecvTimeoutError::Timeout) => {
                     // The JobManager has been stopped.
                     let Ok(took) = self.look() else { return };
-                    next = Instant::now() + (took * SHARE).clamp(PAUSE, MAX_PAUSE);
+                    next = Instant::now()
+                        + (took * DUTY_CYCLE_DIVISOR).clamp(EVALUATION_INTERVAL, MAX_EVALUATION_INTERVAL);
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -228,15 +229,16 @@ impl Watch {
     fn follow_settings(&mut self) {
         if self.settings.is_none() && self.is_connected() {
             let cluster = self.handle.cluster();
-            let followed =
-                block_on(async { tokio::time::timeout(PATIENCE, cluster.watch_alert_settings()).await });
+            let followed = block_on(async {
+                tokio::time::timeout(ZOOKEEPER_TIMEOUT, cluster.watch_alert_settings()).await
+            });
             match followed {
                 Ok(Ok(followed)) => self.settings = Some(followed),
                 Ok(Err(error)) => tracing::debug!("cannot read the alert settings: {error}"),
                 Err(_) => {}
             }
         }
-        let Some(known) = self.settings.as_ref().map(Followed::peek) else { return };
+        let Some(known) = self.settings.as_ref().map(WatchedSubtree::peek) else { return };
         let mut shown = self.alerts.lock();
         let followed = known.followed();
         let revision = followed.in_force().map_or(0, |document| document.revision);
@@ -258,14 +260,14 @@ impl Watch {
     }
 
     fn look_at_candidates(&mut self, now: i64) {
-        if now - self.looked_at_candidates < CANDIDATES_MS || !self.is_connected() {
+        if now - self.looked_at_candidates < CANDIDATE_POLL_INTERVAL_MS || !self.is_connected() {
             return;
         }
         self.looked_at_candidates = now;
         let cluster = self.handle.cluster();
         let began = Instant::now();
         let found = block_on(async {
-            tokio::time::timeout(PATIENCE, async {
+            tokio::time::timeout(ZOOKEEPER_TIMEOUT, async {
                 cluster.sync().await?;
                 let took = began.elapsed();
                 Ok::<_, streamkeeper_coordination::Error>((took, cluster.candidates().await?))
@@ -278,13 +280,15 @@ impl Watch {
                 self.candidates = candidates.into_iter().map(|candidate| candidate.id).collect();
             }
             Ok(Err(error)) => tracing::debug!("cannot read the election candidates: {error}"),
-            Err(_) => self.answer_ms = PATIENCE.as_secs_f64() * 1e3,
+            Err(_) => self.answer_ms = ZOOKEEPER_TIMEOUT.as_secs_f64() * 1e3,
         }
     }
 
     /// Asks ZooKeeper's servers now and then, on a thread of its own: one that is away is waited for.
     fn ask_servers(&mut self, settings: &Settings, now: i64) {
-        if now - self.asked_servers < settings.time_ms(&ZOOKEEPER_QUORUM).clamp(1_000, SERVERS_MS) {
+        if now - self.asked_servers
+            < settings.time_ms(&ZOOKEEPER_QUORUM).clamp(1_000, SERVER_POLL_INTERVAL_MS)
+        {
             return;
         }
         self.asked_servers = now;
@@ -292,7 +296,7 @@ impl Watch {
         let events = self.events.clone();
         let asking = std::thread::Builder::new().name("alerts-servers".into()).spawn(move || {
             // This process may have ended meanwhile.
-            let _ = events.send(Event::Servers(ask(&options)));
+            let _ = events.send(AlertingEvent::Servers(ask(&options)));
         });
         if let Err(error) = asking {
             tracing::warn!("cannot query the ZooKeeper servers: {error}");
@@ -305,19 +309,19 @@ impl Watch {
         else {
             return;
         };
-        if self.looked_at_disks.take_if(|last| now - *last >= DISKS_MS).is_none() {
+        if self.looked_at_disks.take_if(|last| now - *last >= DISK_POLL_INTERVAL_MS).is_none() {
             return;
         }
         let events = self.events.clone();
         let looking = std::thread::Builder::new().name("alerts-disks".into()).spawn(move || {
             // As soon as there is a checkpoint there is a directory.
-            let disk = rustix::fs::statvfs(&directory).ok().map(|found| Disk {
+            let disk = rustix::fs::statvfs(&directory).ok().map(|found| DiskUsage {
                 directory,
                 used: found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize),
                 free: found.f_bavail.saturating_mul(found.f_frsize),
             });
             // This process may have ended meanwhile.
-            let _ = events.send(Event::Disks(disk.into_iter().collect()));
+            let _ = events.send(AlertingEvent::Disks(disk.into_iter().collect()));
         });
         if let Err(error) = looking {
             tracing::warn!("cannot check the checkpoint disk: {error}");
@@ -334,7 +338,8 @@ impl Watch {
         }
         let (cluster, id) = (self.handle.cluster(), self.handle.id());
         let taken = block_on(async {
-            tokio::time::timeout(PATIENCE, AlertDocument::take::<State>(cluster, id, epoch)).await
+            tokio::time::timeout(ZOOKEEPER_TIMEOUT, AlertDocument::take::<AlertState>(cluster, id, epoch))
+                .await
         });
         match taken {
             Ok(Ok(Some((document, kept)))) => {
@@ -342,11 +347,18 @@ impl Watch {
                 match self.leading.as_mut().filter(|leading| leading.epoch == epoch) {
                     Some(leading) => (leading.document, leading.kept) = (Some(document), kept),
                     None => {
-                        let core = Core::new(kept.clone());
-                        let (memory, machines) = (Memory::default(), Machines::default());
+                        let core = AlertEvaluator::new(kept.clone());
+                        let (memory, machines) = (JobObservations::default(), TaskManagerTracker::default());
                         let document = Some(document);
-                        self.leading =
-                            Some(Leading { epoch, core, document, kept, news: Vec::new(), memory, machines });
+                        self.leading = Some(LeaderAlerting {
+                            epoch,
+                            core,
+                            document,
+                            kept,
+                            news: Vec::new(),
+                            memory,
+                            machines,
+                        });
                     }
                 }
             }
@@ -361,10 +373,11 @@ impl Watch {
         let mut causes = leading.memory.look(view, settings, now);
         causes.extend(leading.machines.look(view, settings, now));
         causes.extend(disks(&self.disks, settings));
-        let mut of_cluster = |rule, text| causes.push(Cause::of_cluster(rule, text));
+        let mut of_cluster = |rule, text| causes.push(AlertCondition::of_cluster(rule, text));
         leading.core.see_beside(&self.own.state().firing);
         let workers = view.task_managers.iter().filter(|worker| worker.connected).count();
-        if let Some(expected) = leading.core.fewer(&TASKMANAGER_LOST, workers as u64, FORGET_MS, now) {
+        if let Some(expected) = leading.core.fewer(&TASKMANAGER_LOST, workers as u64, BASELINE_RESET_MS, now)
+        {
             let lost = match leading.machines.lost(expected - workers as u64) {
                 names if names.is_empty() => String::new(),
                 names => format!("; last lost: {names}"),
@@ -376,7 +389,7 @@ impl Watch {
         let managers = self.candidates.len();
         // Before the first look nobody is known.
         if managers > 0
-            && let Some(expected) = leading.core.fewer(&NO_STANDBY, managers as u64, FORGET_MS, now)
+            && let Some(expected) = leading.core.fewer(&NO_STANDBY, managers as u64, BASELINE_RESET_MS, now)
             && managers == 1
         {
             of_cluster(
@@ -403,8 +416,8 @@ impl Watch {
     }
 
     /// What concerns ZooKeeper or the leadership itself.
-    fn own_causes(&mut self, leads: bool, leader: Option<&LeaderDocument>, now: i64) -> Vec<Cause> {
-        let cause = |rule, text| vec![Cause::of_cluster(rule, text)];
+    fn own_causes(&mut self, leads: bool, leader: Option<&LeaderDocument>, now: i64) -> Vec<AlertCondition> {
+        let cause = |rule, text| vec![AlertCondition::of_cluster(rule, text)];
         let me = self.handle.id().to_owned();
         let trouble = self.handle.cluster().trouble();
         if leads {
@@ -420,7 +433,7 @@ impl Watch {
             return Vec::new();
         }
         // As often as the candidates are looked at, and more often while there is none.
-        if now - self.asked_leader >= CANDIDATES_MS || !self.is_led {
+        if now - self.asked_leader >= CANDIDATE_POLL_INTERVAL_MS || !self.is_led {
             self.asked_leader = now;
             let address =
                 leader.filter(|leader| leader.leader != me).map(|leader| leader.rest_address.as_str());
@@ -436,22 +449,22 @@ impl Watch {
         cause(&NO_LEADER, format!("there is no leading JobManager{last}{why}"))
     }
 
-    fn take(&mut self, event: Event) {
+    fn take(&mut self, event: AlertingEvent) {
         match event {
-            Event::Servers(told) => self.servers.take(told),
-            Event::Disks(found) => (self.disks, self.looked_at_disks) = (found, Some(now_ms())),
-            Event::Asked(act, chosen, by, asks) => {
+            AlertingEvent::Servers(told) => self.servers.take(told),
+            AlertingEvent::Disks(found) => (self.disks, self.looked_at_disks) = (found, Some(now_ms())),
+            AlertingEvent::Asked(act, chosen, by, asks) => {
                 let done = self.act(act, &chosen, &by);
                 self.done.push((asks, done));
             }
-            Event::Sent(by, receiver, id, outcome) => {
+            AlertingEvent::Sent(by, receiver, id, outcome) => {
                 let way = self.ways.entry((by, receiver.clone())).or_default();
                 if !way.end(&receiver, id, outcome, now_ms()) {
                     return;
                 }
                 match (by, &mut self.leading) {
-                    (By::Itself, _) => self.own.delivered(&receiver, id),
-                    (By::Leader(epoch), Some(leading)) if leading.epoch == epoch => {
+                    (MessageOrigin::Itself, _) => self.own.delivered(&receiver, id),
+                    (MessageOrigin::Leader(epoch), Some(leading)) if leading.epoch == epoch => {
                         leading.core.delivered(&receiver, id)
                     }
                     // The next leader sends it again.
@@ -461,16 +474,16 @@ impl Watch {
         }
     }
 
-    fn act(&mut self, act: Act, chosen: &Chosen, by: &Person) -> Done {
+    fn act(&mut self, act: AlertAction, chosen: &AlertSelector, by: &ActionAuthor) -> ActionResult {
         let now = now_ms();
         let leading = self
             .leading
             .as_mut()
             .ok_or("this JobManager is not the leader, or is not connected to ZooKeeper yet")?;
         let mut alerts = leading.core.handle(act, chosen, by, now)?;
-        if act == Act::Resolve {
-            let change = |alert: &Alert| Change {
-                phase: Phase::Resolved,
+        if act == AlertAction::Resolve {
+            let change = |alert: &Alert| AlertChange {
+                phase: AlertPhase::Resolved,
                 alert: Alert {
                     text: format!("{} (resolved manually by {})", alert.text, by.name),
                     ..alert.clone()
@@ -505,7 +518,7 @@ impl Watch {
         if *leading.core.state() != leading.kept {
             let Some(mut document) = leading.document.take().filter(|_| is_connected) else { return };
             let state = leading.core.state();
-            match block_on(async { tokio::time::timeout(PATIENCE, document.write(state)).await }) {
+            match block_on(async { tokio::time::timeout(ZOOKEEPER_TIMEOUT, document.write(state)).await }) {
                 Ok(Ok(())) => {
                     leading.kept = state.clone();
                     leading.document = Some(document);
@@ -521,22 +534,22 @@ impl Watch {
         }
     }
 
-    fn note(&self, change: &Change) {
-        let kind = if change.phase == Phase::Resolved { Kind::AlertResolved } else { Kind::AlertFiring };
+    fn note(&self, change: &AlertChange) {
+        let kind = if change.phase == AlertPhase::Resolved { Kind::AlertResolved } else { Kind::AlertFiring };
         let subject = &change.alert.subject;
         let job = if subject.parse::<crate::job_id::JobId>().is_ok() { subject } else { "" };
         self.handle
             .journal()
-            .record(Note::new(kind).job(job).subject(&change.alert.rule).reason(&change.alert.text));
+            .record(JournalEntry::new(kind).job(job).subject(&change.alert.rule).reason(&change.alert.text));
     }
 
     /// Has told what is written down.
     fn send(&mut self) {
         let (settings, now) = (self.settings(), now_ms());
         let leading = self.leading.as_ref().filter(|leading| *leading.core.state() == leading.kept);
-        let leading = leading.map(|leading| (By::Leader(leading.epoch), &leading.core));
-        for (by, core) in leading.into_iter().chain([(By::Itself, &self.own)]) {
-            let mut due: BTreeMap<&str, Cow<'_, Message>> =
+        let leading = leading.map(|leading| (MessageOrigin::Leader(leading.epoch), &leading.core));
+        for (by, core) in leading.into_iter().chain([(MessageOrigin::Itself, &self.own)]) {
+            let mut due: BTreeMap<&str, Cow<'_, AlertMessage>> =
                 core.due(&settings).map(|(name, message)| (name, Cow::Borrowed(message))).collect();
             for (name, receiver) in settings.receivers.iter().filter(|(_, receiver)| receiver.forgets()) {
                 let way = self.ways.entry((by, name.clone())).or_default();
@@ -555,7 +568,7 @@ impl Watch {
                     let sending = std::thread::Builder::new().name("alert".into()).spawn(move || {
                         let outcome = deliver(&receiver, &message, &sender, &taken);
                         // Then the next leader sends it.
-                        let _ = events.send(Event::Sent(by, name, message.id, outcome));
+                        let _ = events.send(AlertingEvent::Sent(by, name, message.id, outcome));
                     });
                     if let Err(error) = sending {
                         way.is_busy = false;
@@ -568,17 +581,18 @@ impl Watch {
 
     fn show(&mut self) {
         let epoch = self.leading.as_ref().map(|leading| leading.epoch);
-        self.ways
-            .retain(|(by, _), way| way.is_busy || *by == By::Itself || epoch.map(By::Leader) == Some(*by));
+        self.ways.retain(|(by, _), way| {
+            way.is_busy || *by == MessageOrigin::Itself || epoch.map(MessageOrigin::Leader) == Some(*by)
+        });
         let settings = self.settings();
         let cores = || self.leading.as_ref().map(|leading| &leading.core).into_iter().chain([&self.own]);
         let receivers = settings.receivers.keys().map(|name| {
             let error = self.ways.iter().find_map(|((_, of), way)| way.error.clone().filter(|_| of == name));
             let waiting = cores().map(|core| core.waiting(name)).sum();
-            (name.clone(), Delivery { waiting, error })
+            (name.clone(), DeliveryStatus { waiting, error })
         });
         let receivers = receivers.collect();
-        let firing = in_order(cores().flat_map(Core::firing).collect());
+        let firing = in_order(cores().flat_map(AlertEvaluator::firing).collect());
         let silences =
             self.leading.as_ref().map_or_else(Vec::new, |leading| leading.core.state().silences.clone());
         let mut shown = self.alerts.lock();

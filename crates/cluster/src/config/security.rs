@@ -204,20 +204,20 @@ pub const SETTINGS: &[Setting] = &[
 /// Whether a key is for the process that has it alone, and never sent with a job: passwords are among them.
 pub fn is_own(key: &str) -> bool {
     // Jobs that were submitted before have these, and are known by them.
-    const KEPT: [&str; 4] = [
+    const SENT_WITH_JOBS: [&str; 4] = [
         "security.ssl.internal.enabled",
         "security.ssl.internal.cert",
         "security.ssl.internal.key",
         "security.ssl.internal.ca",
     ];
-    key.starts_with("security.") && !KEPT.contains(&key)
+    key.starts_with("security.") && !SENT_WITH_JOBS.contains(&key)
 }
 
 /// The credentials that a REST client sends.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login(String);
+pub struct RestCredentials(String);
 
-impl Login {
+impl RestCredentials {
     /// The value of the header `Authorization`, which nobody else may see.
     pub fn header(&self) -> &str {
         &self.0
@@ -234,7 +234,7 @@ impl Login {
     }
 }
 
-impl std::fmt::Debug for Login {
+impl std::fmt::Debug for RestCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("…")
     }
@@ -400,7 +400,7 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// When that cannot be read.
-    pub fn login(&self) -> Result<Option<Login>> {
+    pub fn login(&self) -> Result<Option<RestCredentials>> {
         let Some(place) = self.0.get(LOGIN) else { return Ok(None) };
         let fail = |reason: String| Error::RestLogin(reason);
         let reference = Reference::from_reference(place);
@@ -413,12 +413,12 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// When it can be neither.
-    pub fn login_of(text: &str) -> Result<Login> {
+    pub fn login_of(text: &str) -> Result<RestCredentials> {
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() || text.contains(char::is_control) {
             return Err(Error::RestLogin("expected user:password, or a token, on one line".into()));
         }
-        Ok(Login::of(text))
+        Ok(RestCredentials::of(text))
     }
 }
 

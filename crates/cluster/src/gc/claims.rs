@@ -6,21 +6,21 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobsView};
 use streamkeeper_coordination::layout::JobPart;
-use streamkeeper_dataflow::checkpoint::location::{Found, find};
+use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::config::without_scheme;
 
 use crate::jobmanager::documents::AssignmentDetails;
 
 /// A checkpoint lineage, and the directory that contains it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct LineageLocation {
     pub(super) directory: PathBuf,
     pub(super) lineage: String,
 }
 
 /// The checkpoints and files of a lineage that a job still needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Claim {
+pub(super) struct LineageClaim {
     /// A job that it is of.
     pub(super) job: String,
     /// Checkpoints that must be kept.
@@ -33,7 +33,7 @@ pub(super) struct Claim {
     pub(super) untouchable: Option<String>,
 }
 
-impl Claim {
+impl LineageClaim {
     /// Learns which files the kept checkpoints are made of; `named_by` has none for one that is gone. `false`: not all of them can be read.
     pub(super) fn keep_files(
         &mut self,
@@ -65,7 +65,7 @@ impl Claim {
 /// The checkpoints of a lineage that a job still needs, as a JobManager reports them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Need {
+pub struct NeededCheckpoints {
     /// The checkpoint directory; empty: any.
     pub(super) directory: PathBuf,
     lineage: String,
@@ -75,18 +75,21 @@ pub struct Need {
     untouchable: Option<String>,
 }
 
-impl From<(Place, Claim)> for Need {
-    fn from((Place { directory, lineage }, claim): (Place, Claim)) -> Self {
-        let Claim { job, kept, live_from, untouchable, .. } = claim;
+impl From<(LineageLocation, LineageClaim)> for NeededCheckpoints {
+    fn from((LineageLocation { directory, lineage }, claim): (LineageLocation, LineageClaim)) -> Self {
+        let LineageClaim { job, kept, live_from, untouchable, .. } = claim;
         Self { directory, lineage, job, kept, live_from, untouchable }
     }
 }
 
-impl Need {
+impl NeededCheckpoints {
     /// The files are not known yet.
-    pub(super) fn claim(self) -> (Place, Claim) {
+    pub(super) fn claim(self) -> (LineageLocation, LineageClaim) {
         let Self { directory, lineage, job, kept, live_from, untouchable } = self;
-        (Place { directory, lineage }, Claim { job, kept, files: BTreeSet::new(), live_from, untouchable })
+        (
+            LineageLocation { directory, lineage },
+            LineageClaim { job, kept, files: BTreeSet::new(), live_from, untouchable },
+        )
     }
 }
 
@@ -94,8 +97,8 @@ impl Need {
 /// lineage still `belongs_to` its id and submission time.
 pub(super) fn of(
     jobs: &JobsView,
-    mut belongs_to: impl FnMut(&Place, &str, u64) -> bool,
-) -> BTreeMap<Place, Claim> {
+    mut belongs_to: impl FnMut(&LineageLocation, &str, u64) -> bool,
+) -> BTreeMap<LineageLocation, LineageClaim> {
     let mut claims = BTreeMap::new();
     for (id, job) in jobs.jobs() {
         let result = job.result.as_ref().map(|result| &result.value);
@@ -109,20 +112,21 @@ pub(super) fn of(
     claims
 }
 
-fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
+fn claim(id: &str, job: &Job, claims: &mut BTreeMap<LineageLocation, LineageClaim>) {
     let pointer = match &job.result {
         Some(result) => Some(&result.value.checkpoint),
         None => job.checkpoint.as_ref().map(|pointer| &pointer.value),
     };
     let details = job.assignment.as_ref().map(|assignment| AssignmentDetails::of(&assignment.value));
     let damaged = |part| job.problems.contains_key(&part);
-    let mut add = |place: Place, kept: &[u64], live_from: Option<u64>, untouchable: Option<&str>| {
-        let claim: &mut Claim = claims.entry(place).or_default();
-        claim.job = id.to_owned();
-        claim.kept.extend(kept);
-        claim.live_from = claim.live_from.into_iter().chain(live_from).min();
-        claim.untouchable = claim.untouchable.take().or(untouchable.map(str::to_owned));
-    };
+    let mut add =
+        |place: LineageLocation, kept: &[u64], live_from: Option<u64>, untouchable: Option<&str>| {
+            let claim: &mut LineageClaim = claims.entry(place).or_default();
+            claim.job = id.to_owned();
+            claim.kept.extend(kept);
+            claim.live_from = claim.live_from.into_iter().chain(live_from).min();
+            claim.untouchable = claim.untouchable.take().or(untouchable.map(str::to_owned));
+        };
     let live = job.result.is_none();
     if let Some((pointer, place)) = pointer.zip(pointer.and_then(place_of)) {
         add(place, &needed(pointer), pointer.latest().filter(|_| live), None);
@@ -141,7 +145,7 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
     match details {
         Some(Ok(Some(details))) => {
             // What it began with, it does not need any more: it has the state as its own.
-            let place = Place { directory: details.directory, lineage: details.lineage };
+            let place = LineageLocation { directory: details.directory, lineage: details.lineage };
             let restored: Vec<u64> = details.restored.into_iter().filter(|_| !begun).collect();
             add(place.clone(), &restored, why.map(|_| 0), why);
             // After a move the pointer names the directory of before until there is another checkpoint.
@@ -152,7 +156,7 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
         }
         _ => {
             // Whatever directory it is in.
-            let place = Place { directory: PathBuf::new(), lineage: id.to_owned() };
+            let place = LineageLocation { directory: PathBuf::new(), lineage: id.to_owned() };
             add(place, &[], Some(0), Some("its job has not been scheduled yet"));
         }
     }
@@ -160,15 +164,16 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
     let recovery = configuration.and_then(|configuration| configuration.get("execution.state-recovery.path"));
     // A savepoint is of no lineage.
     let begins_with = recovery.and_then(|path| find(&directory(path)).ok());
-    if let Some(Found::Checkpoint(location)) = begins_with {
-        let place = Place { directory: location.directory, lineage: location.lineage };
+    if let Some(RestoreSource::Checkpoint(location)) = begins_with {
+        let place = LineageLocation { directory: location.directory, lineage: location.lineage };
         add(place, &[location.checkpoint], None, why);
     }
 }
 
 /// The lineage that a pointer names, if any.
-fn place_of(pointer: &CheckpointPointer) -> Option<Place> {
-    let place = || Place { directory: directory(&pointer.directory), lineage: pointer.lineage.clone() };
+fn place_of(pointer: &CheckpointPointer) -> Option<LineageLocation> {
+    let place =
+        || LineageLocation { directory: directory(&pointer.directory), lineage: pointer.lineage.clone() };
     (!pointer.lineage.is_empty()).then(place)
 }
 
@@ -195,7 +200,7 @@ mod tests {
     }
 
     /// What a job needs that has begun with checkpoint 3, and completed these.
-    fn needs(completed: &[u64], ended: bool) -> Claim {
+    fn needs(completed: &[u64], ended: bool) -> LineageClaim {
         let details = AssignmentDetails {
             directory: "/c".into(),
             lineage: JOB.into(),
@@ -248,7 +253,7 @@ mod tests {
         let mut claims = BTreeMap::new();
         claim(JOB, &job, &mut claims);
         for directory in ["/new", "/old"] {
-            let claim = &claims[&Place { directory: directory.into(), lineage: JOB.into() }];
+            let claim = &claims[&LineageLocation { directory: directory.into(), lineage: JOB.into() }];
             assert_eq!((&claim.kept, claim.live_from), (&BTreeSet::from([2, 6]), Some(6)), "{directory}");
         }
     }

@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use super::claims::{Claim, Place};
-use super::files::Found;
+use super::claims::{LineageClaim, LineageLocation};
+use super::files::CheckpointListing;
 
 /// A running job's checkpoint that is newer than its latest completed one counts as in progress, up to this
 /// age.
-pub(super) const IN_FLIGHT_MS: i64 = 60 * 60 * 1000;
+pub(super) const MAX_IN_PROGRESS_AGE_MS: i64 = 60 * 60 * 1000;
 
 /// The garbage collector's classification of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum GcVerdict {
     /// No job needs it: it can go.
     Orphan,
     /// It is of no job of the cluster, as far as is known: it stays.
@@ -26,7 +26,7 @@ pub enum Verdict {
 
 /// The files of a checkpoint that no job needs, or that belongs to an unknown run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct GcFinding {
     /// The run that it is of.
     pub lineage: String,
     /// Its number.
@@ -40,33 +40,33 @@ pub struct Finding {
     /// Their size.
     pub bytes: u64,
     /// What becomes of it.
-    pub verdict: Verdict,
+    pub verdict: GcVerdict,
     /// Why.
     pub reason: String,
 }
 
 /// What is to be said of what was found.
 pub(super) fn decide(
-    found: &[Found],
-    claims: &BTreeMap<Place, Claim>,
+    found: &[CheckpointListing],
+    claims: &BTreeMap<LineageLocation, LineageClaim>,
     named: &BTreeSet<String>,
     now_ms: i64,
-) -> Vec<Finding> {
+) -> Vec<GcFinding> {
     found.iter().filter_map(|found| decide_one(found, claims, named, now_ms)).collect()
 }
 
 fn decide_one(
-    found: &Found,
-    claims: &BTreeMap<Place, Claim>,
+    found: &CheckpointListing,
+    claims: &BTreeMap<LineageLocation, LineageClaim>,
     named: &BTreeSet<String>,
     now_ms: i64,
-) -> Option<Finding> {
-    let anywhere = Place { directory: PathBuf::new(), lineage: found.place.lineage.clone() };
+) -> Option<GcFinding> {
+    let anywhere = LineageLocation { directory: PathBuf::new(), lineage: found.place.lineage.clone() };
     let untouchable = claims.get(&anywhere);
     let claim = claims.get(&found.place).or(untouchable);
     let (verdict, reason) = match claim {
-        None if named.contains(&found.place.lineage) => (Verdict::Orphan, "named by --lineage".to_owned()),
-        None => (Verdict::Unknown, "belongs to no job of this cluster".to_owned()),
+        None if named.contains(&found.place.lineage) => (GcVerdict::Orphan, "named by --lineage".to_owned()),
+        None => (GcVerdict::Unknown, "belongs to no job of this cluster".to_owned()),
         Some(claim) => judge(found, claim, untouchable, now_ms)?,
     };
     let below = |name: &str| format!("chk-{}/{name}", found.checkpoint);
@@ -78,7 +78,7 @@ fn decide_one(
     if free.is_empty() && !found.files.is_empty() {
         return None;
     }
-    Some(Finding {
+    Some(GcFinding {
         lineage: found.place.lineage.clone(),
         checkpoint: found.checkpoint,
         job: claim.map(|claim| claim.job.clone()).unwrap_or_default(),
@@ -92,17 +92,17 @@ fn decide_one(
 
 /// Of a run that is known; `None`: it is needed.
 fn judge(
-    found: &Found,
-    claim: &Claim,
-    untouchable: Option<&Claim>,
+    found: &CheckpointListing,
+    claim: &LineageClaim,
+    untouchable: Option<&LineageClaim>,
     now_ms: i64,
-) -> Option<(Verdict, String)> {
+) -> Option<(GcVerdict, String)> {
     if claim.kept.contains(&found.checkpoint) {
         return None;
     }
     let reason = claim.untouchable.as_ref().or(untouchable.and_then(|claim| claim.untouchable.as_ref()));
     if let Some(reason) = reason {
-        return Some((Verdict::Unclear, reason.clone()));
+        return Some((GcVerdict::Unclear, reason.clone()));
     }
     let complete = found.files.iter().any(|file| file.name == "_metadata");
     let what = if complete { "complete, but unreferenced" } else { "incomplete" };
@@ -110,28 +110,29 @@ fn judge(
         Some(latest) if found.checkpoint > latest => {
             let newest = found.files.iter().map(|file| file.modified_ms).chain([found.modified_ms]).max();
             let age = now_ms.saturating_sub(newest.unwrap_or(i64::MAX));
-            (age > IN_FLIGHT_MS).then(|| (Verdict::Orphan, format!("{what}, and older than an hour")))
+            (age > MAX_IN_PROGRESS_AGE_MS)
+                .then(|| (GcVerdict::Orphan, format!("{what}, and older than an hour")))
         }
-        Some(_) => Some((Verdict::Orphan, format!("{what}, and older than the latest checkpoint"))),
-        None => Some((Verdict::Orphan, format!("{what}; its job has ended"))),
+        Some(_) => Some((GcVerdict::Orphan, format!("{what}, and older than the latest checkpoint"))),
+        None => Some((GcVerdict::Orphan, format!("{what}; its job has ended"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::files::File;
+    use super::super::files::CheckpointFile;
     use super::*;
 
-    const NOW: i64 = 10 * IN_FLIGHT_MS;
+    const NOW: i64 = 10 * MAX_IN_PROGRESS_AGE_MS;
 
-    fn place(lineage: &str) -> Place {
-        Place { directory: "/c".into(), lineage: lineage.into() }
+    fn place(lineage: &str) -> LineageLocation {
+        LineageLocation { directory: "/c".into(), lineage: lineage.into() }
     }
 
-    fn found(lineage: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> Found {
+    fn found(lineage: &str, checkpoint: u64, files: &[&str], age_ms: i64) -> CheckpointListing {
         let modified_ms = NOW - age_ms;
-        let file = |name: &&str| File { name: (*name).to_owned(), bytes: 10, modified_ms };
-        Found {
+        let file = |name: &&str| CheckpointFile { name: (*name).to_owned(), bytes: 10, modified_ms };
+        CheckpointListing {
             place: place(lineage),
             checkpoint,
             path: format!("/c/{lineage}/chk-{checkpoint}").into(),
@@ -140,8 +141,8 @@ mod tests {
         }
     }
 
-    fn claim(kept: &[u64], files: &[&str], live_from: Option<u64>) -> Claim {
-        Claim {
+    fn claim(kept: &[u64], files: &[&str], live_from: Option<u64>) -> LineageClaim {
+        LineageClaim {
             job: "j".into(),
             kept: kept.iter().copied().collect(),
             files: files.iter().map(|&file| file.to_owned()).collect(),
@@ -151,7 +152,7 @@ mod tests {
     }
 
     /// Numbers and verdicts.
-    fn verdicts(found: &[Found], claim: Claim, named: &[&str]) -> Vec<(u64, Verdict)> {
+    fn verdicts(found: &[CheckpointListing], claim: LineageClaim, named: &[&str]) -> Vec<(u64, GcVerdict)> {
         let claims = BTreeMap::from([(place("a"), claim)]);
         let named = named.iter().map(|&name| name.to_owned()).collect();
         decide(found, &claims, &named, NOW).iter().map(|f| (f.checkpoint, f.verdict)).collect()
@@ -165,11 +166,11 @@ mod tests {
             found("a", 3, WHOLE, 0),
             found("a", 4, &["state-t"], 0),
             found("a", 5, WHOLE, 0),
-            found("a", 6, &["state-t"], IN_FLIGHT_MS),
-            found("a", 7, &["state-t"], IN_FLIGHT_MS + 1),
-            found("a", 8, &[], IN_FLIGHT_MS + 1),
+            found("a", 6, &["state-t"], MAX_IN_PROGRESS_AGE_MS),
+            found("a", 7, &["state-t"], MAX_IN_PROGRESS_AGE_MS + 1),
+            found("a", 8, &[], MAX_IN_PROGRESS_AGE_MS + 1),
         ];
-        let orphan = |checkpoint| (checkpoint, Verdict::Orphan);
+        let orphan = |checkpoint| (checkpoint, GcVerdict::Orphan);
         assert_eq!(verdicts(&all, claim(&[5], &[], Some(5)), &[]), [3, 4, 7, 8].map(orphan));
         assert_eq!(verdicts(&all, claim(&[5], &[], None), &[]), [3, 4, 6, 7, 8].map(orphan), "ended");
     }
@@ -189,9 +190,9 @@ mod tests {
     fn what_is_unknown_stays_unless_it_is_named() {
         let all = [found("b", 1, WHOLE, 0)];
         let none = claim(&[], &[], None);
-        assert_eq!(verdicts(&all, none.clone(), &[]), [(1, Verdict::Unknown)]);
-        assert_eq!(verdicts(&all, none.clone(), &["c"]), [(1, Verdict::Unknown)]);
-        assert_eq!(verdicts(&all, none, &["b"]), [(1, Verdict::Orphan)]);
+        assert_eq!(verdicts(&all, none.clone(), &[]), [(1, GcVerdict::Unknown)]);
+        assert_eq!(verdicts(&all, none.clone(), &["c"]), [(1, GcVerdict::Unknown)]);
+        assert_eq!(verdicts(&all, none, &["b"]), [(1, GcVerdict::Orphan)]);
         assert_eq!(
             verdicts(&[found("a", 1, WHOLE, 0)], claim(&[1], &[], None), &["a"]),
             [],
@@ -201,11 +202,11 @@ mod tests {
 
     #[test]
     fn what_is_unclear_stays_even_if_it_is_named() {
-        let unclear = Claim { untouchable: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
-        assert_eq!(verdicts(&[found("a", 1, WHOLE, 0)], unclear.clone(), &["a"]), [(1, Verdict::Unclear)]);
-        let anywhere = Place { directory: PathBuf::new(), lineage: "a".into() };
+        let unclear = LineageClaim { untouchable: Some("damaged".into()), ..claim(&[5], &[], Some(5)) };
+        assert_eq!(verdicts(&[found("a", 1, WHOLE, 0)], unclear.clone(), &["a"]), [(1, GcVerdict::Unclear)]);
+        let anywhere = LineageLocation { directory: PathBuf::new(), lineage: "a".into() };
         let claims = BTreeMap::from([(anywhere, unclear), (place("a"), claim(&[5], &[], None))]);
         let verdict = decide(&[found("a", 1, WHOLE, 0)], &claims, &BTreeSet::new(), NOW)[0].verdict;
-        assert_eq!(verdict, Verdict::Unclear);
+        assert_eq!(verdict, GcVerdict::Unclear);
     }
 }

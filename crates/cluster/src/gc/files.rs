@@ -8,32 +8,32 @@ use std::time::UNIX_EPOCH;
 
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::storage::name_on_disk;
-use streamkeeper_files::disk::{self, About, Kind};
+use streamkeeper_files::disk::{self, Kind, PathMetadata};
 use streamkeeper_files::path::is_remote;
 
-use super::claims::Place;
+use super::claims::LineageLocation;
 
 /// The files found for one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
-    pub(super) place: Place,
+pub(super) struct CheckpointListing {
+    pub(super) place: LineageLocation,
     pub(super) checkpoint: u64,
     pub(super) path: PathBuf,
-    pub(super) files: Vec<File>,
+    pub(super) files: Vec<CheckpointFile>,
     /// When the directory was last written to, milliseconds since 1970.
     pub(super) modified_ms: i64,
 }
 
 /// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct File {
+pub(super) struct CheckpointFile {
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) modified_ms: i64,
 }
 
 /// All checkpoints in a directory, complete or not; none when it does not exist.
-pub(super) fn list(directory: &Path) -> io::Result<Vec<Found>> {
+pub(super) fn list(directory: &Path) -> io::Result<Vec<CheckpointListing>> {
     let mut found = Vec::new();
     for (lineage, about) in entries(directory)? {
         let is_lineage = lineage.len() == 32 && lineage.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -44,7 +44,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<Found>> {
         for (name, about) in entries(&below)? {
             let checkpoint = name.strip_prefix("chk-").and_then(|n| n.parse().ok());
             if let Some(checkpoint) = checkpoint.filter(|_| about.kind == Kind::Directory) {
-                let place = Place { directory: directory.to_path_buf(), lineage: lineage.clone() };
+                let place = LineageLocation { directory: directory.to_path_buf(), lineage: lineage.clone() };
                 found.push(checkpoint_at(place, checkpoint, below.join(name), &about)?);
             }
         }
@@ -52,25 +52,30 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<Found>> {
     Ok(found)
 }
 
-fn checkpoint_at(place: Place, checkpoint: u64, path: PathBuf, about: &About) -> io::Result<Found> {
+fn checkpoint_at(
+    place: LineageLocation,
+    checkpoint: u64,
+    path: PathBuf,
+    about: &PathMetadata,
+) -> io::Result<CheckpointListing> {
     let files = entries(&path)?.into_iter().filter(|(_, about)| about.kind == Kind::File);
-    let mut files: Vec<File> = files
-        .map(|(name, about)| File { name, bytes: about.length, modified_ms: modified_ms(&about) })
+    let mut files: Vec<CheckpointFile> = files
+        .map(|(name, about)| CheckpointFile { name, bytes: about.length, modified_ms: modified_ms(&about) })
         .collect();
     files.sort_by(|a, b| a.name.cmp(&b.name));
     // In S3 a directory is no more than what is in it.
     let modified_ms = if is_remote(&path) { 0 } else { modified_ms(about) };
-    Ok(Found { place, checkpoint, path, files, modified_ms })
+    Ok(CheckpointListing { place, checkpoint, path, files, modified_ms })
 }
 
 /// What of it cannot be told is as new as can be.
-pub(super) fn modified_ms(about: &About) -> i64 {
+pub(super) fn modified_ms(about: &PathMetadata) -> i64 {
     let since = about.modified.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(i64::MAX)
 }
 
 /// One that does not exist, or not any more, is empty.
-pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, About)>> {
+pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
     match disk::list(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => listed,
@@ -81,7 +86,7 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<(String, About)>> {
 ///
 /// # Errors
 /// Why it cannot be told.
-pub(super) fn named_by(place: &Place, checkpoint: u64) -> Result<Option<BTreeSet<String>>, String> {
+pub(super) fn named_by(place: &LineageLocation, checkpoint: u64) -> Result<Option<BTreeSet<String>>, String> {
     let name = format!("chk-{checkpoint}/_metadata");
     let path = place.directory.join(&place.lineage).join(&name);
     let text = match disk::read_to_string(&path) {

@@ -27,15 +27,15 @@ use streamkeeper_files::disk::remove_directory;
 use streamkeeper_files::path::is_absolute;
 use streamkeeper_zookeeper::block_on;
 
-pub use self::claims::Need;
-pub use self::decide::{Finding, Verdict};
-pub use self::restorable::{Restorable, restorable};
+pub use self::claims::NeededCheckpoints;
+pub use self::decide::{GcFinding, GcVerdict};
+pub use self::restorable::{RestorePoint, restorable};
 pub(crate) use self::sweep::sweep;
 use crate::error::{Error, Result};
 use crate::time::now_ms;
 
 /// How many times the jobs' needs are read when some of them are unreadable.
-const LOOKS: usize = 5;
+const MAX_READ_ATTEMPTS: usize = 5;
 
 /// Which directories to scan, and what may be deleted.
 #[derive(Debug, Clone, Default)]
@@ -52,19 +52,19 @@ pub struct GcOptions {
 ///
 /// # Errors
 /// [`Error::Coordination`] when the jobs are not known.
-pub fn needs(cluster: &Cluster) -> Result<Vec<Need>> {
+pub fn needs(cluster: &Cluster) -> Result<Vec<NeededCheckpoints>> {
     block_on(cluster.sync())?;
     let jobs = block_on(JobStore::new(cluster.clone()).list())?;
     let mut owners = owners::Owners::default();
     let claims = claims::of(&jobs, |place, job, submitted_ms| owners.belongs_to(place, job, submitted_ms));
-    Ok(claims.into_iter().map(Need::from).collect())
+    Ok(claims.into_iter().map(NeededCheckpoints::from).collect())
 }
 
 /// Finds what is left of checkpoints that no job needs, and that of unknown runs. Changes nothing.
 ///
 /// # Errors
 /// [`Error::Gc`] when a directory cannot be read; [`Error::Coordination`] when the jobs are not known.
-pub fn find(cluster: &Cluster, options: &GcOptions) -> Result<Vec<Finding>> {
+pub fn find(cluster: &Cluster, options: &GcOptions) -> Result<Vec<GcFinding>> {
     find_by(|| needs(cluster), options)
 }
 
@@ -73,9 +73,9 @@ pub fn find(cluster: &Cluster, options: &GcOptions) -> Result<Vec<Finding>> {
 /// # Errors
 /// [`Error::Gc`] when a directory cannot be read, and those of `needs`.
 pub fn find_by<E: From<Error>>(
-    needs: impl Fn() -> std::result::Result<Vec<Need>, E>,
+    needs: impl Fn() -> std::result::Result<Vec<NeededCheckpoints>, E>,
     options: &GcOptions,
-) -> std::result::Result<Vec<Finding>, E> {
+) -> std::result::Result<Vec<GcFinding>, E> {
     // Jobs that come after this have checkpoints that are not listed, or in directories that are.
     let mut directories: BTreeSet<PathBuf> = options.directories.iter().map(|path| absolute(path)).collect();
     directories
@@ -86,8 +86,8 @@ pub fn find_by<E: From<Error>>(
     }
     // A running job replaces its checkpoints: one is damaged only if it is still needed when it cannot be read.
     let mut claims = BTreeMap::new();
-    for _ in 0..LOOKS {
-        claims = needs()?.into_iter().map(Need::claim).collect();
+    for _ in 0..MAX_READ_ATTEMPTS {
+        claims = needs()?.into_iter().map(NeededCheckpoints::claim).collect();
         let mut all_read = true;
         for (place, claim) in &mut claims {
             all_read &= claim.keep_files(|checkpoint| files::named_by(place, checkpoint));
@@ -102,8 +102,8 @@ pub fn find_by<E: From<Error>>(
 }
 
 /// Removes the orphans among what [`find`] has found. Gives the paths that could not be removed, and why.
-pub fn remove(findings: &[Finding]) -> BTreeMap<PathBuf, String> {
-    let orphans = findings.iter().filter(|finding| finding.verdict == Verdict::Orphan);
+pub fn remove(findings: &[GcFinding]) -> BTreeMap<PathBuf, String> {
+    let orphans = findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let mut failed = BTreeMap::new();
     for orphan in orphans {
         for file in &orphan.files {
@@ -125,3 +125,16 @@ fn absolute(path: &Path) -> PathBuf {
 fn gc_error(directory: &Path, reason: std::io::Error) -> Error {
     Error::Gc { directory: directory.to_path_buf(), reason }
 }
+
+#[deprecated(note = "renamed to `GcFinding`")]
+#[doc(hidden)]
+pub use self::GcFinding as Finding;
+#[deprecated(note = "renamed to `GcVerdict`")]
+#[doc(hidden)]
+pub use self::GcVerdict as Verdict;
+#[deprecated(note = "renamed to `NeededCheckpoints`")]
+#[doc(hidden)]
+pub use self::NeededCheckpoints as Need;
+#[deprecated(note = "renamed to `RestorePoint`")]
+#[doc(hidden)]
+pub use self::RestorePoint as Restorable;

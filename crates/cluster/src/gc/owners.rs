@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use super::claims::Place;
+use super::claims::LineageLocation;
 use super::files;
 use crate::lineage_owner::LineageOwner;
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 
 /// Reads owner files. Each directory is listed once, because the lineages of most ended jobs are gone.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(super) struct Owners {
 
 impl Owners {
     /// Whether all that is at `place` is known to belong to this submission of `job`.
-    pub(super) fn belongs_to(&mut self, place: &Place, job: &str, submitted_ms: u64) -> bool {
+    pub(super) fn belongs_to(&mut self, place: &LineageLocation, job: &str, submitted_ms: u64) -> bool {
         let list =
             || Some(files::entries(&place.directory).ok()?.into_iter().map(|(name, _)| name).collect());
         let Some(lineages) = self.lineages.entry(place.directory.clone()).or_insert_with(list) else {
@@ -26,7 +26,8 @@ impl Owners {
         if !lineages.contains(&place.lineage) {
             return true;
         }
-        let place = CheckpointPlace { directory: place.directory.clone(), lineage: place.lineage.clone() };
+        let place =
+            JobCheckpointLocation { directory: place.directory.clone(), lineage: place.lineage.clone() };
         LineageOwner::read(&place).is_ok_and(|owner| owner.is_none_or(|owner| owner.is(job, submitted_ms)))
     }
 }

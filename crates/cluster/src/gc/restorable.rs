@@ -14,7 +14,7 @@ const METADATA: &str = "_metadata";
 
 /// A complete savepoint or checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restorable {
+pub struct RestorePoint {
     /// Its directory.
     pub path: PathBuf,
     /// Whether it is a savepoint.
@@ -33,7 +33,7 @@ pub fn restorable(
     checkpoints: Option<&Path>,
     savepoints: Option<&Path>,
     most: usize,
-) -> io::Result<Vec<Restorable>> {
+) -> io::Result<Vec<RestorePoint>> {
     let mut found = Vec::new();
     for checkpoint in checkpoints.map(files::list).transpose()?.into_iter().flatten() {
         if let Some(file) = checkpoint.files.iter().find(|file| file.name == METADATA) {
@@ -52,7 +52,7 @@ pub fn restorable(
     let with_name = |(completed_ms, path, is_savepoint): (i64, PathBuf, bool)| {
         let text = disk::read_to_string(&path.join(METADATA)).unwrap_or_default();
         let job = Manifest::decode(&text).map(|manifest| manifest.job).unwrap_or_default();
-        Restorable { path, is_savepoint, completed_ms, job }
+        RestorePoint { path, is_savepoint, completed_ms, job }
     };
     Ok(found.into_iter().map(with_name).collect())
 }

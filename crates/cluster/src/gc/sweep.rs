@@ -8,7 +8,7 @@ use std::path::Path;
 
 use streamkeeper_coordination::Cluster;
 
-use super::{Finding, GcOptions, Verdict, find, remove};
+use super::{GcFinding, GcOptions, GcVerdict, find, remove};
 use crate::error::Result;
 
 /// Looks through the directories of all jobs, and this one.
@@ -16,8 +16,8 @@ pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     let directories = vec![directory.to_path_buf()];
     let options = GcOptions { directories, spares_in_progress: true, ..GcOptions::default() };
     let found = find(cluster, &options)?;
-    let orphans: Vec<Finding> =
-        found.into_iter().filter(|finding| finding.verdict == Verdict::Orphan).collect();
+    let orphans: Vec<GcFinding> =
+        found.into_iter().filter(|finding| finding.verdict == GcVerdict::Orphan).collect();
     if orphans.is_empty() {
         return Ok(());
     }

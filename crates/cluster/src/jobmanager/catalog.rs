@@ -8,39 +8,39 @@ use std::time::Duration;
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::{Catalog, CatalogStore, Change};
-use streamkeeper_zookeeper::{Spawned, block_on, spawn};
+use streamkeeper_zookeeper::{SpawnedTask, block_on, spawn};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::journal::{Journal, Kind, Note};
+use crate::journal::{Journal, JournalEntry, Kind};
 use crate::planner::Planner;
 
 /// Delay before the catalog watch is re-established.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long to wait until the catalog is loaded, or a change becomes visible.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of changes that are recorded in the journal at once.
-const MAX_NOTES: usize = 100;
+const MAX_JOURNALED_CHANGES: usize = 100;
 
 /// Watches and caches the catalog until the last clone is dropped.
 #[derive(Clone)]
-pub(super) struct CatalogKeeper {
+pub(super) struct CatalogCache {
     store: CatalogStore,
     planner: Arc<dyn Planner>,
-    known: watch::Receiver<Option<Known>>,
-    _task: Arc<Spawned>,
+    known: watch::Receiver<Option<CatalogSnapshot>>,
+    _task: Arc<SpawnedTask>,
 }
 
 /// The catalog as stored in ZooKeeper, and the validated version that is in effect.
 #[derive(Clone)]
-struct Known {
+struct CatalogSnapshot {
     raw: Arc<Catalog>,
     good: Arc<Catalog>,
 }
 
-impl CatalogKeeper {
+impl CatalogCache {
     pub(super) fn start(cluster: &Cluster, planner: Arc<dyn Planner>, journal: Journal) -> Result<Self> {
         let (sender, known) = watch::channel(None);
         let task = spawn(keep(cluster.clone(), planner.clone(), journal, sender))?;
@@ -54,7 +54,7 @@ impl CatalogKeeper {
     pub(super) fn now(&self) -> Result<Arc<Catalog>> {
         let mut known = self.known.clone();
         let told = block_on(async {
-            let known = tokio::time::timeout(PATIENCE, known.wait_for(Option::is_some)).await;
+            let known = tokio::time::timeout(SYNC_TIMEOUT, known.wait_for(Option::is_some)).await;
             known.ok()?.ok()?.as_ref().map(|known| known.good.clone())
         });
         told.ok_or(Error::CatalogUnknown)
@@ -78,7 +78,7 @@ impl CatalogKeeper {
             let mut known = self.known.clone();
             // Whoever has changed it again meanwhile is welcome to.
             let seen = known.wait_for(|known| known.as_ref().is_some_and(|known| known.raw.shows(changes)));
-            let _ = tokio::time::timeout(PATIENCE, seen).await;
+            let _ = tokio::time::timeout(SYNC_TIMEOUT, seen).await;
             Ok(())
         })
     }
@@ -88,7 +88,7 @@ async fn keep(
     cluster: Cluster,
     planner: Arc<dyn Planner>,
     journal: Journal,
-    sender: watch::Sender<Option<Known>>,
+    sender: watch::Sender<Option<CatalogSnapshot>>,
 ) {
     let store = CatalogStore::new(cluster);
     loop {
@@ -108,7 +108,7 @@ async fn keep(
                             .into_iter()
                             .for_each(|note| journal.record(note));
                     }
-                    sender.send_replace(Some(Known { raw, good: Arc::new(good) }));
+                    sender.send_replace(Some(CatalogSnapshot { raw, good: Arc::new(good) }));
                     match followed.changed().await {
                         Ok(now) => raw = now,
                         Err(error) => break tracing::debug!("{error}; re-establishing the watch"),
@@ -117,17 +117,17 @@ async fn keep(
             }
             Err(error) => tracing::debug!("{error}"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// What has changed from what ZooKeeper held to what it holds, and what is newly found fault with: names alone, since statements may hold
 /// secrets.
-fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog) -> Vec<Note> {
+fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog) -> Vec<JournalEntry> {
     let mut notes = Vec::new();
     let mut changed = |what: String, how: String| {
-        if notes.len() < MAX_NOTES {
-            notes.push(Note::new(Kind::CatalogChanged).subject(what).reason(how));
+        if notes.len() < MAX_JOURNALED_CHANGES {
+            notes.push(JournalEntry::new(Kind::CatalogChanged).subject(what).reason(how));
         }
     };
     for (database, name, object) in now.objects() {
@@ -153,8 +153,10 @@ fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog)
         changed(format!("database {name}"), "dropped".into());
     }
     let known: Vec<_> = good_before.problems().collect();
-    for (object, problem) in good.problems().filter(|problem| !known.contains(problem)).take(MAX_NOTES) {
-        notes.push(Note::new(Kind::CatalogRefused).subject(object).reason(problem));
+    for (object, problem) in
+        good.problems().filter(|problem| !known.contains(problem)).take(MAX_JOURNALED_CHANGES)
+    {
+        notes.push(JournalEntry::new(Kind::CatalogRefused).subject(object).reason(problem));
     }
     notes
 }

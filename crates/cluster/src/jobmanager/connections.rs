@@ -16,10 +16,10 @@ use crate::rpc::message::{Command, FromLeader};
 /// The TaskManager connections of one leader epoch.
 pub(crate) struct Connections {
     epoch: u64,
-    open: Mutex<BTreeMap<WorkerId, Open>>,
+    open: Mutex<BTreeMap<WorkerId, OpenConnection>>,
 }
 
-struct Open {
+struct OpenConnection {
     /// The connection's number.
     number: u64,
     connection: Connection,
@@ -34,7 +34,9 @@ impl Connections {
 
     /// A connection, in place of an earlier one. Nothing is sent by it yet.
     pub(crate) fn insert(&self, worker: WorkerId, number: u64, connection: Connection) {
-        if let Some(old) = lock(&self.open).insert(worker, Open { number, connection, ready: false }) {
+        if let Some(old) =
+            lock(&self.open).insert(worker, OpenConnection { number, connection, ready: false })
+        {
             old.connection.close();
         }
     }

@@ -10,17 +10,17 @@ use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_zookeeper::block_on;
 
 use super::dispatcher;
-use super::dispatcher::operations::{Asked, Operation};
+use super::dispatcher::operations::{Operation, OperationKind};
 use super::job::messages::MasterId;
-use super::job::start::Started;
+use super::job::start::StartedJob;
 use super::masters::StartedMaster;
 use super::view::{ClusterView, JobView};
+use crate::cluster_key::{ClusterKey, is_proven};
 use crate::job_id::JobId;
-use crate::key::{ClusterKey, is_proven};
 use crate::lock::lock;
 use crate::rpc::connection;
-use crate::rpc::message::{FromTaskManager, Hello, Role, STRANGER, Welcome};
-use crate::rpc::server::{OnHello, answer};
+use crate::rpc::message::{FromTaskManager, Hello, PeerRole, UNAUTHENTICATED_REFUSAL, Welcome};
+use crate::rpc::server::{HelloHandler, answer};
 use crate::rpc::stream::Stream;
 
 /// An event for the main thread. A leading number is the epoch that the event belongs to.
@@ -34,7 +34,7 @@ pub(crate) enum Event {
     /// The jobs in ZooKeeper.
     Jobs(Arc<JobsView>),
     /// Somebody has connected.
-    Hello(u64, Role, Stream),
+    Hello(u64, PeerRole, Stream),
     /// From a TaskManager, by the connection with this number.
     Rpc(u64, WorkerId, u64, connection::Event<FromTaskManager>),
     /// This JobManager watches the leader of the epoch, by this connection.
@@ -46,11 +46,11 @@ pub(crate) enum Event {
     /// For the dispatcher of this epoch.
     Dispatcher(u64, dispatcher::Event),
     /// A job's master has started.
-    Started(u64, JobId, MasterId, StartedMaster, Box<Started>),
+    Started(u64, JobId, MasterId, StartedMaster, Box<StartedJob>),
     /// For the dispatcher, if there is one: somebody asks here. Without one, whoever asks learns it by the end of his channel.
     Request(dispatcher::Event),
     /// Somebody asks for something, under this id; the answer: whether it has begun.
-    Ask(String, Asked, Sender<bool>),
+    Ask(String, OperationKind, Sender<bool>),
     /// Somebody wants to see what has become of it.
     Operation(String, Sender<Option<Operation>>),
     /// Somebody wants to know whether this JobManager leads, and who does.
@@ -66,13 +66,17 @@ pub(crate) enum Event {
 }
 
 /// The epoch in which this JobManager leads, if any, shared with the handshake threads.
-pub(crate) type Leading = Arc<Mutex<Option<u64>>>;
+pub(crate) type LeaderEpoch = Arc<Mutex<Option<u64>>>;
 
 /// Greets TaskManagers and standbys. Whoever says that he is a TaskManager gets jobs, with their passwords: with a key, he has to show that he has it
 /// as well.
-pub(crate) fn on_hello(leading: Leading, events: Sender<Event>, key: Option<ClusterKey>) -> Arc<OnHello> {
-    let is_stranger = move |role: &Role| {
-        let (Role::TaskManager { id, proof, .. }, Some(key)) = (role, &key) else { return false };
+pub(crate) fn on_hello(
+    leading: LeaderEpoch,
+    events: Sender<Event>,
+    key: Option<ClusterKey>,
+) -> Arc<HelloHandler> {
+    let is_stranger = move |role: &PeerRole| {
+        let (PeerRole::TaskManager { id, proof, .. }, Some(key)) = (role, &key) else { return false };
         block_on(async {
             let is_right = |key| is_proven(&key, id.as_bytes(), proof.as_bytes());
             let is_known = key.get().await.is_some_and(is_right);
@@ -87,10 +91,10 @@ pub(crate) fn on_hello(leading: Leading, events: Sender<Event>, key: Option<Clus
         let epoch = *lock(&leading);
         let refusal = match (&hello.role, epoch) {
             (_, None) => "this JobManager is not the leader".to_owned(),
-            (Role::TaskManager { epoch: known, .. }, Some(mine)) if *known > mine => {
+            (PeerRole::TaskManager { epoch: known, .. }, Some(mine)) if *known > mine => {
                 format!("this JobManager's leader epoch {mine} is outdated")
             }
-            (role, Some(_)) if is_stranger(role) => STRANGER.to_owned(),
+            (role, Some(_)) if is_stranger(role) => UNAUTHENTICATED_REFUSAL.to_owned(),
             (_, Some(epoch)) => {
                 if answer(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
                     let _ = events.send(Event::Hello(epoch, hello.role, stream));

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::election::LeaderDocument;
-use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, Submitted};
+use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore, SubmitOutcome};
 use streamkeeper_coordination::{Cluster, Error as CoordinationError};
-use streamkeeper_dataflow::checkpoint::inherit::Fit;
-use streamkeeper_dataflow::checkpoint::location::{Found, find};
+use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
+use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::element::CheckpointId;
@@ -20,22 +20,22 @@ use streamkeeper_dataflow::job::{check_next_version, check_restorable_from, fit_
 use streamkeeper_dataflow::results;
 use streamkeeper_zookeeper::block_on;
 
-use super::catalog::CatalogKeeper;
+use super::catalog::CatalogCache;
 use super::dispatcher;
-use super::dispatcher::operations::{Asked, Operation};
-use super::documents::desired::{self, Wanted};
+use super::dispatcher::operations::{Operation, OperationKind};
+use super::documents::desired::{self, UpgradeRequest};
 use super::event::Event;
-use super::job::messages::Purpose;
+use super::job::messages::TriggerPurpose;
 use super::view::{ClusterView, JobView};
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::journal::Journal;
 use crate::lineage_owner::LineageOwner;
-use crate::planner::{CheckpointPlace, Planned, Planner};
+use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::sealed;
-use crate::tables::Marker;
-use crate::tables::directory::Directory;
+use crate::tables::TableMarker;
+use crate::tables::directory::TableDirectory;
 use crate::time::now_ms;
 
 /// Maximum size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
@@ -43,7 +43,7 @@ use crate::time::now_ms;
 const MAX_UPGRADE_BYTES: usize = 192 << 10;
 
 /// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
-const MAX_LOOKS: usize = 10;
+const MAX_READ_ATTEMPTS: usize = 10;
 
 /// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
 /// the change in ZooKeeper.
@@ -53,9 +53,9 @@ pub struct JobManagerHandle {
     cluster: Cluster,
     planner: Arc<dyn Planner>,
     events: Sender<Event>,
-    catalog: CatalogKeeper,
+    catalog: CatalogCache,
     journal: Journal,
-    directory: Arc<Directory>,
+    directory: Arc<TableDirectory>,
 }
 
 impl JobManagerHandle {
@@ -64,9 +64,9 @@ impl JobManagerHandle {
         cluster: Cluster,
         planner: Arc<dyn Planner>,
         events: Sender<Event>,
-        catalog: CatalogKeeper,
+        catalog: CatalogCache,
         journal: Journal,
-        directory: Arc<Directory>,
+        directory: Arc<TableDirectory>,
     ) -> Self {
         Self { id, cluster, planner, events, catalog, journal, directory }
     }
@@ -91,11 +91,11 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::InvalidJob`] when it cannot be planned; [`Error::Coordination`] when another job has the id, or when it has ended.
-    pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<Submitted> {
+    pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<SubmitOutcome> {
         let mut spec = self.planner.resolve(spec);
         let store = JobStore::new(self.cluster.clone());
         let fail = |reason: String| Error::InvalidJob { job: spec.name.clone(), reason };
-        let Planned { graph, settings, .. } = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
+        let JobPlan { graph, settings, .. } = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;
         if let Some(path) = &settings.recovery_path
             && let Err(reason) = check_restorable_from(&graph, path, settings.allow_non_restored_state)
                 .map_err(|error| error.to_string())
@@ -111,7 +111,7 @@ impl JobManagerHandle {
         let submitted = match block_on(store.submit(&job.to_string(), &spec)) {
             // It may have been sealed by another key since, or by none.
             Err(CoordinationError::JobExists { .. }) if self.is_there(&store, job, &spec) => {
-                Submitted::AlreadyThere
+                SubmitOutcome::AlreadyThere
             }
             submitted => submitted?,
         };
@@ -159,10 +159,12 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::InvalidJob`] when it cannot be planned or does not fit the job's state; [`Error::Coordination`] when there is no such job, or
     /// when it has ended.
-    pub fn upgrade(&self, job: JobId, mut wanted: Wanted) -> Result<bool> {
+    pub fn upgrade(&self, job: JobId, mut wanted: UpgradeRequest) -> Result<bool> {
         let known = block_on(JobStore::new(self.cluster.clone()).get(&job.to_string()))?;
-        let (old, new) =
-            (known.spec.as_ref().and_then(|spec| Marker::of(&spec.value)), Marker::of(&wanted.spec));
+        let (old, new) = (
+            known.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value)),
+            TableMarker::of(&wanted.spec),
+        );
         let reason = match (old, new) {
             (Some(old), Some(new)) if old.table == new.table => {
                 old.mark(&mut wanted.spec);
@@ -184,11 +186,11 @@ impl JobManagerHandle {
         }
     }
 
-    pub(super) fn want_version(&self, job: JobId, wanted: Wanted) -> Result<bool> {
+    pub(super) fn want_version(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
         let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
         let known = block_on(store.get(&id))?;
         let spec = self.planner.resolve(wanted.spec);
-        let wanted = Wanted { spec, ..wanted };
+        let wanted = UpgradeRequest { spec, ..wanted };
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let view = self.job(job)?;
         let in_force = view.as_ref().map_or(0, |view| view.parallelism);
@@ -243,7 +245,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// As [`JobManagerHandle::upgrade`], but for state that does not fit.
-    pub fn fit(&self, job: JobId, wanted: &Wanted) -> Result<Fit> {
+    pub fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
         let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let spec = self.planner.resolve(wanted.spec.clone());
@@ -274,7 +276,7 @@ impl JobManagerHandle {
                 Err(error) => error,
             };
             let before = std::mem::replace(&mut now, pointer()?);
-            if before == now || looks == MAX_LOOKS {
+            if before == now || looks == MAX_READ_ATTEMPTS {
                 return Ok(Err(error.to_string()));
             }
         }
@@ -292,7 +294,7 @@ impl JobManagerHandle {
         self.catalog.apply(changes)
     }
 
-    pub(super) fn directory(&self) -> &Directory {
+    pub(super) fn directory(&self) -> &TableDirectory {
         &self.directory
     }
 
@@ -333,7 +335,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub fn begin(&self, id: &str, asked: Asked) -> Result<bool> {
+    pub fn begin(&self, id: &str, asked: OperationKind) -> Result<bool> {
         self.ask(|reply| Event::Ask(id.to_owned(), asked, reply))
     }
 
@@ -342,7 +344,7 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn dispose(&self, id: &str, savepoint: &Path) -> Result<bool> {
-        if !self.begin(id, Asked::Disposal)? {
+        if !self.begin(id, OperationKind::Disposal)? {
             return Ok(false);
         }
         let outcome = savepoint::dispose(savepoint).map(|()| 0).map_err(|error| match error {
@@ -352,7 +354,7 @@ impl JobManagerHandle {
             other => other.to_string(),
         });
         let epoch = self.leader()?.map_or(0, |leader| leader.epoch);
-        let answer = dispatcher::Event::Answered(Purpose::Operation(id.to_owned()), outcome);
+        let answer = dispatcher::Event::Answered(TriggerPurpose::Operation(id.to_owned()), outcome);
         let _ = self.events.send(Event::Dispatcher(epoch, answer));
         Ok(true)
     }
@@ -407,7 +409,7 @@ impl JobManagerHandle {
 
 /// Whether what `path` names may be claimed: a checkpoint not while the job that it is of may need it.
 fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String> {
-    let Ok(Found::Checkpoint(at)) = find(path) else { return Ok(()) };
+    let Ok(RestoreSource::Checkpoint(at)) = find(path) else { return Ok(()) };
     let in_use = |by: &str| {
         Err(format!(
             "checkpoint {} cannot be claimed: {by} has not ended, and may need it; start without \
@@ -424,7 +426,7 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
             Ok(())
         };
     }
-    let place = CheckpointPlace { directory: at.directory, lineage: at.lineage };
+    let place = JobCheckpointLocation { directory: at.directory, lineage: at.lineage };
     let owner = LineageOwner::read(&place)
         .map_err(|error| format!("cannot read the owner of {}: {error}", path.display()))?;
     // Earlier releases wrote no owner file, and named each lineage after its job.

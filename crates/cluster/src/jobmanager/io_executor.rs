@@ -11,31 +11,31 @@ use crate::job_id::JobId;
 use crate::lock::lock;
 
 /// A closure that may block.
-pub(crate) type Work = Box<dyn FnOnce() + Send>;
+pub(crate) type BlockingWork = Box<dyn FnOnce() + Send>;
 
 /// Maximum number of jobs whose work runs concurrently. If that many hang, the others wait.
 const MAX_THREADS: usize = 32;
 
 /// Runs each job's work sequentially. Threads exit when they run out of work.
-pub(crate) struct IoExecutor(Inner);
+pub(crate) struct IoExecutor(IoBackend);
 
-enum Inner {
-    Threads(Arc<Mutex<Queues>>),
+enum IoBackend {
+    Threads(Arc<Mutex<WorkQueues>>),
     #[cfg(test)]
-    Simulated(std::sync::mpsc::Sender<Work>),
+    Simulated(std::sync::mpsc::Sender<BlockingWork>),
 }
 
 #[derive(Default)]
-struct Queues {
+struct WorkQueues {
     /// What is still to be done. A job that is here has a thread, or waits for one.
-    jobs: BTreeMap<JobId, VecDeque<Work>>,
+    jobs: BTreeMap<JobId, VecDeque<BlockingWork>>,
     waiting: VecDeque<JobId>,
     threads: usize,
 }
 
-impl Queues {
+impl WorkQueues {
     /// The next thing for a job; `None`: there is none, and its thread leaves it.
-    fn next(&mut self, job: JobId) -> Option<Work> {
+    fn next(&mut self, job: JobId) -> Option<BlockingWork> {
         let next = self.jobs.get_mut(&job).and_then(VecDeque::pop_front);
         if next.is_none() {
             self.jobs.remove(&job);
@@ -53,32 +53,32 @@ impl Queues {
 
 impl IoExecutor {
     pub(crate) fn start() -> Self {
-        Self(Inner::Threads(Arc::default()))
+        Self(IoBackend::Threads(Arc::default()))
     }
 
     /// One whose work somebody else does.
     #[cfg(test)]
-    pub(crate) fn simulated() -> (Self, std::sync::mpsc::Receiver<Work>) {
+    pub(crate) fn simulated() -> (Self, std::sync::mpsc::Receiver<BlockingWork>) {
         let (work, inbox) = std::sync::mpsc::channel();
-        (Self(Inner::Simulated(work)), inbox)
+        (Self(IoBackend::Simulated(work)), inbox)
     }
 
     /// Does something for a job, after all that was to be done for it before.
     pub(crate) fn run(&self, job: JobId, work: impl FnOnce() + Send + 'static) {
         #[cfg(test)]
-        if let Inner::Simulated(inbox) = &self.0 {
+        if let IoBackend::Simulated(inbox) = &self.0 {
             // The simulation is there as long as this.
             let _ = inbox.send(Box::new(work));
             return;
         }
         #[cfg_attr(not(test), expect(irrefutable_let_patterns, reason = "there is no simulation then"))]
-        let Inner::Threads(queues) = &self.0 else { return };
+        let IoBackend::Threads(queues) = &self.0 else { return };
         {
             let mut queues = lock(queues);
             match queues.jobs.entry(job) {
                 Entry::Occupied(mut queue) => return queue.get_mut().push_back(Box::new(work)),
                 Entry::Vacant(queue) => {
-                    queue.insert(VecDeque::from([Box::new(work) as Work]));
+                    queue.insert(VecDeque::from([Box::new(work) as BlockingWork]));
                 }
             }
             queues.waiting.push_back(job);
@@ -96,7 +96,7 @@ impl IoExecutor {
     }
 }
 
-fn serve(queues: &Mutex<Queues>) {
+fn serve(queues: &Mutex<WorkQueues>) {
     loop {
         let Some(job) = lock(queues).next_job() else { return };
         loop {

@@ -13,27 +13,27 @@ use super::dispatcher::{Dispatcher, Effect, Event};
 use super::io_executor::IoExecutor;
 use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Termination;
-use super::job::start::Started;
-use super::job_master::{Context, end, recover, start};
+use super::job::start::StartedJob;
+use super::job_master::{LeaderContext, end, recover, start};
 use super::masters::{Masters, StartedMaster};
-use super::slot_manager::RETURN_MS;
+use super::slot_manager::RECONNECT_TIMEOUT_MS;
 use crate::job_id::JobId;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::FromTaskManager;
 use crate::rpc::server::refuses;
-use crate::time::{Now, monotonic_ms};
+use crate::time::{ClockReading, monotonic_ms};
 
 /// The leader of one epoch.
 pub(crate) struct Leader {
-    context: Context,
+    context: LeaderContext,
     dispatcher: Dispatcher,
     masters: Masters,
     io: IoExecutor,
 }
 
 impl Leader {
-    pub(crate) fn new(context: Context, members: Arc<TaskManagers>, stabilization: Duration) -> Self {
+    pub(crate) fn new(context: LeaderContext, members: Arc<TaskManagers>, stabilization: Duration) -> Self {
         let stabilization_ms = u64::try_from(stabilization.as_millis()).unwrap_or(u64::MAX / 2);
         Self {
             dispatcher: Dispatcher::new(context.slots.clone(), members, stabilization_ms),
@@ -65,7 +65,7 @@ impl Leader {
 
     /// Has the dispatcher take a step, and does what comes of it.
     pub(crate) fn step(&mut self, event: Event) {
-        for effect in self.dispatcher.step(event, Now::read()) {
+        for effect in self.dispatcher.step(event, ClockReading::read()) {
             self.carry_out(effect);
         }
     }
@@ -88,7 +88,8 @@ impl Leader {
         match event {
             connection::Event::Message(message) => Event::Message(worker, message),
             connection::Event::Closed(reason) => {
-                self.context.record(Note::new(Kind::TaskmanagerDisconnected).subject(&worker).reason(reason));
+                self.context
+                    .record(JournalEntry::new(Kind::TaskmanagerDisconnected).subject(&worker).reason(reason));
                 self.context.connections.remove(&worker);
                 Event::Disconnected(worker)
             }
@@ -101,7 +102,7 @@ impl Leader {
         job: JobId,
         id: MasterId,
         master: StartedMaster,
-        started: Box<Started>,
+        started: Box<StartedJob>,
     ) -> Event {
         self.masters.started(job, id, master);
         Event::Started(job, id, Ok(started))
@@ -161,7 +162,7 @@ impl Leader {
     }
 
     /// Does something that may block, after all that was to be done for the job before.
-    fn run(&self, job: JobId, work: impl FnOnce(&Context) + Send + 'static) {
+    fn run(&self, job: JobId, work: impl FnOnce(&LeaderContext) + Send + 'static) {
         let context = self.context.clone();
         self.io.run(job, move || work(&context));
     }
@@ -177,7 +178,7 @@ impl Leader {
             let mut pause_ms = 0;
             while !refuses(&address) {
                 pause_ms = 2 * pause_ms + 10;
-                if pause_ms > RETURN_MS {
+                if pause_ms > RECONNECT_TIMEOUT_MS {
                     return;
                 }
                 std::thread::sleep(Duration::from_millis(pause_ms));
@@ -190,7 +191,7 @@ impl Leader {
     }
 }
 
-fn tell(context: &Context, master: &JobHandle, command: MasterCommand) {
+fn tell(context: &LeaderContext, master: &JobHandle, command: MasterCommand) {
     match command {
         MasterCommand::Cancel => master.cancel(),
         MasterCommand::Report(worker, report) => master.report(&worker, report),

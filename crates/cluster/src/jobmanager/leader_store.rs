@@ -11,7 +11,7 @@ use streamkeeper_coordination::{Error, Result as Coordinated};
 use streamkeeper_zookeeper::{Error as ZkError, block_on};
 
 /// The name of the operation, for diagnostics when it is blocked.
-const WHAT: &str = "write the leader's updates";
+const OPERATION: &str = "write the leader's updates";
 
 /// Why a read or write failed.
 #[derive(Debug)]
@@ -95,21 +95,21 @@ where
         }
         match block_on(act()) {
             Ok(done) => {
-                leadership.cluster().has_succeeded(WHAT);
+                leadership.cluster().has_succeeded(OPERATION);
                 return Ok(done);
             }
             Err(Error::Deposed { .. } | Error::ZooKeeper(ZkError::Closed)) => {
                 return Err(StoreError::Deposed);
             }
-            Err(error) if may_pass(&error) => {
-                std::thread::sleep(leadership.cluster().has_failed(WHAT, &error));
+            Err(error) if is_transient(&error) => {
+                std::thread::sleep(leadership.cluster().has_failed(OPERATION, &error));
             }
             Err(error) => return Err(StoreError::Refused(error)),
         }
     }
 }
 
-fn may_pass(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     match error {
         Error::Unresolved { .. } | Error::Contended { .. } | Error::Changed { .. } => true,
         Error::ZooKeeper(error) => error.is_transient(),

@@ -11,20 +11,20 @@ use streamkeeper_coordination::membership::TaskManagers;
 
 use super::connections::Connections;
 use super::dispatcher;
-use super::event::{Event, Leading};
-use super::follow::Following;
-use super::job_master::Context;
+use super::event::{Event, LeaderEpoch};
+use super::job_master::LeaderContext;
 use super::leader::Leader;
 use super::leader_store::LeaderStore;
 use super::overview::Overview;
 use super::services::Services;
 use super::standby::Standby;
-use crate::journal::{Journal, Kind, Note};
+use super::watches::JobManagerWatches;
+use crate::journal::{Journal, JournalEntry, Kind};
 use crate::lock::lock;
 use crate::planner::Planner;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::{Command, FromLeader, FromTaskManager, Role};
+use crate::rpc::message::{Command, FromLeader, FromTaskManager, PeerRole};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::time::monotonic_ms;
 
@@ -32,7 +32,7 @@ use crate::time::monotonic_ms;
 const MAX_STANDBYS: usize = 64;
 
 /// The settings and services of the main thread.
-pub(super) struct Setup {
+pub(super) struct MainThreadOptions {
     pub(super) id: String,
     /// Where this JobManager listens, as others reach it.
     pub(super) rpc_address: String,
@@ -46,11 +46,11 @@ pub(super) struct Setup {
 }
 
 pub(super) struct MainThread {
-    setup: Setup,
+    setup: MainThreadOptions,
     planner: Arc<dyn Planner>,
     events: Sender<Event>,
-    leading: Leading,
-    following: Following,
+    leading: LeaderEpoch,
+    following: JobManagerWatches,
     standby: Standby,
     /// The election is won, and ZooKeeper was not looked at yet.
     granted: Option<Arc<dyn LeaderStore>>,
@@ -69,11 +69,11 @@ pub(super) struct MainThread {
 
 impl MainThread {
     pub(super) fn new(
-        setup: Setup,
+        setup: MainThreadOptions,
         planner: Arc<dyn Planner>,
         events: Sender<Event>,
-        leading: Leading,
-        following: Following,
+        leading: LeaderEpoch,
+        following: JobManagerWatches,
     ) -> Self {
         let standby = Standby::new(
             setup.id.clone(),
@@ -113,10 +113,10 @@ impl MainThread {
             }
         }
         self.step_down("the process is shutting down");
-        self.record(Note::new(Kind::JobmanagerStopped).subject(&self.setup.id));
+        self.record(JournalEntry::new(Kind::JobmanagerStopped).subject(&self.setup.id));
     }
 
-    fn record(&self, new: Note) {
+    fn record(&self, new: JournalEntry) {
         self.setup.journal.record(new);
     }
 
@@ -150,7 +150,7 @@ impl MainThread {
             Event::LeaderDead(epoch) => {
                 if let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) {
                     let reason = format!("its port {} refuses connections; deposing it", leader.rpc_address);
-                    self.record(Note::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
+                    self.record(JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
                     self.following.depose(leader.leader.clone());
                 }
             }
@@ -202,18 +202,22 @@ impl MainThread {
             ElectionEvent::Granted(leadership) => {
                 self.setup.journal.set_epoch(leadership.epoch());
                 let epoch = format!("epoch {}", leadership.epoch());
-                self.record(Note::new(Kind::LeadershipGranted).subject(epoch).reason(self.led_before()));
+                self.record(
+                    JournalEntry::new(Kind::LeadershipGranted).subject(epoch).reason(self.led_before()),
+                );
                 self.grant(Arc::new(leadership));
             }
             ElectionEvent::Suspended => {
                 let reason =
                     "ZooKeeper is unreachable: writes to it are suspended, everything else continues";
-                self.record(Note::new(Kind::ZookeeperSuspended).reason(reason));
+                self.record(JournalEntry::new(Kind::ZookeeperSuspended).reason(reason));
                 self.suspended = true;
                 return dispatcher::Event::Suspended;
             }
             ElectionEvent::Resumed => {
-                self.record(Note::new(Kind::ZookeeperResumed).reason("this JobManager is still the leader"));
+                self.record(
+                    JournalEntry::new(Kind::ZookeeperResumed).reason("this JobManager is still the leader"),
+                );
                 self.suspended = false;
                 return dispatcher::Event::Resumed;
             }
@@ -252,7 +256,7 @@ impl MainThread {
         let Some(store) = self.granted.take() else { return };
         self.standby.rest();
         let epoch = store.epoch();
-        let context = Context {
+        let context = LeaderContext {
             connections: Arc::new(Connections::new(epoch)),
             slots: Arc::default(),
             services: self.setup.services.clone(),
@@ -278,7 +282,7 @@ impl MainThread {
         if let Some(leader) = self.leader.take() {
             let reason = format!("{why}; tasks keep running");
             let epoch = format!("epoch {}", leader.epoch());
-            self.record(Note::new(Kind::LeadershipLost).subject(epoch).reason(reason));
+            self.record(JournalEntry::new(Kind::LeadershipLost).subject(epoch).reason(reason));
             self.setup.journal.set_epoch(0);
             leader.abandon();
         }
@@ -291,7 +295,7 @@ impl MainThread {
         let is_first = self.leader_document.is_none();
         if is_first && leader.leader != self.setup.id && leader.rpc_address == self.setup.rpc_address {
             let reason = "this process now listens on its port; deposing it";
-            self.record(Note::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
+            self.record(JournalEntry::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
             self.following.depose(leader.leader.clone());
         }
         self.leader_document = Some(leader);
@@ -307,12 +311,12 @@ impl MainThread {
         }
     }
 
-    fn on_connected(&mut self, epoch: u64, role: Role, stream: Stream) {
+    fn on_connected(&mut self, epoch: u64, role: PeerRole, stream: Stream) {
         let Some(leader) = self.leader.as_ref().filter(|leader| leader.epoch() == epoch) else { return };
         let heartbeat = FromLeader { epoch, command: Command::Heartbeat };
         let times = self.setup.heartbeat;
         match role {
-            Role::TaskManager { id, .. } => {
+            PeerRole::TaskManager { id, .. } => {
                 self.connections += 1;
                 let (events, worker, number) = (self.events.clone(), id.clone(), self.connections);
                 let on_event =
@@ -322,7 +326,7 @@ impl MainThread {
                     Err(error) => tracing::warn!("cannot set up the connection of TaskManager {id}: {error}"),
                 }
             }
-            Role::Standby { id } => {
+            PeerRole::Standby { id } => {
                 if self.standbys.len() >= MAX_STANDBYS {
                     self.standbys.remove(0);
                 }

@@ -25,13 +25,11 @@
 //! - `documents`: a job's ZooKeeper documents
 
 mod catalog;
-mod chore;
 mod connections;
 mod dispatcher;
 pub(crate) mod documents;
 mod event;
 mod fence;
-mod follow;
 mod handle;
 mod io_executor;
 mod job;
@@ -41,6 +39,7 @@ mod leader_store;
 mod main_thread;
 mod masters;
 mod overview;
+mod periodic_task;
 mod rerun;
 mod services;
 #[cfg(test)]
@@ -49,6 +48,7 @@ mod slot_manager;
 mod standby;
 mod tables;
 pub mod view;
+mod watches;
 
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -61,30 +61,30 @@ use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
-use self::catalog::CatalogKeeper;
-use self::chore::Chore;
-pub use self::dispatcher::operations::{Asked, Operation};
-pub use self::documents::desired::{UpgradeState, Upgraded, Wanted};
+use self::catalog::CatalogCache;
+pub use self::dispatcher::operations::{Operation, OperationKind};
+pub use self::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus};
 use self::event::Event;
 pub use self::handle::JobManagerHandle;
 use self::main_thread::MainThread;
+use self::periodic_task::PeriodicTask;
 pub use self::tables::TableStatus;
-use crate::aside::Aside;
+use crate::cluster_key::ClusterKey;
 use crate::error::{Error, Result};
 use crate::gc;
-use crate::journal::{Journal, JournalOptions, Kind, Note};
-use crate::key::ClusterKey;
+use crate::isolated_planning::IsolatedPlanner;
+use crate::journal::{Journal, JournalEntry, JournalOptions, Kind};
 use crate::network::TlsSettings;
-use crate::network::tls::Sides;
+use crate::network::tls::InternalTls;
 use crate::planner::Planner;
 use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::server::Server;
 use crate::rpc::stream::RpcTls;
-use crate::tables::directory::{Credentials, Directory};
+use crate::tables::directory::{Credentials, TableDirectory};
 
 /// How often the leader looks for refresh jobs that no materialized table references.
-const UNNAMED_INTERVAL: Duration = Duration::from_secs(60);
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The options of a JobManager.
 #[derive(Clone)]
@@ -151,7 +151,7 @@ pub struct JobManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
-    chores: Vec<Chore>,
+    chores: Vec<PeriodicTask>,
     zookeeper: ZooKeeper,
 }
 
@@ -161,7 +161,7 @@ impl JobManager {
     /// # Errors
     /// When its port cannot be opened, for options that cannot be, and when there is no thread.
     pub fn start(options: JobManagerOptions, planner: Arc<dyn Planner>) -> Result<Self> {
-        let planner = Aside::planner(planner);
+        let planner = IsolatedPlanner::planner(planner);
         let id = format!("{}-{}", options.name, incarnation());
         let journal = Journal::start(&id, options.journal.as_ref())?;
         let (events, inbox) = mpsc::channel();
@@ -181,19 +181,19 @@ impl JobManager {
             rpc_address: rpc_address.clone(),
             rest_address: options.rest_address.clone(),
         };
-        let following = follow::follow(&cluster, candidate, events.clone())?;
-        let catalog = CatalogKeeper::start(&cluster, planner.clone(), journal.clone())?;
+        let following = watches::follow(&cluster, candidate, events.clone())?;
+        let catalog = CatalogCache::start(&cluster, planner.clone(), journal.clone())?;
         let started = format!(
             "streamkeeper {}, RPC on {rpc_address}, REST API on {}",
             env!("CARGO_PKG_VERSION"),
             options.rest_address
         );
-        journal.record(Note::new(Kind::JobmanagerStarted).subject(&id).reason(started));
+        journal.record(JournalEntry::new(Kind::JobmanagerStarted).subject(&id).reason(started));
         let credentials = Credentials {
-            tls: options.tls.as_ref().map(Sides::new).transpose()?,
+            tls: options.tls.as_ref().map(InternalTls::new).transpose()?,
             key: Arc::new(ClusterKey::new(cluster.clone())),
         };
-        let directory = Directory::open(cluster.clone(), credentials);
+        let directory = TableDirectory::open(cluster.clone(), credentials);
         let handle = JobManagerHandle::new(
             id.clone(),
             cluster,
@@ -207,20 +207,20 @@ impl JobManager {
         let (checkpoints, tables) = (options.checkpoint_directory.clone(), JobManagerHandle::cancel_unnamed);
         if !options.gc_interval.is_zero() {
             let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoints);
-            chores.push(Chore::start(
+            chores.push(PeriodicTask::start(
                 &handle,
                 "cannot delete orphaned checkpoints",
                 options.gc_interval,
                 sweep,
             )?);
         }
-        chores.push(Chore::start(
+        chores.push(PeriodicTask::start(
             &handle,
             "cannot cancel refresh jobs that no materialized table references",
-            UNNAMED_INTERVAL,
+            ORPHAN_CHECK_INTERVAL,
             tables,
         )?);
-        let setup = main_thread::Setup {
+        let setup = main_thread::MainThreadOptions {
             id,
             rpc_address,
             cluster: options.layout.base().to_owned(),
@@ -228,7 +228,7 @@ impl JobManager {
             tls,
             checkpoint_directory: options.checkpoint_directory,
             stabilization: options.stabilization,
-            services: Arc::new(services::Threads),
+            services: Arc::new(services::SystemServices),
             journal,
         };
         let main = MainThread::new(setup, planner, events.clone(), leading, following);
@@ -278,3 +278,13 @@ impl Drop for JobManager {
         self.end();
     }
 }
+
+#[deprecated(note = "renamed to `OperationKind`")]
+#[doc(hidden)]
+pub use self::OperationKind as Asked;
+#[deprecated(note = "renamed to `UpgradeRequest`")]
+#[doc(hidden)]
+pub use self::UpgradeRequest as Wanted;
+#[deprecated(note = "renamed to `UpgradeStatus`")]
+#[doc(hidden)]
+pub use self::UpgradeStatus as Upgraded;

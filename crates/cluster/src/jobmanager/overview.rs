@@ -9,7 +9,8 @@ use super::job::ManagedJob;
 use super::job::phase::Phase;
 use super::view::metrics::{named, of_chain, rates};
 use super::view::{
-    CallView, Checkpointing, ClusterView, JobView, SubtaskView, TaskManagerView, VertexView, of_documents,
+    CallView, CheckpointSettingsView, ClusterView, JobView, SubtaskView, TaskManagerView, VertexView,
+    of_documents,
 };
 use crate::job_id::JobId;
 use crate::time::{monotonic_ms, now_ms};
@@ -91,7 +92,7 @@ impl Overview<'_> {
             wanted => wanted,
         };
         view.settings.clone_from(&graph.settings);
-        view.checkpointing = graph.settings.as_ref().map(Checkpointing::from).or(view.checkpointing);
+        view.checkpointing = graph.settings.as_ref().map(CheckpointSettingsView::from).or(view.checkpointing);
         view.history = graph.checkpoints.clone();
         view.failures = graph.failures.clone();
         view.notices = graph.notices.clone();

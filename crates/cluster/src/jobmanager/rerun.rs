@@ -1,13 +1,13 @@
 //! Reruns an ended job from its last checkpoint, as a new job with the same spec.
 
-use streamkeeper_coordination::jobs::{JobKind, JobState, JobStore, Submitted};
+use streamkeeper_coordination::jobs::{JobKind, JobState, JobStore, SubmitOutcome};
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::kept_spec::{kept, next};
+use super::documents::retained_spec::{kept, next};
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
-use crate::tables::Marker;
+use crate::tables::TableMarker;
 
 impl JobManagerHandle {
     /// Runs a job that has failed, or was cancelled, again, under this id: from its latest checkpoint, if it has left one. Doing it again with
@@ -15,7 +15,7 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// [`Error::StillRuns`]; [`Error::InvalidJob`] when it cannot be run again; those of [`JobManagerHandle::submit`].
-    pub fn rerun(&self, job: JobId, id: JobId) -> Result<(Submitted, Option<String>)> {
+    pub fn rerun(&self, job: JobId, id: JobId) -> Result<(SubmitOutcome, Option<String>)> {
         let known = block_on(JobStore::new(self.cluster().clone()).get(&job.to_string()))?;
         let Some(result) = known.result.map(|result| result.value) else { return Err(Error::StillRuns(job)) };
         let Some(spec) = kept(&result) else {
@@ -29,7 +29,7 @@ impl JobManagerHandle {
             };
             return Err(Error::InvalidJob { job: result.name, reason: reason.into() });
         };
-        if let Some(Marker { table, .. }) = Marker::of(&spec) {
+        if let Some(TableMarker { table, .. }) = TableMarker::of(&spec) {
             let reason = format!("resume it with ALTER MATERIALIZED TABLE {table} RESUME");
             return Err(Error::InvalidJob { job: result.name, reason });
         }

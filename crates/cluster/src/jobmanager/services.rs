@@ -4,14 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::Error;
-use streamkeeper_dataflow::checkpoint::location::Location;
+use streamkeeper_dataflow::checkpoint::location::CheckpointLocation;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup, start_master};
 
 use super::io_executor::IoExecutor;
 use crate::lineage_owner::LineageOwner;
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 
 /// The threads and checkpoint storage that a leader uses.
 pub(crate) trait Services: Send + Sync {
@@ -19,18 +19,18 @@ pub(crate) trait Services: Send + Sync {
     fn io_executor(&self) -> IoExecutor;
 
     /// The checkpoints of a job.
-    fn storage(&self, place: &CheckpointPlace) -> std::result::Result<Arc<CheckpointStorage>, Error>;
+    fn storage(&self, place: &JobCheckpointLocation) -> std::result::Result<Arc<CheckpointStorage>, Error>;
 
     /// Whether there is a complete checkpoint.
-    fn has(&self, place: &CheckpointPlace, checkpoint: CheckpointId) -> bool;
+    fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool;
 
     /// As [`LineageOwner::claim_new`].
-    fn claim_new(&self, place: &CheckpointPlace, owner: &LineageOwner) -> io::Result<bool>;
+    fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool>;
 
     /// As [`LineageOwner::claim_existing`].
     fn claim_existing(
         &self,
-        place: &CheckpointPlace,
+        place: &JobCheckpointLocation,
         owner: &LineageOwner,
     ) -> io::Result<Option<LineageOwner>>;
 
@@ -39,29 +39,29 @@ pub(crate) trait Services: Send + Sync {
 }
 
 /// The production implementation: real threads and directories.
-pub(crate) struct Threads;
+pub(crate) struct SystemServices;
 
-impl Services for Threads {
+impl Services for SystemServices {
     fn io_executor(&self) -> IoExecutor {
         IoExecutor::start()
     }
 
-    fn storage(&self, place: &CheckpointPlace) -> std::result::Result<Arc<CheckpointStorage>, Error> {
+    fn storage(&self, place: &JobCheckpointLocation) -> std::result::Result<Arc<CheckpointStorage>, Error> {
         CheckpointStorage::directory(&place.directory, &place.lineage).map(Arc::new)
     }
 
-    fn has(&self, place: &CheckpointPlace, checkpoint: CheckpointId) -> bool {
+    fn has(&self, place: &JobCheckpointLocation, checkpoint: CheckpointId) -> bool {
         let directory = place.directory.clone();
-        Location { directory, lineage: place.lineage.clone(), checkpoint }.is_complete()
+        CheckpointLocation { directory, lineage: place.lineage.clone(), checkpoint }.is_complete()
     }
 
-    fn claim_new(&self, place: &CheckpointPlace, owner: &LineageOwner) -> io::Result<bool> {
+    fn claim_new(&self, place: &JobCheckpointLocation, owner: &LineageOwner) -> io::Result<bool> {
         owner.claim_new(place)
     }
 
     fn claim_existing(
         &self,
-        place: &CheckpointPlace,
+        place: &JobCheckpointLocation,
         owner: &LineageOwner,
     ) -> io::Result<Option<LineageOwner>> {
         owner.claim_existing(place)

@@ -1,7 +1,7 @@
 //! The slot manager: a pure state machine that tracks available TaskManagers and reserved slots.
 //!
 //! Invariants: a TaskManager is declared lost once, when its connection has broken and it has not reconnected
-//! within [`RETURN_MS`], or sooner if its process is known to be dead. Its slots stay reserved until then,
+//! within [`RECONNECT_TIMEOUT_MS`], or sooner if its process is known to be dead. Its slots stay reserved until then,
 //! and slots are never overcommitted. A leader that cannot reach ZooKeeper times out no TaskManager: it may
 //! itself be partitioned, and could not place tasks anyway.
 
@@ -10,18 +10,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 
 use crate::job_id::JobId;
-use crate::placement::{Candidate, place, rebalance};
+use crate::placement::{PlacementCandidate, place, rebalance};
 
 /// How long a disconnected TaskManager may take to reconnect.
-pub(crate) const RETURN_MS: u64 = 3000;
+pub(crate) const RECONNECT_TIMEOUT_MS: u64 = 3000;
 
 /// How long it may take once the leader reaches ZooKeeper again. A connection attempt that began during the
 /// partition fails after three seconds, and is then retried.
-pub(crate) const RETURN_AFTER_OUTAGE_MS: u64 = 4000;
+pub(crate) const RECONNECT_TIMEOUT_AFTER_OUTAGE_MS: u64 = 4000;
 
 /// A registered TaskManager.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct RegisteredTaskManager {
     /// Its id and the end of its exchange.
     pub(crate) worker: Worker,
     /// How many slots it has.
@@ -33,7 +33,7 @@ pub(crate) struct Member {
 /// Tracks available TaskManagers and reserved slots.
 #[derive(Debug, Default)]
 pub(crate) struct SlotManager {
-    members: BTreeMap<WorkerId, Member>,
+    members: BTreeMap<WorkerId, RegisteredTaskManager>,
     /// By job, who has its slots.
     reserved: BTreeMap<JobId, Vec<WorkerId>>,
     /// The leader cannot reach ZooKeeper.
@@ -44,13 +44,13 @@ impl SlotManager {
     /// A TaskManager has registered; whether it had been there before.
     pub(crate) fn registered(&mut self, worker: Worker, slots: usize) -> bool {
         let id = worker.id.clone();
-        self.members.insert(id, Member { worker, slots, lost_at: None }).is_some()
+        self.members.insert(id, RegisteredTaskManager { worker, slots, lost_at: None }).is_some()
     }
 
     /// Its connection has broken.
     pub(crate) fn disconnected(&mut self, worker: &WorkerId, now: u64) {
         if let Some(member) = self.members.get_mut(worker) {
-            member.lost_at.get_or_insert(now + RETURN_MS);
+            member.lost_at.get_or_insert(now + RECONNECT_TIMEOUT_MS);
         }
     }
 
@@ -62,7 +62,8 @@ impl SlotManager {
 
     /// Who has not come back in time.
     pub(crate) fn lost(&mut self, now: u64) -> Vec<WorkerId> {
-        let late = |member: &Member| !self.suspended && member.lost_at.is_some_and(|at| now >= at);
+        let late =
+            |member: &RegisteredTaskManager| !self.suspended && member.lost_at.is_some_and(|at| now >= at);
         let lost: Vec<_> = self.members.values().filter(|m| late(m)).map(|m| m.worker.id.clone()).collect();
         for worker in &lost {
             self.members.remove(worker);
@@ -84,7 +85,7 @@ impl SlotManager {
     pub(crate) fn resume(&mut self, now: u64) {
         self.suspended = false;
         for member in self.members.values_mut() {
-            member.lost_at = member.lost_at.map(|_| now + RETURN_AFTER_OUTAGE_MS);
+            member.lost_at = member.lost_at.map(|_| now + RECONNECT_TIMEOUT_AFTER_OUTAGE_MS);
         }
     }
 
@@ -99,7 +100,7 @@ impl SlotManager {
     }
 
     /// One who has registered and is not lost.
-    pub(crate) fn member(&self, worker: &WorkerId) -> Option<&Member> {
+    pub(crate) fn member(&self, worker: &WorkerId) -> Option<&RegisteredTaskManager> {
         self.members.get(worker)
     }
 
@@ -143,14 +144,14 @@ impl SlotManager {
     }
 
     /// Those that slots of a job can be placed on.
-    fn candidates(&self, job: JobId) -> Vec<Candidate> {
+    fn candidates(&self, job: JobId) -> Vec<PlacementCandidate> {
         let mut used: BTreeMap<&WorkerId, usize> = BTreeMap::new();
         for worker in self.reserved.iter().filter(|(j, _)| **j != job).flat_map(|(_, workers)| workers) {
             *used.entry(worker).or_default() += 1;
         }
         let reachable = self.members.values().filter(|member| member.lost_at.is_none());
         reachable
-            .map(|member| Candidate {
+            .map(|member| PlacementCandidate {
                 worker: member.worker.id.clone(),
                 slots: member.slots,
                 used: used.get(&member.worker.id).copied().unwrap_or(0).min(member.slots),

@@ -12,12 +12,12 @@ use std::time::Duration;
 use super::event::Event;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::{FromLeader, FromTaskManager, Hello, MIN_PROTOCOL, Role};
+use crate::rpc::message::{FromLeader, FromTaskManager, Hello, MIN_PROTOCOL, PeerRole};
 use crate::rpc::server::connect;
 use crate::rpc::stream::{RpcTls, Stream};
 
 /// Delay before reconnecting to the leader.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Monitors one leader at a time.
 pub(super) struct Standby {
@@ -88,7 +88,7 @@ impl Standby {
 
     /// Tries, on a thread of its own, until the leader is reached, or dead, or not to be watched any more.
     fn reach(&self, epoch: u64, address: String) {
-        let role = Role::Standby { id: self.id.clone() };
+        let role = PeerRole::Standby { id: self.id.clone() };
         // A standby exchanges only heartbeats, which every version has.
         let hello = Hello { protocol: MIN_PROTOCOL, cluster: self.cluster.clone(), role };
         let (events, watched, tls) = (self.events.clone(), self.watched.clone(), self.tls.clone());
@@ -105,7 +105,7 @@ impl Standby {
                     }
                     Err(error) => tracing::debug!("cannot connect to the leader at {address}: {error}"),
                 }
-                std::thread::sleep(RETRY);
+                std::thread::sleep(RETRY_DELAY);
             }
         };
         if let Err(error) = std::thread::Builder::new().name("standby".into()).spawn(reach) {

@@ -14,28 +14,28 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::catalog::{CatalogStore, Change};
 use streamkeeper_coordination::jobs::{Job, JobSpec, JobState, JobStore};
-use streamkeeper_dataflow::queryable::{self, Directory, Head, Question, TableName, Trouble};
+use streamkeeper_dataflow::queryable::{self, Directory, ShardError, ShardHeader, ShardQuery, TableName};
 use streamkeeper_zookeeper::block_on;
 
-use super::documents::desired::{self, UpgradeState, Wanted};
-use super::documents::kept_spec::{self, PATH};
+use super::documents::desired::{self, UpgradeRequest, UpgradeState};
+use super::documents::retained_spec::{self, PATH};
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::sealed;
-use crate::tables::{Marker, Order, Wish, job_of, name_job, take_order};
+use crate::tables::{RefreshAction, RefreshRequest, TableMarker, job_of, name_job, take_order};
 use crate::time::now_ms;
 
 /// How long to wait for a job to apply a request, and the polling interval.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_millis(10));
+const TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) = (Duration::from_secs(20), Duration::from_millis(10));
 
 /// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference
 /// it.
-const UNNAMED_MS: i64 = 120_000;
+const ORPHAN_GRACE_MS: i64 = 120_000;
 
 /// Total timeout for collecting the status of all tables.
-const STATUS_PATIENCE: Duration = Duration::from_secs(4);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The status of a materialized table.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -106,8 +106,8 @@ impl JobManagerHandle {
         let old = known.and_then(|known| job_of(&known.value));
         jobs.extend(old.map(|job| (table.clone(), job)));
         let job = match self.carry_out(&table, old, order)? {
-            Next::Stays(job) => job,
-            Next::Begins(spec) => {
+            NextRefreshJob::Stays(job) => job,
+            NextRefreshJob::Begins(spec) => {
                 let job = JobId::random();
                 jobs.push((table, job));
                 self.submit(job, *spec)?;
@@ -118,19 +118,26 @@ impl JobManagerHandle {
         Ok(())
     }
 
-    fn carry_out(&self, table: &TableName, old: Option<JobId>, order: Order) -> Result<Next> {
-        let known = match old.filter(|_| order.wish != Wish::Create) {
+    fn carry_out(
+        &self,
+        table: &TableName,
+        old: Option<JobId>,
+        order: RefreshRequest,
+    ) -> Result<NextRefreshJob> {
+        let known = match old.filter(|_| order.wish != RefreshAction::Create) {
             Some(old) => self.documents(old)?,
             None => None,
         };
         let spec = next_spec(table, known.as_ref(), &order)
             .ok_or_else(|| refused(table, "its refresh job is no longer known: REFRESH the table"));
         match (order.wish, old, known) {
-            (Wish::Create | Wish::Refresh, ..) => Ok(Next::Begins(Box::new(spec?))),
-            (Wish::Keep, Some(old), _) => Ok(Next::Stays(old)),
+            (RefreshAction::Create | RefreshAction::Refresh, ..) => {
+                Ok(NextRefreshJob::Begins(Box::new(spec?)))
+            }
+            (RefreshAction::Keep, Some(old), _) => Ok(NextRefreshJob::Stays(old)),
             (_, Some(old), Some(known)) if is_running(&known) => {
                 self.switch(table, old, spec?, &order.settings)?;
-                Ok(Next::Stays(old))
+                Ok(NextRefreshJob::Stays(old))
             }
             (_, Some(old), Some(known)) => self.go_on(table, old, &known, spec?, &order),
             _ => Err(refused(table, "it has no refresh job: REFRESH recomputes it")),
@@ -149,7 +156,7 @@ impl JobManagerHandle {
         let id = JobId::random().to_string();
         if !self.want_version(
             job,
-            Wanted { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() },
+            UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() },
         )? {
             return Ok(());
         }
@@ -173,10 +180,10 @@ impl JobManagerHandle {
         job: JobId,
         known: &Job,
         spec: JobSpec,
-        order: &Order,
-    ) -> Result<Next> {
+        order: &RefreshRequest,
+    ) -> Result<NextRefreshJob> {
         if order.settings.contains_key(PATH) {
-            return Ok(Next::Begins(Box::new(spec)));
+            return Ok(NextRefreshJob::Begins(Box::new(spec)));
         }
         if known.result.is_none() {
             self.cancel(job)?;
@@ -196,8 +203,8 @@ impl JobManagerHandle {
         }
         let at = &result.checkpoint;
         let from = at.latest().map(|latest| format!("{}/{}/chk-{latest}", at.directory, at.lineage));
-        let began = kept_spec::kept(&result).and_then(|mut spec| spec.configuration.remove(PATH));
-        Ok(Next::Begins(Box::new(kept_spec::next(spec, from.or(began).as_deref()))))
+        let began = retained_spec::kept(&result).and_then(|mut spec| spec.configuration.remove(PATH));
+        Ok(NextRefreshJob::Begins(Box::new(retained_spec::next(spec, from.or(began).as_deref()))))
     }
 
     fn documents(&self, job: JobId) -> Result<Option<Job>> {
@@ -212,10 +219,10 @@ impl JobManagerHandle {
         let began = Instant::now();
         loop {
             let known = self.documents(job)?;
-            if known.as_ref().is_none_or(&is_so) || began.elapsed() > PATIENCE.0 {
+            if known.as_ref().is_none_or(&is_so) || began.elapsed() > TIMEOUT_AND_POLL_INTERVAL.0 {
                 return Ok(known.filter(is_so));
             }
-            std::thread::sleep(PATIENCE.1);
+            std::thread::sleep(TIMEOUT_AND_POLL_INTERVAL.1);
         }
     }
 
@@ -241,14 +248,14 @@ impl JobManagerHandle {
     pub(super) fn cancel_unnamed(&self) -> Result<()> {
         let catalog = self.catalog()?;
         for job in self.view()?.jobs {
-            let (Some(Marker { table, .. }), Ok(id)) = (&job.table, job.id.parse()) else { continue };
+            let (Some(TableMarker { table, .. }), Ok(id)) = (&job.table, job.id.parse()) else { continue };
             let is_named = catalog.get(&table.database, &table.name).and_then(|object| job_of(&object.value))
                 == Some(id);
             if !is_named
-                && now_ms() - job.submitted_ms as i64 > UNNAMED_MS
+                && now_ms() - job.submitted_ms as i64 > ORPHAN_GRACE_MS
                 && self.cancel_unless_named(table, id, false)?
             {
-                let note = Note::new(Kind::Request).job(id).actor("leader").subject("cancel");
+                let note = JournalEntry::new(Kind::Request).job(id).actor("leader").subject("cancel");
                 self.journal().record(
                     note.reason(format!("the catalog does not reference it as the refresh job of {table}")),
                 );
@@ -267,13 +274,14 @@ impl JobManagerHandle {
             let Some(id) = job_of(&object.value) else { continue };
             let (table, job) =
                 (TableName { database: database.to_owned(), name: name.to_owned() }, self.job(id)?);
-            let heads = match began.elapsed() < STATUS_PATIENCE {
+            let heads = match began.elapsed() < STATUS_TIMEOUT {
                 true => self.heads(&table),
-                false => Err(Trouble::Passing(
+                false => Err(ShardError::Passing(
                     "its status was not requested, because other tables used up the timeout".into(),
                 )),
             };
-            let sum = |of: fn(&Head) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(of).sum());
+            let sum =
+                |of: fn(&ShardHeader) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(of).sum());
             let state = match &job {
                 None => "MISSING".to_owned(),
                 Some(job) if job.state != JobState::Running => job.state.to_string(),
@@ -303,12 +311,12 @@ impl JobManagerHandle {
     ///
     /// # Errors
     /// When one does not answer.
-    pub fn heads(&self, table: &TableName) -> std::result::Result<Vec<Head>, Trouble> {
+    pub fn heads(&self, table: &TableName) -> std::result::Result<Vec<ShardHeader>, ShardError> {
         let ask = |is_doubted| {
             let answers = self
                 .directory()
                 .find(table, is_doubted)?
-                .ask_all(&queryable::Wanted::default(), &Question::Status)?;
+                .ask_all(&queryable::ExpectedSchema::default(), &ShardQuery::Status)?;
             answers
                 .into_iter()
                 .map(|(head, rest)| rest.read(&mut |_| true).map(|()| head))
@@ -319,7 +327,7 @@ impl JobManagerHandle {
 }
 
 /// A table's refresh job after a request: the existing one, or a new one.
-enum Next {
+enum NextRefreshJob {
     Stays(JobId),
     Begins(Box<JobSpec>),
 }
@@ -329,8 +337,8 @@ fn is_running(job: &Job) -> bool {
 }
 
 /// What a table's job is to be after an order; `None`: neither that nor the job's documents say what it computes.
-fn next_spec(table: &TableName, known: Option<&Job>, order: &Order) -> Option<JobSpec> {
-    let of_result = |job: &Job| kept_spec::kept(&job.result.as_ref()?.value);
+fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> Option<JobSpec> {
+    let of_result = |job: &Job| retained_spec::kept(&job.result.as_ref()?.value);
     let old =
         known.and_then(|job| job.spec.as_ref().map(|spec| spec.value.clone()).or_else(|| of_result(job)));
     let mut spec = match old {
@@ -338,10 +346,12 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &Order) -> Option<Jo
         Some(old) => JobSpec { statements: order.spec.statements.clone(), ..old },
         None => order.spec.clone(),
     };
-    if order.wish != Wish::Create {
+    if order.wish != RefreshAction::Create {
         spec.configuration.remove(PATH);
     }
-    if !matches!(order.wish, Wish::Suspend | Wish::Resume) || known.is_none_or(|job| !is_running(job)) {
+    if !matches!(order.wish, RefreshAction::Suspend | RefreshAction::Resume)
+        || known.is_none_or(|job| !is_running(job))
+    {
         // Another job begins, at the parallelism that this one was given.
         let wanted =
             known.and_then(|job| job.desired.as_ref()).map_or(0, |known| desired::parallelism(&known.value));
@@ -353,6 +363,6 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &Order) -> Option<Jo
         spec.submitted_ms = 0;
     }
     spec.configuration.extend(order.settings.clone());
-    Marker { table: table.clone(), is_suspended: order.wish == Wish::Suspend }.mark(&mut spec);
+    TableMarker { table: table.clone(), is_suspended: order.wish == RefreshAction::Suspend }.mark(&mut spec);
     Some(spec).filter(|spec| !spec.statements.is_empty())
 }

@@ -199,7 +199,7 @@ fn some(text: &str) -> Option<&str> {
 
 /// An event that has not been recorded yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Note {
+pub struct JournalEntry {
     kind: Kind,
     actor: String,
     job: String,
@@ -207,7 +207,7 @@ pub struct Note {
     reason: String,
 }
 
-impl Note {
+impl JournalEntry {
     /// Of this kind, and nothing else yet.
     pub fn new(kind: Kind) -> Self {
         let empty = String::new;
@@ -270,8 +270,11 @@ mod tests {
 
     #[test]
     fn an_event_is_a_line_of_json_and_comes_back() {
-        let new =
-            Note::new(Kind::TaskFailed).job("ab").actor("taskmanager t").subject("map (1)").reason("a\nb");
+        let new = JournalEntry::new(Kind::TaskFailed)
+            .job("ab")
+            .actor("taskmanager t")
+            .subject("map (1)")
+            .reason("a\nb");
         let event = new.event(7, 1_000, 2, "jm");
         let line = event.line();
         assert_eq!(

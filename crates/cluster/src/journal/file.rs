@@ -16,7 +16,7 @@ use crate::logs::RotatingFile;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// The events read from the journal files, and any corruption found.
-pub(super) struct Found {
+pub(super) struct JournalContents {
     /// The latest events, oldest first.
     pub(super) events: VecDeque<ClusterEvent>,
     /// What is wrong with the files.
@@ -24,7 +24,7 @@ pub(super) struct Found {
 }
 
 /// Reads what is there, the older files first.
-pub(super) fn read(path: &Path, kept: usize) -> io::Result<Found> {
+pub(super) fn read(path: &Path, kept: usize) -> io::Result<JournalContents> {
     let (mut events, mut damaged, mut place) = (VecDeque::new(), 0usize, String::new());
     for path in crate::logs::generations(path, kept) {
         let mut reader = BufReader::new(File::open(&path)?);
@@ -48,7 +48,7 @@ pub(super) fn read(path: &Path, kept: usize) -> io::Result<Found> {
         }
     }
     let damage = (damaged > 0).then(|| format!("skipped {damaged} unreadable lines; the last one: {place}"));
-    Ok(Found { events, damage })
+    Ok(JournalContents { events, damage })
 }
 
 /// Opens it to go on after its last whole line.
@@ -78,7 +78,7 @@ fn cut_torn_line(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::event::{Kind, Note};
+    use super::super::event::{JournalEntry, Kind};
     use super::*;
 
     #[test]
@@ -87,7 +87,7 @@ mod tests {
         let path = directory.path().join("events");
         let mut file = append(&path, 400, 2).expect("opened");
         for seq in 0..40 {
-            file.append(Note::new(Kind::JobRunning).event(seq, 0, 1, "jm").line().as_bytes())
+            file.append(JournalEntry::new(Kind::JobRunning).event(seq, 0, 1, "jm").line().as_bytes())
                 .expect("written");
         }
         let found = read(&path, 2).expect("read");

@@ -20,15 +20,15 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) use self::event::cut;
-pub use self::event::{ClusterEvent, Kind, Note};
-use self::ring::Ring;
-pub use self::ring::{MAX_EVENTS, Query, merge};
+pub use self::event::{ClusterEvent, JournalEntry, Kind};
+use self::ring::EventRing;
+pub use self::ring::{EventFilter, MAX_EVENTS, merge};
 use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::time::now_ms;
 
 /// Maximum number of events queued for the file. Further events are left out of it, which the file records.
-const MAX_WAITING: usize = 1_024;
+const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// Location and rotation limits of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,31 +43,31 @@ pub struct JournalOptions {
 
 /// A JobManager's journal; clones share it.
 #[derive(Clone)]
-pub struct Journal(Arc<Inner>);
+pub struct Journal(Arc<JournalState>);
 
 /// A handle that records events for one job.
 #[derive(Clone)]
-pub struct JobNotes {
+pub struct JobJournal {
     pub(crate) job: JobId,
     pub(crate) journal: Journal,
 }
 
-impl JobNotes {
+impl JobJournal {
     /// Writes down what became of a revision of a configuration document: `Err` says why it is ignored.
     pub fn configuration(&self, document: &str, outcome: Result<String, &str>) {
         let new = match outcome {
-            Ok(how) => Note::new(Kind::ConfigInForce).reason(how),
-            Err(why) => Note::new(Kind::ConfigRefused).reason(why),
+            Ok(how) => JournalEntry::new(Kind::ConfigInForce).reason(how),
+            Err(why) => JournalEntry::new(Kind::ConfigRefused).reason(why),
         };
         self.journal.record(new.job(self.job).subject(document));
     }
 }
 
-struct Inner {
+struct JournalState {
     jobmanager: String,
     /// In which the JobManager leads; 0: it does not.
     epoch: AtomicU64,
-    ring: Mutex<Ring>,
+    ring: Mutex<EventRing>,
     file: Option<SyncSender<String>>,
     /// Events that the file misses and that nobody was told of yet.
     missed: AtomicU64,
@@ -88,7 +88,7 @@ impl Journal {
 
     /// One that lasts as long as the process.
     pub fn in_memory(jobmanager: &str) -> Self {
-        Self::new(jobmanager, Ring::default(), None)
+        Self::new(jobmanager, EventRing::default(), None)
     }
 
     /// One that goes on with what stands in a file of this name, and in at most `kept` older ones beside it, each of at most `max_bytes`.
@@ -98,7 +98,7 @@ impl Journal {
     pub fn open(jobmanager: &str, path: &Path, max_bytes: u64, kept: usize) -> io::Result<Self> {
         let found = file::read(path, kept)?;
         let mut appended = file::append(path, max_bytes, kept)?;
-        let (sender, lines) = sync_channel::<String>(MAX_WAITING);
+        let (sender, lines) = sync_channel::<String>(MAX_QUEUED_EVENTS);
         let write = move || {
             for line in lines {
                 if let Err(error) = appended.append(line.as_bytes()) {
@@ -110,16 +110,22 @@ impl Journal {
             }
         };
         std::thread::Builder::new().name("journal".into()).spawn(write)?;
-        let journal = Self::new(jobmanager, Ring::of(found.events), Some(sender));
+        let journal = Self::new(jobmanager, EventRing::of(found.events), Some(sender));
         if let Some(damage) = found.damage {
-            journal.record(Note::new(Kind::JournalDamaged).subject(path.display()).reason(damage));
+            journal.record(JournalEntry::new(Kind::JournalDamaged).subject(path.display()).reason(damage));
         }
         Ok(journal)
     }
 
-    fn new(jobmanager: &str, ring: Ring, file: Option<SyncSender<String>>) -> Self {
+    fn new(jobmanager: &str, ring: EventRing, file: Option<SyncSender<String>>) -> Self {
         let (jobmanager, ring) = (jobmanager.to_owned(), Mutex::new(ring));
-        Self(Arc::new(Inner { jobmanager, epoch: AtomicU64::new(0), ring, file, missed: AtomicU64::new(0) }))
+        Self(Arc::new(JournalState {
+            jobmanager,
+            epoch: AtomicU64::new(0),
+            ring,
+            file,
+            missed: AtomicU64::new(0),
+        }))
     }
 
     /// The JobManager leads in this epoch from now on; 0: it does not.
@@ -133,7 +139,7 @@ impl Journal {
     }
 
     /// Writes something down, and logs it. Never waits.
-    pub fn record(&self, new: Note) {
+    pub fn record(&self, new: JournalEntry) {
         if let Err(lost) = self.keep(new) {
             let missed = self.0.missed.fetch_add(lost, Ordering::Relaxed) + lost;
             tracing::warn!(
@@ -143,7 +149,7 @@ impl Journal {
         }
     }
 
-    fn keep(&self, new: Note) -> Result<(), u64> {
+    fn keep(&self, new: JournalEntry) -> Result<(), u64> {
         let event = {
             let mut ring = self.ring();
             let epoch = self.0.epoch.load(Ordering::Relaxed);
@@ -162,21 +168,31 @@ impl Journal {
                     "{before} earlier events are missing from this file, because writes to it were \
                      too slow"
                 );
-                self.keep(Note::new(Kind::JournalIncomplete).reason(reason))
+                self.keep(JournalEntry::new(Kind::JournalIncomplete).reason(reason))
             }
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => Err(1),
         }
     }
 
     /// The latest events that are asked for, oldest first.
-    pub fn select(&self, query: &Query) -> Vec<ClusterEvent> {
+    pub fn select(&self, query: &EventFilter) -> Vec<ClusterEvent> {
         self.ring().select(query)
     }
 
-    fn ring(&self) -> MutexGuard<'_, Ring> {
+    fn ring(&self) -> MutexGuard<'_, EventRing> {
         lock(&self.0.ring)
     }
 }
+
+#[deprecated(note = "renamed to `EventFilter`")]
+#[doc(hidden)]
+pub use self::EventFilter as Query;
+#[deprecated(note = "renamed to `JobJournal`")]
+#[doc(hidden)]
+pub use self::JobJournal as JobNotes;
+#[deprecated(note = "renamed to `JournalEntry`")]
+#[doc(hidden)]
+pub use self::JournalEntry as Note;
 
 #[cfg(test)]
 mod tests {
@@ -196,16 +212,16 @@ mod tests {
         let open = |name: &str| Journal::open(name, &path, 1 << 20, 1).expect("opened");
         let first = open("jm-1");
         first.set_epoch(3);
-        first.record(Note::new(Kind::JobRunning).job("ab").reason("it was placed"));
-        first.record(Note::new(Kind::JobFinished).job("ab"));
+        first.record(JournalEntry::new(Kind::JobRunning).job("ab").reason("it was placed"));
+        first.record(JournalEntry::new(Kind::JobFinished).job("ab"));
         wait_for_lines(&path, 2);
         drop(first);
         let torn = std::fs::read_to_string(&path).expect("read") + "{\"seq\":2,\"time_ms\":17";
         std::fs::write(&path, torn).expect("written");
 
         let second = open("jm-2");
-        second.record(Note::new(Kind::JobmanagerStarted));
-        let events = second.select(&Query::default());
+        second.record(JournalEntry::new(Kind::JobmanagerStarted));
+        let events = second.select(&EventFilter::default());
         let kinds: Vec<Kind> = events.iter().map(|event| event.kind).collect();
         assert_eq!(
             kinds,
@@ -215,6 +231,6 @@ mod tests {
         assert_eq!((events[3].epoch, events[3].jobmanager.as_str(), events[3].seq), (0, "jm-2", 3));
         wait_for_lines(&path, 4);
         drop(second);
-        assert_eq!(open("jm-3").select(&Query::default()).len(), 4, "the damage is told once");
+        assert_eq!(open("jm-3").select(&EventFilter::default()).len(), 4, "the damage is told once");
     }
 }

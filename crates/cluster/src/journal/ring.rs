@@ -12,7 +12,7 @@ pub const MAX_EVENTS: usize = 4_096;
 
 /// Selects journal events.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Query {
+pub struct EventFilter {
     /// Of this job.
     pub job: Option<String>,
     /// Not before this, in milliseconds since 1970.
@@ -21,25 +21,25 @@ pub struct Query {
     pub limit: usize,
 }
 
-impl Default for Query {
+impl Default for EventFilter {
     fn default() -> Self {
         Self { job: None, since_ms: i64::MIN, limit: MAX_EVENTS }
     }
 }
 
-impl Query {
+impl EventFilter {
     fn matches(&self, event: &ClusterEvent) -> bool {
         event.time_ms >= self.since_ms && self.job.as_ref().is_none_or(|job| event.job == *job)
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ring {
+pub(super) struct EventRing {
     events: VecDeque<ClusterEvent>,
     next: u64,
 }
 
-impl Ring {
+impl EventRing {
     /// One that goes on after these, oldest first.
     pub(super) fn of(events: VecDeque<ClusterEvent>) -> Self {
         let next = events.back().map_or(0, |event| event.seq + 1);
@@ -59,7 +59,7 @@ impl Ring {
         }
     }
 
-    pub(super) fn select(&self, query: &Query) -> Vec<ClusterEvent> {
+    pub(super) fn select(&self, query: &EventFilter) -> Vec<ClusterEvent> {
         let latest = self.events.iter().rev().filter(|event| query.matches(event)).take(query.limit);
         let mut found: Vec<ClusterEvent> = latest.cloned().collect();
         found.reverse();
@@ -79,26 +79,26 @@ pub fn merge(journals: Vec<Vec<ClusterEvent>>, limit: usize) -> Vec<ClusterEvent
 
 #[cfg(test)]
 mod tests {
-    use super::super::event::{Kind, Note};
+    use super::super::event::{JournalEntry, Kind};
     use super::*;
 
     fn event(seq: u64, time_ms: i64, jobmanager: &str, job: &str) -> ClusterEvent {
-        Note::new(Kind::JobRunning).job(job).event(seq, time_ms, 1, jobmanager)
+        JournalEntry::new(Kind::JobRunning).job(job).event(seq, time_ms, 1, jobmanager)
     }
 
     #[test]
     fn the_latest_are_kept_and_numbered() {
-        let mut ring = Ring::default();
+        let mut ring = EventRing::default();
         for time in 0..MAX_EVENTS as i64 + 10 {
             ring.push(event(ring.next(), time, "jm", if time % 2 == 0 { "a" } else { "b" }));
         }
-        let all = ring.select(&Query::default());
+        let all = ring.select(&EventFilter::default());
         assert_eq!((all.len(), all[0].seq), (MAX_EVENTS, 10));
         let last = MAX_EVENTS as i64 + 9;
-        let query = Query { job: Some("b".into()), since_ms: last - 8, limit: 3 };
+        let query = EventFilter { job: Some("b".into()), since_ms: last - 8, limit: 3 };
         let times: Vec<i64> = ring.select(&query).iter().map(|event| event.time_ms).collect();
         assert_eq!(times, [last - 4, last - 2, last]);
-        let again = Ring::of(all.into());
+        let again = EventRing::of(all.into());
         assert_eq!(again.next(), ring.next());
     }
 

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::{LogPlace, RotatingFile};
+use super::{LogNameLease, RotatingFile};
 
 /// Maximum number of jobs whose output is retained.
 const MAX_JOBS: usize = 20;
@@ -15,25 +15,25 @@ const MAX_JOBS: usize = 20;
 const MAX_BYTES: u64 = 4 << 20;
 
 /// The suffix that these files add to the name of the process's standard output file.
-const ENDING: &str = "out.job-";
+const FILE_SUFFIX: &str = "out.job-";
 
 /// The ending of a job's file.
 pub fn printed_by(job: &str) -> String {
-    format!("{ENDING}{job}")
+    format!("{FILE_SUFFIX}{job}")
 }
 
 /// The per-job output files of one process.
 #[derive(Debug)]
-pub struct Printed {
-    place: LogPlace,
+pub struct JobOutputFiles {
+    place: LogNameLease,
     /// By job; the one that began last is the last.
     files: Vec<(String, RotatingFile)>,
 }
 
-impl Printed {
+impl JobOutputFiles {
     /// None yet: those of the process that had the name before go.
-    pub fn new(place: LogPlace) -> Self {
-        for file in place.files().list().iter().filter(|file| file.name.contains(ENDING)) {
+    pub fn new(place: LogNameLease) -> Self {
+        for file in place.files().list().iter().filter(|file| file.name.contains(FILE_SUFFIX)) {
             let path = place.file("out").with_file_name(&file.name);
             remove(&path);
         }
@@ -71,9 +71,9 @@ mod tests {
     #[test]
     fn each_job_has_its_file_and_few_are_kept() {
         let directory = tempfile::tempdir().expect("a directory");
-        let place = LogPlace::take(directory.path(), "taskmanager").expect("a name");
+        let place = LogNameLease::take(directory.path(), "taskmanager").expect("a name");
         let names = || place.files().list().into_iter().map(|file| file.name).collect::<Vec<_>>();
-        let mut printed = Printed::new(place.clone());
+        let mut printed = JobOutputFiles::new(place.clone());
         for line in ["a", "b"] {
             printed.append("1", line.as_bytes()).expect("written");
         }
@@ -86,7 +86,7 @@ mod tests {
             (names().len(), names().contains(&"taskmanager-0.out.job-1".to_owned())),
             (MAX_JOBS, false)
         );
-        drop(Printed::new(place.clone()));
+        drop(JobOutputFiles::new(place.clone()));
         assert!(names().is_empty());
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const MAX_FILES: usize = 1_000;
 
 /// Maximum size of a chunk.
-pub const MAX_PIECE_BYTES: u64 = 1 << 20;
+pub const MAX_CHUNK_BYTES: u64 = 1 << 20;
 
 /// The log files of one process.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub struct LogFile {
 
 /// A chunk of a log file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogPiece {
+pub struct LogChunk {
     /// What stands there.
     pub bytes: Vec<u8>,
     /// The size of the file, bytes.
@@ -80,11 +80,11 @@ impl LogFiles {
         files
     }
 
-    /// What stands in a file from `offset` on, at most [`MAX_PIECE_BYTES`]. Beyond its end there is nothing.
+    /// What stands in a file from `offset` on, at most [`MAX_CHUNK_BYTES`]. Beyond its end there is nothing.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`] for a name that is not listed.
-    pub fn read(&self, name: &str, offset: u64) -> io::Result<LogPiece> {
+    pub fn read(&self, name: &str, offset: u64) -> io::Result<LogChunk> {
         if !self.list().iter().any(|file| file.name == name) {
             return Err(io::Error::new(io::ErrorKind::NotFound, format!("there is no log file {name}")));
         }
@@ -93,9 +93,9 @@ impl LogFiles {
         let mut bytes = Vec::new();
         if offset < size {
             file.seek(SeekFrom::Start(offset))?;
-            file.take(MAX_PIECE_BYTES).read_to_end(&mut bytes)?;
+            file.take(MAX_CHUNK_BYTES).read_to_end(&mut bytes)?;
         }
-        Ok(LogPiece { bytes, size })
+        Ok(LogChunk { bytes, size })
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(names, ["tm-1.log", "tm-1.log.1"]);
         assert_eq!(
             files.read(&files.log(), 4).expect("read"),
-            LogPiece { bytes: b"two\n".to_vec(), size: 8 }
+            LogChunk { bytes: b"two\n".to_vec(), size: 8 }
         );
         assert_eq!(files.read(&files.log(), 99).expect("read").bytes, b"");
         for name in ["other.log", "tm-10.log", "../x", "tm-1./../other.log", "", "tm-1.d", "/etc/passwd"] {
@@ -136,10 +136,10 @@ mod tests {
     #[test]
     fn a_piece_is_bounded() {
         let directory = tempfile::tempdir().expect("a directory");
-        let length = MAX_PIECE_BYTES as usize + 10;
+        let length = MAX_CHUNK_BYTES as usize + 10;
         std::fs::write(directory.path().join("a.log"), vec![b'x'; length]).expect("written");
         let files = LogFiles::new(directory.path(), "a");
-        assert_eq!(files.read("a.log", 0).expect("read").bytes.len() as u64, MAX_PIECE_BYTES);
-        assert_eq!(files.read("a.log", MAX_PIECE_BYTES).expect("read").bytes.len(), 10);
+        assert_eq!(files.read("a.log", 0).expect("read").bytes.len() as u64, MAX_CHUNK_BYTES);
+        assert_eq!(files.read("a.log", MAX_CHUNK_BYTES).expect("read").bytes.len(), 10);
     }
 }

@@ -16,32 +16,32 @@ use streamkeeper_dataflow::network::FrameKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Counters;
-use super::frame::{HEADER, Header, Kind, Violation, decode_grant, decode_open};
+use super::frame::{HEADER_BYTES, Header, Kind, ProtocolViolation, decode_grant, decode_open};
 use super::link::Link;
 use super::outbox::OutFrame;
 
 /// Read size when no payload is expected. Most frames without rows fit.
-const SCRATCH: usize = 16 << 10;
+const SCRATCH_BYTES: usize = 16 << 10;
 
 /// Maximum allocation for a payload before any of it has arrived.
-const FIRST_ALLOCATION: usize = 4 << 20;
+const MAX_INITIAL_ALLOCATION: usize = 4 << 20;
 
 /// Frames are batched up to this size before they are written.
 const GATHER_BYTES: usize = 1 << 20;
 
 /// Frame parts up to this size are copied, because each part of a vectored write has a cost.
-const SMALL_PART: usize = 2048;
+const MAX_COPIED_PART_BYTES: usize = 2048;
 
 /// Maximum number of parts in one vectored write.
 const PARTS_PER_WRITE: usize = 64;
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(super) enum ConnectionError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("the peer violated the protocol: {0}")]
-    Violation(#[from] Violation),
+    Violation(#[from] ProtocolViolation),
     #[error("the peer closed the connection")]
     Closed,
 }
@@ -51,12 +51,12 @@ pub(super) async fn read(
     link: &Link,
     mut input: impl AsyncRead + Unpin,
     counters: &Counters,
-) -> Result<(), Ended> {
-    let mut input = Input { stream: &mut input, scratch: BytesMut::with_capacity(SCRATCH) };
+) -> Result<(), ConnectionError> {
+    let mut input = FrameReader { stream: &mut input, scratch: BytesMut::with_capacity(SCRATCH_BYTES) };
     loop {
         let header = Header::decode(input.header().await?)?;
         let (handle, length) = (header.handle, header.length as usize);
-        counters.bytes_in.fetch_add((HEADER + length) as u64, Ordering::Relaxed);
+        counters.bytes_in.fetch_add((HEADER_BYTES + length) as u64, Ordering::Relaxed);
         let kind = match header.kind {
             Kind::Data => FrameKind::Data,
             Kind::Control => FrameKind::Control,
@@ -93,25 +93,25 @@ pub(super) async fn read(
     }
 }
 
-struct Input<'a, R> {
+struct FrameReader<'a, R> {
     stream: &'a mut R,
     scratch: BytesMut,
 }
 
-impl<R: AsyncRead + Unpin> Input<'_, R> {
-    async fn fill(&mut self) -> Result<(), Ended> {
-        self.scratch.reserve(SCRATCH);
-        match self.stream.read_buf(&mut (&mut self.scratch).limit(SCRATCH)).await? {
-            0 => Err(Ended::Closed),
+impl<R: AsyncRead + Unpin> FrameReader<'_, R> {
+    async fn fill(&mut self) -> Result<(), ConnectionError> {
+        self.scratch.reserve(SCRATCH_BYTES);
+        match self.stream.read_buf(&mut (&mut self.scratch).limit(SCRATCH_BYTES)).await? {
+            0 => Err(ConnectionError::Closed),
             _ => Ok(()),
         }
     }
 
-    async fn header(&mut self) -> Result<[u8; HEADER], Ended> {
+    async fn header(&mut self) -> Result<[u8; HEADER_BYTES], ConnectionError> {
         loop {
-            if let Some((header, _)) = self.scratch.split_first_chunk::<HEADER>() {
+            if let Some((header, _)) = self.scratch.split_first_chunk::<HEADER_BYTES>() {
                 let header = *header;
-                let _ = self.scratch.split_to(HEADER);
+                let _ = self.scratch.split_to(HEADER_BYTES);
                 return Ok(header);
             }
             self.fill().await?;
@@ -119,9 +119,9 @@ impl<R: AsyncRead + Unpin> Input<'_, R> {
     }
 
     /// A payload in memory of its own. Allocators align that for any type; Arrow copies columns where one does not.
-    async fn payload(&mut self, length: usize) -> Result<Bytes, Ended> {
+    async fn payload(&mut self, length: usize) -> Result<Bytes, ConnectionError> {
         let here = self.scratch.len().min(length);
-        let mut payload = BytesMut::with_capacity(length.min(FIRST_ALLOCATION));
+        let mut payload = BytesMut::with_capacity(length.min(MAX_INITIAL_ALLOCATION));
         payload.extend_from_slice(&self.scratch.split_to(here));
         while payload.len() < length {
             let missing = length - payload.len();
@@ -129,13 +129,13 @@ impl<R: AsyncRead + Unpin> Input<'_, R> {
                 payload.reserve(missing.min(payload.len()));
             }
             if self.stream.read_buf(&mut (&mut payload).limit(missing)).await? == 0 {
-                return Err(Ended::Closed);
+                return Err(ConnectionError::Closed);
             }
         }
         Ok(payload.freeze())
     }
 
-    async fn skip(&mut self, mut length: usize) -> Result<(), Ended> {
+    async fn skip(&mut self, mut length: usize) -> Result<(), ConnectionError> {
         loop {
             let here = self.scratch.len().min(length);
             let _ = self.scratch.split_to(here);
@@ -153,8 +153,8 @@ pub(super) async fn write(
     link: &Link,
     mut output: impl AsyncWrite + Unpin,
     counters: &Counters,
-) -> Result<(), Ended> {
-    let mut gathered = Gathered::default();
+) -> Result<(), ConnectionError> {
+    let mut gathered = WriteBatch::default();
     loop {
         link.take_frames(|frame| gathered.add(frame)).await;
         counters.bytes_out.fetch_add(gathered.bytes as u64, Ordering::Relaxed);
@@ -171,20 +171,20 @@ enum Segment {
 
 /// Frames that are written together.
 #[derive(Default)]
-struct Gathered {
+struct WriteBatch {
     copied: Vec<u8>,
     segments: Vec<Segment>,
     bytes: usize,
 }
 
-impl Gathered {
+impl WriteBatch {
     /// Adds a frame. Returns whether another one is welcome.
     fn add(&mut self, frame: OutFrame) -> bool {
         self.copy(&frame.header.encode());
-        self.bytes += HEADER + frame.header.length as usize;
+        self.bytes += HEADER_BYTES + frame.header.length as usize;
         for part in frame.parts {
             match part.len() {
-                0..=SMALL_PART => self.copy(&part),
+                0..=MAX_COPIED_PART_BYTES => self.copy(&part),
                 _ => self.segments.push(Segment::Shared(part)),
             }
         }
@@ -237,7 +237,7 @@ pub(super) fn run(
     counters: &Arc<Counters>,
     at_end: impl Fn() + Clone + Send + Sync + 'static,
 ) {
-    let ended = move |link: &Link, result: Result<(), Ended>| {
+    let ended = move |link: &Link, result: Result<(), ConnectionError>| {
         if let Err(reason) = result {
             link.lose(&reason.to_string());
         }

@@ -12,7 +12,7 @@
 
 use streamkeeper_dataflow::network::FrameKind;
 
-use super::frame::Violation;
+use super::frame::ProtocolViolation;
 
 /// The credit cost of a control message, and the fixed cost of a batch on top of its bytes.
 pub(super) const CONTROL_COST: u64 = 64;
@@ -57,10 +57,10 @@ impl SendWindow {
         self.in_flight += cost;
     }
 
-    pub(super) fn on_grant(&mut self, bytes: u64) -> Result<(), Violation> {
+    pub(super) fn on_grant(&mut self, bytes: u64) -> Result<(), ProtocolViolation> {
         let left = self.in_flight.checked_sub(bytes);
         self.in_flight = left.ok_or_else(|| {
-            Violation(format!(
+            ProtocolViolation(format!(
                 "{bytes} bytes of credit were returned, but only {} are in flight",
                 self.in_flight
             ))
@@ -87,12 +87,12 @@ impl ReceiveWindow {
     }
 
     /// Before a frame is read.
-    pub(super) fn on_arrival(&mut self, kind: FrameKind, length: usize) -> Result<(), Violation> {
+    pub(super) fn on_arrival(&mut self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         let cost = cost(kind, length);
         match kind {
             FrameKind::Data if !fits(self.window, self.held, cost) => {
                 let Self { window, held, .. } = self;
-                return Err(Violation(format!(
+                return Err(ProtocolViolation(format!(
                     "received {cost} bytes without credit: {held} of {window} are buffered"
                 )));
             }
@@ -102,7 +102,7 @@ impl ReceiveWindow {
                 self.control_bytes += length as u64;
                 let limit = self.window / CONTROL_COST + MAX_CONTROLS;
                 if self.controls > limit || self.control_bytes > MAX_CONTROL_BYTES {
-                    return Err(Violation(format!(
+                    return Err(ProtocolViolation(format!(
                         "received more than {limit} control messages, or more than \
                          {MAX_CONTROL_BYTES} bytes of them"
                     )));

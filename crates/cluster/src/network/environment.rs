@@ -18,20 +18,20 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::handshake::{self, MAX_ADDRESS, wrong};
+use super::handshake::{self, MAX_ADDRESS_BYTES, wrong};
 use super::link::Link;
-use super::tls::{Sides, TlsSettings, server_name};
+use super::tls::{InternalTls, TlsSettings, server_name};
 use super::{Counters, NetworkStats, connection};
 use crate::error::Error;
 use crate::lock::lock;
-use crate::misfit;
-use crate::tables::wire::{self, Wire};
+use crate::tables::wire::{self, TableConnection};
+use crate::tls_mismatch;
 
 /// Maximum number of connections that have not completed the handshake.
 const MAX_HANDSHAKES: usize = 128;
 
 /// Delay between connection attempts.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A process's data exchange settings.
 #[derive(Debug, Clone)]
@@ -50,23 +50,23 @@ pub struct NetworkSettings {
 
 /// This process's endpoint of the data exchange. Dropping it closes its connections.
 pub struct NetworkEnvironment {
-    shared: Arc<Shared>,
+    shared: Arc<ExchangeState>,
     listener: AbortHandle,
 }
 
-struct Shared {
+struct ExchangeState {
     /// Where others reach this process.
     address: Arc<str>,
     links: Mutex<Links>,
     counters: Arc<Counters>,
     connect_timeout: Duration,
-    tls: Option<Sides>,
+    tls: Option<InternalTls>,
     runtime: Handle,
     /// Takes the connections of those who read tables.
-    readers: OnceLock<Readers>,
+    readers: OnceLock<TableReaderHandler>,
 }
 
-type Readers = Box<dyn Fn(Wire) -> io::Result<()> + Send + Sync>;
+type TableReaderHandler = Box<dyn Fn(TableConnection) -> io::Result<()> + Send + Sync>;
 
 #[derive(Default)]
 struct Links {
@@ -105,15 +105,15 @@ impl NetworkEnvironment {
         let port = listener.local_addr().map_err(listen)?.port();
         let host = &settings.host;
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        if address.len() > MAX_ADDRESS {
-            return Err(listen(wrong(format!("taskmanager.host is longer than {MAX_ADDRESS} bytes"))));
+        if address.len() > MAX_ADDRESS_BYTES {
+            return Err(listen(wrong(format!("taskmanager.host is longer than {MAX_ADDRESS_BYTES} bytes"))));
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ExchangeState {
             address: address.into(),
             links: Mutex::default(),
             counters: Arc::default(),
             connect_timeout: settings.connect_timeout,
-            tls: settings.tls.as_ref().map(Sides::new).transpose()?,
+            tls: settings.tls.as_ref().map(InternalTls::new).transpose()?,
             runtime: Handle::current(),
             readers: OnceLock::new(),
         });
@@ -127,7 +127,10 @@ impl NetworkEnvironment {
     }
 
     /// Says who takes the connections of those who read tables. The first one counts.
-    pub(crate) fn take_readers(&self, readers: impl Fn(Wire) -> io::Result<()> + Send + Sync + 'static) {
+    pub(crate) fn take_readers(
+        &self,
+        readers: impl Fn(TableConnection) -> io::Result<()> + Send + Sync + 'static,
+    ) {
         self.shared.readers.get_or_init(|| Box::new(readers));
     }
 
@@ -170,7 +173,7 @@ impl Network for NetworkEnvironment {
     }
 }
 
-impl Shared {
+impl ExchangeState {
     /// The link to the process at `peer`, which is made if there is none.
     fn link(self: &Arc<Self>, peer: &str) -> Arc<Link> {
         let mut links = lock(&self.links);
@@ -214,10 +217,10 @@ impl Shared {
                 Ok(Err(e)) => e,
                 Err(_) => wrong(format!("no response within {:?}", self.connect_timeout)),
             };
-            if Instant::now() + RETRY >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(last);
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -244,18 +247,19 @@ impl Shared {
         stream.set_nodelay(true)?;
         let mut first = [0];
         let is_there = stream.peek(&mut first).await? > 0;
-        if let Some(side) = misfit::other_settings(first[0], self.tls.is_some()).filter(|_| is_there) {
+        if let Some(side) = tls_mismatch::other_settings(first[0], self.tls.is_some()).filter(|_| is_there) {
             // What is not read would take the answer along.
             let _ = stream.read(&mut [0; 16 << 10]).await?;
-            stream.write_all(&misfit::NO_TLS).await?;
-            return Err(wrong(misfit::explain_side(side)));
+            stream.write_all(&tls_mismatch::PROTOCOL_VERSION_ALERT).await?;
+            return Err(wrong(tls_mismatch::explain_side(side)));
         }
         let mut magic = [0; 4];
         let mut stream = match &self.tls {
             None => {
                 stream.read_exact(&mut magic).await?;
                 if magic == wire::MAGIC {
-                    return self.hand_over(Wire::new(stream.into_std()?, |socket| Box::new(socket))?);
+                    return self
+                        .hand_over(TableConnection::new(stream.into_std()?, |socket| Box::new(socket))?);
                 }
                 Stream::plain(stream)
             }
@@ -264,7 +268,7 @@ impl Shared {
                 stream.read_exact(&mut magic).await?;
                 if magic == wire::MAGIC {
                     let (socket, tls) = stream.into_inner();
-                    return self.hand_over(Wire::new(socket.into_std()?, |socket| {
+                    return self.hand_over(TableConnection::new(socket.into_std()?, |socket| {
                         Box::new(rustls::StreamOwned::new(tls, socket))
                     })?);
                 }
@@ -302,7 +306,7 @@ impl Shared {
     }
 
     /// It is a reader of tables.
-    fn hand_over(&self, wire: Wire) -> io::Result<()> {
+    fn hand_over(&self, wire: TableConnection) -> io::Result<()> {
         self.readers.get().ok_or_else(|| wrong("this process does not serve materialized tables"))?(wire)
     }
 
@@ -329,13 +333,13 @@ impl Shared {
 
 /// A failure that says what to change, where settings of TLS do not fit.
 fn explained(error: io::Error) -> io::Error {
-    match misfit::explain(&error) {
+    match tls_mismatch::explain(&error) {
         Some(reason) => wrong(reason),
         None => error,
     }
 }
 
-async fn accept(shared: Weak<Shared>, listener: TcpListener) {
+async fn accept(shared: Weak<ExchangeState>, listener: TcpListener) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -343,7 +347,7 @@ async fn accept(shared: Weak<Shared>, listener: TcpListener) {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection from another TaskManager");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };

@@ -1,7 +1,7 @@
 //! The frame format of the data exchange: a 16-byte header and a payload.
 //!
 //! The header is `kind u8, 0 0 0, payload length u32, handle u64`, little endian. A handle identifies a
-//! channel within one connection and direction. The receiver chooses it and announces it in `Open`. Handles
+//! channel within one connection and direction. The receiver chooses it and announces it in `OpenConnection`. Handles
 //! are never reused, so a late frame matches no channel.
 //!
 //! Invariant: a length is checked against the limit for its kind before any memory is allocated.
@@ -9,13 +9,13 @@
 use streamkeeper_dataflow::network::ChannelId;
 
 /// Size of a frame header.
-pub(super) const HEADER: usize = 16;
+pub(super) const HEADER_BYTES: usize = 16;
 
 /// Maximum size of a batch. Senders split their batches well below it.
-pub(super) const MAX_DATA: usize = 256 << 20;
+pub(super) const MAX_DATA_BYTES: usize = 256 << 20;
 
 /// Maximum size of a control message. A barrier may carry a job's configuration, which is limited to 4 MiB.
-pub(super) const MAX_CONTROL: usize = 8 << 20;
+pub(super) const MAX_CONTROL_FRAME_BYTES: usize = 8 << 20;
 
 /// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,43 +46,43 @@ pub(super) struct Header {
 /// A protocol violation by the peer, which closes the connection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Violation(pub(super) String);
+pub(super) struct ProtocolViolation(pub(super) String);
 
 impl Header {
-    pub(super) fn encode(self) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
+    pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
         bytes[0] = self.kind as u8;
         bytes[4..8].copy_from_slice(&self.length.to_le_bytes());
         bytes[8..].copy_from_slice(&self.handle.to_le_bytes());
         bytes
     }
 
-    pub(super) fn decode(bytes: [u8; HEADER]) -> Result<Self, Violation> {
+    pub(super) fn decode(bytes: [u8; HEADER_BYTES]) -> Result<Self, ProtocolViolation> {
         let [kind, pad @ .., l0, l1, l2, l3, h0, h1, h2, h3, h4, h5, h6, h7] = bytes;
         let length = u32::from_le_bytes([l0, l1, l2, l3]);
         let handle = u64::from_le_bytes([h0, h1, h2, h3, h4, h5, h6, h7]);
         let (kind, lengths) = match (kind, pad) {
-            (1, [0, 0, 0]) => (Kind::Data, 0..=MAX_DATA),
-            (2, [0, 0, 0]) => (Kind::Control, 0..=MAX_CONTROL),
-            (3, [0, 0, 0]) => (Kind::Open, OPEN..=OPEN),
-            (4, [0, 0, 0]) => (Kind::Grant, GRANT..=GRANT),
+            (1, [0, 0, 0]) => (Kind::Data, 0..=MAX_DATA_BYTES),
+            (2, [0, 0, 0]) => (Kind::Control, 0..=MAX_CONTROL_FRAME_BYTES),
+            (3, [0, 0, 0]) => (Kind::Open, OPEN_BYTES..=OPEN_BYTES),
+            (4, [0, 0, 0]) => (Kind::Grant, GRANT_BYTES..=GRANT_BYTES),
             (5, [0, 0, 0]) => (Kind::Close, 0..=0),
             (6, [0, 0, 0]) => (Kind::Finish, 0..=0),
-            _ => return Err(Violation(format!("invalid frame header {bytes:02x?}"))),
+            _ => return Err(ProtocolViolation(format!("invalid frame header {bytes:02x?}"))),
         };
         if !lengths.contains(&(length as usize)) {
-            return Err(Violation(format!("invalid length for a {kind:?} frame: {length} bytes")));
+            return Err(ProtocolViolation(format!("invalid length for a {kind:?} frame: {length} bytes")));
         }
         Ok(Self { kind, length, handle })
     }
 }
 
-const OPEN: usize = 44;
-const GRANT: usize = 8;
+const OPEN_BYTES: usize = 44;
+const GRANT_BYTES: usize = 8;
 
-/// The payload of `Open`.
-pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN] {
-    let mut bytes = [0; OPEN];
+/// The payload of `OpenConnection`.
+pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN_BYTES] {
+    let mut bytes = [0; OPEN_BYTES];
     bytes[..16].copy_from_slice(&id.job);
     bytes[16..24].copy_from_slice(&id.generation.to_le_bytes());
     bytes[24..28].copy_from_slice(&id.edge.to_le_bytes());
@@ -93,8 +93,8 @@ pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN] {
 }
 
 /// Reads what [`encode_open`] wrote.
-pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), Violation> {
-    let wrong = || Violation("malformed Open frame".into());
+pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), ProtocolViolation> {
+    let wrong = || ProtocolViolation("malformed Open frame".into());
     let (job, rest) = bytes.split_first_chunk::<16>().ok_or_else(wrong)?;
     let (generation, rest) = rest.split_first_chunk::<8>().ok_or_else(wrong)?;
     let (numbers, window) = rest.split_first_chunk::<12>().ok_or_else(wrong)?;
@@ -110,8 +110,8 @@ pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), Violation> {
 }
 
 /// Reads the payload of `Grant`, bytes.
-pub(super) fn decode_grant(bytes: &[u8]) -> Result<u64, Violation> {
-    let bytes = bytes.try_into().map_err(|_| Violation("malformed Grant frame".into()))?;
+pub(super) fn decode_grant(bytes: &[u8]) -> Result<u64, ProtocolViolation> {
+    let bytes = bytes.try_into().map_err(|_| ProtocolViolation("malformed Grant frame".into()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -123,13 +123,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_header_within_limits_or_none(bytes: [u8; HEADER], kind in 0u8..8) {
+        fn any_bytes_are_a_header_within_limits_or_none(bytes: [u8; HEADER_BYTES], kind in 0u8..8) {
             let mut bytes = bytes;
             bytes[0] = kind;
             let pad = bytes[1] & 1;
             bytes[1..4].fill(pad);
             if let Ok(header) = Header::decode(bytes) {
-                prop_assert!(header.length as usize <= MAX_DATA);
+                prop_assert!(header.length as usize <= MAX_DATA_BYTES);
                 prop_assert_eq!(header.encode(), bytes);
             }
         }
@@ -145,8 +145,14 @@ mod tests {
     #[test]
     fn each_kind_comes_back_and_has_its_limit() {
         use Kind::{Close, Control, Data, Finish, Grant, Open};
-        let limits =
-            [(Data, MAX_DATA), (Control, MAX_CONTROL), (Open, OPEN), (Grant, GRANT), (Close, 0), (Finish, 0)];
+        let limits = [
+            (Data, MAX_DATA_BYTES),
+            (Control, MAX_CONTROL_FRAME_BYTES),
+            (Open, OPEN_BYTES),
+            (Grant, GRANT_BYTES),
+            (Close, 0),
+            (Finish, 0),
+        ];
         for (kind, limit) in limits {
             let header = Header { kind, length: limit as u32, handle: 1 << 40 };
             assert_eq!(Header::decode(header.encode()), Ok(header));

@@ -12,7 +12,7 @@ const MAGIC: [u8; 4] = *b"SKEX";
 const VERSION: u16 = 1;
 
 /// Maximum length of an address.
-pub(super) const MAX_ADDRESS: usize = 255;
+pub(super) const MAX_ADDRESS_BYTES: usize = 255;
 
 /// The handshake message: the sender's address, and that of its intended recipient.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,9 +49,9 @@ pub(super) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<He
 
 async fn address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let length = usize::from(stream.read_u16_le().await?);
-    if length > MAX_ADDRESS {
+    if length > MAX_ADDRESS_BYTES {
         return Err(wrong(format!(
-            "the handshake has an address of {length} bytes; the limit is {MAX_ADDRESS}"
+            "the handshake has an address of {length} bytes; the limit is {MAX_ADDRESS_BYTES}"
         )));
     }
     let mut bytes = vec![0; length];

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::network::{ChannelId, FrameReceiver, FrameSender, Network};
 
 use super::Counters;
-use super::connection::{self, Ended};
+use super::connection::{self, ConnectionError};
 use super::link::Link;
 use crate::lock::lock;
 
@@ -58,21 +58,21 @@ impl Network for Endpoint {
 
 /// The reader or the writer at one end of a connection.
 pub struct IoLoop {
-    future: Pin<Box<dyn Future<Output = Result<(), Ended>>>>,
-    woken: Arc<Woken>,
+    future: Pin<Box<dyn Future<Output = Result<(), ConnectionError>>>>,
+    woken: Arc<WakeFlag>,
 }
 
-struct Woken(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 impl IoLoop {
-    fn new(future: impl Future<Output = Result<(), Ended>> + 'static) -> Self {
-        Self { future: Box::pin(future), woken: Arc::new(Woken(AtomicBool::new(true))) }
+    fn new(future: impl Future<Output = Result<(), ConnectionError>> + 'static) -> Self {
+        Self { future: Box::pin(future), woken: Arc::new(WakeFlag(AtomicBool::new(true))) }
     }
 
     /// Whether it has been woken since its last step.
@@ -88,7 +88,7 @@ impl IoLoop {
         self.woken.0.store(false, Ordering::Relaxed);
         match self.future.as_mut().poll(&mut Context::from_waker(&Waker::from(self.woken.clone()))) {
             Poll::Pending => Ok(()),
-            Poll::Ready(ended) => Err(ended.err().unwrap_or(Ended::Closed).to_string()),
+            Poll::Ready(ended) => Err(ended.err().unwrap_or(ConnectionError::Closed).to_string()),
         }
     }
 }

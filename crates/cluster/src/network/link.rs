@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::credit::ReceiveWindow;
-use super::frame::{MAX_CONTROL, MAX_DATA, Violation};
+use super::frame::{MAX_CONTROL_FRAME_BYTES, MAX_DATA_BYTES, ProtocolViolation};
 use super::outbox::{OutFrame, Outbox, SenderKey};
 use crate::lock::lock;
 
@@ -35,11 +35,11 @@ impl SenderEnd {
 
 /// A task's receiving end, as the connection sees it.
 pub(super) struct ReceiverEnd {
-    state: Mutex<Arrived>,
+    state: Mutex<ReceiveQueue>,
     consumer: Arc<Signal>,
 }
 
-struct Arrived {
+struct ReceiveQueue {
     frames: VecDeque<(FrameKind, Buffer)>,
     window: ReceiveWindow,
     /// The sender has left.
@@ -49,7 +49,7 @@ struct Arrived {
 
 impl ReceiverEnd {
     /// Before a frame is read.
-    pub(super) fn admit(&self, kind: FrameKind, length: usize) -> Result<(), Violation> {
+    pub(super) fn admit(&self, kind: FrameKind, length: usize) -> Result<(), ProtocolViolation> {
         lock(&self.state).window.on_arrival(kind, length)
     }
 
@@ -66,7 +66,7 @@ impl ReceiverEnd {
     }
 }
 
-struct State {
+struct LinkState {
     outbox: Outbox<Arc<SenderEnd>>,
     receivers: HashMap<u64, Arc<ReceiverEnd>>,
     next_handle: u64,
@@ -80,14 +80,14 @@ struct State {
 pub(super) struct Link {
     /// Address of the other process.
     pub(super) peer: Arc<str>,
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     /// Somebody has something to send.
     pending: Notify,
 }
 
 impl Link {
     pub(super) fn new(peer: Arc<str>) -> Arc<Self> {
-        let state = State {
+        let state = LinkState {
             outbox: Outbox::new(),
             receivers: HashMap::new(),
             next_handle: 0,
@@ -122,7 +122,7 @@ impl Link {
         let mut state = lock(&self.state);
         let handle = state.next_handle;
         state.next_handle += 1;
-        let arrived = Arrived {
+        let arrived = ReceiveQueue {
             frames: VecDeque::new(),
             window: ReceiveWindow::new(capacity as u64),
             finished: false,
@@ -209,13 +209,13 @@ impl Link {
         lock(&self.state).receivers.get(&handle).cloned()
     }
 
-    pub(super) fn on_open(&self, handle: u64, id: ChannelId, window: u64) -> Result<(), Violation> {
+    pub(super) fn on_open(&self, handle: u64, id: ChannelId, window: u64) -> Result<(), ProtocolViolation> {
         lock(&self.state).outbox.on_open(handle, id, window)?;
         self.pending.notify_one();
         Ok(())
     }
 
-    pub(super) fn on_grant(&self, handle: u64, bytes: u64) -> Result<(), Violation> {
+    pub(super) fn on_grant(&self, handle: u64, bytes: u64) -> Result<(), ProtocolViolation> {
         let mut state = lock(&self.state);
         if let Some(end) = state.outbox.on_grant(handle, bytes, monotonic::now())? {
             end.wake();
@@ -249,8 +249,8 @@ impl FrameSender for LinkSender {
     fn send(&mut self, kind: FrameKind, parts: Vec<Buffer>) -> OperatorResult<()> {
         let length: usize = parts.iter().map(Buffer::len).sum();
         let limit = match kind {
-            FrameKind::Data => MAX_DATA,
-            FrameKind::Control => MAX_CONTROL,
+            FrameKind::Data => MAX_DATA_BYTES,
+            FrameKind::Control => MAX_CONTROL_FRAME_BYTES,
         };
         if length > limit {
             return Err(OperatorError::fatal(format!(

@@ -1,7 +1,7 @@
 //! Schedules the outgoing frames of one connection. Performs no I/O.
 //!
 //! A channel's frames are sent in order, as its credit allows; channels are served round-robin. Flow control
-//! frames (`Open`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
+//! frames (`OpenConnection`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
 //! channel. [`InFlight`] decides whether a channel has capacity, and counts the frames queued here too. There
 //! is at most one pending flow control frame of each kind per channel.
 
@@ -13,10 +13,10 @@ use streamkeeper_dataflow::in_flight::InFlight;
 use streamkeeper_dataflow::network::{ChannelId, FrameKind};
 
 use super::credit::{SendWindow, cost};
-use super::frame::{Header, Kind, Violation, encode_open};
+use super::frame::{Header, Kind, ProtocolViolation, encode_open};
 
 /// Maximum number of receivers that are waiting for their senders.
-const MAX_WAITING: usize = 1 << 16;
+const MAX_UNBOUND_RECEIVERS: usize = 1 << 16;
 
 /// Identifies a sender within its connection. Keys are never reused.
 pub(super) type SenderKey = u64;
@@ -28,19 +28,19 @@ pub(super) struct OutFrame {
     pub(super) parts: Vec<Buffer>,
 }
 
-struct Queued {
+struct QueuedFrame {
     kind: FrameKind,
     parts: Vec<Buffer>,
     length: usize,
 }
 
-struct Outgoing<W> {
+struct OutgoingChannel<W> {
     id: ChannelId,
     capacity: u64,
     waker: W,
     handle: Option<u64>,
     window: SendWindow,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedFrame>,
     in_flight: InFlight,
     /// It is in `ready`.
     is_ready: bool,
@@ -50,12 +50,12 @@ struct Outgoing<W> {
     closed: bool,
 }
 
-impl<W> Outgoing<W> {
+impl<W> OutgoingChannel<W> {
     /// Credit comes back in steps that fit the receiver's window: with another one the sender could wait forever.
-    fn open(&mut self, handle: u64, window: u64) -> Result<(), Violation> {
+    fn open(&mut self, handle: u64, window: u64) -> Result<(), ProtocolViolation> {
         let Self { id, capacity, .. } = self;
         if window != *capacity {
-            return Err(Violation(format!(
+            return Err(ProtocolViolation(format!(
                 "{id} has a window of {window} bytes on the peer, but {capacity} in this process"
             )));
         }
@@ -77,13 +77,13 @@ impl<W> Outgoing<W> {
 }
 
 /// What a handle that the peer opened refers to: a sender, or a channel whose sender does not exist yet.
-enum Opened {
+enum ChannelBinding {
     Sender(SenderKey),
     /// Its sender is not here yet.
     Waiting(ChannelId),
 }
 
-enum Notice {
+enum FlowControlFrame {
     Open(u64, ChannelId, u64),
     Grant(u64),
     Close(u64),
@@ -91,14 +91,14 @@ enum Notice {
 
 /// The outgoing frames of one connection. `W` is woken when a channel has capacity again.
 pub(super) struct Outbox<W> {
-    senders: HashMap<SenderKey, Outgoing<W>>,
+    senders: HashMap<SenderKey, OutgoingChannel<W>>,
     next_key: SenderKey,
     by_id: HashMap<ChannelId, SenderKey>,
-    by_handle: HashMap<u64, Opened>,
+    by_handle: HashMap<u64, ChannelBinding>,
     /// Handles and windows of receivers whose senders are not here yet.
     waiting: HashMap<ChannelId, (u64, u64)>,
     ready: VecDeque<SenderKey>,
-    notices: VecDeque<Notice>,
+    notices: VecDeque<FlowControlFrame>,
     grants: HashMap<u64, u64>,
 }
 
@@ -122,10 +122,10 @@ impl<W: Clone> Outbox<W> {
         id: ChannelId,
         capacity: u64,
         waker: W,
-    ) -> Result<SenderKey, Violation> {
+    ) -> Result<SenderKey, ProtocolViolation> {
         let key = self.next_key;
         self.next_key += 1;
-        let mut outgoing = Outgoing {
+        let mut outgoing = OutgoingChannel {
             id,
             capacity,
             waker,
@@ -139,7 +139,7 @@ impl<W: Clone> Outbox<W> {
         };
         if let Some((handle, window)) = self.waiting.remove(&id) {
             outgoing.open(handle, window)?;
-            self.by_handle.insert(handle, Opened::Sender(key));
+            self.by_handle.insert(handle, ChannelBinding::Sender(key));
         } else {
             self.by_id.insert(id, key);
         }
@@ -153,7 +153,7 @@ impl<W: Clone> Outbox<W> {
         if !outgoing.closed {
             let length = parts.iter().map(Buffer::len).sum();
             outgoing.in_flight.sent(cost(kind, length), now);
-            outgoing.queue.push_back(Queued { kind, parts, length });
+            outgoing.queue.push_back(QueuedFrame { kind, parts, length });
         }
         let has_room = outgoing.has_room();
         self.check_ready(key);
@@ -173,21 +173,26 @@ impl<W: Clone> Outbox<W> {
     }
 
     /// The peer has a receiver.
-    pub(super) fn on_open(&mut self, handle: u64, id: ChannelId, window: u64) -> Result<(), Violation> {
+    pub(super) fn on_open(
+        &mut self,
+        handle: u64,
+        id: ChannelId,
+        window: u64,
+    ) -> Result<(), ProtocolViolation> {
         if self.by_handle.contains_key(&handle) || self.waiting.contains_key(&id) {
-            return Err(Violation(format!("{id} was opened twice")));
+            return Err(ProtocolViolation(format!("{id} was opened twice")));
         }
         let Some(key) = self.by_id.remove(&id) else {
-            if self.waiting.len() >= MAX_WAITING {
-                return Err(Violation(format!(
-                    "more than {MAX_WAITING} receivers are waiting for their senders"
+            if self.waiting.len() >= MAX_UNBOUND_RECEIVERS {
+                return Err(ProtocolViolation(format!(
+                    "more than {MAX_UNBOUND_RECEIVERS} receivers are waiting for their senders"
                 )));
             }
             self.waiting.insert(id, (handle, window));
-            self.by_handle.insert(handle, Opened::Waiting(id));
+            self.by_handle.insert(handle, ChannelBinding::Waiting(id));
             return Ok(());
         };
-        self.by_handle.insert(handle, Opened::Sender(key));
+        self.by_handle.insert(handle, ChannelBinding::Sender(key));
         if let Some(outgoing) = self.senders.get_mut(&key) {
             outgoing.open(handle, window)?;
         }
@@ -196,8 +201,13 @@ impl<W: Clone> Outbox<W> {
     }
 
     /// The peer's receiver has consumed. Returns whom to wake: there is room again.
-    pub(super) fn on_grant(&mut self, handle: u64, bytes: u64, now: Instant) -> Result<Option<W>, Violation> {
-        let Some(Opened::Sender(key)) = self.by_handle.get(&handle) else { return Ok(None) };
+    pub(super) fn on_grant(
+        &mut self,
+        handle: u64,
+        bytes: u64,
+        now: Instant,
+    ) -> Result<Option<W>, ProtocolViolation> {
+        let Some(ChannelBinding::Sender(key)) = self.by_handle.get(&handle) else { return Ok(None) };
         let key = *key;
         let Some(outgoing) = self.senders.get_mut(&key) else { return Ok(None) };
         outgoing.window.on_grant(bytes)?;
@@ -210,11 +220,11 @@ impl<W: Clone> Outbox<W> {
     /// The peer's receiver is gone. Its sender has no room from now on. Returns the sender.
     pub(super) fn on_close(&mut self, handle: u64) -> Option<W> {
         match self.by_handle.remove(&handle)? {
-            Opened::Waiting(id) => {
+            ChannelBinding::Waiting(id) => {
                 self.waiting.remove(&id);
                 None
             }
-            Opened::Sender(key) => {
+            ChannelBinding::Sender(key) => {
                 let outgoing = self.senders.get_mut(&key)?;
                 outgoing.closed = true;
                 outgoing.queue.clear();
@@ -229,13 +239,13 @@ impl<W: Clone> Outbox<W> {
 
     /// Tells the peer of a receiver.
     pub(super) fn open(&mut self, handle: u64, id: ChannelId, window: u64) {
-        self.notices.push_back(Notice::Open(handle, id, window));
+        self.notices.push_back(FlowControlFrame::Open(handle, id, window));
     }
 
     /// Tells the peer what a receiver has consumed.
     pub(super) fn grant(&mut self, handle: u64, bytes: u64) {
         let due = self.grants.entry(handle).or_insert_with(|| {
-            self.notices.push_back(Notice::Grant(handle));
+            self.notices.push_back(FlowControlFrame::Grant(handle));
             0
         });
         *due += bytes;
@@ -244,19 +254,21 @@ impl<W: Clone> Outbox<W> {
     /// Tells the peer that a receiver is gone.
     pub(super) fn close(&mut self, handle: u64) {
         self.grants.remove(&handle);
-        self.notices.push_back(Notice::Close(handle));
+        self.notices.push_back(FlowControlFrame::Close(handle));
     }
 
     /// The next frame to write.
     pub(super) fn next(&mut self) -> Option<OutFrame> {
         while let Some(notice) = self.notices.pop_front() {
             let (kind, handle, payload) = match notice {
-                Notice::Open(handle, id, window) => (Kind::Open, handle, encode_open(&id, window).to_vec()),
-                Notice::Grant(handle) => match self.grants.remove(&handle) {
+                FlowControlFrame::Open(handle, id, window) => {
+                    (Kind::Open, handle, encode_open(&id, window).to_vec())
+                }
+                FlowControlFrame::Grant(handle) => match self.grants.remove(&handle) {
                     Some(bytes) => (Kind::Grant, handle, bytes.to_le_bytes().to_vec()),
                     None => continue,
                 },
-                Notice::Close(handle) => (Kind::Close, handle, Vec::new()),
+                FlowControlFrame::Close(handle) => (Kind::Close, handle, Vec::new()),
             };
             let header = Header { kind, length: payload.len() as u32, handle };
             return Some(OutFrame { header, parts: vec![Buffer::from_vec(payload)] });
@@ -265,7 +277,7 @@ impl<W: Clone> Outbox<W> {
             let Some(outgoing) = self.senders.get_mut(&key) else { continue };
             outgoing.is_ready = false;
             let Some(handle) = outgoing.handle.filter(|_| outgoing.may_send()) else { continue };
-            let Some(Queued { kind, parts, length }) = outgoing.queue.pop_front() else {
+            let Some(QueuedFrame { kind, parts, length }) = outgoing.queue.pop_front() else {
                 self.remove(key);
                 let header = Header { kind: Kind::Finish, length: 0, handle };
                 return Some(OutFrame { header, parts: Vec::new() });

@@ -14,7 +14,7 @@ use super::outbox::{OutFrame, Outbox};
 
 const CHANNELS: usize = 3;
 const CAPACITY: u64 = 1000;
-const LARGEST: usize = 3000;
+const MAX_BATCH_BYTES: usize = 3000;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -31,7 +31,7 @@ enum Step {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let channel = || 0..CHANNELS;
     let step = prop_oneof![
-        3 => (channel(), 1..LARGEST).prop_map(|(c, size)| Step::Send(c, size)),
+        3 => (channel(), 1..MAX_BATCH_BYTES).prop_map(|(c, size)| Step::Send(c, size)),
         3 => (channel(), 1..CAPACITY as usize / 4).prop_map(|(c, size)| Step::Send(c, size)),
         2 => channel().prop_map(Step::Watermark),
         1 => channel().prop_map(Step::Open),
@@ -48,7 +48,7 @@ struct Receiver {
 }
 
 /// A producing process, a consuming process, and the frames in flight between them.
-struct World {
+struct ExchangeSimulation {
     producer: Outbox<usize>,
     consumer: Outbox<usize>,
     keys: Vec<u64>,
@@ -66,7 +66,7 @@ fn id(channel: usize) -> ChannelId {
     ChannelId { job: [7; 16], generation: 1, edge: 0, producer: 0, consumer: channel as u32 }
 }
 
-impl World {
+impl ExchangeSimulation {
     fn new() -> Self {
         let mut producer = Outbox::new();
         let keys =
@@ -130,7 +130,7 @@ impl World {
         receiver.frames.push_back((kind, Buffer::from_vec(bytes)));
         let data = receiver.frames.iter().filter(|(kind, _)| *kind == FrameKind::Data);
         let held: u64 = data.map(|(_, frame)| frame.len() as u64 + CONTROL_COST).sum();
-        assert!(held <= CAPACITY / 4 + LARGEST as u64 + CONTROL_COST, "{held} bytes are held");
+        assert!(held <= CAPACITY / 4 + MAX_BATCH_BYTES as u64 + CONTROL_COST, "{held} bytes are held");
         true
     }
 
@@ -187,7 +187,7 @@ proptest! {
 
     #[test]
     fn all_arrives_in_order_within_the_credit_and_nobody_waits_forever(steps in steps()) {
-        let mut world = World::new();
+        let mut world = ExchangeSimulation::new();
         steps.iter().for_each(|step| world.run(step));
         let all: Vec<usize> = (0..CHANNELS).collect();
         all.iter().for_each(|channel| world.open(*channel));
@@ -198,7 +198,7 @@ proptest! {
 
     #[test]
     fn a_channel_that_nobody_reads_holds_up_no_other(steps in steps()) {
-        let mut world = World::new();
+        let mut world = ExchangeSimulation::new();
         (0..CHANNELS).for_each(|channel| world.open(channel));
         for step in &steps {
             if !matches!(step, Step::Consume(0)) {
@@ -210,13 +210,13 @@ proptest! {
         prop_assert_eq!(&world.taken[1..], &world.sent[1..]);
         // What it holds up is bounded: its capacity, and one step's output.
         let held: usize = world.sent[0].iter().map(|(_, bytes)| bytes.len()).sum();
-        prop_assert!(held <= CAPACITY as usize + LARGEST);
+        prop_assert!(held <= CAPACITY as usize + MAX_BATCH_BYTES);
     }
 }
 
 #[test]
 fn what_a_receiver_that_leaves_has_not_taken_is_dropped_and_its_sender_has_no_room() {
-    let mut world = World::new();
+    let mut world = ExchangeSimulation::new();
     world.open(0);
     world.settle(&[]);
     for _ in 0..20 {
@@ -238,7 +238,7 @@ fn what_a_receiver_that_leaves_has_not_taken_is_dropped_and_its_sender_has_no_ro
 
 #[test]
 fn a_sender_that_leaves_is_told_after_what_it_has_sent_or_forgotten_if_nobody_came() {
-    let mut world = World::new();
+    let mut world = ExchangeSimulation::new();
     world.send(1, FrameKind::Data, 10);
     world.producer.finish(world.keys[1]);
     world.producer.on_open(9, id(1), CAPACITY).expect("it waits for a sender of its generation");

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
-use streamkeeper_tls::Names;
+use streamkeeper_tls::SettingNames;
 pub use streamkeeper_tls::Settings as TlsSettings;
-use streamkeeper_tls::renewed::Renewed;
+use streamkeeper_tls::reload::Reloadable;
 
 use super::handshake::wrong;
 use crate::error::Error;
 
 /// The configuration keys that apply when key stores are used.
-const STORES: Names = Names {
+const KEY_STORE_KEYS: SettingNames = SettingNames {
     key_store: "security.ssl.internal.keystore",
     trust_store: "security.ssl.internal.truststore",
     revoked: "security.ssl.internal.crl",
@@ -24,14 +24,17 @@ const STORES: Names = Names {
 };
 
 /// The configuration keys that apply when PEM files are used.
-const FILES: Names =
-    Names { key_store: "security.ssl.internal.cert", trust_store: "security.ssl.internal.ca", ..STORES };
+const PEM_KEYS: SettingNames = SettingNames {
+    key_store: "security.ssl.internal.cert",
+    trust_store: "security.ssl.internal.ca",
+    ..KEY_STORE_KEYS
+};
 
 /// The client and server TLS configuration for new connections. Files are reloaded when they change.
 #[derive(Clone)]
-pub(crate) struct Sides(Arc<Renewed<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
+pub(crate) struct InternalTls(Arc<Reloadable<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
 
-impl Sides {
+impl InternalTls {
     /// Reads keys and certificates.
     ///
     /// # Errors
@@ -39,11 +42,11 @@ impl Sides {
     pub(crate) fn new(settings: &TlsSettings) -> Result<Self, Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let is_pem = settings.key_store.as_ref().is_some_and(|store| store.key.is_some());
-        let names = if is_pem { FILES } else { STORES };
+        let names = if is_pem { PEM_KEYS } else { KEY_STORE_KEYS };
         let read = move || {
             Ok((streamkeeper_tls::client(names, &settings)?, streamkeeper_tls::server(names, &settings)?))
         };
-        let sides = Renewed::new("TLS between the cluster's processes", files, read);
+        let sides = Reloadable::new("TLS between the cluster's processes", files, read);
         Ok(Self(Arc::new(sides.map_err(|error: streamkeeper_tls::Error| Error::Tls(error))?)))
     }
 

@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use streamkeeper_coordination::Cluster;
 
-use crate::key::{ClusterKey, is_proven, prove};
+use crate::cluster_key::{ClusterKey, is_proven, prove};
 
 /// The header that names the JobManager that forwarded a request.
 pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkeeper-forwarded-by");
@@ -21,16 +21,16 @@ pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkee
 /// The header that names the client of a forwarded request.
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The header that holds the HMAC, or [`NONE`].
-const PROOF: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
+/// The header that holds the HMAC, or [`NO_SIGNATURE`].
+const SIGNATURE: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
 
 /// Sent instead of a signature by a JobManager that cannot load the key.
-const NONE: HeaderValue = HeaderValue::from_static("none");
+const NO_SIGNATURE: HeaderValue = HeaderValue::from_static("none");
 
 /// Signs and verifies forwarded requests.
-pub(crate) struct Proofs(ClusterKey);
+pub(crate) struct ForwardSigner(ClusterKey);
 
-impl Proofs {
+impl ForwardSigner {
     pub(crate) fn new(cluster: Cluster) -> Self {
         Self(ClusterKey::new(cluster))
     }
@@ -38,12 +38,12 @@ impl Proofs {
     /// Adds the proof to a request of this JobManager.
     pub(crate) async fn sign(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
         let proof = self.0.get().await.and_then(|key| prove(&key, &said(method, uri, headers)).parse().ok());
-        headers.insert(PROOF, proof.unwrap_or(NONE));
+        headers.insert(SIGNATURE, proof.unwrap_or(NO_SIGNATURE));
     }
 
     /// Removes from a request what only another JobManager may say, unless it is of one.
     async fn judge(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
-        let Some(proof) = headers.remove(PROOF).filter(|_| headers.contains_key(FORWARDED_BY)) else {
+        let Some(proof) = headers.remove(SIGNATURE).filter(|_| headers.contains_key(FORWARDED_BY)) else {
             headers.remove(FORWARDED_BY);
             headers.remove(FORWARDED_FOR);
             return;
@@ -51,7 +51,7 @@ impl Proofs {
         let is_right = |key| is_proven(&key, &said(method, uri, headers), proof.as_bytes());
         if !self.0.get().await.is_some_and(is_right) {
             headers.remove(FORWARDED_FOR);
-            if proof != NONE {
+            if proof != NO_SIGNATURE {
                 self.0.doubt().await;
             }
         }
@@ -66,7 +66,11 @@ fn said(method: &Method, uri: &Uri, headers: &HeaderMap) -> Vec<u8> {
 }
 
 /// Lets nobody speak as a JobManager who is none.
-pub(crate) async fn judge(State(proofs): State<Arc<Proofs>>, request: Request, next: Next) -> Response {
+pub(crate) async fn judge(
+    State(proofs): State<Arc<ForwardSigner>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let (mut parts, body) = request.into_parts();
     proofs.judge(&parts.method, &parts.uri, &mut parts.headers).await;
     next.run(Request::from_parts(parts, body)).await

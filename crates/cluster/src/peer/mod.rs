@@ -19,7 +19,7 @@ use serde_json::Value;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use tokio::time::timeout;
 
-use self::forward_signature::{FORWARDED_BY, Proofs};
+use self::forward_signature::{FORWARDED_BY, ForwardSigner};
 use self::tls::RestTls;
 
 /// The liveness endpoint, which also reports whether the JobManager leads.
@@ -29,35 +29,35 @@ pub(crate) const LIVENESS: &str = "/healthz";
 pub(crate) const READINESS: &str = "/readyz";
 
 /// Timeout for connecting to another JobManager.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the start of its response.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the JobManager with this REST API says that it leads; `None`: it does not answer.
 pub(crate) async fn says_that_it_leads(address: &str, tls: Option<RestTls>) -> Option<bool> {
-    let way = Way { me: "a standby".into(), tls, login: None, proofs: None };
+    let way = PeerClient { me: "a standby".into(), tls, login: None, proofs: None };
     let answer = way.ask(address, LIVENESS, 64 << 10).await.ok()?;
     serde_json::from_slice::<Value>(&answer).ok()?["leads"].as_bool()
 }
 
 /// A client for requests to other JobManagers.
 #[derive(Clone)]
-pub(crate) struct Way {
+pub(crate) struct PeerClient {
     me: String,
     tls: Option<RestTls>,
     /// That of whoever wants to know.
     login: Option<HeaderValue>,
     /// By what the other one knows this one; `None`: it need not.
-    proofs: Option<Arc<Proofs>>,
+    proofs: Option<Arc<ForwardSigner>>,
 }
 
-impl Way {
+impl PeerClient {
     pub(crate) fn new(
         me: &str,
         tls: Option<RestTls>,
         login: Option<HeaderValue>,
-        proofs: Arc<Proofs>,
+        proofs: Arc<ForwardSigner>,
     ) -> Self {
         Self { me: me.to_owned(), tls, login, proofs: Some(proofs) }
     }
@@ -70,7 +70,7 @@ impl Way {
         }
         let response = self.send(request, address).await?;
         let status = response.status();
-        let bytes = timeout(ANSWER, axum::body::to_bytes(response.into_body(), max_bytes)).await;
+        let bytes = timeout(RESPONSE_TIMEOUT, axum::body::to_bytes(response.into_body(), max_bytes)).await;
         let bytes = bytes.map_err(|_| "the request timed out".to_owned())?.map_err(|e| e.to_string())?;
         if status.is_success() { Ok(bytes) } else { Err(format!("the JobManager responded with {status}")) }
     }
@@ -90,7 +90,8 @@ impl Way {
             request = Request::from_parts(parts, body);
         }
         let tls = self.tls.clone().map_or_else(|| trusting(None), |tls| Arc::new(move || Ok(tls.client())));
-        let settings = ClientSettings { idleness: ANSWER, ..ClientSettings::new(CONNECT, tls) };
+        let settings =
+            ClientSettings { idleness: RESPONSE_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
         let response = Client::new(settings).send(request).await.map_err(|e| e.reason.to_string())?;
         Ok(response.map(Body::new))
     }

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use rustls::{ClientConfig, ServerConfig};
-use streamkeeper_net::http::Secured;
-use streamkeeper_tls::renewed::Renewed;
-use streamkeeper_tls::{Names, Settings};
+use streamkeeper_net::http::ListenerTls;
+use streamkeeper_tls::reload::Reloadable;
+use streamkeeper_tls::{SettingNames, Settings};
 
 use crate::error::{Error, Result};
 
 /// The REST API's client and server TLS configuration for new connections. Files are reloaded when they
 /// change.
 #[derive(Debug, Clone)]
-pub struct RestTls(Arc<Renewed<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
+pub struct RestTls(Arc<Reloadable<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
 
 impl RestTls {
     /// Reads keys and certificates.
@@ -25,14 +25,14 @@ impl RestTls {
         let read = move || {
             Ok((streamkeeper_tls::client(names, &settings)?, streamkeeper_tls::server(names, &settings)?))
         };
-        Renewed::new("TLS for the REST API", files, read)
+        Reloadable::new("TLS for the REST API", files, read)
             .map(|sides| Self(Arc::new(sides)))
             .map_err(Error::RestTls)
     }
 
-    pub(crate) fn secured(&self) -> Secured {
+    pub(crate) fn secured(&self) -> ListenerTls {
         let sides = self.0.clone();
-        Secured { config: Arc::new(move || sides.current().1), takes_plain: false }
+        ListenerTls { config: Arc::new(move || sides.current().1), takes_plain: false }
     }
 
     /// For the next connection to another port that has the same keys.
@@ -46,9 +46,9 @@ impl RestTls {
 }
 
 /// What the keys are called that these settings come from, for a server and for a client.
-pub fn names(settings: &Settings) -> Names {
+pub fn names(settings: &Settings) -> SettingNames {
     let is_pem = settings.key_store.as_ref().is_some_and(|store| store.key.is_some());
-    Names {
+    SettingNames {
         key_store: if is_pem { "security.ssl.rest.cert" } else { "security.ssl.rest.keystore" },
         trust_store: "security.ssl.rest.truststore",
         revoked: "security.ssl.rest.crl",

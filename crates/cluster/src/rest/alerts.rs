@@ -12,25 +12,25 @@ use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, now};
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::documents::store;
-use crate::alerts::rules::{self, ALL_RULES, Rule, Time};
-use crate::alerts::settings::{Receiver, Settings, Span, merge};
-use crate::alerts::state::{Alert, Chosen, Person, Silence, kept};
-use crate::alerts::{Act, Alerts, Delivery, Shown};
+use crate::alerts::rules::{self, ALL_RULES, Rule, RuleTiming};
+use crate::alerts::settings::{ConfiguredDuration, Receiver, Settings, merge};
+use crate::alerts::state::{ActionAuthor, Alert, AlertSelector, Silence, kept};
+use crate::alerts::{AlertAction, Alerts, AlertsSnapshot, DeliveryStatus};
 use crate::time::now_ms;
 
 /// How many times an update is attempted when it conflicts with a concurrent one.
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
-fn alerts(api: &Api) -> Result<&Alerts, RestError> {
+fn alerts(api: &ApiState) -> Result<&Alerts, RestError> {
     let none =
         || RestError::new(StatusCode::SERVICE_UNAVAILABLE, "Alerting is not running on this JobManager.");
     api.options.alerts.as_ref().ok_or_else(none)
 }
 
 /// `GET /v1/streamkeeper/alerts`.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let shown = alerts(api)?.shown();
     let firing: Vec<Value> = shown.firing.iter().map(|alert| firing(alert, &shown)).collect();
     let causes: Vec<&Value> = firing.iter().filter(|alert| alert["follows"].is_null()).collect();
@@ -49,7 +49,7 @@ pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
     .into())
 }
 
-fn firing(alert: &Alert, shown: &Shown) -> Value {
+fn firing(alert: &Alert, shown: &AlertsSnapshot) -> Value {
     let rule = alert.rule();
     let follows = |of: &&Alert| {
         of.follows.as_ref().is_some_and(|cause| cause.rule == alert.rule && cause.subject == alert.subject)
@@ -76,7 +76,7 @@ fn firing(alert: &Alert, shown: &Shown) -> Value {
     })
 }
 
-fn person(person: &Person) -> Value {
+fn person(person: &ActionAuthor) -> Value {
     json!({ "by": person.name, "at_ms": person.at_ms, "comment": person.comment })
 }
 
@@ -85,7 +85,7 @@ fn silence(silence: &Silence) -> Value {
     json!({ "rule": chosen.rule, "subject": chosen.subject, "until_ms": until_ms, "by": by.name, "comment": by.comment })
 }
 
-fn rule(rule: &Rule, shown: &Shown) -> Value {
+fn rule(rule: &Rule, shown: &AlertsSnapshot) -> Value {
     let settings = &shown.settings;
     let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
     json!({
@@ -96,7 +96,7 @@ fn rule(rule: &Rule, shown: &Shown) -> Value {
         "threshold": rule.threshold.map(|_| settings.threshold(rule)),
         "default_threshold": rule.threshold.map(|threshold| threshold.default),
         "unit": rule.threshold.map(|threshold| threshold.unit),
-        "time": if matches!(rule.time, Time::For(_)) { "for" } else { "within" },
+        "time": if matches!(rule.time, RuleTiming::For(_)) { "for" } else { "within" },
         "time_ms": settings.time_ms(rule),
         "default_time_ms": rule.time.ms(),
         "means": rule.means,
@@ -105,8 +105,8 @@ fn rule(rule: &Rule, shown: &Shown) -> Value {
     })
 }
 
-fn receiver(name: &str, receiver: &Receiver, shown: &Shown) -> Value {
-    let Delivery { waiting, error } = shown.receivers.get(name).cloned().unwrap_or_default();
+fn receiver(name: &str, receiver: &Receiver, shown: &AlertsSnapshot) -> Value {
+    let DeliveryStatus { waiting, error } = shown.receivers.get(name).cloned().unwrap_or_default();
     let kind = match (&receiver.webhook, &receiver.email) {
         (Some(_), _) => "webhook",
         (_, Some(_)) => "email",
@@ -124,7 +124,7 @@ fn receiver(name: &str, receiver: &Receiver, shown: &Shown) -> Value {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+struct AlertSettingsRequest {
     /// What changes, as RFC 7396 has it.
     change: Value,
     #[serde(default)]
@@ -136,8 +136,8 @@ struct Wanted {
 }
 
 /// `POST /v1/streamkeeper/alerts`: changes a part of the settings.
-pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let Wanted { change, comment, author, expected_revision } =
+pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let AlertSettingsRequest { change, comment, author, expected_revision } =
         serde_json::from_slice(&call.body).map_err(|e| {
             RestError::bad_request(format!("invalid request body for an alert settings change: {e}"))
         })?;
@@ -164,7 +164,7 @@ pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
         match block_on(store.write(&Scope::Alerts, edit, &BTreeSet::new())) {
             Ok(written) => return Ok(json!({ "revision": written.document.revision }).into()),
             Err(streamkeeper_coordination::Error::Conflict { .. })
-                if expected_revision.is_none() && attempt < ATTEMPTS => {}
+                if expected_revision.is_none() && attempt < MAX_ATTEMPTS => {}
             Err(error) => return Err(crate::Error::from(error).into()),
         }
     }
@@ -173,43 +173,47 @@ pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Asked {
+struct AlertActionRequest {
     /// The alerts that are meant: of this rule, and with a subject that begins so; neither: all.
     rule: String,
     subject: String,
     /// How long a silence is; `0 s` ends one.
     #[serde(rename = "for")]
-    time: Option<Span>,
+    time: Option<ConfiguredDuration>,
     author: Option<String>,
     comment: String,
 }
 
 /// `POST /v1/streamkeeper/alerts/acknowledge`: somebody sees to alerts.
-pub(super) fn acknowledge(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    act(api, call, |time| time.is_none().then_some(Act::Acknowledge).ok_or("`for` applies only to a silence"))
+pub(super) fn acknowledge(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    act(api, call, |time| {
+        time.is_none().then_some(AlertAction::Acknowledge).ok_or("`for` applies only to a silence")
+    })
 }
 
 /// `POST /v1/streamkeeper/alerts/resolve`: somebody takes alerts for mended.
-pub(super) fn resolve(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    act(api, call, |time| time.is_none().then_some(Act::Resolve).ok_or("`for` applies only to a silence"))
+pub(super) fn resolve(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    act(api, call, |time| {
+        time.is_none().then_some(AlertAction::Resolve).ok_or("`for` applies only to a silence")
+    })
 }
 
 /// `POST /v1/streamkeeper/alerts/silence`: nobody is told of alerts for a time.
-pub(super) fn silence_for(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn silence_for(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     act(api, call, |time| {
         let time =
             time.ok_or("a silence needs a duration in `for`, such as \"2 h\"; \"0 s\" ends a silence")?;
-        Ok(Act::Silence(if time.ms() == 0 { 0 } else { now_ms().saturating_add(time.ms()) }))
+        Ok(AlertAction::Silence(if time.ms() == 0 { 0 } else { now_ms().saturating_add(time.ms()) }))
     })
 }
 
 fn act(
-    api: &Api,
-    call: &Call,
-    what: impl FnOnce(Option<Span>) -> Result<Act, &'static str>,
+    api: &ApiState,
+    call: &RestRequest,
+    what: impl FnOnce(Option<ConfiguredDuration>) -> Result<AlertAction, &'static str>,
 ) -> Result<Reply, RestError> {
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
-    let Asked { rule: name, subject, time, author, comment } = serde_json::from_slice(body)
+    let AlertActionRequest { rule: name, subject, time, author, comment } = serde_json::from_slice(body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for an alert action: {e}")))?;
     if !name.is_empty() && rules::rule(&name).is_none() {
         return Err(RestError::not_found(format!(
@@ -217,32 +221,32 @@ fn act(
         )));
     }
     let act = what(time).map_err(|reason| RestError::bad_request(reason.to_owned()))?;
-    let by = Person { name: kept(&call.author(author)), at_ms: now_ms(), comment: kept(&comment) };
-    let chosen = Chosen { rule: name, subject: kept(&subject) };
+    let by = ActionAuthor { name: kept(&call.author(author)), at_ms: now_ms(), comment: kept(&comment) };
+    let chosen = AlertSelector { rule: name, subject: kept(&subject) };
     let done = alerts(api)?.act(act, chosen, by);
     let done = done.map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
-    if done.is_empty() && !matches!(act, Act::Silence(_)) {
+    if done.is_empty() && !matches!(act, AlertAction::Silence(_)) {
         return Err(RestError::not_found(
             "no such alert is firing: `streamkeeper alerts` shows the firing alerts".to_owned(),
         ));
     }
     let alerts =
         done.iter().map(|alert| json!({ "rule": alert.rule, "subject": alert.subject, "text": alert.text }));
-    let until = if let Act::Silence(until @ 1..) = act { Some(until) } else { None };
+    let until = if let AlertAction::Silence(until @ 1..) = act { Some(until) } else { None };
     Ok(json!({ "alerts": alerts.collect::<Vec<_>>(), "until_ms": until }).into())
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Tried {
+struct TestReceiverRequest {
     #[serde(default)]
     receiver: Option<String>,
 }
 
 /// `POST /v1/streamkeeper/alerts/test`: sends a message to a receiver, or to all.
-pub(super) fn test(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn test(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
-    let Tried { receiver } = serde_json::from_slice(body)
+    let TestReceiverRequest { receiver } = serde_json::from_slice(body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a receiver test: {e}")))?;
     let alerts = alerts(api)?;
     if let Some(name) =

@@ -11,24 +11,24 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use bytes::Bytes;
 use serde_json::Value;
-use streamkeeper_net::pages::Pages;
+use streamkeeper_net::cross_origin::OriginPolicy;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
-use super::pages;
+use super::origin_check;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
 use crate::access::Role;
-use crate::access::audit::Audit;
+use crate::access::audit::AuditLogWriter;
 use crate::error::Error;
 use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::{JobView, ProcessStatus};
 use crate::lock::lock;
-use crate::peer::forward_signature::Proofs;
-use crate::peer::{self, Way};
+use crate::peer::forward_signature::ForwardSigner;
+use crate::peer::{self, PeerClient};
 use crate::process::ProcessMeter;
 use crate::trends::Trends;
 
@@ -36,22 +36,22 @@ use crate::trends::Trends;
 pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// Number of threads that handle requests.
-pub(super) const MAX_WORKING: usize = 8;
+pub(super) const MAX_WORKER_THREADS: usize = 8;
 
 /// Maximum number of concurrent requests that write to ZooKeeper.
 const MAX_WRITERS: usize = 4;
 
 /// How long further requests wait for a permit. It is shorter than the clients' request timeout.
-const PATIENCE: Duration = Duration::from_secs(15);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state that all REST handlers share.
-pub(super) struct Api {
+pub(super) struct ApiState {
     pub(super) handle: JobManagerHandle,
     pub(super) options: RestOptions,
     pub(super) address: SocketAddr,
-    pub(super) pages: Pages,
-    pub(super) audit: Option<Arc<Audit>>,
-    pub(super) proofs: Arc<Proofs>,
+    pub(super) pages: OriginPolicy,
+    pub(super) audit: Option<Arc<AuditLogWriter>>,
+    pub(super) proofs: Arc<ForwardSigner>,
     /// Places for those who write to ZooKeeper, which may be away: those who only look must not wait behind them.
     writers: Arc<Semaphore>,
     /// Places for all but health checks, which must not wait behind others.
@@ -63,7 +63,7 @@ pub(super) struct Api {
     pub(super) sessions: Sessions,
 }
 
-impl Api {
+impl ApiState {
     /// # Errors
     /// When the audit log cannot be written.
     pub(super) fn new(
@@ -73,13 +73,13 @@ impl Api {
     ) -> Result<Arc<Self>, Error> {
         let audit = options.audit.as_ref().map(|audit| {
             let failed = |reason| Error::AuditLog { path: audit.path.clone(), reason };
-            Audit::open(audit).map(Arc::new).map_err(failed)
+            AuditLogWriter::open(audit).map(Arc::new).map_err(failed)
         });
         let audit = audit.transpose()?;
         let writers = Arc::new(Semaphore::new(MAX_WRITERS));
-        let workers = Arc::new(Semaphore::new(MAX_WORKING));
-        let pages = pages::of(&options, address.port());
-        let proofs = Arc::new(Proofs::new(handle.cluster().clone()));
+        let workers = Arc::new(Semaphore::new(MAX_WORKER_THREADS));
+        let pages = origin_check::of(&options, address.port());
+        let proofs = Arc::new(ForwardSigner::new(handle.cluster().clone()));
         let (process, trends) = (Mutex::default(), Trends::default());
         Ok(Arc::new(Self {
             sessions: Sessions::new(handle.id(), options.gateway),
@@ -102,12 +102,12 @@ impl Api {
     }
 
     /// How other JobManagers are asked, for somebody with this login.
-    pub(super) fn way(&self, login: Option<HeaderValue>) -> Way {
-        Way::new(self.handle.id(), self.options.tls.clone(), login, self.proofs.clone())
+    pub(super) fn way(&self, login: Option<HeaderValue>) -> PeerClient {
+        PeerClient::new(self.handle.id(), self.options.tls.clone(), login, self.proofs.clone())
     }
 
     /// The job that a request is about.
-    pub(super) fn job(&self, call: &Call) -> Result<JobView, RestError> {
+    pub(super) fn job(&self, call: &RestRequest) -> Result<JobView, RestError> {
         let id = call.job()?;
         let not_found = || RestError::not_found(format!("Job {id} not found"));
         self.handle.job(id)?.ok_or_else(not_found)
@@ -115,7 +115,7 @@ impl Api {
 }
 
 /// A parsed REST request.
-pub(super) struct Call {
+pub(super) struct RestRequest {
     pub(super) path: String,
     params: Vec<(String, String)>,
     query: Vec<(String, String)>,
@@ -130,7 +130,7 @@ pub(super) struct Call {
     pub(super) authorization: Option<HeaderValue>,
 }
 
-impl Call {
+impl RestRequest {
     /// A part of the path that is a variable.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
@@ -218,26 +218,26 @@ pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String
 }
 
 /// The handler of one route.
-pub(super) type Act = fn(&Api, &Call) -> Result<Reply, RestError>;
+pub(super) type RestHandler = fn(&ApiState, &RestRequest) -> Result<Reply, RestError>;
 
 /// Lets requests of a method be answered by a function, which may block. `is_noted`: the journal has each that is no GET.
-pub(super) fn serve(method: MethodFilter, act: Act, is_noted: bool) -> MethodRouter<Arc<Api>> {
-    type Params = Result<RawPathParams, RawPathParamsRejection>;
-    type Read = Result<Bytes, BytesRejection>;
-    let answer = move |State(api): State<Arc<Api>>,
+pub(super) fn serve(method: MethodFilter, act: RestHandler, is_noted: bool) -> MethodRouter<Arc<ApiState>> {
+    type PathParams = Result<RawPathParams, RawPathParamsRejection>;
+    type BodyResult = Result<Bytes, BytesRejection>;
+    let answer = move |State(api): State<Arc<ApiState>>,
                        Client { name, user, role }: Client,
                        uri: Uri,
                        mut headers: HeaderMap,
-                       params: Params,
-                       body: Read| async move {
+                       params: PathParams,
+                       body: BodyResult| async move {
         let authorization = headers.remove(header::AUTHORIZATION);
         let call = match read(&uri, params, body, name) {
-            Ok(call) => Call { authorization, user, role, ..call },
+            Ok(call) => RestRequest { authorization, user, role, ..call },
             Err(error) => return error.into_response(),
         };
         let writer = match method {
             MethodFilter::GET => None,
-            _ => match timeout(PATIENCE, api.writers.clone().acquire_owned()).await {
+            _ => match timeout(QUEUE_TIMEOUT, api.writers.clone().acquire_owned()).await {
                 Ok(Ok(place)) => Some(place),
                 Ok(Err(_)) | Err(_) => return busy().into_response(),
             },
@@ -283,7 +283,7 @@ fn read(
     params: Result<RawPathParams, RawPathParamsRejection>,
     body: Result<Bytes, BytesRejection>,
     client: String,
-) -> Result<Call, RestError> {
+) -> Result<RestRequest, RestError> {
     let body = body.map_err(|e| match e.status() {
         StatusCode::PAYLOAD_TOO_LARGE => RestError::new(
             e.status(),
@@ -303,7 +303,16 @@ fn read(
     });
     let query = query.collect();
     let path = uri.path().to_owned();
-    Ok(Call { path, params, query, body, client, user: None, role: Role::Administer, authorization: None })
+    Ok(RestRequest {
+        path,
+        params,
+        query,
+        body,
+        client,
+        user: None,
+        role: Role::Administer,
+        authorization: None,
+    })
 }
 
 /// Text without its `%xx` and `+`. What is no UTF-8 becomes a mark.

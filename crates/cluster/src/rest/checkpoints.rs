@@ -6,20 +6,25 @@ use serde_json::{Map, Value, json};
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_files::path::uri;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::jobs::ms;
 use super::statistics::summary;
 use super::vertices::vertex_of;
-use crate::jobmanager::view::{CheckpointView, Handed, JobView, Outcome, Times, VertexView};
+use crate::jobmanager::view::{
+    CheckpointOutcome, CheckpointTimings, CheckpointView, CheckpointedSize, JobView, VertexView,
+};
 use crate::time::now_ms;
 
 /// `GET /jobs/:jobid/checkpoints`.
-pub(super) fn statistics(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn statistics(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let history = &job.history;
-    let in_progress = history.checkpoints.iter().filter(|c| c.outcome == Outcome::InProgress).count() as u64;
-    let completed = || history.checkpoints.iter().filter(|c| matches!(c.outcome, Outcome::Completed(_)));
-    let failed = history.checkpoints.iter().rev().find(|c| matches!(c.outcome, Outcome::Failed(..)));
+    let in_progress =
+        history.checkpoints.iter().filter(|c| c.outcome == CheckpointOutcome::InProgress).count() as u64;
+    let completed =
+        || history.checkpoints.iter().filter(|c| matches!(c.outcome, CheckpointOutcome::Completed(_)));
+    let failed =
+        history.checkpoints.iter().rev().find(|c| matches!(c.outcome, CheckpointOutcome::Failed(..)));
     let size = |of: fn(&CheckpointView) -> u64| summary(completed().map(|c| ms(of(c))));
     let zero = || summary(completed().map(|_| 0));
     let restored = history.last_restored.as_ref().map(|restored| {
@@ -58,7 +63,7 @@ pub(super) fn statistics(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jobs/:jobid/checkpoints/config`.
-pub(super) fn config(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn config(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let unknown = || {
         RestError::not_found(format!(
@@ -92,23 +97,23 @@ pub(super) fn config(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid`.
-pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     Ok(checkpoint(&job, find(&job, call)?, true).into())
 }
 
 /// `GET /jobs/:jobid/checkpoints/details/:checkpointid/subtasks/:vertexid`.
-pub(super) fn subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let found = find(&job, call)?;
     let (index, vertex) = vertex_of(&job, call)?;
     let mut details = of_vertex(found, index, vertex);
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| found.acknowledged.get(&(index, s)));
-    let size = |of: fn(&Handed) -> u64| summary(acknowledged().map(|task| ms(of(&task.state))));
+    let size = |of: fn(&CheckpointedSize) -> u64| summary(acknowledged().map(|task| ms(of(&task.state))));
     let zero = || summary(acknowledged().map(|_| 0));
     let all = (0..vertex.subtasks.len()).filter(|s| found.acknowledged.contains_key(&(index, *s)));
-    let times: Vec<Times> = all.map(|s| found.times((index, s), now_ms())).collect();
-    let time = |of: fn(&Times) -> i64| summary(times.iter().map(of));
+    let times: Vec<CheckpointTimings> = all.map(|s| found.times((index, s), now_ms())).collect();
+    let time = |of: fn(&CheckpointTimings) -> i64| summary(times.iter().map(of));
     details.insert(
         "summary".into(),
         json!({
@@ -127,7 +132,8 @@ pub(super) fn subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
     );
     let subtask = |subtask| match found.acknowledged.get(&(index, subtask)) {
         Some(task) => {
-            let Times { waited, aligned, captured, written } = found.times((index, subtask), now_ms());
+            let CheckpointTimings { waited, aligned, captured, written } =
+                found.times((index, subtask), now_ms());
             json!({
             "className": "completed",
             "index": subtask,
@@ -139,7 +145,7 @@ pub(super) fn subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
             "alignment": { "buffered": 0, "processed": 0, "persisted": 0, "duration": aligned },
             "start_delay": waited,
             "unaligned_checkpoint": false,
-            "aborted": matches!(found.outcome, Outcome::Failed(..)),
+            "aborted": matches!(found.outcome, CheckpointOutcome::Failed(..)),
             "status": "completed",
             })
         }
@@ -149,7 +155,7 @@ pub(super) fn subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
     Ok(Value::Object(details).into())
 }
 
-fn find<'a>(job: &'a JobView, call: &Call) -> Result<&'a CheckpointView, RestError> {
+fn find<'a>(job: &'a JobView, call: &RestRequest) -> Result<&'a CheckpointView, RestError> {
     let text = call.param("checkpointid");
     let id = text.parse().map_err(|_| unresolved("path", "checkpointid", text))?;
     let missing =
@@ -162,11 +168,11 @@ pub(super) fn path(job: &JobView, checkpoint: u64) -> String {
     uri(&format!("{}/chk-{checkpoint}", job.checkpoint_directory))
 }
 
-fn status(outcome: &Outcome) -> &'static str {
+fn status(outcome: &CheckpointOutcome) -> &'static str {
     match outcome {
-        Outcome::InProgress => "IN_PROGRESS",
-        Outcome::Completed(_) => "COMPLETED",
-        Outcome::Failed(..) => "FAILED",
+        CheckpointOutcome::InProgress => "IN_PROGRESS",
+        CheckpointOutcome::Completed(_) => "COMPLETED",
+        CheckpointOutcome::Failed(..) => "FAILED",
     }
 }
 
@@ -206,14 +212,14 @@ fn checkpoint(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> V
         "tasks": tasks,
     });
     match &checkpoint.outcome {
-        Outcome::InProgress => {}
-        Outcome::Completed(_) => {
+        CheckpointOutcome::InProgress => {}
+        CheckpointOutcome::Completed(_) => {
             let savepoint = checkpoint.savepoint.as_ref().map(|path| uri(path));
             shown["external_path"] = savepoint.unwrap_or_else(|| path(job, checkpoint.id)).into();
             let kept = checkpoint.savepoint.is_some() || job.checkpoints.contains(&checkpoint.id);
             shown["discarded"] = (!kept).into();
         }
-        Outcome::Failed(at, reason) => {
+        CheckpointOutcome::Failed(at, reason) => {
             shown["failure_timestamp"] = (*at).into();
             shown["failure_message"] = reason.as_str().into();
         }
@@ -223,7 +229,7 @@ fn checkpoint(job: &JobView, checkpoint: &CheckpointView, with_tasks: bool) -> V
 
 fn of_vertex(checkpoint: &CheckpointView, index: usize, vertex: &VertexView) -> Map<String, Value> {
     let acknowledged = || (0..vertex.subtasks.len()).filter_map(|s| checkpoint.acknowledged.get(&(index, s)));
-    let bytes = |of: fn(&Handed) -> u64| acknowledged().map(|task| of(&task.state)).sum::<u64>();
+    let bytes = |of: fn(&CheckpointedSize) -> u64| acknowledged().map(|task| of(&task.state)).sum::<u64>();
     let latest = acknowledged().map(|task| task.at_ms).max();
     let count = acknowledged().count();
     let status = match status(&checkpoint.outcome) {

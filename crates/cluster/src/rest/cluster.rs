@@ -3,7 +3,7 @@
 use serde_json::json;
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// The Flink version whose REST API is implemented. Clients choose their protocol by it.
 pub(super) const FLINK_VERSION: &str = "2.3.0";
@@ -12,7 +12,7 @@ pub(super) const FLINK_VERSION: &str = "2.3.0";
 const REVISION: &str = concat!("streamkeeper-", env!("CARGO_PKG_VERSION"));
 
 /// `GET /overview`.
-pub(super) fn overview(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let ended = |state| view.jobs.iter().filter(|job| job.state == state).count();
     let running = view.jobs.iter().filter(|job| !job.state.is_terminal()).count();
@@ -31,7 +31,7 @@ pub(super) fn overview(api: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /config`.
-pub(super) fn config(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn config(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({
         "refresh-interval": 3000,
         "timezone-name": "Coordinated Universal Time",
@@ -49,11 +49,11 @@ pub(super) fn config(_: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jars`: nobody can upload any.
-pub(super) fn jars(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn jars(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "address": format!("{}://{}", api.options.scheme(), api.address), "files": [] }).into())
 }
 
 /// `GET /datasets`: there are none.
-pub(super) fn datasets(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn datasets(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "dataSets": [] }).into())
 }

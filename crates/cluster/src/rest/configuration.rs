@@ -3,23 +3,23 @@
 use serde_json::{Value, json};
 use streamkeeper_dataflow::config::secret::shown;
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// `GET /jobmanager/config`, and `GET /jobs/:jobid/jobmanager/config`.
-pub(super) fn config(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn config(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let entries = api.options.configuration.iter();
     let entries = entries.map(|(key, value)| json!({ "key": key, "value": shown(key, value) }));
     Ok(Value::Array(entries.collect()).into())
 }
 
 /// The same, of a job that is there.
-pub(super) fn config_of_job(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn config_of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
     config(api, call)
 }
 
 /// `GET /jobmanager/environment`. There is no virtual machine: its options are the program's arguments.
-pub(super) fn environment(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn environment(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({
         "jvm": {
             "version": concat!("Streamkeeper ", env!("CARGO_PKG_VERSION"), " (no JVM)"),
@@ -32,7 +32,7 @@ pub(super) fn environment(_: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// The same, of a job that is there.
-pub(super) fn environment_of_job(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn environment_of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
     environment(api, call)
 }

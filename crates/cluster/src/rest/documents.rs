@@ -10,26 +10,26 @@ use streamkeeper_coordination::config::document::Document;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use crate::alerts::settings;
-use crate::documents::{self, Change};
+use crate::documents::{self, DocumentUpdate};
 
 /// Maximum number of revisions in a response, which equals the number that is stored.
 const MAX_HISTORY: usize = 100;
 
-pub(super) fn store(api: &Api) -> ConfigStore {
+pub(super) fn store(api: &ApiState) -> ConfigStore {
     let cluster = api.handle.cluster();
     ConfigStore::new(cluster.zookeeper().clone(), cluster.layout().clone())
 }
 
 /// The documents as they are now, also if another server of ZooKeeper has taken the last change.
-fn fresh(api: &Api) -> Result<ConfigStore, RestError> {
+fn fresh(api: &ApiState) -> Result<ConfigStore, RestError> {
     let store = store(api);
     block_on(store.sync()).map_err(crate::Error::from)?;
     Ok(store)
 }
 
-fn scope(call: &Call) -> Result<Scope, RestError> {
+fn scope(call: &RestRequest) -> Result<Scope, RestError> {
     Scope::parse(call.param("scope")).map_err(|e| RestError::bad_request(e.to_string()))
 }
 
@@ -52,7 +52,7 @@ fn shown(scope: &Scope, document: &Document, whole: bool) -> Value {
 }
 
 /// `GET /v1/streamkeeper/config`: which documents there are, and what is in force of each.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let store = fresh(api)?;
     let scopes = block_on(store.list()).map_err(crate::Error::from)?;
     let mut in_force = Vec::new();
@@ -68,7 +68,7 @@ pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /v1/streamkeeper/config/:scope`: the revision in force, or that of `revision`.
-pub(super) fn get(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn get(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (store, scope) = (fresh(api)?, scope(call)?);
     if let Some(text) = call.query("revision") {
         let revision = text.parse().map_err(|_| unresolved("query", "revision", text))?;
@@ -85,7 +85,7 @@ pub(super) fn get(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /v1/streamkeeper/config-history/:scope`: its revisions, the newest first.
-pub(super) fn history(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn history(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(call)?;
     let documents = block_on(fresh(api)?.history(&scope, MAX_HISTORY)).map_err(crate::Error::from)?;
     if documents.is_empty() {
@@ -96,12 +96,12 @@ pub(super) fn history(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `PUT /v1/streamkeeper/config/:scope`: the next revision.
-pub(super) fn put(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn put(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let scope = scope(call)?;
-    let change: Change = serde_json::from_slice(&call.body).map_err(|e| {
+    let change: DocumentUpdate = serde_json::from_slice(&call.body).map_err(|e| {
         RestError::bad_request(format!("invalid request body for a configuration document: {e}"))
     })?;
-    if change == Change::default() {
+    if change == DocumentUpdate::default() {
         return Err(RestError::bad_request(
             "invalid request body for a configuration document: `data` is missing",
         ));

@@ -11,10 +11,10 @@ use serde_json::json;
 use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_zookeeper::{State, block_on};
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use crate::job_id::JobId;
-use crate::journal::{ClusterEvent, MAX_EVENTS, Query, merge};
-use crate::peer::Way;
+use crate::journal::{ClusterEvent, EventFilter, MAX_EVENTS, merge};
+use crate::peer::PeerClient;
 
 /// The path of this endpoint.
 pub(super) const PATH: &str = "/v1/streamkeeper/events";
@@ -23,21 +23,21 @@ pub(super) const PATH: &str = "/v1/streamkeeper/events";
 const DEFAULT_LIMIT: usize = 1_000;
 
 /// Maximum number of JobManagers that are queried.
-const MAX_ASKED: usize = 16;
+const MAX_PEERS: usize = 16;
 
 /// Maximum size of another JobManager's response.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Timeout of requests to ZooKeeper and to other JobManagers.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
-struct Answer {
+struct EventsResponse {
     events: Vec<ClusterEvent>,
 }
 
 /// `GET /v1/streamkeeper/events`.
-pub(super) fn events(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn events(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let query = query(call)?;
     let own = api.handle.journal().select(&query);
     let mut asked = vec![api.handle.id().to_owned()];
@@ -64,7 +64,7 @@ pub(super) fn events(api: &Api, call: &Call) -> Result<Reply, RestError> {
     Ok(json!({ "events": events, "jobmanagers": asked, "missing": missing }).into())
 }
 
-fn query(call: &Call) -> Result<Query, RestError> {
+fn query(call: &RestRequest) -> Result<EventFilter, RestError> {
     let job =
         call.query("job").map(|text| text.parse::<JobId>().map_err(|_| unresolved("query", "job", text)));
     let number = |name: &str| {
@@ -80,33 +80,33 @@ fn query(call: &Call) -> Result<Query, RestError> {
             .ok_or_else(|| unresolved("query", "limit", call.query("limit").unwrap_or_default()))?,
     };
     let job = job.transpose()?.map(|job| job.to_string());
-    Ok(Query { job, since_ms: number("since")?.unwrap_or(i64::MIN), limit })
+    Ok(EventFilter { job, since_ms: number("since")?.unwrap_or(i64::MIN), limit })
 }
 
 /// The same question, to be asked of another one.
-fn path(query: &Query) -> String {
+fn path(query: &EventFilter) -> String {
     let job = query.job.as_ref().map(|job| format!("&job={job}")).unwrap_or_default();
     format!("{PATH}?local=true&limit={}&since={}{job}", query.limit, query.since_ms)
 }
 
 /// The other JobManagers whose sessions live.
-pub(super) fn others(api: &Api) -> Result<Vec<CandidateInfo>, String> {
+pub(super) fn others(api: &ApiState) -> Result<Vec<CandidateInfo>, String> {
     let cluster = api.handle.cluster();
     if cluster.zookeeper().status().state != State::Connected {
         return Err("cannot list the other JobManagers: ZooKeeper is unreachable".into());
     }
-    let found = block_on(async { tokio::time::timeout(PATIENCE, cluster.candidates()).await });
+    let found = block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, cluster.candidates()).await });
     let mut found =
         found.map_err(|_| "the ZooKeeper request timed out".to_owned())?.map_err(|e| e.to_string())?;
     found.retain(|other| other.id != api.handle.id());
     found.dedup_by(|a, b| a.id == b.id);
-    found.truncate(MAX_ASKED);
+    found.truncate(MAX_PEERS);
     Ok(found)
 }
 
 /// All of them at once: one that does not answer holds nobody else up.
 fn ask_all(
-    way: &Way,
+    way: &PeerClient,
     others: &[CandidateInfo],
     path: &str,
 ) -> Vec<(String, Result<Vec<ClusterEvent>, String>)> {
@@ -118,8 +118,8 @@ fn ask_all(
             let answer = if rest_address.is_empty() {
                 Err("it has no REST API".to_owned())
             } else {
-                let answer = way.ask(&rest_address, &path, MAX_ANSWER_BYTES);
-                match tokio::time::timeout(PATIENCE, answer).await {
+                let answer = way.ask(&rest_address, &path, MAX_RESPONSE_BYTES);
+                match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
                     Ok(answer) => answer.and_then(|text| read(&text)),
                     Err(_) => Err("the request timed out".to_owned()),
                 }
@@ -133,6 +133,6 @@ fn ask_all(
 }
 
 fn read(text: &[u8]) -> Result<Vec<ClusterEvent>, String> {
-    let answer = serde_json::from_slice::<Answer>(text);
+    let answer = serde_json::from_slice::<EventsResponse>(text);
     answer.map(|answer| answer.events).map_err(|e| format!("invalid response: {e}"))
 }

@@ -5,17 +5,17 @@
 
 use serde_json::{Value, json};
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::vertices::{subtask_of_index, vertex_of};
 use crate::jobmanager::view::VertexView;
 use crate::time::now_ms;
 
 /// The value that Flink returns instead of a timestamp when the job has ended.
-const ENDED: i64 = -1;
-const WAITING: i64 = -3;
+const TIMESTAMP_JOB_ENDED: i64 = -1;
+const TIMESTAMP_NO_DATA_YET: i64 = -3;
 
-/// `GET /jobs/:jobid/vertices/:vertexid/flamegraph`. `type` is `FULL`, `ON_CPU` (at work) or `OFF_CPU` (waiting); `subtaskindex` chooses a subtask.
-pub(super) fn of_vertex(api: &Api, call: &Call) -> Result<Reply, RestError> {
+/// `GET /jobs/:jobid/vertices/:vertexid/flamegraph`. `type` is `SATURATED_PERCENT`, `ON_CPU` (at work) or `OFF_CPU` (waiting); `subtaskindex` chooses a subtask.
+pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let kind = call.query("type").unwrap_or("FULL").to_ascii_uppercase();
@@ -34,10 +34,10 @@ pub(super) fn of_vertex(api: &Api, call: &Call) -> Result<Reply, RestError> {
         }
     };
     if job.state.is_terminal() {
-        return Ok(json!({ "endTimestamp": ENDED }).into());
+        return Ok(json!({ "endTimestamp": TIMESTAMP_JOB_ENDED }).into());
     }
     if vertex.subtasks.iter().all(|subtask| subtask.metrics.is_empty()) {
-        return Ok(json!({ "endTimestamp": WAITING }).into());
+        return Ok(json!({ "endTimestamp": TIMESTAMP_NO_DATA_YET }).into());
     }
     let mut children = Vec::new();
     if works {
@@ -89,12 +89,13 @@ mod tests {
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;
-    use crate::jobmanager::view::{OperatorShape, OperatorView};
+    use crate::jobmanager::view::{OperatorDescription, OperatorView};
 
     #[test]
     fn operators_stand_on_those_that_call_them() {
         let mut vertex = job_of(&[(&[], &[&[]])]).vertices.remove(0);
-        let operator = |name: &str| OperatorShape { name: name.into(), ..OperatorShape::default() };
+        let operator =
+            |name: &str| OperatorDescription { name: name.into(), ..OperatorDescription::default() };
         Arc::make_mut(&mut vertex.shape).chain =
             ["clicks[Source]", "Calc", "totals[Sink]"].map(operator).into();
         let busy = |ms| OperatorView { metrics: Vec::new(), rates: vec![("busyTimeMsPerSecond", ms)] };

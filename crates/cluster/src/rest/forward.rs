@@ -12,23 +12,29 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::api::{Api, RestError};
+use super::api::{ApiState, RestError};
 use super::gateway::sessions::mark;
 use super::requests;
-use super::{events, gateway, own, page, pages, prometheus};
+use super::{events, extensions, gateway, origin_check, page, prometheus};
 use crate::access::User;
 use crate::peer;
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// Paths that every JobManager serves itself.
-const LOCAL: [&str; 6] =
-    [own::LEADER, own::JOB_MANAGERS, events::PATH, prometheus::PATH, peer::LIVENESS, peer::READINESS];
+const LOCAL_PATHS: [&str; 6] = [
+    extensions::LEADER,
+    extensions::JOB_MANAGERS,
+    events::PATH,
+    prometheus::PATH,
+    peer::LIVENESS,
+    peer::READINESS,
+];
 
 /// Answers here if this JobManager leads, and there otherwise.
-pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+pub(super) async fn to_leader(State(api): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
     let uri = request.uri();
     let asks_this_one = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "local=true"));
-    if LOCAL.contains(&uri.path()) || page::is_of(uri.path()) || asks_this_one && own_log(uri.path()) {
+    if LOCAL_PATHS.contains(&uri.path()) || page::is_of(uri.path()) || asks_this_one && own_log(uri.path()) {
         return next.run(request).await;
     }
     let has_only_certificate = request.extensions().get::<User>().is_some()
@@ -87,7 +93,7 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
 }
 
 /// Where the JobManager is that has a session of the SQL Gateway, if that is another one that lives.
-async fn owner(api: &Arc<Api>, session: &str, is_forwarded: bool) -> Option<String> {
+async fn owner(api: &Arc<ApiState>, session: &str, is_forwarded: bool) -> Option<String> {
     if is_forwarded || session.starts_with(&mark(api.handle.id())) {
         return None;
     }
@@ -112,7 +118,7 @@ fn no_leader(reason: &str) -> RestError {
 }
 
 /// Lets a client ask the leader itself, to which it can show its certificate.
-fn sent_there(api: &Api, uri: &Uri, leader: &str) -> Response {
+fn sent_there(api: &ApiState, uri: &Uri, leader: &str) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let there = format!("{}://{leader}{path}", api.options.scheme());
     let message = format!("A request with a client certificate cannot be forwarded: send it to {there}");
@@ -123,12 +129,14 @@ fn sent_there(api: &Api, uri: &Uri, leader: &str) -> Response {
     response
 }
 
-async fn forward(api: &Api, request: Request, address: &str) -> Result<Response, String> {
+async fn forward(api: &ApiState, request: Request, address: &str) -> Result<Response, String> {
     let (mut parts, body) = request.into_parts();
     let client = requests::of(&parts);
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     parts.uri = path.parse::<Uri>().map_err(|e| e.to_string())?;
-    for hop in [header::CONNECTION, header::UPGRADE, header::TE].into_iter().chain(pages::MARKS) {
+    for hop in
+        [header::CONNECTION, header::UPGRADE, header::TE].into_iter().chain(origin_check::ORIGIN_HEADERS)
+    {
         parts.headers.remove(hop);
     }
     match HeaderValue::from_str(&client) {

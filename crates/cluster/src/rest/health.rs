@@ -4,16 +4,16 @@ use axum::http::StatusCode;
 use serde_json::json;
 use streamkeeper_zookeeper::State;
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// `GET /healthz`: 200 as long as the JobManager's thread answers. ZooKeeper may be away: a restart would not bring it back.
-pub(super) fn live(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn live(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (leads, _) = api.handle.leadership()?;
     Ok(json!({ "status": "ok", "jobmanager": api.handle.id(), "leads": leads }).into())
 }
 
 /// `GET /readyz`: 200 when requests can be answered, here or by forwarding them; 503 with the reasons otherwise.
-pub(super) fn ready(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn ready(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (leads, leader) = api.handle.leadership()?;
     let leader = leader.map(|leader| leader.leader).unwrap_or_default();
     let cluster = api.handle.cluster();

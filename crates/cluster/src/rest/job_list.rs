@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use crate::alerts::rules::Severity;
 use crate::jobmanager::view::{ClusterView, JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
@@ -19,14 +19,14 @@ const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1_000;
 
 /// Number of points in a job's sparkline.
-const POINTS: usize = 36;
+const SPARKLINE_POINTS: usize = 36;
 
 /// Without alerting, a failed job is flagged as needing attention for this long.
-const LATELY_MS: i64 = 24 * 3_600_000;
+const FAILURE_ATTENTION_MS: i64 = 24 * 3_600_000;
 
 /// Why a job needs attention.
 #[derive(Debug, Clone, PartialEq)]
-struct Need {
+struct AttentionReason {
     severity: Severity,
     /// Which of the alerts says so: those that matter most come first.
     rank: usize,
@@ -34,9 +34,9 @@ struct Need {
 }
 
 /// A job, with the values by which it is filtered and sorted.
-struct Entry<'a> {
+struct JobListEntry<'a> {
     job: &'a JobView,
-    need: Option<Need>,
+    need: Option<AttentionReason>,
     rows_per_s: Option<f64>,
     lag_ms: Option<f64>,
     /// The task that is busy for most of its time, and how much of it in percent.
@@ -45,7 +45,7 @@ struct Entry<'a> {
 
 /// Which jobs to list.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Show {
+enum JobFilter {
     All,
     Attention,
     Running,
@@ -55,7 +55,7 @@ enum Show {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Sort {
+enum JobSortKey {
     Attention,
     Name,
     State,
@@ -65,22 +65,22 @@ enum Sort {
     Started,
 }
 
-const SHOWS: [(&str, Show); 5] = [
-    ("all", Show::All),
-    ("attention", Show::Attention),
-    ("running", Show::Running),
-    ("ended", Show::Ended),
-    ("queries", Show::Queries),
+const FILTERS: [(&str, JobFilter); 5] = [
+    ("all", JobFilter::All),
+    ("attention", JobFilter::Attention),
+    ("running", JobFilter::Running),
+    ("ended", JobFilter::Ended),
+    ("queries", JobFilter::Queries),
 ];
 
-const SORTS: [(&str, Sort); 7] = [
-    ("attention", Sort::Attention),
-    ("name", Sort::Name),
-    ("state", Sort::State),
-    ("rows", Sort::Rows),
-    ("busy", Sort::Busy),
-    ("lag", Sort::Lag),
-    ("started", Sort::Started),
+const SORTS: [(&str, JobSortKey); 7] = [
+    ("attention", JobSortKey::Attention),
+    ("name", JobSortKey::Name),
+    ("state", JobSortKey::State),
+    ("rows", JobSortKey::Rows),
+    ("busy", JobSortKey::Busy),
+    ("lag", JobSortKey::Lag),
+    ("started", JobSortKey::Started),
 ];
 
 /// To a tenth: more of a rate says nothing. The sum of no rates is -0.
@@ -89,15 +89,15 @@ fn rounded(rate: f64) -> f64 {
 }
 
 /// One of a few words; the first if none is given.
-fn choice<T: Copy>(call: &Call, name: &str, all: &[(&str, T)]) -> Result<T, RestError> {
+fn choice<T: Copy>(call: &RestRequest, name: &str, all: &[(&str, T)]) -> Result<T, RestError> {
     let Some(wanted) = call.query(name) else { return Ok(all[0].1) };
     let found = all.iter().find(|(word, _)| *word == wanted);
     found.map(|(_, value)| *value).ok_or_else(|| unresolved("query", name, wanted))
 }
 
 /// `GET /v1/streamkeeper/overview`.
-pub(super) fn list(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let (show, sort) = (choice(call, "show", &SHOWS)?, choice(call, "sort", &SORTS)?);
+pub(super) fn list(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let (show, sort) = (choice(call, "show", &FILTERS)?, choice(call, "sort", &SORTS)?);
     let is_reversed = choice(call, "reverse", &[("false", false), ("true", true)])?;
     let limit = call.query("limit").map(|text| {
         let limit = text.parse::<usize>().ok().filter(|limit| (1..=MAX_LIMIT).contains(limit));
@@ -106,9 +106,11 @@ pub(super) fn list(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let limit = limit.transpose()?.unwrap_or(DEFAULT_LIMIT);
     let view = api.handle.view()?;
     let needs = needs(api, &view);
-    let entries: Vec<Entry<'_>> = view.jobs.iter().map(|job| entry(job, &needs, &api.trends)).collect();
+    let entries: Vec<JobListEntry<'_>> =
+        view.jobs.iter().map(|job| entry(job, &needs, &api.trends)).collect();
     let search = call.query("search").unwrap_or_default().trim().to_lowercase();
-    let mut found: Vec<&Entry<'_>> = entries.iter().filter(|entry| entry.fits(show, &search)).collect();
+    let mut found: Vec<&JobListEntry<'_>> =
+        entries.iter().filter(|entry| entry.fits(show, &search)).collect();
     found.sort_by(|a, b| if is_reversed { order(sort, b, a) } else { order(sort, a, b) });
     let matching = found.len();
     let shown: Vec<Value> = found.iter().take(limit).map(|entry| entry.shown(&api.trends)).collect();
@@ -116,9 +118,10 @@ pub(super) fn list(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// Of all jobs together, whatever is looked for. Of people's queries it is said how many run.
-fn summary(all: &[Entry<'_>]) -> Value {
-    let (queries, entries): (Vec<&Entry<'_>>, Vec<_>) = all.iter().partition(|entry| entry.job.is_query);
-    let count = |is: &dyn Fn(&Entry<'_>) -> bool| entries.iter().filter(|entry| is(entry)).count();
+fn summary(all: &[JobListEntry<'_>]) -> Value {
+    let (queries, entries): (Vec<&JobListEntry<'_>>, Vec<_>) =
+        all.iter().partition(|entry| entry.job.is_query);
+    let count = |is: &dyn Fn(&JobListEntry<'_>) -> bool| entries.iter().filter(|entry| is(entry)).count();
     let mut states = BTreeMap::new();
     for entry in &entries {
         *states.entry(entry.job.state.to_string()).or_insert(0_usize) += 1;
@@ -138,13 +141,17 @@ fn summary(all: &[Entry<'_>]) -> Value {
 }
 
 /// By job, the worst that is wrong with it: what an alert says, or, where nobody watches, what its state tells.
-fn needs(api: &Api, view: &ClusterView) -> BTreeMap<String, Need> {
+fn needs(api: &ApiState, view: &ClusterView) -> BTreeMap<String, AttentionReason> {
     let firing = api.options.alerts.as_ref().map(|alerts| alerts.shown().firing);
     let watches = firing.is_some();
-    let mut found: BTreeMap<String, Need> = BTreeMap::new();
+    let mut found: BTreeMap<String, AttentionReason> = BTreeMap::new();
     let alerts = firing.into_iter().flatten().enumerate();
     for (rank, alert) in alerts.filter(|(_, alert)| !alert.subject.is_empty()) {
-        let need = Need { severity: alert.severity(), rank, text: without_name(&alert.text, &alert.subject) };
+        let need = AttentionReason {
+            severity: alert.severity(),
+            rank,
+            text: without_name(&alert.text, &alert.subject),
+        };
         match found.get(&alert.subject) {
             Some(known) if known.severity >= need.severity => {}
             _ => drop(found.insert(alert.subject, need)),
@@ -165,11 +172,13 @@ fn without_name(text: &str, job: &str) -> String {
     rest.trim_start_matches([':', ' ']).to_owned()
 }
 
-fn by_state(job: &JobView, watches: bool, now: i64) -> Option<Need> {
-    let need = |severity, text: String| Some(Need { severity, rank: usize::MAX, text });
+fn by_state(job: &JobView, watches: bool, now: i64) -> Option<AttentionReason> {
+    let need = |severity, text: String| Some(AttentionReason { severity, rank: usize::MAX, text });
     let last = || job.failures.entries.back().map(|failure| failure.message.clone());
     match job.state {
-        JobState::Failed if !watches && i64::try_from(job.ended_ms).is_ok_and(|at| now - at < LATELY_MS) => {
+        JobState::Failed
+            if !watches && i64::try_from(job.ended_ms).is_ok_and(|at| now - at < FAILURE_ATTENTION_MS) =>
+        {
             need(Severity::Error, job.error.clone().unwrap_or_default())
         }
         JobState::Restarting | JobState::Failing => {
@@ -182,7 +191,11 @@ fn by_state(job: &JobView, watches: bool, now: i64) -> Option<Need> {
     }
 }
 
-fn entry<'a>(job: &'a JobView, needs: &BTreeMap<String, Need>, trends: &Trends) -> Entry<'a> {
+fn entry<'a>(
+    job: &'a JobView,
+    needs: &BTreeMap<String, AttentionReason>,
+    trends: &Trends,
+) -> JobListEntry<'a> {
     let lives = !job.state.is_terminal();
     let latest = |measure| trends.latest(&job.id, measure).filter(|_| lives);
     let busy = |(at, vertex): (usize, &VertexView)| {
@@ -192,7 +205,7 @@ fn entry<'a>(job: &'a JobView, needs: &BTreeMap<String, Need>, trends: &Trends) 
     };
     let loads = job.vertices.iter().enumerate().filter(|_| lives).filter_map(busy);
     let busiest = loads.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(at, busy)| (job.title(at), busy));
-    Entry {
+    JobListEntry {
         job,
         need: needs.get(&job.id).cloned(),
         rows_per_s: latest("rows_in_per_s"),
@@ -201,17 +214,17 @@ fn entry<'a>(job: &'a JobView, needs: &BTreeMap<String, Need>, trends: &Trends) 
     }
 }
 
-impl Entry<'_> {
-    fn fits(&self, show: Show, search: &str) -> bool {
+impl JobListEntry<'_> {
+    fn fits(&self, show: JobFilter, search: &str) -> bool {
         let is_shown = match show {
-            Show::All => true,
-            Show::Attention => self.need.is_some(),
-            Show::Running => !self.job.state.is_terminal(),
-            Show::Ended => self.job.state.is_terminal(),
-            Show::Queries => true,
+            JobFilter::All => true,
+            JobFilter::Attention => self.need.is_some(),
+            JobFilter::Running => !self.job.state.is_terminal(),
+            JobFilter::Ended => self.job.state.is_terminal(),
+            JobFilter::Queries => true,
         };
         is_shown
-            && self.job.is_query == (show == Show::Queries)
+            && self.job.is_query == (show == JobFilter::Queries)
             && (self.job.name.to_lowercase().contains(search) || self.job.id.starts_with(search))
     }
 
@@ -225,7 +238,7 @@ impl Entry<'_> {
 
     fn shown(&self, trends: &Trends) -> Value {
         let Self { job, need, .. } = self;
-        let curve = trends.curve(&job.id, "rows_in_per_s", POINTS);
+        let curve = trends.curve(&job.id, "rows_in_per_s", SPARKLINE_POINTS);
         let curve = curve.into_iter().map(|value| value.map(|value| rounded(value.into())));
         json!({
             "jobid": job.id,
@@ -250,19 +263,19 @@ fn largest(a: Option<f64>, b: Option<f64>) -> Ordering {
 }
 
 /// Never the same for two jobs, so that rows keep their places from look to look.
-fn order(sort: Sort, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
+fn order(sort: JobSortKey, a: &JobListEntry<'_>, b: &JobListEntry<'_>) -> Ordering {
     let by_name = || a.job.name.to_lowercase().cmp(&b.job.name.to_lowercase());
     let living_first = || a.job.state.is_terminal().cmp(&b.job.state.is_terminal());
     let chosen = match sort {
-        Sort::Attention => b.severity().cmp(&a.severity()).then_with(|| a.rank().cmp(&b.rank())),
-        Sort::Name => by_name(),
-        Sort::State => a.job.state.to_string().cmp(&b.job.state.to_string()),
-        Sort::Rows => largest(a.rows_per_s, b.rows_per_s),
-        Sort::Busy => {
+        JobSortKey::Attention => b.severity().cmp(&a.severity()).then_with(|| a.rank().cmp(&b.rank())),
+        JobSortKey::Name => by_name(),
+        JobSortKey::State => a.job.state.to_string().cmp(&b.job.state.to_string()),
+        JobSortKey::Rows => largest(a.rows_per_s, b.rows_per_s),
+        JobSortKey::Busy => {
             largest(a.busiest.as_ref().map(|(_, busy)| *busy), b.busiest.as_ref().map(|(_, busy)| *busy))
         }
-        Sort::Lag => largest(a.lag_ms, b.lag_ms),
-        Sort::Started => b.job.started_ms.cmp(&a.job.started_ms),
+        JobSortKey::Lag => largest(a.lag_ms, b.lag_ms),
+        JobSortKey::Started => b.job.started_ms.cmp(&a.job.started_ms),
     };
     // Of those that have ended, the last one comes first.
     chosen
@@ -279,9 +292,9 @@ mod tests {
     use super::*;
     use crate::jobmanager::view::of_documents;
 
-    fn entry(job: &JobView, severity: Option<Severity>, lag_ms: Option<f64>) -> Entry<'_> {
-        let need = severity.map(|severity| Need { severity, rank: 0, text: String::new() });
-        Entry { job, need, rows_per_s: None, lag_ms, busiest: None }
+    fn entry(job: &JobView, severity: Option<Severity>, lag_ms: Option<f64>) -> JobListEntry<'_> {
+        let need = severity.map(|severity| AttentionReason { severity, rank: 0, text: String::new() });
+        JobListEntry { job, need, rows_per_s: None, lag_ms, busiest: None }
     }
 
     #[test]
@@ -312,13 +325,16 @@ mod tests {
             entries.sort_by(|a, b| order(sort, a, b));
             entries.iter().map(|entry| entry.job.name.as_str()).collect::<Vec<_>>()
         };
-        assert_eq!(names(Sort::Attention), ["failed", "slow", "A", "b", "new", "old"]);
-        assert_eq!(names(Sort::Lag), ["b", "A", "slow", "new", "old", "failed"]);
+        assert_eq!(names(JobSortKey::Attention), ["failed", "slow", "A", "b", "new", "old"]);
+        assert_eq!(names(JobSortKey::Lag), ["b", "A", "slow", "new", "old", "failed"]);
         let fits = |show, search| entries.iter().filter(|entry| entry.fits(show, search)).count();
-        assert_eq!((fits(Show::Ended, ""), fits(Show::Attention, "ow"), fits(Show::All, "ld")), (3, 1, 1));
+        assert_eq!(
+            (fits(JobFilter::Ended, ""), fits(JobFilter::Attention, "ow"), fits(JobFilter::All, "ld")),
+            (3, 1, 1)
+        );
         entries.push(entry(&query, None, None));
         let fits = |show| entries.iter().filter(|entry| entry.fits(show, "old")).count();
-        assert_eq!((fits(Show::All), fits(Show::Running), fits(Show::Queries)), (1, 0, 1));
+        assert_eq!((fits(JobFilter::All), fits(JobFilter::Running), fits(JobFilter::Queries)), (1, 0, 1));
         let summary = summary(&entries);
         assert_eq!((&summary["total"], &summary["queries"]), (&json!(6), &json!(1)));
         assert_eq!(

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use crate::error::Error;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
@@ -40,14 +40,14 @@ const JOB_STATES: [&str; 11] = [
 ];
 
 /// `GET /jobs`.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let jobs: Vec<_> = view.jobs.iter().map(|job| json!({ "id": job.id, "status": job.state })).collect();
     Ok(json!({ "jobs": jobs }).into())
 }
 
 /// `GET /jobs/overview`.
-pub(super) fn overview(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn overview(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let (view, now) = (api.handle.view()?, now_ms());
     let entry = |job: &JobView| {
         let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
@@ -74,12 +74,12 @@ pub(super) fn overview(api: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jobs/:jobid/status`.
-pub(super) fn status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "status": api.job(call)?.state }).into())
 }
 
 /// `PATCH /jobs/:jobid?mode=cancel`.
-pub(super) fn cancel(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let id = call.job()?;
     match call.query("mode").unwrap_or("cancel") {
         "cancel" => {}
@@ -110,7 +110,7 @@ pub(super) fn cancel(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jobs/:jobid`.
-pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, now) = (api.job(call)?, now_ms());
     let all = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     Ok(json!({

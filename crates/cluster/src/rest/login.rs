@@ -14,16 +14,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use streamkeeper_net::http::ClientCertificate;
 
-use super::api::{Api, RestError};
+use super::api::{ApiState, RestError};
 use super::requests;
-use super::routes::{self, Needs};
-use crate::access::audit::Entry;
-use crate::access::{Access, Refusal, Role, User};
+use super::routes::{self, RequiredRole};
+use crate::access::audit::AuditEntry;
+use crate::access::{AuthenticationError, Authenticator, Role, User};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 use crate::time::now_ms;
 
 /// Lets those in who may.
-pub(super) async fn judge(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
+pub(super) async fn judge(State(api): State<Arc<ApiState>>, mut request: Request, next: Next) -> Response {
     let path = request.extensions().get().map(MatchedPath::as_str);
     // What leads nowhere changes nothing, and whoever may see something may ask for it as often as he likes.
     let leads_nowhere = path.is_none();
@@ -31,8 +31,8 @@ pub(super) async fn judge(State(api): State<Arc<Api>>, mut request: Request, nex
     let mut entry = entry(&request);
     let is_change = ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
     let judged = match (&api.options.access, needs) {
-        (None, _) | (_, Needs::Nothing) => Ok(None),
-        (Some(access), Needs::Role(role)) => {
+        (None, _) | (_, RequiredRole::Nothing) => Ok(None),
+        (Some(access), RequiredRole::Role(role)) => {
             let certificate = request.extensions().get::<ClientCertificate>();
             let asked = format!("{} {}", request.method(), request.uri().path());
             let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
@@ -76,7 +76,7 @@ pub(super) async fn judge(State(api): State<Arc<Api>>, mut request: Request, nex
 
 /// Who asks, if he may; or who was refused, and the answer.
 async fn admit(
-    access: &Access,
+    access: &Authenticator,
     headers: &HeaderMap,
     certificate: Option<&ClientCertificate>,
     asked: &str,
@@ -95,13 +95,13 @@ async fn admit(
         Err(refused) => refused,
     };
     let (status, message) = match refused {
-        Refusal::Unknown => (
+        AuthenticationError::Unknown => (
             StatusCode::UNAUTHORIZED,
             "Authentication required: send a user name and password, or a token (docs/rest.md, Login)."
                 .to_owned(),
         ),
-        Refusal::Wrong(message) => (StatusCode::UNAUTHORIZED, message),
-        Refusal::Busy => (
+        AuthenticationError::Wrong(message) => (StatusCode::UNAUTHORIZED, message),
+        AuthenticationError::Busy => (
             StatusCode::SERVICE_UNAVAILABLE,
             "Too many password checks are in progress; try again.".to_owned(),
         ),
@@ -129,13 +129,14 @@ fn claimed(headers: &HeaderMap) -> Option<String> {
     plain.split_once(':').map(|(name, _)| name.to_owned()).filter(|name| !name.is_empty())
 }
 
-fn entry(request: &Request) -> Entry {
+fn entry(request: &Request) -> AuditEntry {
     let text = |name| request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let short =
-        |text: Option<&str>| text.unwrap_or_default().chars().take(requests::MAX_AGENT).collect::<String>();
+    let short = |text: Option<&str>| {
+        text.unwrap_or_default().chars().take(requests::MAX_USER_AGENT_CHARS).collect::<String>()
+    };
     let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
     let is_forwarded = request.headers().contains_key(FORWARDED_BY);
-    Entry {
+    AuditEntry {
         time_ms: 0,
         user: String::new(),
         role: "",

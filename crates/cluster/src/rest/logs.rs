@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use serde_json::json;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::task_managers::find;
 use crate::rpc::message::{LogName, LogReply, LogRequest};
 use axum::http::StatusCode;
@@ -18,61 +18,61 @@ use axum::http::StatusCode;
 const MAX_LOG_BYTES: u64 = 16 << 20;
 
 /// Timeout for fetching one chunk from a TaskManager.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /jobmanager/logs`.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     files(own(api)(LogRequest::List)?)
 }
 
 /// `GET /jobmanager/log`.
-pub(super) fn log(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn log(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Log, own(api))
 }
 
 /// `GET /jobmanager/stdout`.
-pub(super) fn out(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn out(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Out, own(api))
 }
 
 /// `GET /jobmanager/logs/:filename`.
-pub(super) fn named(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn named(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Named(call.param("filename").to_owned()), own(api))
 }
 
 /// `GET /taskmanagers/:taskmanagerid/logs`.
-pub(super) fn list_of_task_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn list_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     files(of_task_manager(api, call)?(LogRequest::List)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/log`.
-pub(super) fn log_of_task_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn log_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Log, of_task_manager(api, call)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/stdout`.
-pub(super) fn out_of_task_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn out_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Out, of_task_manager(api, call)?)
 }
 
 /// `GET /taskmanagers/:taskmanagerid/logs/:filename`.
-pub(super) fn named_of_task_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn named_of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     contents(call, &LogName::Named(call.param("filename").to_owned()), of_task_manager(api, call)?)
 }
 
 /// How this process is asked.
-fn own(api: &Api) -> impl Fn(LogRequest) -> Result<LogReply, RestError> {
+fn own(api: &ApiState) -> impl Fn(LogRequest) -> Result<LogReply, RestError> {
     |request| Ok(request.answer(api.options.log_files.as_ref()))
 }
 
 /// How the TaskManager that a request is about is asked.
 fn of_task_manager(
-    api: &Api,
-    call: &Call,
+    api: &ApiState,
+    call: &RestRequest,
 ) -> Result<impl Fn(LogRequest) -> Result<LogReply, RestError>, RestError> {
     let id = find(&api.handle.view()?, call)?.id.clone();
     Ok(move |request| {
-        api.handle.task_manager_log(&id, request, PATIENCE)?.ok_or_else(|| {
+        api.handle.task_manager_log(&id, request, CHUNK_TIMEOUT)?.ok_or_else(|| {
             let message =
                 format!("TaskManager {id} is not connected, or does not respond; its log is on its host.");
             // Not 503: there is a leader, and asking again does not help.
@@ -92,7 +92,7 @@ fn files(reply: LogReply) -> Result<Reply, RestError> {
 }
 
 fn contents(
-    call: &Call,
+    call: &RestRequest,
     name: &LogName,
     ask: impl Fn(LogRequest) -> Result<LogReply, RestError>,
 ) -> Result<Reply, RestError> {
@@ -124,18 +124,18 @@ fn contents(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::{LogFiles, MAX_PIECE_BYTES};
+    use crate::logs::{LogFiles, MAX_CHUNK_BYTES};
 
     #[test]
     fn a_log_ends_with_its_end_however_long_it_is() {
         let directory = tempfile::tempdir().expect("a directory");
-        let long = MAX_LOG_BYTES + MAX_PIECE_BYTES / 2;
+        let long = MAX_LOG_BYTES + MAX_CHUNK_BYTES / 2;
         let mut text = vec![b'x'; long as usize];
         text.extend_from_slice(b"the end\n");
         std::fs::write(directory.path().join("a.log"), &text).expect("written");
         let files = LogFiles::new(directory.path(), "a");
         let read = |query: &str| {
-            let call = Call::of_query(query);
+            let call = RestRequest::of_query(query);
             match contents(&call, &LogName::Log, |request| Ok(request.answer(Some(&files)))) {
                 Ok(Reply::Text(_, body)) => {
                     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");

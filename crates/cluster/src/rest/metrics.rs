@@ -6,13 +6,13 @@
 use serde_json::{Map, Value, json};
 use streamkeeper_coordination::jobs::JobState;
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::checkpoints::path;
 use super::statistics::{AGGREGATES, aggregated};
 use super::task_managers::find;
 use super::vertices::{subtask_of, vertex_of};
 use crate::jobmanager::view::{
-    ClusterView, JobView, OperatorView, Outcome, ProcessStatus, SubtaskView, VertexView,
+    CheckpointOutcome, ClusterView, JobView, OperatorView, ProcessStatus, SubtaskView, VertexView,
 };
 use crate::time::now_ms;
 
@@ -20,7 +20,7 @@ use crate::time::now_ms;
 pub(super) type Metrics = Vec<(String, Value)>;
 
 /// `GET /jobmanager/metrics`.
-pub(super) fn of_job_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_job_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let mut metrics = process(&api.process());
     metrics.extend(cluster(&api.handle.view()?));
     Ok(asked(call, metrics))
@@ -40,13 +40,13 @@ pub(super) fn cluster(view: &ClusterView) -> Metrics {
 }
 
 /// `GET /taskmanagers/:taskmanagerid/metrics`.
-pub(super) fn of_task_manager(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_task_manager(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     Ok(asked(call, process(&find(&view, call)?.process)))
 }
 
 /// `GET /taskmanagers/metrics`.
-pub(super) fn of_task_managers(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let only = call.query_list("taskmanagers");
     let chosen = view.task_managers.iter().filter(|t| only.is_empty() || only.contains(&t.id.as_str()));
@@ -54,12 +54,12 @@ pub(super) fn of_task_managers(api: &Api, call: &Call) -> Result<Reply, RestErro
 }
 
 /// `GET /jobs/:jobid/metrics`.
-pub(super) fn of_job(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     Ok(asked(call, job(&api.job(call)?)))
 }
 
 /// `GET /jobs/metrics`.
-pub(super) fn of_jobs(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_jobs(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let only = call.query_list("jobs");
     let chosen = view.jobs.iter().filter(|job| !job.state.is_terminal());
@@ -68,7 +68,7 @@ pub(super) fn of_jobs(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /jobs/:jobid/vertices/:vertexid/metrics`.
-pub(super) fn of_vertex(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_vertex(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let metrics = vertex.subtasks.iter().enumerate().flat_map(|(s, subtask)| {
@@ -80,14 +80,14 @@ pub(super) fn of_vertex(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET …/jm-operator-metrics`: of what runs for a vertex in the JobManager, which measures nothing.
-pub(super) fn of_coordinator(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_coordinator(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     vertex_of(&job, call)?;
     Ok(asked(call, Vec::new()))
 }
 
 /// `GET …/subtasks/:subtaskindex/metrics`.
-pub(super) fn of_subtask(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_subtask(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let (_, subtask) = subtask_of(vertex, call)?;
@@ -95,7 +95,7 @@ pub(super) fn of_subtask(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET …/subtasks/metrics`.
-pub(super) fn of_subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_subtasks(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let ranges = ranges(call)?;
@@ -108,7 +108,7 @@ pub(super) fn of_subtasks(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `subtasks=0-2,5`.
-fn ranges(call: &Call) -> Result<Vec<std::ops::RangeInclusive<usize>>, RestError> {
+fn ranges(call: &RestRequest) -> Result<Vec<std::ops::RangeInclusive<usize>>, RestError> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
@@ -175,12 +175,13 @@ pub(super) fn job(job: &JobView) -> Metrics {
     let now = now_ms();
     let history = &job.history;
     let latest = history.latest_completed();
-    let in_progress = history.checkpoints.iter().filter(|c| c.outcome == Outcome::InProgress).count() as u64;
+    let in_progress =
+        history.checkpoints.iter().filter(|c| c.outcome == CheckpointOutcome::InProgress).count() as u64;
     let running = job.state == JobState::Running;
     let since = i64::try_from(job.since_ms).unwrap_or(0);
     let up = if running && since > 0 { (now - since).max(0) } else { 0 };
     let completed_at = latest.map_or(-1, |checkpoint| match checkpoint.outcome {
-        Outcome::Completed(at) => at,
+        CheckpointOutcome::Completed(at) => at,
         _ => -1,
     });
     let metrics = [
@@ -205,7 +206,7 @@ pub(super) fn job(job: &JobView) -> Metrics {
 }
 
 /// All names, or the values of those that were asked for, as text. Names that are not known are left out.
-fn asked(call: &Call, metrics: Metrics) -> Reply {
+fn asked(call: &RestRequest, metrics: Metrics) -> Reply {
     let only = call.query_list("get");
     let entry = |(name, value): (String, Value)| match only.is_empty() {
         true => Some(json!({ "id": name })),
@@ -222,7 +223,7 @@ fn asked(call: &Call, metrics: Metrics) -> Reply {
 }
 
 /// The same over several things: all names, or aggregates of those that were asked for.
-fn aggregates(call: &Call, all: &[Metrics]) -> Result<Reply, RestError> {
+fn aggregates(call: &RestRequest, all: &[Metrics]) -> Result<Reply, RestError> {
     let only = call.query_list("get");
     let functions = call.query_list("agg");
     if let Some(other) = functions.iter().find(|name| !AGGREGATES.contains(name)) {

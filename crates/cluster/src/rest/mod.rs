@@ -19,7 +19,6 @@
 //! - `events`: the journals of all JobManagers; `requests`: journal events for client requests
 //! - `prometheus`, `health`: monitoring endpoints, which each JobManager serves itself
 
-mod about;
 mod alerts;
 mod api;
 mod checkpoints;
@@ -27,19 +26,20 @@ mod cluster;
 mod configuration;
 mod documents;
 mod events;
+mod extensions;
 mod flame_graph;
 mod forward;
 mod gateway;
 mod health;
+mod job_info;
 mod job_list;
 mod jobs;
 mod login;
 mod logs;
 mod metrics;
 mod options;
-mod own;
+mod origin_check;
 mod page;
-mod pages;
 mod prometheus;
 mod reply;
 mod requests;
@@ -67,31 +67,31 @@ use std::time::{Duration, Instant};
 use streamkeeper_net::http::{self, Limits};
 use tokio::sync::oneshot;
 
-use self::api::{Api, MAX_WORKING};
+use self::api::{ApiState, MAX_WORKER_THREADS};
 pub use self::options::{GatewayLimits, KeeperMetrics, RestOptions};
-use crate::access::Access;
-use crate::access::audit::Audit;
+use crate::access::Authenticator;
+use crate::access::audit::AuditLogWriter;
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
 use crate::peer;
 pub use crate::peer::tls::{RestTls, names};
 use crate::process::ProcessMeter;
-use crate::time::Now;
+use crate::time::ClockReading;
 use crate::trends;
 
 /// Maximum number of connections. Beyond it, connections that keep the server waiting are evicted.
 const MAX_CONNECTIONS: usize = 256;
 
 /// Timeout for receiving a request body.
-const BODY: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often idle SQL Gateway sessions are expired.
-const SESSIONS_INTERVAL: Duration = Duration::from_secs(1);
+const SESSION_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Additional threads for work that must not queue behind requests: health checks, password verification and
 /// the audit log.
-const MAX_BESIDE: usize = 4;
+const MAX_AUXILIARY_THREADS: usize = 4;
 
 /// A bound REST port that is not served yet. A JobManager that starts in the meantime can already publish its
 /// address.
@@ -142,21 +142,21 @@ impl RestListener {
     pub fn serve(self, handle: JobManagerHandle, options: RestOptions) -> Result<RestServer> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .max_blocking_threads(MAX_WORKING + MAX_BESIDE)
+            .max_blocking_threads(MAX_WORKER_THREADS + MAX_AUXILIARY_THREADS)
             .thread_name("rest-work")
             .build()
             .map_err(Error::Rest)?;
         let limits = Limits {
             connections: MAX_CONNECTIONS,
             idleness: Some(options.idleness_timeout),
-            body: Some(BODY),
+            body: Some(BODY_TIMEOUT),
             always: &[peer::LIVENESS, peer::READINESS],
         };
         let scheme = options.scheme();
         let secured = options.tls.as_ref().map(RestTls::secured);
         let (access, tls) = (options.access.clone(), options.tls.clone());
-        let api = Api::new(handle, options, self.address)?;
-        let security = Security { access, tls, audit: api.audit.clone() };
+        let api = ApiState::new(handle, options, self.address)?;
+        let security = SecurityContext { access, tls, audit: api.audit.clone() };
         let router = routes::router(api.clone());
         let (stop, stopped) = oneshot::channel::<()>();
         let Self { listener, address } = self;
@@ -182,10 +182,10 @@ impl RestListener {
 }
 
 /// Looks again and again how the cluster is doing, if it is led here, until the JobManager stops.
-async fn look(api: Arc<Api>) {
+async fn look(api: Arc<ApiState>) {
     // Who asks the API for the load is told of the time since he asked last.
     let meter = Arc::new(Mutex::new(ProcessMeter::default()));
-    let mut times = tokio::time::interval(trends::INTERVAL);
+    let mut times = tokio::time::interval(trends::SAMPLE_INTERVAL);
     times.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         times.tick().await;
@@ -195,7 +195,7 @@ async fn look(api: Arc<Api>) {
             let latencies = api.handle.cluster().zookeeper().metrics().latency_ms;
             let latencies = latencies.map(|[_, half, _, most, _]| [half, most]);
             let process = lock(&meter).read();
-            api.trends.look(Now::read(), &view, &process, latencies);
+            api.trends.look(ClockReading::read(), &view, &process, latencies);
             Ok::<_, Error>(())
         };
         if let Ok(Err(_)) = tokio::task::spawn_blocking(look).await {
@@ -205,9 +205,9 @@ async fn look(api: Arc<Api>) {
 }
 
 /// Ends the sessions of the SQL Gateway that nobody asks for any more, for ever.
-async fn end_idle_sessions(api: Arc<Api>) {
+async fn end_idle_sessions(api: Arc<ApiState>) {
     loop {
-        tokio::time::sleep(SESSIONS_INTERVAL).await;
+        tokio::time::sleep(SESSION_EXPIRY_INTERVAL).await;
         let (api, idle) = (api.clone(), api.sessions.take_idle(Instant::now()));
         let end = move || idle.iter().for_each(|session| gateway::sessions::end(&api.handle, session));
         if tokio::task::spawn_blocking(end).await.is_err() {
@@ -220,13 +220,13 @@ async fn end_idle_sessions(api: Arc<Api>) {
 
 /// Authentication, TLS and audit log, shared by all client-facing ports.
 #[derive(Debug, Clone)]
-pub struct Security {
+pub struct SecurityContext {
     /// `None`: nobody has to log in.
-    pub access: Option<Arc<Access>>,
+    pub access: Option<Arc<Authenticator>>,
     /// `None`: no TLS.
     pub tls: Option<RestTls>,
     /// `None`: nowhere.
-    pub audit: Option<Arc<Audit>>,
+    pub audit: Option<Arc<AuditLogWriter>>,
 }
 
 /// A running REST server. Dropping it stops it.
@@ -234,7 +234,7 @@ pub struct Security {
 pub struct RestServer {
     address: SocketAddr,
     scheme: &'static str,
-    security: Security,
+    security: SecurityContext,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -254,7 +254,7 @@ impl RestServer {
     }
 
     /// Whom it lets in.
-    pub fn security(&self) -> &Security {
+    pub fn security(&self) -> &SecurityContext {
         &self.security
     }
 
@@ -272,3 +272,7 @@ impl Drop for RestServer {
         }
     }
 }
+
+#[deprecated(note = "renamed to `SecurityContext`")]
+#[doc(hidden)]
+pub use self::SecurityContext as Security;

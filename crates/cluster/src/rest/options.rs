@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::Access;
+use crate::access::Authenticator;
 use crate::access::audit::AuditOptions;
 use crate::alerts::Alerts;
-use crate::console::Console;
+use crate::console::SqlConsole;
 use crate::logs::LogFiles;
 use crate::peer::tls::RestTls;
 
@@ -56,13 +56,13 @@ pub struct RestOptions {
     /// TLS; `None`: plain HTTP.
     pub tls: Option<RestTls>,
     /// Who may ask; `None`: everybody.
-    pub access: Option<Arc<Access>>,
+    pub access: Option<Arc<Authenticator>>,
     /// Where it is written who has changed what.
     pub audit: Option<AuditOptions>,
     /// What is to be said to everybody who looks, such as that anybody may change everything.
     pub warning: Option<String>,
     /// Does the command line's work for clients without one; `None`: jobs here are no SQL.
-    pub console: Option<Arc<dyn Console>>,
+    pub console: Option<Arc<dyn SqlConsole>>,
     /// Where checkpoints are kept.
     pub checkpoints: Option<PathBuf>,
     /// Where savepoints go when nobody says.

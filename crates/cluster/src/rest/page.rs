@@ -1,10 +1,10 @@
 //! Serves the web UI: static files embedded in the binary, which load all data through the REST API. Every
 //! JobManager serves them, leader or not.
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 
 /// The URL prefix of the web UI's files.
-const BELOW: &str = "/page/";
+const PATH_PREFIX: &str = "/page/";
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
@@ -63,16 +63,16 @@ const FILES: &[(&str, &str)] = files![
 
 /// Whether a path is of the page.
 pub(super) fn is_of(path: &str) -> bool {
-    matches!(path, "/" | "/page.css" | "/page.js") || path.starts_with(BELOW)
+    matches!(path, "/" | "/page.css" | "/page.js") || path.starts_with(PATH_PREFIX)
 }
 
 /// `GET /`.
-pub(super) fn html(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn html(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::File("text/html; charset=UTF-8", include_str!("page/index.html")))
 }
 
 /// `GET /page/:file`.
-pub(super) fn file(_: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn file(_: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let name = call.param("file");
     let found = FILES.iter().find(|(known, _)| *known == name);
     let (_, text) = found.ok_or_else(|| RestError::not_found(format!("The web UI has no file {name}.")))?;
@@ -82,11 +82,11 @@ pub(super) fn file(_: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /page.css`, where the page's style was in the first release.
-pub(super) fn first_css(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn first_css(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::File("text/css; charset=UTF-8", "@import \"page/page.css\";\n"))
 }
 
 /// `GET /page.js`, where its program was.
-pub(super) fn first_js(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn first_js(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(Reply::File("text/javascript; charset=UTF-8", "import \"./page/page.js\";\n"))
 }

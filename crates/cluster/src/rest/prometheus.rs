@@ -16,9 +16,9 @@ use axum::body::Body;
 use serde_json::{Value, json};
 use streamkeeper_zookeeper::{Metrics as ZooKeeperMetrics, State, Status};
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::metrics::{self, Metrics};
-use crate::alerts::Shown;
+use crate::alerts::AlertsSnapshot;
 use crate::alerts::rules::ALL_RULES;
 use crate::jobmanager::view::{ClusterView, ProcessStatus};
 
@@ -31,16 +31,16 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const QUANTILES: [&str; 5] = ["0", "0.5", "0.95", "0.99", "1"];
 
 /// Label values are truncated to this length.
-const MAX_LABEL: usize = 500;
+const MAX_LABEL_CHARS: usize = 500;
 
 /// Maximum total size of all samples.
 const MAX_BYTES: usize = 16 << 20;
 
 /// `GET /metrics`.
-pub(super) fn metrics(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn metrics(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let host = api.options.configuration.get("jobmanager.rpc.address").map_or("localhost", String::as_str);
-    let mut page = Page::new(MAX_BYTES);
+    let mut page = Exposition::new(MAX_BYTES);
     let zookeeper = api.handle.cluster().zookeeper();
     page.zookeeper(zookeeper.status(), &zookeeper.metrics());
     page.job_manager(&view, host, &api.process());
@@ -55,20 +55,20 @@ pub(super) fn metrics(api: &Api, _: &Call) -> Result<Reply, RestError> {
 }
 
 /// Samples grouped by metric, as the text format requires.
-struct Page {
-    families: BTreeMap<String, Family>,
+struct Exposition {
+    families: BTreeMap<String, MetricFamily>,
     left: usize,
     left_out: u64,
 }
 
-struct Family {
+struct MetricFamily {
     help: String,
     samples: String,
 }
 
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
-impl Page {
+impl Exposition {
     fn new(max_bytes: usize) -> Self {
         Self { families: BTreeMap::new(), left: max_bytes, left_out: 0 }
     }
@@ -142,7 +142,7 @@ impl Page {
     }
 
     /// How many alerts last, by rule. Of the cluster only the leader knows.
-    fn alerts(&mut self, shown: &Shown) {
+    fn alerts(&mut self, shown: &AlertsSnapshot) {
         for rule in ALL_RULES {
             let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
             let family = "streamkeeper_alerts_firing".to_owned();
@@ -177,7 +177,7 @@ impl Page {
             return;
         }
         self.left -= sample.len();
-        let new = || Family { help: help(), samples: String::new() };
+        let new = || MetricFamily { help: help(), samples: String::new() };
         self.families.entry(family).or_insert_with(new).samples.push_str(&sample);
     }
 
@@ -186,7 +186,7 @@ impl Page {
         let left_out = self.left_out;
         self.own(&[("metrics_left_out", left_out)]);
         let mut text = String::new();
-        for (name, Family { help, samples }) in &self.families {
+        for (name, MetricFamily { help, samples }) in &self.families {
             // Writing to a string does not fail.
             let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{samples}");
         }
@@ -202,7 +202,7 @@ fn label_value(label: &str, value: &str) -> String {
 /// A name or a label's value as Flink's reporter writes it by default. A job whose name has no end takes no room from others.
 fn filtered(text: &str) -> String {
     let kept = |c: char| if c.is_ascii_alphanumeric() || c == ':' || c == '_' { c } else { '_' };
-    text.chars().take(MAX_LABEL).map(kept).collect()
+    text.chars().take(MAX_LABEL_CHARS).map(kept).collect()
 }
 
 #[cfg(test)]
@@ -213,8 +213,8 @@ mod tests {
 
     use super::*;
     use crate::jobmanager::view::{
-        JobView, OperatorShape, OperatorView, SubtaskView, TaskManagerView, VertexShape, VertexView,
-        of_documents,
+        JobView, OperatorDescription, OperatorView, SubtaskView, TaskManagerView, VertexDescription,
+        VertexView, of_documents,
     };
 
     const ZOOKEEPER: Status =
@@ -236,7 +236,7 @@ mod tests {
     }
 
     fn view(is_leader: bool) -> ClusterView {
-        let shape = VertexShape {
+        let shape = VertexDescription {
             id: "ab".repeat(16),
             slot_sharing_group: String::new(),
             name: "Source: a -> b".into(),
@@ -244,13 +244,13 @@ mod tests {
             is_source: true,
             is_sink: false,
             operators: Vec::new(),
-            chain: vec![OperatorShape {
+            chain: vec![OperatorDescription {
                 id: "cd".into(),
                 name: "Source: a".into(),
-                ..OperatorShape::default()
+                ..OperatorDescription::default()
             }],
             inputs: Vec::new(),
-            ..VertexShape::default()
+            ..VertexDescription::default()
         };
         let job = JobView {
             name: "it's \"mine\"".into(),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     fn page(view: &ClusterView, max_bytes: usize) -> String {
-        let mut page = Page::new(max_bytes);
+        let mut page = Exposition::new(max_bytes);
         let metrics = ZooKeeperMetrics {
             requests: 9,
             watches: 3,

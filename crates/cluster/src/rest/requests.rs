@@ -9,14 +9,14 @@ use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, Uri, header};
 
-use super::api::{Call, Reply, RestError};
+use super::api::{Reply, RestError, RestRequest};
 use crate::access::{Role, User};
 use crate::job_id::JobId;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// The `User-Agent` header is truncated to this length.
-pub(super) const MAX_AGENT: usize = 100;
+pub(super) const MAX_USER_AGENT_CHARS: usize = 100;
 
 /// The client of a request: its user (if authenticated), `HOST:PORT` and user agent.
 pub(super) struct Client {
@@ -53,13 +53,13 @@ pub(super) fn of(parts: &Parts) -> String {
     let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>();
     let peer = peer.map_or_else(|| "unknown".into(), |ConnectInfo(address)| address.to_string());
     match text(&header::USER_AGENT) {
-        Some(agent) => format!("{peer} ({})", agent.chars().take(MAX_AGENT).collect::<String>()),
+        Some(agent) => format!("{peer} ({})", agent.chars().take(MAX_USER_AGENT_CHARS).collect::<String>()),
         None => peer,
     }
 }
 
 /// What is written down of a request, and of what became of it.
-pub(super) fn note(uri: &Uri, call: &Call, answered: &Result<Reply, RestError>) -> Note {
+pub(super) fn note(uri: &Uri, call: &RestRequest, answered: &Result<Reply, RestError>) -> JournalEntry {
     let (kind, outcome) = match answered {
         Ok(Reply::Json(status, value)) => (Kind::Request, format!("{}{}", status.as_u16(), named(value))),
         Ok(Reply::Text(..) | Reply::File(..) | Reply::Later(..)) => (Kind::Request, "200".into()),
@@ -72,7 +72,11 @@ pub(super) fn note(uri: &Uri, call: &Call, answered: &Result<Reply, RestError>) 
     };
     let job = call.params().iter().find(|(name, _)| name == "jobid").map_or(job, |(_, job)| job);
     let job = if job.parse::<JobId>().is_ok() { job } else { "" };
-    Note::new(kind).actor(format!("client {}", call.client)).job(job).subject(what(path)).reason(outcome)
+    JournalEntry::new(kind)
+        .actor(format!("client {}", call.client))
+        .job(job)
+        .subject(what(path))
+        .reason(outcome)
 }
 
 /// The id by which what was begun can be found again.

@@ -3,22 +3,22 @@
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
-use streamkeeper_coordination::jobs::Submitted;
+use streamkeeper_coordination::jobs::SubmitOutcome;
 
-use super::api::{Api, Call, Reply, RestError, request_id};
+use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use crate::error::Error;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Rerun {
+struct RerunRequest {
     #[serde(default)]
     id: Option<String>,
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/rerun`.
-pub(super) fn rerun(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let Rerun { id } = match call.body.is_empty() {
-        true => Rerun::default(),
+pub(super) fn rerun(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let RerunRequest { id } = match call.body.is_empty() {
+        true => RerunRequest::default(),
         false => serde_json::from_slice(&call.body)
             .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
     };
@@ -28,6 +28,6 @@ pub(super) fn rerun(api: &Api, call: &Call) -> Result<Reply, RestError> {
         Error::StillRuns(_) => RestError::new(StatusCode::CONFLICT, error.to_string()),
         other => other.into(),
     })?;
-    let already = submitted == Submitted::AlreadyThere;
+    let already = submitted == SubmitOutcome::AlreadyThere;
     Ok(Reply::Json(StatusCode::CREATED, json!({ "jobid": id, "already": already, "from": from })))
 }

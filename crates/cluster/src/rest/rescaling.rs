@@ -9,27 +9,27 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::jobmanager::view::JobView;
 
 #[derive(Deserialize)]
 struct Requirement {
-    parallelism: Bounds,
+    parallelism: ParallelismBounds,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Bounds {
+struct ParallelismBounds {
     #[serde(default)]
     lower_bound: Option<i64>,
     upper_bound: i64,
 }
 
 /// `GET /jobs/:jobid/resource-requirements`.
-pub(super) fn requirements(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn requirements(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let highest = highest(&job);
-    let of_vertex = |shape: &crate::jobmanager::view::VertexShape| {
+    let of_vertex = |shape: &crate::jobmanager::view::VertexDescription| {
         let scales = shape.parallelism == highest && job.wanted_parallelism > 0;
         let upper = if scales { job.wanted_parallelism as usize } else { shape.parallelism };
         (shape.id.clone(), json!({ "parallelism": { "lowerBound": 1, "upperBound": upper } }))
@@ -38,7 +38,7 @@ pub(super) fn requirements(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `PUT /jobs/:jobid/resource-requirements`.
-pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn change(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let wanted: BTreeMap<String, Requirement> = serde_json::from_slice(&call.body)
         .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))?;
@@ -62,7 +62,7 @@ fn parallelism(job: &JobView, wanted: &BTreeMap<String, Requirement>) -> Result<
         let Some(Requirement { parallelism }) = wanted.get(&shape.id) else {
             return Err(format!("the requirements of vertex {} ({}) are missing", shape.id, shape.name));
         };
-        let Bounds { lower_bound, upper_bound } = *parallelism;
+        let ParallelismBounds { lower_bound, upper_bound } = *parallelism;
         let most = i64::from(job.max_parallelism.max(1));
         if upper_bound < 1
             || upper_bound > most

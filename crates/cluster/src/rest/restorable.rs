@@ -7,26 +7,26 @@ use std::path::Path;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::api::{Api, Call, Reply, RestError};
-use crate::gc::{Restorable, needs, restorable};
+use super::api::{ApiState, Reply, RestError, RestRequest};
+use crate::gc::{RestorePoint, needs, restorable};
 
 /// Maximum number of entries in a response.
-const MOST: usize = 50;
+const MAX_LISTED: usize = 50;
 
 /// What the jobs need, of each run.
-pub(super) fn needed(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn needed(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "needed": needs(api.handle.cluster())? }).into())
 }
 
 /// In the directories that the JobManager is configured with, the newest first.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let savepoints = api.options.savepoints.as_deref();
-    let found = restorable(api.options.checkpoints.as_deref(), savepoints, MOST);
+    let found = restorable(api.options.checkpoints.as_deref(), savepoints, MAX_LISTED);
     let found = found.map_err(|error| {
         let message = format!("cannot list checkpoints and savepoints: {error}");
         RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     })?;
     let shown = |path: &Path| path.display().to_string();
-    let entry = |Restorable { path, is_savepoint, completed_ms, job }: &Restorable| json!({ "path": shown(path), "is_savepoint": is_savepoint, "completed_ms": completed_ms, "job": job });
+    let entry = |RestorePoint { path, is_savepoint, completed_ms, job }: &RestorePoint| json!({ "path": shown(path), "is_savepoint": is_savepoint, "completed_ms": completed_ms, "job": job });
     Ok(json!({ "restorable": found.iter().map(entry).collect::<Vec<Value>>() }).into())
 }

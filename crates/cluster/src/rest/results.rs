@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::results::{Reply as Rows, Request};
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::scripts;
 use axum::http::StatusCode;
 
@@ -19,10 +19,10 @@ const DEFAULT_BYTES: u64 = 1 << 20;
 
 /// Timeout of a fetch from a TaskManager, after which it is repeated. Other requests wait for this thread
 /// meanwhile.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What there is from a position on, at once. Whoever asks for it has what is before it.
-pub(super) fn fetch(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn fetch(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let number = |name: &str| {
         let parse = |text: &str| text.parse::<u64>().map_err(|_| unresolved("query", name, text));
         call.query(name).map(parse).transpose()
@@ -39,7 +39,7 @@ pub(super) fn fetch(api: &Api, call: &Call) -> Result<Reply, RestError> {
         Some("text") => true,
         Some(other) => return Err(unresolved("query", "form", other)),
     };
-    match api.handle.fetch(call.job()?, request, PATIENCE)? {
+    match api.handle.fetch(call.job()?, request, FETCH_TIMEOUT)? {
         Some(Rows::Frames(attempt, frames)) => {
             let has_end = frames.last().is_some_and(Vec::is_empty);
             let next = request.from + frames.len() as u64;

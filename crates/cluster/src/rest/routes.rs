@@ -11,38 +11,38 @@ use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::routing::MethodFilter;
 
-use super::api::{Act, Api, MAX_BODY_BYTES, RestError, serve};
+use super::api::{ApiState, MAX_BODY_BYTES, RestError, RestHandler, serve};
 use super::{
-    about, alerts, checkpoints, cluster, configuration, documents, events, flame_graph, forward, gateway,
-    health, job_list, jobs, login, logs, metrics, own, page, pages, prometheus, rerun, rescaling, restorable,
-    results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
+    alerts, checkpoints, cluster, configuration, documents, events, extensions, flame_graph, forward,
+    gateway, health, job_info, job_list, jobs, login, logs, metrics, origin_check, page, prometheus, rerun,
+    rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
 };
 use crate::access::Role;
 use crate::peer::{self, forward_signature};
 
 /// The role that a route requires when authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Needs {
+pub(super) enum RequiredRole {
     /// Nothing: load balancers and the like have no login.
     Nothing,
     /// This role, or a higher one.
     Role(Role),
 }
 
-type Routes = &'static [(MethodFilter, Needs, &'static str, Act)];
+type Routes = &'static [(MethodFilter, RequiredRole, &'static str, RestHandler)];
 
-const ANYBODY: Needs = Needs::Nothing;
-const SEE: Needs = Needs::Role(Role::See);
+const ANYBODY: RequiredRole = RequiredRole::Nothing;
+const SEE: RequiredRole = RequiredRole::Role(Role::See);
 /// Required to run, change and stop jobs.
-const OPERATE: Needs = Needs::Role(Role::Operate);
+const OPERATE: RequiredRole = RequiredRole::Role(Role::Operate);
 /// Required to change configuration that affects all jobs.
-const ADMINISTER: Needs = Needs::Role(Role::Administer);
+const ADMINISTER: RequiredRole = RequiredRole::Role(Role::Administer);
 
 const GET: MethodFilter = MethodFilter::GET;
 const POST: MethodFilter = MethodFilter::POST;
 const DELETE: MethodFilter = MethodFilter::DELETE;
 
-const FLINK: Routes = &[
+const FLINK_ROUTES: Routes = &[
     (GET, SEE, "/overview", cluster::overview),
     (GET, SEE, "/config", cluster::config),
     (GET, SEE, "/jobs", jobs::list),
@@ -51,13 +51,13 @@ const FLINK: Routes = &[
     (MethodFilter::PATCH, OPERATE, "/jobs/{jobid}", jobs::cancel),
     (GET, SEE, "/jobs/{jobid}/status", jobs::status),
     (GET, SEE, "/jobs/metrics", metrics::of_jobs),
-    (GET, SEE, "/jobs/{jobid}/plan", about::plan),
-    (GET, SEE, "/jobs/{jobid}/config", about::config),
+    (GET, SEE, "/jobs/{jobid}/plan", job_info::plan),
+    (GET, SEE, "/jobs/{jobid}/config", job_info::config),
     (GET, SEE, "/jobs/{jobid}/jobmanager/config", configuration::config_of_job),
     (GET, SEE, "/jobs/{jobid}/jobmanager/environment", configuration::environment_of_job),
-    (GET, SEE, "/jobs/{jobid}/exceptions", about::exceptions),
-    (GET, SEE, "/jobs/{jobid}/accumulators", about::accumulators),
-    (GET, SEE, "/jobs/{jobid}/execution-result", about::result),
+    (GET, SEE, "/jobs/{jobid}/exceptions", job_info::exceptions),
+    (GET, SEE, "/jobs/{jobid}/accumulators", job_info::accumulators),
+    (GET, SEE, "/jobs/{jobid}/execution-result", job_info::result),
     (GET, SEE, "/jobs/{jobid}/metrics", metrics::of_job),
     (GET, SEE, "/jobs/{jobid}/checkpoints", checkpoints::statistics),
     (GET, SEE, "/jobs/{jobid}/checkpoints/config", checkpoints::config),
@@ -102,14 +102,14 @@ const FLINK: Routes = &[
     (GET, SEE, "/jobmanager/stdout", logs::out),
     (GET, SEE, "/jobmanager/logs", logs::list),
     (GET, SEE, "/jobmanager/logs/{filename}", logs::named),
-    (GET, SEE, "/applications/overview", about::applications),
+    (GET, SEE, "/applications/overview", job_info::applications),
     (GET, SEE, "/jars", cluster::jars),
     (GET, SEE, "/datasets", cluster::datasets),
     // What is not supported yet says so.
-    (POST, ADMINISTER, "/jars/upload", about::unsupported),
-    (DELETE, ADMINISTER, "/cluster", about::unsupported),
-    (GET, SEE, "/jobmanager/thread-dump", about::unsupported),
-    (GET, SEE, "/taskmanagers/{taskmanagerid}/thread-dump", about::unsupported),
+    (POST, ADMINISTER, "/jars/upload", job_info::unsupported),
+    (DELETE, ADMINISTER, "/cluster", job_info::unsupported),
+    (GET, SEE, "/jobmanager/thread-dump", job_info::unsupported),
+    (GET, SEE, "/taskmanagers/{taskmanagerid}/thread-dump", job_info::unsupported),
     (GET, SEE, "/jobs/{jobid}/vertices/{vertexid}/flamegraph", flame_graph::of_vertex),
     (GET, SEE, "/jobs/{jobid}/resource-requirements", rescaling::requirements),
     (MethodFilter::PUT, OPERATE, "/jobs/{jobid}/resource-requirements", rescaling::change),
@@ -122,10 +122,10 @@ const FLINK: Routes = &[
     (GET, SEE, "/savepoint-disposal/{triggerid}", savepoints::disposal_status),
 ];
 
-const OWN: Routes = &[
-    (POST, OPERATE, "/v1/streamkeeper/jobs", own::submit),
-    (GET, SEE, "/v1/streamkeeper/jobs", own::jobs),
-    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}", own::job),
+const EXTENSION_ROUTES: Routes = &[
+    (POST, OPERATE, "/v1/streamkeeper/jobs", extensions::submit),
+    (GET, SEE, "/v1/streamkeeper/jobs", extensions::jobs),
+    (GET, SEE, "/v1/streamkeeper/jobs/{jobid}", extensions::job),
     (POST, OPERATE, "/v1/streamkeeper/jobs/{jobid}/rerun", rerun::rerun),
     (GET, OPERATE, "/v1/streamkeeper/jobs/{jobid}/results", results::fetch),
     (GET, SEE, "/v1/streamkeeper/jobs/{jobid}/upgrade", upgrade::last),
@@ -139,9 +139,9 @@ const OWN: Routes = &[
     (GET, SEE, "/v1/streamkeeper/needed-checkpoints", restorable::needed),
     (GET, SEE, "/v1/streamkeeper/trends", trend::trends),
     // Whoever submits jobs needs the statements as they are, and they may hold passwords.
-    (GET, OPERATE, "/v1/streamkeeper/catalog", own::catalog),
-    (POST, OPERATE, "/v1/streamkeeper/catalog", own::change_catalog),
-    (GET, SEE, "/v1/streamkeeper/tables", own::tables),
+    (GET, OPERATE, "/v1/streamkeeper/catalog", extensions::catalog),
+    (POST, OPERATE, "/v1/streamkeeper/catalog", extensions::change_catalog),
+    (GET, SEE, "/v1/streamkeeper/tables", extensions::tables),
     (GET, SEE, "/v1/streamkeeper/config", documents::list),
     (GET, SEE, "/v1/streamkeeper/config/{*scope}", documents::get),
     (MethodFilter::PUT, ADMINISTER, "/v1/streamkeeper/config/{*scope}", documents::put),
@@ -155,9 +155,9 @@ const OWN: Routes = &[
     (POST, OPERATE, "/v1/streamkeeper/alerts/silence", alerts::silence_for),
     (POST, OPERATE, "/v1/streamkeeper/alerts/resolve", alerts::resolve),
     (GET, SEE, events::PATH, events::events),
-    (GET, SEE, own::LEADER, own::leader),
-    (GET, SEE, own::JOB_MANAGERS, own::job_managers),
-    (GET, SEE, "/v1/streamkeeper/openapi.json", own::openapi),
+    (GET, SEE, extensions::LEADER, extensions::leader),
+    (GET, SEE, extensions::JOB_MANAGERS, extensions::job_managers),
+    (GET, SEE, "/v1/streamkeeper/openapi.json", extensions::openapi),
     (GET, SEE, prometheus::PATH, prometheus::metrics),
     (GET, ANYBODY, peer::LIVENESS, health::live),
     (GET, ANYBODY, peer::READINESS, health::ready),
@@ -168,7 +168,7 @@ const OWN: Routes = &[
 ];
 
 /// The SQL Gateway's routes. They are also served under each of its version prefixes.
-const GATEWAY: Routes = &[
+const GATEWAY_ROUTES: Routes = &[
     (GET, SEE, "/info", gateway::info),
     (GET, SEE, "/api_versions", gateway::versions),
     (POST, OPERATE, "/sessions", gateway::open),
@@ -190,7 +190,7 @@ fn no_file(uri: &Uri) -> RestError {
 }
 
 /// What a request needs. `path`: that of the route that it has come to; `None`: to none, and all that it gets is an error.
-pub(super) fn needs(method: &Method, path: Option<&str>) -> Needs {
+pub(super) fn needs(method: &Method, path: Option<&str>) -> RequiredRole {
     let Some(path) = path else { return SEE };
     let method = if method == Method::HEAD { Method::GET } else { method.clone() };
     let method = MethodFilter::try_from(method).ok();
@@ -199,8 +199,8 @@ pub(super) fn needs(method: &Method, path: Option<&str>) -> Needs {
         found.map(|(_, needs, ..)| *needs)
     };
     let flink = path.strip_prefix("/v1").filter(|path| path.starts_with('/')).unwrap_or(path);
-    let of_gateway = || of(GATEWAY, gateway::without_version(path));
-    of(OWN, path).or_else(|| of(FLINK, flink)).or_else(of_gateway).unwrap_or(ADMINISTER)
+    let of_gateway = || of(GATEWAY_ROUTES, gateway::without_version(path));
+    of(EXTENSION_ROUTES, path).or_else(|| of(FLINK_ROUTES, flink)).or_else(of_gateway).unwrap_or(ADMINISTER)
 }
 
 /// Says what time it is. What the server would write by itself is remembered until the clock passes it: for hours, once that has jumped.
@@ -213,17 +213,17 @@ async fn dated(mut response: Response) -> Response {
 }
 
 /// All paths.
-pub(super) fn router(api: Arc<Api>) -> Router {
+pub(super) fn router(api: Arc<ApiState>) -> Router {
     let mut router = Router::new();
-    for (method, _, path, act) in FLINK {
+    for (method, _, path, act) in FLINK_ROUTES {
         router = router.route(path, serve(*method, *act, true));
         router = router.route(&format!("/v1{path}"), serve(*method, *act, true));
     }
-    for (method, _, path, act) in OWN {
+    for (method, _, path, act) in EXTENSION_ROUTES {
         router = router.route(path, serve(*method, *act, true));
     }
     // It notes by itself what a statement has changed: most of its requests change nothing of the cluster.
-    for (method, _, path, act) in GATEWAY {
+    for (method, _, path, act) in GATEWAY_ROUTES {
         for version in [""].iter().chain(&gateway::VERSIONS) {
             router = router.route(&format!("{version}{path}"), serve(*method, *act, false));
         }
@@ -241,7 +241,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(api.clone(), forward::to_leader))
         .layer(from_fn_with_state(api.clone(), login::judge))
-        .layer(from_fn_with_state(api.clone(), pages::refuse_others))
+        .layer(from_fn_with_state(api.clone(), origin_check::refuse_others))
         .layer(from_fn_with_state(api.proofs.clone(), forward_signature::judge))
         .layer(map_response(dated))
         .with_state(api)
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn whoever_changes_something_needs_more_than_to_see() {
-        for (method, needs, path, _) in FLINK.iter().chain(OWN).chain(GATEWAY) {
+        for (method, needs, path, _) in FLINK_ROUTES.iter().chain(EXTENSION_ROUTES).chain(GATEWAY_ROUTES) {
             let is_open = [peer::LIVENESS, peer::READINESS].contains(path);
             assert_eq!(*needs == ANYBODY, is_open, "{path}");
             assert!(*method == GET || [OPERATE, ADMINISTER].contains(needs), "{path}");

@@ -14,38 +14,38 @@ use streamkeeper_dataflow::config::parse_directory;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_files::path::{is_absolute, uri};
 
-use super::api::{Api, Call, Reply, RestError, request_id};
+use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::throwable;
 use crate::job_id::JobId;
 use crate::jobmanager::view::JobView;
-use crate::jobmanager::{Asked, Operation};
+use crate::jobmanager::{Operation, OperationKind};
 
 /// The exception class under which Flink's clients see a failure.
 const EXCEPTION: &str = "org.apache.flink.runtime.checkpoint.CheckpointException";
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "kebab-case")]
-struct Savepoint {
+struct SavepointRequest {
     target_directory: Option<String>,
     cancel_job: bool,
     #[serde(alias = "formatType")]
-    format_type: Format,
+    format_type: SavepointFormat,
     #[serde(alias = "triggerId")]
     trigger_id: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
-struct Stop {
+struct StopRequest {
     target_directory: Option<String>,
     drain: bool,
-    format_type: Format,
+    format_type: SavepointFormat,
     trigger_id: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
-struct Checkpoint {
+struct CheckpointRequest {
     checkpoint_type: CheckpointType,
     trigger_id: Option<String>,
 }
@@ -63,7 +63,7 @@ enum CheckpointType {
 /// Flink's savepoint formats. Both are handled alike here.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Format {
+enum SavepointFormat {
     #[default]
     Canonical,
     Native,
@@ -71,14 +71,14 @@ enum Format {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Disposal {
+struct DisposalRequest {
     savepoint_path: String,
 }
 
 /// `POST /jobs/:jobid/savepoints`.
-pub(super) fn trigger(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn trigger(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let Savepoint { target_directory, cancel_job, trigger_id, format_type: _ } = body(call)?;
+    let SavepointRequest { target_directory, cancel_job, trigger_id, format_type: _ } = body(call)?;
     let savepoint = target(api, &job, target_directory, "target-directory")?;
     let trigger =
         if cancel_job { Trigger::Stop { savepoint, drain: false } } else { Trigger::Savepoint(savepoint) };
@@ -86,29 +86,29 @@ pub(super) fn trigger(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `POST /jobs/:jobid/stop`.
-pub(super) fn stop(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn stop(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let Stop { target_directory, drain, trigger_id, format_type: _ } = body(call)?;
+    let StopRequest { target_directory, drain, trigger_id, format_type: _ } = body(call)?;
     let savepoint = target(api, &job, target_directory, "targetDirectory")?;
     begin(api, call, trigger_id, Trigger::Stop { savepoint, drain })
 }
 
 /// `POST /jobs/:jobid/checkpoints`.
-pub(super) fn checkpoint(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn checkpoint(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     api.job(call)?;
-    let Checkpoint { trigger_id, checkpoint_type: _ } = body(call)?;
+    let CheckpointRequest { trigger_id, checkpoint_type: _ } = body(call)?;
     begin(api, call, trigger_id, Trigger::Checkpoint)
 }
 
 /// `GET /jobs/:jobid/savepoints/:triggerid`.
-pub(super) fn savepoint_status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn savepoint_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (trigger, outcome) = of_job(api, call, "savepoint")?;
     let Some(path) = trigger.savepoint() else { return Err(unknown(call, "savepoint")) };
     Ok(status(&outcome, |_| json!({ "location": uri(&path.to_string_lossy()) })))
 }
 
 /// `GET /jobs/:jobid/checkpoints/:triggerid`.
-pub(super) fn checkpoint_status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn checkpoint_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (trigger, outcome) = of_job(api, call, "checkpoint")?;
     if trigger.savepoint().is_some() {
         return Err(unknown(call, "checkpoint"));
@@ -117,8 +117,8 @@ pub(super) fn checkpoint_status(api: &Api, call: &Call) -> Result<Reply, RestErr
 }
 
 /// `POST /savepoint-disposal`.
-pub(super) fn dispose(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let Disposal { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed)?;
+pub(super) fn dispose(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let DisposalRequest { savepoint_path } = serde_json::from_slice(&call.body).map_err(malformed)?;
     let path = absolute(&savepoint_path, "savepoint-path")?;
     let id = fresh();
     if !api.handle.dispose(&id, &path)? {
@@ -128,20 +128,28 @@ pub(super) fn dispose(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /savepoint-disposal/:triggerid`.
-pub(super) fn disposal_status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn disposal_status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     match api.handle.operation(&call.trigger()?)? {
-        Some(Operation { asked: Asked::Disposal, outcome, .. }) => Ok(status(&outcome, |_| json!({}))),
+        Some(Operation { asked: OperationKind::Disposal, outcome, .. }) => {
+            Ok(status(&outcome, |_| json!({})))
+        }
         _ => Err(unknown(call, "savepoint disposal")),
     }
 }
 
-fn begin(api: &Api, call: &Call, id: Option<String>, trigger: Trigger) -> Result<Reply, RestError> {
+fn begin(
+    api: &ApiState,
+    call: &RestRequest,
+    id: Option<String>,
+    trigger: Trigger,
+) -> Result<Reply, RestError> {
     let job = call.job()?;
     let id = request_id("triggerId", id)?;
-    if !api.handle.begin(&id, Asked::Trigger(job, trigger))? {
+    if !api.handle.begin(&id, OperationKind::Trigger(job, trigger))? {
         // Asking again is no second request.
         let known = api.handle.operation(&id)?;
-        let same = known.is_some_and(|known| matches!(known.asked, Asked::Trigger(of, _) if of == job));
+        let same =
+            known.is_some_and(|known| matches!(known.asked, OperationKind::Trigger(of, _) if of == job));
         let view = api.job(call)?;
         match same {
             true => {}
@@ -155,13 +163,13 @@ fn begin(api: &Api, call: &Call, id: Option<String>, trigger: Trigger) -> Result
 }
 
 /// An operation's result: a checkpoint id or an error. `None` while it is in progress.
-type Outcome = Option<Result<u64, String>>;
+type OperationOutcome = Option<Result<u64, String>>;
 
-fn of_job(api: &Api, call: &Call, what: &str) -> Result<(Trigger, Outcome), RestError> {
+fn of_job(api: &ApiState, call: &RestRequest, what: &str) -> Result<(Trigger, OperationOutcome), RestError> {
     api.job(call)?;
     let job = call.job()?;
     match api.handle.operation(&call.trigger()?)? {
-        Some(Operation { asked: Asked::Trigger(of, trigger), outcome, .. }) if of == job => {
+        Some(Operation { asked: OperationKind::Trigger(of, trigger), outcome, .. }) if of == job => {
             Ok((trigger, outcome))
         }
         _ => Err(unknown(call, what)),
@@ -169,7 +177,7 @@ fn of_job(api: &Api, call: &Call, what: &str) -> Result<(Trigger, Outcome), Rest
 }
 
 /// An operation as Flink shows it.
-fn status(outcome: &Outcome, done: impl FnOnce(u64) -> Value) -> Reply {
+fn status(outcome: &OperationOutcome, done: impl FnOnce(u64) -> Value) -> Reply {
     let (id, operation) = match outcome {
         None => ("IN_PROGRESS", Value::Null),
         Some(Ok(checkpoint)) => ("COMPLETED", done(*checkpoint)),
@@ -187,7 +195,7 @@ fn status(outcome: &Outcome, done: impl FnOnce(u64) -> Value) -> Reply {
 
 /// The directory in which savepoints of a job are made.
 pub(super) fn directory(
-    api: &Api,
+    api: &ApiState,
     job: &JobView,
     directory: Option<String>,
     property: &str,
@@ -207,7 +215,12 @@ pub(super) fn directory(
 }
 
 /// The directory of a new savepoint, named as Flink names them.
-fn target(api: &Api, job: &JobView, given: Option<String>, property: &str) -> Result<PathBuf, RestError> {
+fn target(
+    api: &ApiState,
+    job: &JobView,
+    given: Option<String>,
+    property: &str,
+) -> Result<PathBuf, RestError> {
     let directory = directory(api, job, given, property)?;
     let (short, random) = (job.id.get(..6).unwrap_or(&job.id), fresh());
     Ok(directory.join(format!("savepoint-{short}-{}", random.get(..12).unwrap_or(&random))))
@@ -226,7 +239,7 @@ fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
 }
 
 /// A body may be left out.
-fn body<T: DeserializeOwned + Default>(call: &Call) -> Result<T, RestError> {
+fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
     if call.body.is_empty() {
         Ok(T::default())
     } else {
@@ -246,7 +259,7 @@ fn too_much() -> RestError {
     )
 }
 
-fn unknown(call: &Call, what: &str) -> RestError {
+fn unknown(call: &RestRequest, what: &str) -> RestError {
     let id = call.param("triggerid");
     RestError::not_found(format!(
         "There is no {what} operation with triggerId={id} (any more); if the leader has changed, \

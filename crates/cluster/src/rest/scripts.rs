@@ -10,17 +10,17 @@ use streamkeeper_coordination::jobs::{JobKind, JobSpec, JobStore};
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_zookeeper::block_on;
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::access::Role;
-use crate::console::{Console, ScriptError};
+use crate::console::{ScriptError, SqlConsole};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+struct PlanScriptRequest {
     script: String,
 }
 
-pub(super) fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
+pub(super) fn console(api: &ApiState) -> Result<&Arc<dyn SqlConsole>, RestError> {
     let none = || {
         let message = "This cluster runs a compiled program, and does not accept SQL.";
         RestError::new(StatusCode::NOT_IMPLEMENTED, message)
@@ -29,9 +29,9 @@ pub(super) fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
 }
 
 /// `POST /v1/streamkeeper/sql`: what a script comes to. Nothing is changed.
-pub(super) fn plan(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn plan(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
-    let Wanted { script } = serde_json::from_slice(&call.body)
+    let PlanScriptRequest { script } = serde_json::from_slice(&call.body)
         .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
     match console.plan(&script, &*api.handle.catalog()?) {
         Ok(script) => {
@@ -50,7 +50,7 @@ pub(super) fn plan(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/sql`: the job as a script, which `upgrade` takes. Who may only look sees it without its passwords.
-pub(super) fn of_job(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn of_job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let console = console(api)?;
     let job = api.job(call)?;
     let script = match spec(api, &job.id)? {
@@ -63,14 +63,14 @@ pub(super) fn of_job(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// What was submitted; `None`: the job has ended.
-fn spec(api: &Api, job: &str) -> Result<Option<JobSpec>, RestError> {
+fn spec(api: &ApiState, job: &str) -> Result<Option<JobSpec>, RestError> {
     let store = JobStore::new(api.handle.cluster().clone());
     let known = block_on(store.get(job)).map_err(crate::Error::from)?;
     Ok(known.spec.map(|spec| spec.value))
 }
 
 /// Rows of a query's job, as text.
-pub(super) fn rows(api: &Api, job: &str, batches: &[Vec<u8>]) -> Result<Value, RestError> {
+pub(super) fn rows(api: &ApiState, job: &str, batches: &[Vec<u8>]) -> Result<Value, RestError> {
     let submitted = || match spec(api, job) {
         Ok(found) => found.ok_or_else(|| format!("job {job} has ended")),
         Err(error) => Err(error.message),
@@ -80,12 +80,12 @@ pub(super) fn rows(api: &Api, job: &str, batches: &[Vec<u8>]) -> Result<Value, R
 }
 
 /// `GET /v1/streamkeeper/doctor`: what is wrong with the cluster, and what to change.
-pub(super) fn doctor(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn doctor(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let found = console(api)?.doctor();
     found.map(Reply::from).map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
 }
 
 /// `GET /v1/streamkeeper/connectors`: what tables can name.
-pub(super) fn connectors(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn connectors(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(console(api)?.connectors().into())
 }

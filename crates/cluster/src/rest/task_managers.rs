@@ -4,18 +4,18 @@
 
 use serde_json::{Map, Value, json};
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::jobmanager::view::{ClusterView, ProcessStatus, TaskManagerView};
 
 /// `GET /taskmanagers`.
-pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let all: Vec<_> = view.task_managers.iter().map(|t| Value::Object(entry(t, &view))).collect();
     Ok(json!({ "taskmanagers": all }).into())
 }
 
 /// `GET /taskmanagers/:taskmanagerid`.
-pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.handle.view()?;
     let task_manager = find(&view, call)?;
     let mut details = entry(task_manager, &view);
@@ -29,7 +29,7 @@ pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// The TaskManager that a request is about.
-pub(super) fn find<'a>(view: &'a ClusterView, call: &Call) -> Result<&'a TaskManagerView, RestError> {
+pub(super) fn find<'a>(view: &'a ClusterView, call: &RestRequest) -> Result<&'a TaskManagerView, RestError> {
     let id = call.param("taskmanagerid");
     let not_found = || RestError::not_found(format!("TaskManager {id} not found"));
     view.task_managers.iter().find(|t| t.id == id).ok_or_else(not_found)

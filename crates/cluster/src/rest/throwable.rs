@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 
 /// Maximum message length in UTF-16 code units. A serialized string has at most 65,535 bytes, and a unit
 /// takes up to three.
-const MAX_UNITS: usize = 16_384;
+const MAX_MESSAGE_UNITS: usize = 16_384;
 
 /// `serialVersionUID`s of the three classes.
 const SERIALIZED_THROWABLE: i64 = 7_284_183_123_441_947_635;
@@ -71,7 +71,7 @@ fn describe(stream: &mut Vec<u8>, name: &str, version: i64, fields: &[&str], fir
 /// A string in Java's modified UTF-8 after its length: UTF-16 units, each by itself, and no zero byte.
 fn write(stream: &mut Vec<u8>, text: &str) {
     let mut bytes = Vec::with_capacity(text.len());
-    for unit in text.encode_utf16().take(MAX_UNITS) {
+    for unit in text.encode_utf16().take(MAX_MESSAGE_UNITS) {
         let low = |shift: u16| 0x80 | u8::try_from(unit >> shift & 0x3f).unwrap_or(0);
         let high = |mark: u8, shift: u16| mark | u8::try_from(unit >> shift).unwrap_or(0);
         match unit {
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(written("\0é€"), [0, 7, 0xc0, 0x80, 0xc3, 0xa9, 0xe2, 0x82, 0xac]);
         assert_eq!(written("😀"), [0, 6, 0xed, 0xa0, 0xbd, 0xed, 0xb8, 0x80]);
         let long = written(&"€".repeat(100_000));
-        assert_eq!((long.len(), &long[..2]), (2 + 3 * MAX_UNITS, &[0xc0, 0][..]));
+        assert_eq!((long.len(), &long[..2]), (2 + 3 * MAX_MESSAGE_UNITS, &[0xc0, 0][..]));
     }
 
     /// Java reads this one: `tests/foreign/flink_cli.py` has its clients do so.

@@ -2,25 +2,25 @@
 
 use serde_json::{Map, Value, json};
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
-use crate::time::Now;
-use crate::trends::Of;
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
+use crate::time::ClockReading;
+use crate::trends::TrendSubject;
 
 /// Maximum time range of a request. It exceeds the retained history.
 const MAX_MINUTES: u32 = 7 * 24 * 60;
 
 /// Of a job, of a TaskManager, or, if neither is named, of the cluster: the last `minutes`, 15 unless said otherwise.
-pub(super) fn trends(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn trends(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let minutes = call.query("minutes").unwrap_or("15");
     let minutes = minutes.parse().ok().filter(|minutes| (1..=MAX_MINUTES).contains(minutes));
     let minutes =
         minutes.ok_or_else(|| unresolved("query", "minutes", call.query("minutes").unwrap_or_default()))?;
     let of = match (call.query("job"), call.query("taskmanager")) {
-        (Some(job), _) => Of::Job(job.to_owned()),
-        (None, Some(worker)) => Of::TaskManager(worker.to_owned()),
-        (None, None) => Of::Cluster,
+        (Some(job), _) => TrendSubject::Job(job.to_owned()),
+        (None, Some(worker)) => TrendSubject::TaskManager(worker.to_owned()),
+        (None, None) => TrendSubject::Cluster,
     };
-    let Some((measures, window)) = api.trends.window(&of, minutes, Now::read()) else {
+    let Some((measures, window)) = api.trends.window(&of, minutes, ClockReading::read()) else {
         return Ok(json!({ "from_ms": 0, "step_ms": 0, "series": {} }).into());
     };
     let series =

@@ -7,20 +7,20 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobSpec;
-use streamkeeper_dataflow::checkpoint::inherit::Fit;
+use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 
-use super::api::{Api, Call, Reply, RestError, request_id};
+use super::api::{ApiState, Reply, RestError, RestRequest, request_id};
 use super::savepoints;
-use crate::jobmanager::{Upgraded, Wanted};
+use crate::jobmanager::{UpgradeRequest, UpgradeStatus};
 
 /// How long to wait until the leader sees the request in ZooKeeper. That is enough unless ZooKeeper is
 /// unavailable.
-const SEEN: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(5);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Upgrade {
+struct UpgradeJobRequest {
     #[serde(default)]
     id: Option<String>,
     spec: JobSpec,
@@ -33,10 +33,11 @@ struct Upgrade {
 }
 
 /// `POST /v1/streamkeeper/jobs/:jobid/upgrade`.
-pub(super) fn upgrade(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn upgrade(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
-    let Upgrade { id, spec, parallelism, savepoint_directory, dry_run } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
+    let UpgradeJobRequest { id, spec, parallelism, savepoint_directory, dry_run } =
+        serde_json::from_slice(&call.body)
+            .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));
@@ -49,10 +50,11 @@ pub(super) fn upgrade(api: &Api, call: &Call) -> Result<Reply, RestError> {
         true => PathBuf::new(),
         false => savepoints::directory(api, &job, savepoint_directory, "savepoint_directory")?,
     };
-    let wanted = Wanted { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
+    let wanted =
+        UpgradeRequest { id: id.clone(), spec, parallelism: parallelism.unwrap_or(0), savepoint_directory };
     let state = match api.handle.fit(call.job()?, &wanted) {
         // What is wrong is said below, and nothing is done then.
-        Err(_) if !dry_run => Fit::default(),
+        Err(_) if !dry_run => StateCompatibility::default(),
         state => state?,
     };
     let state =
@@ -63,22 +65,25 @@ pub(super) fn upgrade(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let begun = api.handle.upgrade(call.job()?, wanted)?;
     let began = Instant::now();
     // Who asks on must be told of this one.
-    while begun && began.elapsed() < SEEN && api.job(call)?.upgrade.is_none_or(|last| last.id != id) {
-        std::thread::sleep(LOOK);
+    while begun
+        && began.elapsed() < VISIBILITY_TIMEOUT
+        && api.job(call)?.upgrade.is_none_or(|last| last.id != id)
+    {
+        std::thread::sleep(POLL_INTERVAL);
     }
     let status = if begun { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok(Reply::Json(status, json!({ "id": id, "already": !begun, "state": state })))
 }
 
 /// `GET /v1/streamkeeper/jobs/:jobid/upgrade`: what has become of the last one.
-pub(super) fn last(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn last(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let none = || RestError::not_found(format!("Job {} has not been upgraded.", job.id));
     Ok(job.upgrade.as_ref().map(shown).ok_or_else(none)?.into())
 }
 
 /// How an upgrade stands.
-pub(super) fn shown(upgraded: &Upgraded) -> Value {
-    let Upgraded { id, state, savepoint, restored, reason } = upgraded;
+pub(super) fn shown(upgraded: &UpgradeStatus) -> Value {
+    let UpgradeStatus { id, state, savepoint, restored, reason } = upgraded;
     json!({ "id": id, "state": state, "savepoint": savepoint, "restored": restored, "reason": reason })
 }

@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::jobs::{IO_METRICS, TASK_STATES, counts, elapsed, io_metrics};
 use super::statistics::aggregate;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
 
 /// The states whose durations Flink reports.
-const TIMED: [&str; 5] = ["RUNNING", "CREATED", "DEPLOYING", "INITIALIZING", "SCHEDULED"];
+const TIMED_STATES: [&str; 5] = ["RUNNING", "CREATED", "DEPLOYING", "INITIALIZING", "SCHEDULED"];
 
 /// The vertex that a request is about, and which of the job's it is.
-pub(super) fn vertex_of<'a>(job: &'a JobView, call: &Call) -> Result<(usize, &'a VertexView), RestError> {
+pub(super) fn vertex_of<'a>(
+    job: &'a JobView,
+    call: &RestRequest,
+) -> Result<(usize, &'a VertexView), RestError> {
     let id = call.param("vertexid");
     if id.len() != 32 || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return Err(unresolved("path", "vertexid", id));
@@ -27,7 +30,7 @@ pub(super) fn vertex_of<'a>(job: &'a JobView, call: &Call) -> Result<(usize, &'a
 /// A subtask of it that a request is about.
 pub(super) fn subtask_of<'a>(
     vertex: &'a VertexView,
-    call: &Call,
+    call: &RestRequest,
 ) -> Result<(usize, &'a SubtaskView), RestError> {
     let index: usize = call.parse("subtaskindex")?;
     Ok((index, subtask_of_index(vertex, index)?))
@@ -39,9 +42,9 @@ pub(super) fn subtask_of_index(vertex: &VertexView, index: usize) -> Result<&Sub
 }
 
 /// The address of each TaskManager.
-struct Endpoints(BTreeMap<String, String>);
+struct TaskManagerEndpoints(BTreeMap<String, String>);
 
-impl Endpoints {
+impl TaskManagerEndpoints {
     fn of<'a>(&'a self, worker: &'a str) -> &'a str {
         match self.0.get(worker).map(String::as_str) {
             Some(address) if !address.is_empty() => address,
@@ -52,15 +55,15 @@ impl Endpoints {
     }
 }
 
-fn look(api: &Api, call: &Call) -> Result<(JobView, Endpoints), RestError> {
+fn look(api: &ApiState, call: &RestRequest) -> Result<(JobView, TaskManagerEndpoints), RestError> {
     let job = api.job(call)?;
     let view = api.handle.view()?;
     let endpoints = view.task_managers.into_iter().map(|t| (t.id, t.exchange_address)).collect();
-    Ok((job, Endpoints(endpoints)))
+    Ok((job, TaskManagerEndpoints(endpoints)))
 }
 
 /// `GET /jobs/:jobid/vertices/:vertexid`.
-pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn details(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, endpoints) = look(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
@@ -78,7 +81,7 @@ pub(super) fn details(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET …/subtasktimes`.
-pub(super) fn times(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn times(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, endpoints) = look(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
@@ -102,7 +105,7 @@ pub(super) fn times(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET …/taskmanagers`.
-pub(super) fn task_managers(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn task_managers(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, endpoints) = look(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let now = now_ms();
@@ -135,7 +138,7 @@ pub(super) fn task_managers(api: &Api, call: &Call) -> Result<Reply, RestError> 
 }
 
 /// `GET …/subtasks/:subtaskindex`, and `GET …/attempts/:attempt` below it.
-pub(super) fn subtask(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn subtask(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, endpoints) = look(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let (index, subtask) = subtask_of(vertex, call)?;
@@ -146,7 +149,7 @@ pub(super) fn subtask(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// Refuses a request for another attempt than the current one.
-fn check_attempt(index: usize, subtask: &SubtaskView, call: &Call) -> Result<(), RestError> {
+fn check_attempt(index: usize, subtask: &SubtaskView, call: &RestRequest) -> Result<(), RestError> {
     let attempt: u32 = call.parse("attempt")?;
     if attempt == subtask.attempt {
         return Ok(());
@@ -157,7 +160,7 @@ fn check_attempt(index: usize, subtask: &SubtaskView, call: &Call) -> Result<(),
 }
 
 /// `GET …/attempts/:attempt/accumulators`: there are none.
-pub(super) fn attempt_accumulators(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn attempt_accumulators(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let (index, subtask) = subtask_of(vertex, call)?;
@@ -172,14 +175,14 @@ pub(super) fn attempt_accumulators(api: &Api, call: &Call) -> Result<Reply, Rest
 }
 
 /// `GET …/accumulators`: there are none.
-pub(super) fn accumulators(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn accumulators(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     Ok(json!({ "id": vertex.shape.id, "user-accumulators": [] }).into())
 }
 
 /// `GET …/subtasks/accumulators`: there are none.
-pub(super) fn subtask_accumulators(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn subtask_accumulators(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (job, endpoints) = look(api, call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let subtasks = vertex.subtasks.iter().enumerate().map(|(s, subtask)| {
@@ -199,7 +202,7 @@ pub(super) fn subtask_accumulators(api: &Api, call: &Call) -> Result<Reply, Rest
 }
 
 /// `GET …/backpressure`.
-pub(super) fn back_pressure(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn back_pressure(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let ratio = |subtask: &SubtaskView, name| subtask.rate(name).unwrap_or(0.0) / 1000.0;
@@ -237,7 +240,7 @@ fn level(ratio: f64) -> &'static str {
 }
 
 /// `GET …/watermarks`.
-pub(super) fn watermarks(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn watermarks(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let (_, vertex) = vertex_of(&job, call)?;
     let watermarks = vertex.subtasks.iter().enumerate().filter_map(|(s, subtask)| {
@@ -247,9 +250,10 @@ pub(super) fn watermarks(api: &Api, call: &Call) -> Result<Reply, RestError> {
     Ok(Value::Array(watermarks.collect()).into())
 }
 
-fn shown(index: usize, subtask: &SubtaskView, endpoints: &Endpoints, now: i64) -> Value {
+fn shown(index: usize, subtask: &SubtaskView, endpoints: &TaskManagerEndpoints, now: i64) -> Value {
     let (start, end) = (subtask.start_ms(), subtask.end_ms());
-    let durations = TIMED.iter().map(|state| ((*state).to_owned(), time_in(subtask, state, now).into()));
+    let durations =
+        TIMED_STATES.iter().map(|state| ((*state).to_owned(), time_in(subtask, state, now).into()));
     json!({
         "subtask": index,
         "status": subtask.state,
@@ -280,7 +284,7 @@ fn aggregated(subtasks: &[&SubtaskView], now: i64) -> Value {
             ((*name).to_owned(), aggregate(values))
         })
         .collect();
-    let durations: Map<String, Value> = TIMED
+    let durations: Map<String, Value> = TIMED_STATES
         .iter()
         .map(|state| {
             let times = subtasks.iter().map(|subtask| time_in(subtask, state, now));

@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::tree::look;
 use streamkeeper_zookeeper::{Options, block_on, compare_digests, four_letter_word_by, read_digests};
 
-use super::api::{Api, Call, Reply, RestError};
+use super::api::{ApiState, Reply, RestError, RestRequest};
 use crate::sealed;
 
 /// Timeout of a request to a server.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of servers that are queried.
 const MAX_SERVERS: usize = 16;
 
 /// `GET /v1/streamkeeper/zookeeper?path=/jobs`: a znode of the cluster, its text without secrets, and its children.
-pub(super) fn znode(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn znode(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let path = call.query("path").unwrap_or("/");
     let found = block_on(look(api.handle.cluster(), path)).map_err(crate::Error::from)?;
     let text = found.data.and_then(|data| String::from_utf8(data).ok()).map(sealed::shown);
@@ -36,7 +36,7 @@ pub(super) fn znode(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /v1/streamkeeper/zookeeper/ensemble`: the servers, as each tells of itself by `srvr`.
-pub(super) fn ensemble(api: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn ensemble(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let zookeeper = api.handle.cluster().zookeeper();
     let options = zookeeper.options();
     let hosts = options.quorum.split('/').next().unwrap_or_default().split(',').take(MAX_SERVERS);
@@ -72,7 +72,7 @@ fn replicas(addresses: &[String], options: &Options) -> Value {
 }
 
 fn ask(address: &str, word: &str, options: &Options) -> std::io::Result<String> {
-    four_letter_word_by(address, word, PATIENCE, options.security.tls.as_ref())
+    four_letter_word_by(address, word, REQUEST_TIMEOUT, options.security.tls.as_ref())
 }
 
 fn server(address: &str, options: &Options) -> Value {

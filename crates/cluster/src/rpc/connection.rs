@@ -52,10 +52,10 @@ pub(crate) enum Event<T> {
 pub(crate) struct Connection {
     queue: SyncSender<Vec<u8>>,
     queued_bytes: Arc<AtomicUsize>,
-    end: Arc<End>,
+    end: Arc<Transport>,
 }
 
-enum End {
+enum Transport {
     Stream(Stream),
     /// Of a simulation: whether it is closed.
     #[cfg(test)]
@@ -99,7 +99,7 @@ impl Connection {
             stream.shutdown();
             return Err(error);
         }
-        Ok(Self { queue, queued_bytes, end: Arc::new(End::Stream(stream)) })
+        Ok(Self { queue, queued_bytes, end: Arc::new(Transport::Stream(stream)) })
     }
 
     /// Sends a message, or closes the connection when that cannot be done: the other side does not read. The reader says so.
@@ -120,9 +120,9 @@ impl Connection {
     /// Closes the connection; what has not been written is lost.
     pub(crate) fn close(&self) {
         match self.end.as_ref() {
-            End::Stream(stream) => stream.shutdown(),
+            Transport::Stream(stream) => stream.shutdown(),
             #[cfg(test)]
-            End::Simulated(closed) => closed.store(true, Ordering::Relaxed),
+            Transport::Simulated(closed) => closed.store(true, Ordering::Relaxed),
         }
     }
 
@@ -130,14 +130,14 @@ impl Connection {
     #[cfg(test)]
     pub(crate) fn simulated() -> (Self, Receiver<Vec<u8>>) {
         let (queue, frames) = sync_channel(MAX_QUEUED_FRAMES);
-        let end = Arc::new(End::Simulated(Default::default()));
+        let end = Arc::new(Transport::Simulated(Default::default()));
         (Self { queue, queued_bytes: Arc::default(), end }, frames)
     }
 
     /// Whether this side of a simulated one has closed it.
     #[cfg(test)]
     pub(crate) fn is_closed(&self) -> bool {
-        matches!(self.end.as_ref(), End::Simulated(closed) if closed.load(Ordering::Relaxed))
+        matches!(self.end.as_ref(), Transport::Simulated(closed) if closed.load(Ordering::Relaxed))
     }
 }
 

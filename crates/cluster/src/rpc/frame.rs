@@ -10,18 +10,18 @@ use serde::de::DeserializeOwned;
 /// Maximum size of a frame. The largest message holds a job's configuration, which is at most 4 MiB.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 
-const LENGTH: usize = 4;
+const LENGTH_BYTES: usize = 4;
 
 /// A message as a frame.
 ///
 /// # Errors
 /// When it is too long.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
-    let mut frame = postcard::to_extend(message, vec![0; LENGTH]).map_err(|e| e.to_string())?;
-    let bytes = frame.len() - LENGTH;
+    let mut frame = postcard::to_extend(message, vec![0; LENGTH_BYTES]).map_err(|e| e.to_string())?;
+    let bytes = frame.len() - LENGTH_BYTES;
     match u32::try_from(bytes) {
         Ok(length) if bytes <= MAX_FRAME_BYTES => {
-            frame[..LENGTH].copy_from_slice(&length.to_be_bytes());
+            frame[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
             Ok(frame)
         }
         _ => Err(format!("a message of {bytes} bytes is longer than {MAX_FRAME_BYTES}")),
@@ -33,7 +33,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
 /// # Errors
 /// `UnexpectedEof` at the end of the stream; `InvalidData` when it is no frame or not such a message.
 pub(crate) fn read<T: DeserializeOwned>(from: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<T> {
-    let mut length = [0; LENGTH];
+    let mut length = [0; LENGTH_BYTES];
     from.read_exact(&mut length)?;
     let bytes = u32::from_be_bytes(length) as usize;
     if bytes > MAX_FRAME_BYTES {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::calls::LastingCall;
+use streamkeeper_dataflow::calls::LongRunningCall;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
 use streamkeeper_dataflow::hot_key::HotKey;
 use streamkeeper_dataflow::results;
@@ -13,7 +13,7 @@ use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::task::TaskId;
 
 use crate::job_id::JobId;
-use crate::logs::{LogFile, LogFiles, LogPiece};
+use crate::logs::{LogChunk, LogFile, LogFiles};
 use crate::process::ProcessStatus;
 
 /// The RPC protocol version. Version 9 adds [`FromTaskManager::Blocked`].
@@ -34,19 +34,19 @@ pub(crate) struct Hello {
     /// The cluster's place in ZooKeeper.
     pub(crate) cluster: String,
     /// Who it is.
-    pub(crate) role: Role,
+    pub(crate) role: PeerRole,
 }
 
 /// The kind of process that connects to a JobManager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Role {
+pub(crate) enum PeerRole {
     /// A TaskManager, which [registers](FromTaskManager::Register) next.
     TaskManager {
         /// Its id.
         id: WorkerId,
         /// The highest epoch that it has heard of.
         epoch: u64,
-        /// [Shows](crate::key::prove) of its id that it can read the cluster's part of ZooKeeper; empty: it could not.
+        /// [Shows](crate::cluster_key::prove) of its id that it can read the cluster's part of ZooKeeper; empty: it could not.
         proof: String,
     },
     /// A JobManager that wants to know when this one dies.
@@ -69,7 +69,7 @@ pub(crate) enum Welcome {
 }
 
 /// The [rejection](Welcome::Refused) of a TaskManager that lacks the cluster's key when one is required.
-pub(crate) const STRANGER: &str = "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one the same settings of \
+pub(crate) const UNAUTHENTICATED_REFUSAL: &str = "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one the same settings of \
                         high-availability.zookeeper as the JobManagers have";
 
 /// A message from the leader to a TaskManager.
@@ -147,7 +147,7 @@ pub(crate) enum FromTaskManager {
 pub(crate) enum LogRequest {
     /// Which files there are.
     List,
-    /// What stands in one of them from this byte on: a piece of [`crate::logs::MAX_PIECE_BYTES`] at most.
+    /// What stands in one of them from this byte on: a piece of [`crate::logs::MAX_CHUNK_BYTES`] at most.
     Read(LogName, u64),
 }
 
@@ -168,7 +168,7 @@ pub(crate) enum LogReply {
     /// Its files.
     Files(Vec<LogFile>),
     /// A piece of one.
-    Piece(LogPiece),
+    Piece(LogChunk),
     /// Why there is none.
     Missing(String),
 }
@@ -212,7 +212,7 @@ pub struct TaskProgress {
     /// Its metrics: as `TaskMetrics::values` lists them.
     pub metrics: Vec<i64>,
     /// What it has been doing for a while.
-    pub call: Option<LastingCall>,
+    pub call: Option<LongRunningCall>,
     /// The key that it gets most rows of.
     pub hot_key: Option<HotKey>,
     /// What its functions measure themselves.

@@ -1,7 +1,7 @@
 //! The JobManager's RPC listener: performs the handshake, and hands over the connections that it accepts.
 //!
 //! Invariant: a peer that sends nothing, or uses another protocol or cluster id, occupies one thread for at
-//! most [`GREETING_TIMEOUT`]. At most [`MAX_GREETINGS`] handshakes are pending; beyond that, the oldest is
+//! most [`HANDSHAKE_TIMEOUT`]. At most [`MAX_PENDING_HANDSHAKES`] handshakes are pending; beyond that, the oldest is
 //! evicted.
 
 use std::collections::BTreeMap;
@@ -15,29 +15,29 @@ use super::frame;
 use super::message::{Hello, MIN_PROTOCOL, PROTOCOL, PROTOCOL_REFUSAL, Welcome};
 use super::stream::{RpcTls, Stream};
 use crate::lock::lock;
-use crate::misfit::{self, Side};
+use crate::tls_mismatch::{self, TlsSide};
 
 /// Timeout of the first frame, in either direction.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of connections that have not completed the handshake.
-const MAX_GREETINGS: usize = 256;
+const MAX_PENDING_HANDSHAKES: usize = 256;
 
 /// The connections that have not completed the handshake, in order of arrival.
-type Strangers = Mutex<BTreeMap<u64, TcpStream>>;
+type PendingHandshakes = Mutex<BTreeMap<u64, TcpStream>>;
 
-/// One connection's entry in [`Strangers`].
-struct Place {
+/// One connection's entry in [`PendingHandshakes`].
+struct HandshakeGuard {
     number: u64,
-    strangers: Arc<Strangers>,
+    strangers: Arc<PendingHandshakes>,
 }
 
-impl Place {
+impl HandshakeGuard {
     /// Whoever was there first has to leave if there are too many.
-    fn take(number: u64, socket: &TcpStream, strangers: &Arc<Strangers>) -> io::Result<Self> {
+    fn take(number: u64, socket: &TcpStream, strangers: &Arc<PendingHandshakes>) -> io::Result<Self> {
         let socket = socket.try_clone()?;
         let mut known = lock(strangers);
-        if known.len() >= MAX_GREETINGS
+        if known.len() >= MAX_PENDING_HANDSHAKES
             && let Some((_, silent)) = known.pop_first()
         {
             // It may have left by itself.
@@ -49,7 +49,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for HandshakeGuard {
     fn drop(&mut self) {
         lock(&self.strangers).remove(&self.number);
     }
@@ -62,25 +62,31 @@ pub(crate) struct Server {
 }
 
 /// Accepts or rejects a connection: sends the response, and may keep the stream.
-pub(crate) type OnHello = dyn Fn(Hello, Stream) + Send + Sync;
+pub(crate) type HelloHandler = dyn Fn(Hello, Stream) + Send + Sync;
 
 impl Server {
     /// Opens the port.
     ///
     /// # Errors
     /// When it cannot be opened.
-    pub(crate) fn start(bind: &str, cluster: &str, tls: RpcTls, on_hello: Arc<OnHello>) -> io::Result<Self> {
+    pub(crate) fn start(
+        bind: &str,
+        cluster: &str,
+        tls: RpcTls,
+        on_hello: Arc<HelloHandler>,
+    ) -> io::Result<Self> {
         let listener = TcpListener::bind(bind)?;
         let address = listener.local_addr()?;
         let stopped = Arc::new(AtomicBool::new(false));
         let (stop, cluster) = (stopped.clone(), cluster.to_owned());
         let accept = move || {
-            let strangers = Arc::<Strangers>::default();
+            let strangers = Arc::<PendingHandshakes>::default();
             for (number, stream) in (0..).zip(listener.incoming()) {
                 if stop.load(Ordering::Acquire) {
                     return;
                 }
-                let taken = stream.and_then(|stream| Ok((Place::take(number, &stream, &strangers)?, stream)));
+                let taken = stream
+                    .and_then(|stream| Ok((HandshakeGuard::take(number, &stream, &strangers)?, stream)));
                 let Ok((place, stream)) = taken else {
                     // Too many open files, most likely: the next attempt must not spin.
                     std::thread::sleep(Duration::from_millis(10));
@@ -123,21 +129,27 @@ impl Drop for Server {
     }
 }
 
-fn greet(socket: TcpStream, place: Place, cluster: &str, tls: &RpcTls, on_hello: &OnHello) -> io::Result<()> {
-    socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
-    socket.set_write_timeout(Some(GREETING_TIMEOUT))?;
+fn greet(
+    socket: TcpStream,
+    place: HandshakeGuard,
+    cluster: &str,
+    tls: &RpcTls,
+    on_hello: &HelloHandler,
+) -> io::Result<()> {
+    socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let mut first = [0];
     if socket.peek(&mut first)? == 0 {
         // Somebody who only wanted to know whether anybody listens.
         return Ok(());
     }
-    if let Some(side) = misfit::other_settings(first[0], tls.is_on()) {
+    if let Some(side) = tls_mismatch::other_settings(first[0], tls.is_on()) {
         return turn_away(socket, side);
     }
     let from = socket.peer_addr();
     let mut stream = tls.server(socket).inspect_err(|error| {
-        if let Some(reason) = misfit::explain(error) {
-            misfit::warn_of_peer(from, &reason);
+        if let Some(reason) = tls_mismatch::explain(error) {
+            tls_mismatch::warn_of_peer(from, &reason);
         }
     })?;
     let hello: Hello = frame::read(&mut stream, &mut Vec::new())?;
@@ -155,17 +167,20 @@ fn greet(socket: TcpStream, place: Place, cluster: &str, tls: &RpcTls, on_hello:
 }
 
 /// Tells somebody with other settings of TLS, in his own words, and the log.
-fn turn_away(mut socket: TcpStream, side: Side) -> io::Result<()> {
-    misfit::warn_of_peer(socket.peer_addr(), misfit::explain_side(side));
+fn turn_away(mut socket: TcpStream, side: TlsSide) -> io::Result<()> {
+    tls_mismatch::warn_of_peer(socket.peer_addr(), tls_mismatch::explain_side(side));
     match side {
-        Side::Here => {
+        TlsSide::Here => {
             // What is not read would take the answer along.
             let _: Hello = frame::read(&mut socket, &mut Vec::new())?;
-            answer(&mut socket.into(), &Welcome::Refused(misfit::explain_side(Side::There).to_owned()))
+            answer(
+                &mut socket.into(),
+                &Welcome::Refused(tls_mismatch::explain_side(TlsSide::There).to_owned()),
+            )
         }
-        Side::There => {
+        TlsSide::There => {
             let _ = socket.read(&mut [0; 16 << 10])?;
-            socket.write_all(&misfit::NO_TLS)
+            socket.write_all(&tls_mismatch::PROTOCOL_VERSION_ALERT)
         }
     }
 }
@@ -182,9 +197,10 @@ pub(crate) fn answer(stream: &mut Stream, welcome: &Welcome) -> io::Result<()> {
 pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
     try_connect(address, tls, hello).inspect_err(|error| {
         // Who does not lead just now refuses as well.
-        let refused = Some(error.to_string()).filter(|reason| reason == misfit::explain_side(Side::There));
-        if let Some(reason) = misfit::explain(error).or(refused) {
-            misfit::warn(format!("the JobManager at {address}"), &reason);
+        let refused =
+            Some(error.to_string()).filter(|reason| reason == tls_mismatch::explain_side(TlsSide::There));
+        if let Some(reason) = tls_mismatch::explain(error).or(refused) {
+            tls_mismatch::warn(format!("the JobManager at {address}"), &reason);
         }
     })
 }
@@ -204,11 +220,11 @@ pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::R
 }
 
 fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {
-    let socket = dial(address, GREETING_TIMEOUT)?;
-    socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
-    socket.set_write_timeout(Some(GREETING_TIMEOUT))?;
+    let socket = dial(address, HANDSHAKE_TIMEOUT)?;
+    socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    socket.set_write_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let mut stream = tls.client(socket, address)?;
-    stream.configure(GREETING_TIMEOUT)?;
+    stream.configure(HANDSHAKE_TIMEOUT)?;
     stream.write_all(&frame::encode(hello).map_err(io::Error::other)?)?;
     match frame::read(&mut stream, &mut Vec::new())? {
         Welcome::Accepted { epoch } => Ok((stream, epoch)),
@@ -242,11 +258,11 @@ pub(crate) fn refuses(address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::Role;
+    use super::super::message::PeerRole;
     use super::*;
 
     fn hello(protocol: u32, cluster: &str) -> Hello {
-        Hello { protocol, cluster: cluster.into(), role: Role::Standby { id: "b".into() } }
+        Hello { protocol, cluster: cluster.into(), role: PeerRole::Standby { id: "b".into() } }
     }
 
     #[test]
@@ -284,7 +300,7 @@ mod tests {
             Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
         let silent = || TcpStream::connect(server.address()).expect("connected");
         let mut first = silent();
-        let _others: Vec<_> = (0..MAX_GREETINGS).map(|_| silent()).collect();
+        let _others: Vec<_> = (0..MAX_PENDING_HANDSHAKES).map(|_| silent()).collect();
         let address = server.address().to_string();
         assert_eq!(connect(&address, &RpcTls::default(), &hello(PROTOCOL, "/c")).expect("welcome").1, 3);
         assert_eq!(first.read(&mut [0]).expect("closed"), 0, "it has given way");
@@ -316,7 +332,7 @@ mod tests {
                 Server::start("127.0.0.1:0", "/c", server.clone(), Arc::new(accept)).expect("a port");
             let address = format!("localhost:{}", server.address().port());
             let error = connect(&address, client, &hello(PROTOCOL, "/c")).err().expect("refused");
-            let told = misfit::explain(&error).unwrap_or_else(|| error.to_string());
+            let told = tls_mismatch::explain(&error).unwrap_or_else(|| error.to_string());
             assert!(told.contains(wanted), "{told}");
         }
     }

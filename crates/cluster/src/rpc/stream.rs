@@ -12,14 +12,14 @@ use rustls::{ClientConnection, Connection, ServerConnection};
 
 use crate::error::Error;
 use crate::lock::lock;
-use crate::network::tls::{Sides, TlsSettings, server_name};
+use crate::network::tls::{InternalTls, TlsSettings, server_name};
 
 /// Size of a socket read: one TLS record.
 const READ_BYTES: usize = 16 << 10;
 
 /// The client and server TLS configuration for RPC, if TLS is enabled.
 #[derive(Clone, Default)]
-pub(crate) struct RpcTls(Option<Sides>);
+pub(crate) struct RpcTls(Option<InternalTls>);
 
 impl RpcTls {
     /// Reads keys and certificates.
@@ -27,7 +27,7 @@ impl RpcTls {
     /// # Errors
     /// [`Error::Tls`].
     pub(crate) fn new(settings: Option<&TlsSettings>) -> Result<Self, Error> {
-        Ok(Self(settings.map(Sides::new).transpose()?))
+        Ok(Self(settings.map(InternalTls::new).transpose()?))
     }
 
     /// Whether there is TLS.
@@ -57,7 +57,7 @@ impl RpcTls {
 }
 
 /// The TLS state that the reader and writer threads share.
-struct Session {
+struct TlsSession {
     connection: Mutex<Connection>,
     /// Held by whoever writes to the socket: records leave in the order in which they were sealed. Taken before `connection`.
     writing: Mutex<()>,
@@ -66,7 +66,7 @@ struct Session {
 /// A TCP connection with optional TLS.
 pub(crate) struct Stream {
     socket: TcpStream,
-    tls: Option<Arc<Session>>,
+    tls: Option<Arc<TlsSession>>,
 }
 
 impl From<TcpStream> for Stream {
@@ -80,7 +80,7 @@ impl Stream {
         while connection.is_handshaking() {
             connection.complete_io(&mut socket)?;
         }
-        let session = Session { connection: Mutex::new(connection), writing: Mutex::default() };
+        let session = TlsSession { connection: Mutex::new(connection), writing: Mutex::default() };
         Ok(Self { socket, tls: Some(Arc::new(session)) })
     }
 

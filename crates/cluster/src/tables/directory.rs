@@ -11,54 +11,56 @@ use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::catalog::CatalogStore;
 use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
 use streamkeeper_dataflow::executor::order::Worker;
-use streamkeeper_dataflow::queryable::{self, Answer, Location, Request, Shard, TableName, Trouble};
+use streamkeeper_dataflow::queryable::{
+    self, Request, Shard, ShardError, ShardResponse, TableLocation, TableName,
+};
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::job_of;
 pub(crate) use super::remote::Credentials;
-use super::remote::{Peer, Remote};
+use super::remote::{Peer, RemoteShard};
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 
 /// How long a cached location is used: normally, and once it is suspected to be stale.
-const FRESH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
+const CACHE_TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
 /// Timeout of a lookup in ZooKeeper.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A table that has not been accessed for this long is evicted, with its connections.
-const KEPT: Duration = Duration::from_secs(3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The TaskManagers that run, or have run, in this process.
-static HERE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+static LOCAL_TASK_MANAGERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Says that a TaskManager is of this process: its shards are asked without the network.
 pub(crate) fn is_here(worker: &str) {
-    lock(&HERE).insert(worker.to_owned());
+    lock(&LOCAL_TASK_MANAGERS).insert(worker.to_owned());
 }
 
 /// The lineage of a table's job, and the TaskManager of each subtask.
 #[derive(PartialEq)]
-struct Place {
+struct ShardAssignment {
     lineage: String,
     workers: Vec<Worker>,
 }
 
-struct Known {
-    place: Place,
-    location: Arc<Location>,
+struct CachedLocation {
+    place: ShardAssignment,
+    location: Arc<TableLocation>,
     looked: Instant,
 }
 
 /// Resolves and caches the locations of materialized tables.
-pub(crate) struct Directory {
+pub(crate) struct TableDirectory {
     cluster: Cluster,
     credentials: Credentials,
-    known: Mutex<BTreeMap<TableName, Known>>,
+    known: Mutex<BTreeMap<TableName, CachedLocation>>,
     peers: Mutex<BTreeMap<String, Weak<Peer>>>,
 }
 
-impl Directory {
+impl TableDirectory {
     /// One by which this process finds tables for as long as it is kept.
     pub(crate) fn open(cluster: Cluster, credentials: Credentials) -> Arc<Self> {
         let directory =
@@ -68,48 +70,49 @@ impl Directory {
     }
 
     /// What ZooKeeper says; an error: it says nothing.
-    async fn look(&self, table: &TableName) -> Result<Result<Place, Trouble>, String> {
+    async fn look(&self, table: &TableName) -> Result<Result<ShardAssignment, ShardError>, String> {
         use streamkeeper_coordination::Error;
         let look = async {
             self.cluster.sync().await?;
             let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
             let Some(id) = object.and_then(|object| job_of(&object.value)) else {
-                return Ok(Err(Trouble::Gone("it has been dropped".into())));
+                return Ok(Err(ShardError::Gone("it has been dropped".into())));
             };
             match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
-                Err(Error::NoJob { .. }) => Ok(Err(Trouble::Gone(format!(
+                Err(Error::NoJob { .. }) => Ok(Err(ShardError::Gone(format!(
                     "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
                 )))),
                 found => found.map(|job| place(&id.to_string(), &job)),
             }
         };
-        let looked =
-            tokio::time::timeout(PATIENCE, look).await.map_err(|_| "the ZooKeeper request timed out")?;
+        let looked = tokio::time::timeout(LOOKUP_TIMEOUT, look)
+            .await
+            .map_err(|_| "the ZooKeeper request timed out")?;
         looked.map_err(|error| error.to_string())
     }
 
-    fn locate(&self, place: &Place) -> Location {
+    fn locate(&self, place: &ShardAssignment) -> TableLocation {
         let mut peers = lock(&self.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);
         let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
             let (lineage, address) = (place.lineage.clone(), &worker.exchange_address);
-            if lock(&HERE).contains(&worker.id) {
-                return Arc::new(Local { lineage, subtask });
+            if lock(&LOCAL_TASK_MANAGERS).contains(&worker.id) {
+                return Arc::new(LocalShard { lineage, subtask });
             }
             let peer = peers.get(address).and_then(Weak::upgrade);
             let peer = peer.unwrap_or_else(|| Arc::new(Peer::new(address.clone(), self.credentials.clone())));
             peers.insert(address.clone(), Arc::downgrade(&peer));
-            Arc::new(Remote { peer, lineage, subtask })
+            Arc::new(RemoteShard { peer, lineage, subtask })
         };
-        Location::new(place.workers.iter().enumerate().map(shard).collect())
+        TableLocation::new(place.workers.iter().enumerate().map(shard).collect())
     }
 }
 
-impl queryable::Directory for Directory {
-    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<Location>, Trouble> {
+impl queryable::Directory for TableDirectory {
+    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError> {
         let mut last = None;
         if let Some(known) = lock(&self.known).get_mut(table) {
-            let is_fresh = known.looked.elapsed() < if is_doubted { FRESH.1 } else { FRESH.0 };
+            let is_fresh = known.looked.elapsed() < if is_doubted { CACHE_TTL.1 } else { CACHE_TTL.0 };
             if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
                 return Ok(known.location.clone());
             }
@@ -119,7 +122,7 @@ impl queryable::Directory for Directory {
         let place = match block_on(self.look(table)) {
             Ok(place) => place,
             Err(reason) => {
-                return last.ok_or_else(|| Trouble::Passing(format!("its location is unknown: {reason}")));
+                return last.ok_or_else(|| ShardError::Passing(format!("its location is unknown: {reason}")));
             }
         };
         let mut all = lock(&self.known);
@@ -127,45 +130,48 @@ impl queryable::Directory for Directory {
         let place = place?;
         let location =
             known.filter(|known| known.place == place).map(|known| known.location).unwrap_or_else(|| {
-                all.retain(|_, known| known.looked.elapsed() < KEPT);
+                all.retain(|_, known| known.looked.elapsed() < IDLE_TIMEOUT);
                 Arc::new(self.locate(&place))
             });
-        all.insert(table.clone(), Known { place, location: location.clone(), looked: Instant::now() });
+        all.insert(
+            table.clone(),
+            CachedLocation { place, location: location.clone(), looked: Instant::now() },
+        );
         Ok(location)
     }
 }
 
 /// Where the subtasks of a job's last vertex are.
-fn place(id: &str, job: &Job) -> Result<Place, Trouble> {
+fn place(id: &str, job: &Job) -> Result<ShardAssignment, ShardError> {
     if let Some(result) = job.result.as_ref().map(|result| &result.value) {
         let how = match (result.state, &result.error) {
             (JobState::Failed, Some(error)) => format!("has failed ({error})"),
             (JobState::Canceled, _) => "was cancelled".to_owned(),
             _ => "has ended".to_owned(),
         };
-        return Err(Trouble::Gone(format!(
+        return Err(ShardError::Gone(format!(
             "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME resumes it, and REFRESH \
              recomputes the table"
         )));
     }
     let waits =
-        || Trouble::Passing(format!("its job {id} has not been started: it may be waiting for slots"));
+        || ShardError::Passing(format!("its job {id} has not been started: it may be waiting for slots"));
     let assignment = &job.assignment.as_ref().ok_or_else(waits)?.value;
-    let details = AssignmentDetails::of(assignment).map_err(Trouble::Passing)?.ok_or_else(waits)?;
+    let details = AssignmentDetails::of(assignment).map_err(ShardError::Passing)?.ok_or_else(waits)?;
     let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
     let last = vertices.max_by_key(|(vertex, _)| vertex.parse::<usize>().ok()).ok_or_else(waits)?;
     let workers = details.workers().into_iter().take(last.1.len()).collect();
-    Ok(Place { lineage: details.lineage, workers })
+    Ok(ShardAssignment { lineage: details.lineage, workers })
 }
 
 /// A shard in this process, of whichever attempt is current.
-struct Local {
+struct LocalShard {
     lineage: String,
     subtask: usize,
 }
 
-impl Shard for Local {
-    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn Answer>, Trouble> {
+impl Shard for LocalShard {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError> {
         queryable::served(&self.lineage, self.subtask)?.ask(request)
     }
 }

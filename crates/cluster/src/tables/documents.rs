@@ -1,7 +1,7 @@
 //! The references between a materialized table and its refresh job, stored in the details of their documents.
 //! Performs no I/O.
 //!
-//! Invariant: an [`Order`] is passed inside a catalog change, but is never written to ZooKeeper: it is
+//! Invariant: an [`RefreshRequest`] is passed inside a catalog change, but is never written to ZooKeeper: it is
 //! replaced with the job's id.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const TABLE: &str = "table";
 
 /// Marks a job spec as the refresh job of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marker {
+pub struct TableMarker {
     /// Which one it is.
     #[serde(flatten)]
     pub table: TableName,
@@ -31,7 +31,7 @@ pub struct Marker {
     pub is_suspended: bool,
 }
 
-impl Marker {
+impl TableMarker {
     /// That of a spec; `None`: its job keeps no table.
     pub fn of(spec: &JobSpec) -> Option<Self> {
         Self::deserialize(spec.details.get(TABLE)?).ok()
@@ -51,7 +51,7 @@ impl Marker {
 /// The requested action on a table's refresh job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Wish {
+pub enum RefreshAction {
     /// It stays as it is.
     #[default]
     Keep,
@@ -68,16 +68,16 @@ pub enum Wish {
 /// An action on a refresh job, with the spec and settings that it needs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Order {
+pub struct RefreshRequest {
     /// What is wanted.
-    pub wish: Wish,
+    pub wish: RefreshAction,
     /// The job; one without statements keeps those that it has.
     pub spec: JobSpec,
     /// Configuration that holds whatever other it has.
     pub settings: BTreeMap<String, String>,
 }
 
-impl Order {
+impl RefreshRequest {
     /// Lets it travel with an object.
     pub fn attach(&self, object: &mut CatalogObject) {
         object.details[MATERIALIZED] = json!(self);
@@ -88,9 +88,9 @@ impl Order {
 ///
 /// # Errors
 /// When it cannot be read.
-pub(crate) fn take_order(object: &mut CatalogObject) -> Result<Option<Order>, serde_json::Error> {
+pub(crate) fn take_order(object: &mut CatalogObject) -> Result<Option<RefreshRequest>, serde_json::Error> {
     let order = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
-    order.map(Order::deserialize).transpose()
+    order.map(RefreshRequest::deserialize).transpose()
 }
 
 /// Says which job keeps a table.

@@ -14,5 +14,15 @@ mod remote;
 pub(crate) mod serve;
 pub(crate) mod wire;
 
-pub use self::documents::{Marker, Order, Wish, job_of};
+pub use self::documents::{RefreshAction, RefreshRequest, TableMarker, job_of};
 pub(crate) use self::documents::{name_job, take_order};
+
+#[deprecated(note = "renamed to `RefreshAction`")]
+#[doc(hidden)]
+pub use self::RefreshAction as Wish;
+#[deprecated(note = "renamed to `RefreshRequest`")]
+#[doc(hidden)]
+pub use self::RefreshRequest as Order;
+#[deprecated(note = "renamed to `TableMarker`")]
+#[doc(hidden)]
+pub use self::TableMarker as Marker;

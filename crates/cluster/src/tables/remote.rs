@@ -8,25 +8,27 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustls::{ClientConnection, StreamOwned};
-use streamkeeper_dataflow::queryable::{Answer, Head, Piece, Question, Request, Shard, Trouble};
+use streamkeeper_dataflow::queryable::{
+    Request, Shard, ShardChunk, ShardError, ShardHeader, ShardQuery, ShardResponse,
+};
 use streamkeeper_zookeeper::block_on;
 
-use super::wire::{Message, Stream, VERSION, What, Wire, unexpected};
-use crate::key::{ClusterKey, prove};
+use super::wire::{Message, ReadKind, Stream, TableConnection, VERSION, unexpected};
+use crate::cluster_key::{ClusterKey, prove};
 use crate::lock::lock;
-use crate::network::tls::{Sides, server_name};
+use crate::network::tls::{InternalTls, server_name};
 
 /// The timeout for connecting and for status requests, and the timeout for everything else. A subscriber gets
 /// a message every second.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
 
 /// The maximum number of idle connections per TaskManager, and how long they are kept.
-const IDLE: (usize, Duration) = (32, Duration::from_secs(60));
+const IDLE_POOL_LIMITS: (usize, Duration) = (32, Duration::from_secs(60));
 
 /// The credentials with which a process authenticates to the cluster's TaskManagers.
 #[derive(Clone)]
 pub(crate) struct Credentials {
-    pub(crate) tls: Option<Sides>,
+    pub(crate) tls: Option<InternalTls>,
     pub(crate) key: Arc<ClusterKey>,
 }
 
@@ -34,7 +36,7 @@ pub(crate) struct Credentials {
 pub(super) struct Peer {
     address: String,
     credentials: Credentials,
-    idle: Mutex<Vec<(Instant, Wire)>>,
+    idle: Mutex<Vec<(Instant, TableConnection)>>,
 }
 
 impl Peer {
@@ -43,7 +45,7 @@ impl Peer {
         Self { address, credentials, idle: Mutex::default() }
     }
 
-    fn trouble(&self, error: &io::Error) -> Trouble {
+    fn trouble(&self, error: &io::Error) -> ShardError {
         // They have probably all gone the same way.
         lock(&self.idle).clear();
         let reason = match error.kind() {
@@ -51,30 +53,33 @@ impl Peer {
             io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
             _ => error.to_string(),
         };
-        Trouble::Passing(format!("cannot read its rows from the TaskManager at {}: {reason}", self.address))
+        ShardError::Passing(format!(
+            "cannot read its rows from the TaskManager at {}: {reason}",
+            self.address
+        ))
     }
 
-    fn wire(&self) -> io::Result<Wire> {
-        let kept = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE.1);
+    fn wire(&self) -> io::Result<TableConnection> {
+        let kept = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE_POOL_LIMITS.1);
         kept.map_or_else(|| self.connect(), |(_, wire)| Ok(wire))
     }
 
-    fn connect(&self) -> io::Result<Wire> {
+    fn connect(&self) -> io::Result<TableConnection> {
         let mut socket = Err(unexpected("the host name does not resolve to any address"));
         for address in self.address.to_socket_addrs()? {
-            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, PATIENCE.0));
+            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUTS.0));
         }
-        let tls = |sides: &Sides| {
+        let tls = |sides: &InternalTls| {
             ClientConnection::new(sides.client(), server_name(&self.address)?).map_err(unexpected)
         };
         let tls = self.credentials.tls.as_ref().map(tls).transpose()?;
-        let mut wire = Wire::new(socket?, |socket| -> Box<dyn Stream> {
+        let mut wire = TableConnection::new(socket?, |socket| -> Box<dyn Stream> {
             match tls {
                 Some(tls) => Box::new(StreamOwned::new(tls, socket)),
                 None => Box::new(socket),
             }
         })?;
-        wire.wait_at_most(PATIENCE.0)?;
+        wire.wait_at_most(TIMEOUTS.0)?;
         wire.put_magic();
         wire.send()?;
         let Message::Challenge { version: VERSION, nonce } = wire.take()? else {
@@ -87,20 +92,23 @@ impl Peer {
 }
 
 /// A shard of a materialized table in another process.
-pub(super) struct Remote {
+pub(super) struct RemoteShard {
     pub(super) peer: Arc<Peer>,
     pub(super) lineage: String,
     pub(super) subtask: usize,
 }
 
-impl Shard for Remote {
-    fn ask(&self, Request { wanted, seen, question }: &Request<'_>) -> Result<Box<dyn Answer>, Trouble> {
+impl Shard for RemoteShard {
+    fn ask(
+        &self,
+        Request { wanted, seen, question }: &Request<'_>,
+    ) -> Result<Box<dyn ShardResponse>, ShardError> {
         let ask = || {
             let (what, patience) = match question {
-                Question::Status => (What::Status, PATIENCE.0),
-                Question::Keys(_) => (What::Keys, PATIENCE.1),
-                Question::All => (What::All, PATIENCE.1),
-                Question::Follow => (What::Follow, PATIENCE.1),
+                ShardQuery::Status => (ReadKind::Status, TIMEOUTS.0),
+                ShardQuery::Keys(_) => (ReadKind::Keys, TIMEOUTS.1),
+                ShardQuery::All => (ReadKind::All, TIMEOUTS.1),
+                ShardQuery::Follow => (ReadKind::Follow, TIMEOUTS.1),
             };
             let mut wire = self.peer.wire()?;
             wire.wait_at_most(patience)?;
@@ -111,23 +119,23 @@ impl Shard for Remote {
                 seen: *seen,
                 what,
             })?;
-            if let Question::Keys(keys) = question {
+            if let ShardQuery::Keys(keys) = question {
                 wire.put_rows(keys)?;
             }
             wire.send().map(|()| wire)
         };
         let wire = ask().map_err(|error| self.peer.trouble(&error))?;
-        Ok(Box::new(Coming { peer: self.peer.clone(), wire }))
+        Ok(Box::new(ResponseStream { peer: self.peer.clone(), wire }))
     }
 }
 
-struct Coming {
+struct ResponseStream {
     peer: Arc<Peer>,
-    wire: Wire,
+    wire: TableConnection,
 }
 
-impl Answer for Coming {
-    fn head(&mut self) -> Result<Head, Trouble> {
+impl ShardResponse for ResponseStream {
+    fn head(&mut self) -> Result<ShardHeader, ShardError> {
         match self.wire.take().map_err(|error| self.peer.trouble(&error))? {
             Message::Head(head) => Ok(head),
             Message::End(Err(trouble)) => Err(trouble),
@@ -135,16 +143,16 @@ impl Answer for Coming {
         }
     }
 
-    fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble> {
+    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
         let Self { peer, mut wire } = *self;
         let broken = |error| peer.trouble(&error);
         loop {
             let piece = match wire.take().map_err(broken)? {
-                Message::Rows => Piece::Rows(wire.take_rows().map_err(broken)?),
-                Message::Whole => Piece::Whole,
+                Message::Rows => ShardChunk::Rows(wire.take_rows().map_err(broken)?),
+                Message::Whole => ShardChunk::Whole,
                 Message::End(ended) => {
                     let mut idle = lock(&peer.idle);
-                    if idle.len() < IDLE.0 {
+                    if idle.len() < IDLE_POOL_LIMITS.0 {
                         idle.push((Instant::now(), wire));
                     }
                     return ended;

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ring::rand::{SecureRandom, SystemRandom};
-use streamkeeper_dataflow::queryable::{Piece, Question, Request, Trouble, served};
+use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, served};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::Semaphore;
 
-use super::wire::{Message, VERSION, What, Wire, unexpected};
-use crate::key::{ClusterKey, is_proven};
+use super::wire::{Message, ReadKind, TableConnection, VERSION, unexpected};
+use crate::cluster_key::{ClusterKey, is_proven};
 
 const MAX_READERS: usize = 2048;
 
 /// The timeout for a reader's authentication, and the timeout for everything later. A reader whose own client
 /// is slow may not read for a long time.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
 /// Rows are buffered up to this size, so that a short response is one packet.
-const SEND_BYTES: usize = 32 << 10;
+const FLUSH_BYTES: usize = 32 << 10;
 
 /// What takes the connections of readers.
-pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(Wire) -> io::Result<()> + Send + Sync {
+pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(TableConnection) -> io::Result<()> + Send + Sync {
     let room = Arc::new(Semaphore::new(MAX_READERS));
     move |mut wire| {
         let full =
@@ -40,12 +40,12 @@ pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(Wire) -> io::Result<()> +
     }
 }
 
-fn admit(wire: &mut Wire, key: &ClusterKey) -> io::Result<()> {
+fn admit(wire: &mut TableConnection, key: &ClusterKey) -> io::Result<()> {
     let mut nonce = [0; 16];
     SystemRandom::new()
         .fill(&mut nonce)
         .map_err(|_| io::Error::other("the system's random number generator failed"))?;
-    wire.wait_at_most(PATIENCE.0)?;
+    wire.wait_at_most(TIMEOUTS.0)?;
     wire.put(&Message::Challenge { version: VERSION, nonce })?;
     wire.send()?;
     let Message::Proof(proof) = wire.take()? else {
@@ -55,22 +55,22 @@ fn admit(wire: &mut Wire, key: &ClusterKey) -> io::Result<()> {
         block_on(key.doubt());
         let reason = "the reader did not authenticate with the cluster's key";
         tracing::warn!("rejected a request for a table's rows: {reason}");
-        wire.put(&Message::End(Err(Trouble::Passing(reason.into()))))?;
+        wire.put(&Message::End(Err(ShardError::Passing(reason.into()))))?;
         return wire.send().and(Err(unexpected(reason)));
     }
-    wire.wait_at_most(PATIENCE.1)
+    wire.wait_at_most(TIMEOUTS.1)
 }
 
-fn answer_all(wire: &mut Wire) -> io::Result<()> {
+fn answer_all(wire: &mut TableConnection) -> io::Result<()> {
     loop {
         let Message::Ask { lineage, subtask, wanted, seen, what } = wire.take()? else {
             return Err(unexpected("unexpected request message"));
         };
         let question = match what {
-            What::Status => Question::Status,
-            What::Keys => Question::Keys(wire.take_rows()?),
-            What::All => Question::All,
-            What::Follow => Question::Follow,
+            ReadKind::Status => ShardQuery::Status,
+            ReadKind::Keys => ShardQuery::Keys(wire.take_rows()?),
+            ReadKind::All => ShardQuery::All,
+            ReadKind::Follow => ShardQuery::Follow,
         };
         let ended = answer(wire, &lineage, subtask, &Request { wanted: &wanted, seen, question })?;
         wire.put(&Message::End(ended))?;
@@ -79,11 +79,11 @@ fn answer_all(wire: &mut Wire) -> io::Result<()> {
 }
 
 fn answer(
-    wire: &mut Wire,
+    wire: &mut TableConnection,
     lineage: &str,
     subtask: usize,
     request: &Request<'_>,
-) -> io::Result<Result<(), Trouble>> {
+) -> io::Result<Result<(), ShardError>> {
     let begun = served(lineage, subtask)
         .and_then(|shard| shard.ask(request))
         .and_then(|mut answer| Ok((answer.head()?, answer)));
@@ -92,7 +92,7 @@ fn answer(
         Err(trouble) => return Ok(Err(trouble)),
     };
     wire.put(&Message::Head(head))?;
-    if matches!(request.question, Question::All | Question::Follow) {
+    if matches!(request.question, ShardQuery::All | ShardQuery::Follow) {
         wire.send()?;
     }
     let mut sent = Ok(());
@@ -103,13 +103,13 @@ fn answer(
     sent.map(|()| ended)
 }
 
-fn give(wire: &mut Wire, piece: Piece) -> io::Result<()> {
+fn give(wire: &mut TableConnection, piece: ShardChunk) -> io::Result<()> {
     match piece {
-        Piece::Whole => wire.put(&Message::Whole).and_then(|()| wire.send()),
-        Piece::Rows(rows) => {
+        ShardChunk::Whole => wire.put(&Message::Whole).and_then(|()| wire.send()),
+        ShardChunk::Rows(rows) => {
             wire.put(&Message::Rows)?;
             wire.put_rows(&rows)?;
-            if wire.unsent_bytes() >= SEND_BYTES { wire.send() } else { Ok(()) }
+            if wire.unsent_bytes() >= FLUSH_BYTES { wire.send() } else { Ok(()) }
         }
     }
 }

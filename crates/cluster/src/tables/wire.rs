@@ -2,9 +2,9 @@
 //!
 //! The reader starts with [`MAGIC`], in place of a TaskManager's handshake. The rest consists of frames: a
 //! length (u32, little endian) and a [`Message`] in postcard. Rows follow in a separate frame after the
-//! message that announces them. The TaskManager sends `Challenge`, and the reader responds with `Proof`.
-//! Then, repeatedly, the reader sends `Ask`, and receives `Head`, any number of `Rows` and `Whole`, and
-//! `End`, which may come early with an error.
+//! message that announces them. The TaskManager sends `Challenge`, and the reader responds with `UserCredential`.
+//! Then, repeatedly, the reader sends `Ask`, and receives `ShardHeader`, any number of `RowSerializer` and `Whole`, and
+//! `Transport`, which may come early with an error.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::queryable::{Head, Trouble, Version, Wanted};
+use streamkeeper_dataflow::queryable::{ExpectedSchema, ShardError, ShardHeader, Version};
 
 pub(crate) const MAGIC: [u8; 4] = *b"SKTB";
 pub(super) const VERSION: u16 = 1;
@@ -33,19 +33,19 @@ pub(super) enum Message {
     Ask {
         lineage: String,
         subtask: usize,
-        wanted: Wanted,
+        wanted: ExpectedSchema,
         seen: Option<Version>,
-        what: What,
+        what: ReadKind,
     },
-    Head(Head),
+    Head(ShardHeader),
     Rows,
     Whole,
-    End(Result<(), Trouble>),
+    End(Result<(), ShardError>),
 }
 
 /// The kind of a read request. Lookup keys follow as rows.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum What {
+pub(super) enum ReadKind {
     Status,
     Keys,
     All,
@@ -58,7 +58,7 @@ pub(crate) trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
 
 /// One end of a connection. Messages are buffered until they are sent explicitly.
-pub(crate) struct Wire {
+pub(crate) struct TableConnection {
     stream: BufReader<Box<dyn Stream>>,
     /// For timeouts.
     socket: TcpStream,
@@ -70,7 +70,7 @@ pub(super) fn unexpected(what: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
-impl Wire {
+impl TableConnection {
     /// On a socket, which `secure` may put TLS on.
     pub(crate) fn new(
         socket: TcpStream,

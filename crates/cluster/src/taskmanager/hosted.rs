@@ -13,7 +13,7 @@ use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker};
-use streamkeeper_dataflow::executor::{ExecutorSetup, GraphMetrics, Plan, TaskExecutor, metrics_of};
+use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, GraphMetrics, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::job_config;
 use streamkeeper_dataflow::network::Network;
@@ -22,8 +22,8 @@ use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::SystemClock;
 use streamkeeper_dataflow::{Error as RuntimeError, OperatorError, OperatorResult};
 
-use super::shell::Event;
-use crate::planner::{Planned, Planner};
+use super::main_thread::Event;
+use crate::planner::{JobPlan, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
 
 /// A job that has an executor on this TaskManager.
@@ -101,11 +101,11 @@ impl HostedJob {
     }
 
     /// Goes on by another plan: tasks that stand still become tasks of that plan when these are deployed, all others are stopped.
-    pub(super) fn replan(&mut self, open: OpenJob, planned: Planned) {
+    pub(super) fn replan(&mut self, open: OpenJob, planned: JobPlan) {
         let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
         self.graph = Arc::new(planned.graph);
         self.metrics = metrics_of(&self.graph);
-        self.executor.replan(Plan {
+        self.executor.replan(ExecutionPlan {
             graph: self.graph.clone(),
             channel_capacity_bytes: config.channel_capacity_bytes,
             buffer_timeout: config.buffer_timeout,
@@ -206,7 +206,7 @@ fn failure(error: RuntimeError) -> OperatorError {
 }
 
 /// Plans a job as the leader has planned it.
-pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<Planned> {
+pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<JobPlan> {
     let spec: JobSpec = serde_json::from_str(&open.spec)
         .map_err(|e| OperatorError::fatal(format!("the job's spec is corrupt: {e}")))?;
     let planned = planner.plan(&spec).map_err(|error| match error.may_pass {

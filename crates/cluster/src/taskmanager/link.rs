@@ -10,10 +10,10 @@ use std::time::Duration;
 pub(crate) type Millis = u64;
 
 /// The longest delay between attempts to connect to the leader.
-const MAX_PAUSE_MS: u64 = 500;
+const MAX_BACKOFF_MS: u64 = 500;
 
 /// The first delay between attempts to connect to the leader.
-const FIRST_PAUSE_MS: u64 = 10;
+const INITIAL_BACKOFF_MS: u64 = 10;
 
 /// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) enum Effect {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum LeaderConnectionState {
     /// Nothing is tried before this time.
     Waiting(Millis),
     Connecting,
@@ -65,11 +65,11 @@ enum State {
 
 /// The state of a TaskManager's connection to the leader.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct LeaderLink {
     grace: u64,
     epoch: u64,
     address: Option<String>,
-    state: State,
+    state: LeaderConnectionState,
     attempt: u64,
     failures: u32,
     zookeeper: bool,
@@ -78,14 +78,14 @@ pub(crate) struct Link {
     paused: bool,
 }
 
-impl Link {
+impl LeaderLink {
     /// Knows of no leader yet.
     pub(crate) fn new(grace: Duration, now: Millis) -> Self {
         Self {
             grace: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX),
             epoch: 0,
             address: None,
-            state: State::Waiting(0),
+            state: LeaderConnectionState::Waiting(0),
             attempt: 0,
             failures: 0,
             zookeeper: false,
@@ -106,18 +106,20 @@ impl Link {
 
     /// Whether what comes by the connection of `attempt` in this epoch is to be done.
     pub(crate) fn obeys(&self, attempt: u64, epoch: u64) -> bool {
-        attempt == self.attempt && self.state == State::Connected(epoch) && epoch == self.epoch
+        attempt == self.attempt
+            && self.state == LeaderConnectionState::Connected(epoch)
+            && epoch == self.epoch
     }
 
     /// Whether there is a leader to report to.
     pub(crate) fn is_connected(&self) -> bool {
-        matches!(self.state, State::Connected(_))
+        matches!(self.state, LeaderConnectionState::Connected(_))
     }
 
     /// When something is due.
     pub(crate) fn next_tick(&self) -> Option<Millis> {
         let connect = match self.state {
-            State::Waiting(due) if self.address.is_some() => Some(due),
+            LeaderConnectionState::Waiting(due) if self.address.is_some() => Some(due),
             _ => None,
         };
         let pause = self.alone_since.filter(|_| !self.paused).map(|since| since.saturating_add(self.grace));
@@ -134,15 +136,15 @@ impl Link {
                     self.epoch = epoch;
                     self.address = Some(address);
                     // One that has reached the new leader already, through an address that it had before.
-                    if self.state != State::Connected(epoch) {
+                    if self.state != LeaderConnectionState::Connected(epoch) {
                         self.disconnect(&mut effects);
                         self.failures = 0;
-                        self.state = State::Waiting(now);
+                        self.state = LeaderConnectionState::Waiting(now);
                     }
                 }
             }
             Event::Connected(attempt, epoch)
-                if attempt == self.attempt && self.state == State::Connecting =>
+                if attempt == self.attempt && self.state == LeaderConnectionState::Connecting =>
             {
                 if epoch < self.epoch {
                     effects.push(Effect::Disconnect(attempt));
@@ -150,7 +152,7 @@ impl Link {
                 } else {
                     self.epoch = epoch;
                     self.failures = 0;
-                    self.state = State::Connected(epoch);
+                    self.state = LeaderConnectionState::Connected(epoch);
                     effects.push(Effect::Register);
                 }
             }
@@ -164,11 +166,11 @@ impl Link {
             Event::ZooKeeper(connected) => self.zookeeper = connected,
             Event::Closed(_) | Event::Tick => {}
         }
-        if let (State::Waiting(due), Some(address)) = (self.state, &self.address)
+        if let (LeaderConnectionState::Waiting(due), Some(address)) = (self.state, &self.address)
             && due <= now
         {
             self.attempt += 1;
-            self.state = State::Connecting;
+            self.state = LeaderConnectionState::Connecting;
             effects.push(Effect::Connect { attempt: self.attempt, address: address.clone() });
         }
         self.pause(now, &mut effects);
@@ -177,9 +179,9 @@ impl Link {
 
     fn disconnect(&mut self, effects: &mut Vec<Effect>) {
         match self.state {
-            State::Waiting(_) => return,
-            State::Connecting => {}
-            State::Connected(_) => effects.push(Effect::LeaderLost),
+            LeaderConnectionState::Waiting(_) => return,
+            LeaderConnectionState::Connecting => {}
+            LeaderConnectionState::Connected(_) => effects.push(Effect::LeaderLost),
         }
         effects.push(Effect::Disconnect(self.attempt));
     }
@@ -188,10 +190,10 @@ impl Link {
     fn wait(&mut self, now: Millis) {
         let pause = match self.failures {
             0 => 0,
-            failures => (FIRST_PAUSE_MS << failures.min(10)).min(MAX_PAUSE_MS),
+            failures => (INITIAL_BACKOFF_MS << failures.min(10)).min(MAX_BACKOFF_MS),
         };
         self.failures += 1;
-        self.state = State::Waiting(now + pause);
+        self.state = LeaderConnectionState::Waiting(now + pause);
     }
 
     fn pause(&mut self, now: Millis, effects: &mut Vec<Effect>) {
@@ -211,8 +213,8 @@ impl Link {
 mod tests {
     use super::*;
 
-    fn link() -> Link {
-        Link::new(Duration::from_secs(60), 0)
+    fn link() -> LeaderLink {
+        LeaderLink::new(Duration::from_secs(60), 0)
     }
 
     fn leader(epoch: u64, address: &str) -> Event {

@@ -10,11 +10,11 @@
 //! - `shell`: the main thread, which executes the effects of `link` and relays commands and reports
 //! - `follow`: ZooKeeper watches
 
-mod follow;
 mod hosted;
 pub(crate) mod link;
+mod main_thread;
 mod pending;
-mod shell;
+mod watches;
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -29,18 +29,18 @@ use streamkeeper_dataflow::network::Network;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 use tokio::sync::watch;
 
-use self::shell::{Event, Shell};
-use crate::aside::Aside;
+use self::main_thread::{Event, TaskManagerThread};
+use crate::cluster_key::ClusterKey;
 use crate::error::{Error, Result};
-use crate::key::ClusterKey;
+use crate::isolated_planning::IsolatedPlanner;
 use crate::logs::LogFiles;
-use crate::network::tls::Sides;
+use crate::network::tls::InternalTls;
 use crate::network::{NetworkEnvironment, TlsSettings};
 use crate::planner::Planner;
 use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::stream::RpcTls;
-use crate::tables::directory::{self, Credentials, Directory};
+use crate::tables::directory::{self, Credentials, TableDirectory};
 use crate::tables::serve;
 use crate::time::now_ms;
 
@@ -94,7 +94,7 @@ pub struct TaskManager {
     thread: Option<JoinHandle<()>>,
     zookeeper: ZooKeeper,
     key: Arc<ClusterKey>,
-    _directory: Arc<Directory>,
+    _directory: Arc<TableDirectory>,
 }
 
 impl TaskManager {
@@ -103,7 +103,7 @@ impl TaskManager {
     /// # Errors
     /// For options that cannot be, and when there is no thread.
     pub fn start(options: TaskManagerOptions, planner: Arc<dyn Planner>) -> Result<Self> {
-        let planner = Aside::planner(planner);
+        let planner = IsolatedPlanner::planner(planner);
         let id = format!("{}-{}", options.name, incarnation());
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
@@ -122,12 +122,12 @@ impl TaskManager {
         };
         let (events, inbox) = mpsc::channel();
         let (document, said) = watch::channel(document);
-        let following = follow::follow(&cluster, said, events.clone())?;
+        let following = watches::follow(&cluster, said, events.clone())?;
         let key = Arc::new(ClusterKey::new(cluster.clone()));
-        let tls = options.tls.as_ref().map(Sides::new).transpose()?;
-        let directory = Directory::open(cluster.clone(), Credentials { tls, key: key.clone() });
+        let tls = options.tls.as_ref().map(InternalTls::new).transpose()?;
+        let directory = TableDirectory::open(cluster.clone(), Credentials { tls, key: key.clone() });
         directory::is_here(&id);
-        let setup = shell::Setup {
+        let setup = main_thread::TaskManagerSetup {
             cluster: options.layout.base().to_owned(),
             worker,
             slots: options.slots,
@@ -139,7 +139,7 @@ impl TaskManager {
             log_files: options.log_files,
             document,
         };
-        let shell = Shell::new(setup, planner, events.clone());
+        let shell = TaskManagerThread::new(setup, planner, events.clone());
         let thread = std::thread::Builder::new()
             .name("taskmanager".into())
             .spawn(move || {

@@ -4,18 +4,18 @@
 use crate::rpc::message::Command;
 
 /// Maximum number of queued commands.
-const MAX_WAITING: usize = 1_000;
+const MAX_QUEUED_COMMANDS: usize = 1_000;
 
 /// A job that is being planned or stopped, with its queued commands.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingJob {
     /// It is being planned, for the connection of this attempt; `None`: its tasks are being stopped.
     opens: Option<u64>,
     /// Each with the attempt of its connection.
     waiting: Vec<(u64, Command)>,
 }
 
-impl Pending {
+impl PendingJob {
     /// A job that is being planned, as was ordered by the connection of `attempt`.
     pub(super) fn opening(attempt: u64) -> Self {
         Self { opens: Some(attempt), waiting: Vec::new() }
@@ -30,7 +30,7 @@ impl Pending {
     pub(super) fn wait(&mut self, attempt: u64, command: Command) -> Option<Command> {
         let opens = self.opens.is_some();
         let is_wanted = opens || !self.waiting.is_empty() || matches!(command, Command::Open(_));
-        if !is_wanted || self.waiting.len() >= MAX_WAITING {
+        if !is_wanted || self.waiting.len() >= MAX_QUEUED_COMMANDS {
             return Some(command);
         }
         match command {
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn a_job_that_stops_is_not_here_unless_it_is_to_be_opened_again() {
-        let mut job = Pending::default();
+        let mut job = PendingJob::default();
         assert!(job.wait(1, Command::TakeInventory(JOB, 1)).is_some(), "there is nothing");
         assert!(job.wait(1, open()).is_none() && job.wait(1, Command::TakeInventory(JOB, 2)).is_none());
         assert!(job.wait(1, Command::Close(JOB)).is_none());
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn all_waits_for_a_job_that_is_planned() {
-        let mut job = Pending::opening(1);
+        let mut job = PendingJob::opening(1);
         assert!(job.is_known_to(1) && !job.is_known_to(2), "the next connection has not heard of it");
         assert!(
             job.wait(1, Command::TakeInventory(JOB, 1)).is_none()

@@ -1,10 +1,10 @@
 //! The cluster's metric history of the last hours, for the web UI's charts.
 //!
-//! The leading JobManager samples jobs, TaskManagers and ZooKeeper every [`INTERVAL`]. A new leader starts
+//! The leading JobManager samples jobs, TaskManagers and ZooKeeper every [`SAMPLE_INTERVAL`]. A new leader starts
 //! with an empty history. Samples use the monotonic clock, and are converted to wall-clock time when they are
 //! queried.
 //!
-//! Invariant: at most [`MAX_KEPT`] entities are tracked, in about 30 KiB each, or 36 MiB in total. A tracked
+//! Invariant: at most [`MAX_ENTITIES`] entities are tracked, in about 30 KiB each, or 36 MiB in total. A tracked
 //! entity stays as long as it exists; beyond the limit, new ones are not tracked.
 //!
 //! - `ring`: samples in bounded memory; `sample`: the metrics taken from a cluster view. Neither performs I/O
@@ -16,66 +16,66 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use self::ring::{Measures, Samples, Window};
-use self::sample::Counted;
+use self::ring::{Measures, SeriesWindow, TimeSeries};
+use self::sample::RowCounts;
 use crate::jobmanager::view::{ClusterView, ProcessStatus};
 use crate::lock::lock;
-use crate::time::Now;
+use crate::time::ClockReading;
 
 /// How often samples are taken.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of tracked entities: jobs, TaskManagers and the cluster itself.
-const MAX_KEPT: usize = 1_280;
+const MAX_ENTITIES: usize = 1_280;
 
 /// The entity that a time series describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Of {
+pub(crate) enum TrendSubject {
     Cluster,
     Job(String),
     TaskManager(String),
 }
 
-impl Of {
+impl TrendSubject {
     fn measures(&self) -> Measures {
         match self {
-            Self::Cluster => sample::OF_CLUSTER,
-            Self::Job(_) => sample::OF_JOB,
-            Self::TaskManager(_) => sample::OF_PROCESS,
+            Self::Cluster => sample::CLUSTER_MEASURES,
+            Self::Job(_) => sample::JOB_MEASURES,
+            Self::TaskManager(_) => sample::PROCESS_MEASURES,
         }
     }
 }
 
 /// The metric history that a JobManager has collected while it led.
 #[derive(Debug, Default)]
-pub(crate) struct Trends(Mutex<State>);
+pub(crate) struct Trends(Mutex<TrendState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct TrendState {
     looks: u64,
-    kept: BTreeMap<Of, Kept>,
+    kept: BTreeMap<TrendSubject, SubjectHistory>,
 }
 
 /// The metric history of one entity.
 #[derive(Debug)]
-struct Kept {
+struct SubjectHistory {
     /// The look at which it was seen last.
     seen: u64,
-    samples: Samples,
+    samples: TimeSeries,
     /// Of a job, at that look.
-    counted: Option<Counted>,
+    counted: Option<RowCounts>,
 }
 
-impl State {
+impl TrendState {
     /// `None`: there is no room for it.
-    fn of(&mut self, of: Of) -> Option<&mut Kept> {
-        if self.kept.len() >= MAX_KEPT && !self.kept.contains_key(&of) {
+    fn of(&mut self, of: TrendSubject) -> Option<&mut SubjectHistory> {
+        if self.kept.len() >= MAX_ENTITIES && !self.kept.contains_key(&of) {
             let oldest = self.kept.iter().min_by_key(|(_, kept)| kept.seen);
             // What was there at the last look may only come later in this one.
             let gone = oldest.filter(|(_, kept)| kept.seen + 1 < self.looks).map(|(of, _)| of.clone())?;
             self.kept.remove(&gone);
         }
-        let new = || Kept { seen: 0, samples: Samples::new(of.measures()), counted: None };
+        let new = || SubjectHistory { seen: 0, samples: TimeSeries::new(of.measures()), counted: None };
         let kept = self.kept.entry(of.clone()).or_insert_with(new);
         kept.seen = self.looks;
         Some(kept)
@@ -86,7 +86,7 @@ impl Trends {
     /// Takes a look. `latencies`: of requests to ZooKeeper, median and 99th percentile in milliseconds.
     pub(crate) fn look(
         &self,
-        now: Now,
+        now: ClockReading,
         view: &ClusterView,
         process: &ProcessStatus,
         latencies: Option<[f64; 2]>,
@@ -99,16 +99,16 @@ impl Trends {
             return;
         }
         state.looks += 1;
-        if let Some(kept) = state.of(Of::Cluster) {
+        if let Some(kept) = state.of(TrendSubject::Cluster) {
             kept.samples.add(steady_ms, &sample::of_cluster(view, process, latencies));
         }
         for worker in &view.task_managers {
-            let Some(kept) = state.of(Of::TaskManager(worker.id.clone())) else { continue };
+            let Some(kept) = state.of(TrendSubject::TaskManager(worker.id.clone())) else { continue };
             kept.samples.add(steady_ms, &sample::of_process(&worker.process));
         }
         for job in view.jobs.iter().filter(|job| !job.state.is_terminal()) {
-            let Some(kept) = state.of(Of::Job(job.id.clone())) else { continue };
-            let counted = Counted::of(job, now.ms);
+            let Some(kept) = state.of(TrendSubject::Job(job.id.clone())) else { continue };
+            let counted = RowCounts::of(job, now.ms);
             let before = kept.counted.replace(counted);
             kept.samples.add(steady_ms, &sample::of_job(job, now_ms, counted, before));
         }
@@ -117,30 +117,35 @@ impl Trends {
     /// What was measured of a job at the last look.
     pub(crate) fn latest(&self, job: &str, measure: &str) -> Option<f64> {
         let state = self.state();
-        let kept = state.kept.get(&Of::Job(job.to_owned()))?;
+        let kept = state.kept.get(&TrendSubject::Job(job.to_owned()))?;
         kept.samples.latest(measure).map(f64::from)
     }
 
     /// The last quarter of an hour of a measure of a job, in at most `points`.
     pub(crate) fn curve(&self, job: &str, measure: &str, points: usize) -> Vec<Option<f32>> {
         let state = self.state();
-        let kept = state.kept.get(&Of::Job(job.to_owned()));
+        let kept = state.kept.get(&TrendSubject::Job(job.to_owned()));
         kept.map(|kept| kept.samples.curve(measure, points)).unwrap_or_default()
     }
 
     /// The names of what is measured, and the last minutes of it; `None`: nothing was seen.
-    pub(crate) fn window(&self, of: &Of, minutes: u32, now: Now) -> Option<(Measures, Window)> {
+    pub(crate) fn window(
+        &self,
+        of: &TrendSubject,
+        minutes: u32,
+        now: ClockReading,
+    ) -> Option<(Measures, SeriesWindow)> {
         let mut window = self.state().kept.get(of)?.samples.window(minutes);
         window.from_ms += now.unix_ms - steady(now);
         Some((of.measures(), window))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TrendState> {
         lock(&self.0)
     }
 }
 
-fn steady(now: Now) -> i64 {
+fn steady(now: ClockReading) -> i64 {
     i64::try_from(now.ms).unwrap_or(i64::MAX)
 }
 
@@ -172,19 +177,19 @@ mod tests {
     fn what_is_there_is_kept_and_what_is_gone_gives_way() {
         let trends = Trends::default();
         let process = ProcessStatus::default();
-        let at = |ms| Now { ms, unix_ms: 1_000_000 };
-        let of = |id: usize| trends.window(&Of::TaskManager(id.to_string()), 15, at(10_000));
-        trends.look(at(5_000), &view(0..MAX_KEPT + 9), &process, Some([1.0, 2.0]));
-        trends.look(at(10_000), &view(0..MAX_KEPT + 9), &process, None);
-        assert!((0..MAX_KEPT - 1).all(|id| of(id).is_some()) && of(MAX_KEPT).is_none());
-        assert!(trends.window(&Of::Cluster, 15, at(10_000)).is_some());
+        let at = |ms| ClockReading { ms, unix_ms: 1_000_000 };
+        let of = |id: usize| trends.window(&TrendSubject::TaskManager(id.to_string()), 15, at(10_000));
+        trends.look(at(5_000), &view(0..MAX_ENTITIES + 9), &process, Some([1.0, 2.0]));
+        trends.look(at(10_000), &view(0..MAX_ENTITIES + 9), &process, None);
+        assert!((0..MAX_ENTITIES - 1).all(|id| of(id).is_some()) && of(MAX_ENTITIES).is_none());
+        assert!(trends.window(&TrendSubject::Cluster, 15, at(10_000)).is_some());
         let (measures, window) = of(150).expect("it is kept");
         assert_eq!((measures[0].0, &window.values[0]), ("memory_bytes", &vec![Some(150.0); 2]));
         for look in 3..5 {
-            trends.look(at(look * 5_000), &view(100..MAX_KEPT + 9), &process, None);
+            trends.look(at(look * 5_000), &view(100..MAX_ENTITIES + 9), &process, None);
         }
-        assert!((100..MAX_KEPT + 9).all(|id| of(id).is_some()));
-        assert_eq!(trends.state().kept.len(), MAX_KEPT);
+        assert!((100..MAX_ENTITIES + 9).all(|id| of(id).is_some()));
+        assert_eq!(trends.state().kept.len(), MAX_ENTITIES);
         trends.look(at(25_000), &ClusterView::default(), &process, None);
         assert!(trends.state().kept.is_empty());
     }
@@ -192,11 +197,12 @@ mod tests {
     #[test]
     fn a_clock_that_jumps_and_comes_back_leaves_no_trace() {
         let trends = Trends::default();
-        let at = |ms: u64, jump: i64| Now { ms, unix_ms: 1_000_000_000 + ms as i64 + jump };
+        let at = |ms: u64, jump: i64| ClockReading { ms, unix_ms: 1_000_000_000 + ms as i64 + jump };
         for (ms, jump) in [(5_000, 0), (10_000, 3_600_000), (15_000, -7_200_000), (20_000, 0)] {
             trends.look(at(ms, jump), &view(0..1), &ProcessStatus::default(), None);
         }
-        let (_, window) = trends.window(&Of::TaskManager("0".into()), 15, at(20_000, 0)).expect("it is kept");
+        let (_, window) =
+            trends.window(&TrendSubject::TaskManager("0".into()), 15, at(20_000, 0)).expect("it is kept");
         assert_eq!((window.from_ms, window.values[0].len()), (1_000_005_000, 4));
     }
 }

@@ -11,17 +11,17 @@ const LEVELS: [(i64, usize); 3] = [(5_000, 180), (30_000, 240), (300_000, 288)];
 
 /// How the samples within one step are aggregated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Merge {
+pub(crate) enum StepAggregation {
     Mean,
     Highest,
 }
 
 /// The sampled metrics, each with its aggregation.
-pub(crate) type Measures = &'static [(&'static str, Merge)];
+pub(crate) type Measures = &'static [(&'static str, StepAggregation)];
 
 /// The samples of one entity, at all resolutions.
 #[derive(Debug, Clone)]
-pub(super) struct Samples {
+pub(super) struct TimeSeries {
     measures: Measures,
     rings: [Ring; LEVELS.len()],
 }
@@ -41,7 +41,7 @@ struct Ring {
 
 /// The values of a queried time range.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Window {
+pub(crate) struct SeriesWindow {
     /// When the first step began.
     pub(crate) from_ms: i64,
     /// From one to the next.
@@ -50,7 +50,7 @@ pub(crate) struct Window {
     pub(crate) values: Vec<Vec<Option<f32>>>,
 }
 
-impl Samples {
+impl TimeSeries {
     pub(super) fn new(measures: Measures) -> Self {
         let ring = |(step_ms, room)| Ring {
             step_ms,
@@ -93,7 +93,7 @@ impl Samples {
     }
 
     /// The last `minutes`, in the finest steps that reach so far back.
-    pub(super) fn window(&self, minutes: u32) -> Window {
+    pub(super) fn window(&self, minutes: u32) -> SeriesWindow {
         let wanted = i64::from(minutes) * 60_000;
         let reaches = |(step, room): &(i64, usize)| step * *room as i64 >= wanted;
         let level = LEVELS.iter().position(reaches).unwrap_or(LEVELS.len() - 1);
@@ -126,19 +126,19 @@ impl Ring {
             *count += 1;
             *slot = match measures[measure].1 {
                 _ if *count == 1 => value,
-                Merge::Mean => *slot + (value - *slot) / *count as f32,
-                Merge::Highest => slot.max(value),
+                StepAggregation::Mean => *slot + (value - *slot) / *count as f32,
+                StepAggregation::Highest => slot.max(value),
             };
         }
     }
 
-    fn window(&self, width: usize, wanted_ms: i64) -> Window {
+    fn window(&self, width: usize, wanted_ms: i64) -> SeriesWindow {
         let steps = self.values.len() / width.max(1);
         let shown = steps.min((wanted_ms / self.step_ms).max(1) as usize);
         let value = |step: usize, measure: usize| {
             Some(self.values[(steps - shown + step) * width + measure]).filter(|value| !value.is_nan())
         };
-        Window {
+        SeriesWindow {
             from_ms: (self.latest + 1 - shown as i64) * self.step_ms,
             step_ms: self.step_ms,
             values: (0..width).map(|m| (0..shown).map(|step| value(step, m)).collect()).collect(),
@@ -150,11 +150,11 @@ impl Ring {
 mod tests {
     use super::*;
 
-    const TWO: Measures = &[("mean", Merge::Mean), ("highest", Merge::Highest)];
+    const TWO: Measures = &[("mean", StepAggregation::Mean), ("highest", StepAggregation::Highest)];
 
     #[test]
     fn older_values_have_coarser_steps_and_all_are_bounded() {
-        let mut samples = Samples::new(TWO);
+        let mut samples = TimeSeries::new(TWO);
         for at in 0..40_000 {
             samples.add(at * 5_000, &[Some(at as f64), Some((at % 6) as f64)]);
         }
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_curve_has_all_of_a_short_time_and_means_of_a_long_one() {
-        let mut samples = Samples::new(TWO);
+        let mut samples = TimeSeries::new(TWO);
         assert_eq!((samples.curve("mean", 3), samples.latest("mean")), (vec![], None));
         for at in 0..3 {
             samples.add(at * 5_000, &[Some(at as f64), None]);
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn gaps_stay_gaps_whatever_the_clock_does() {
-        let mut samples = Samples::new(TWO);
+        let mut samples = TimeSeries::new(TWO);
         samples.add(100_000, &[Some(1.0), None]);
         samples.add(115_000, &[Some(4.0), Some(f64::INFINITY)]);
         // Set back: it counts for the latest step.

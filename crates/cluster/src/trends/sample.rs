@@ -2,42 +2,45 @@
 
 use streamkeeper_coordination::jobs::JobState;
 
-use super::ring::{Measures, Merge};
+use super::ring::{Measures, StepAggregation};
 use crate::jobmanager::view::{
-    CheckpointView, ClusterView, JobView, Outcome, ProcessStatus, SubtaskView, VertexView,
+    CheckpointOutcome, CheckpointView, ClusterView, JobView, ProcessStatus, SubtaskView, VertexView,
 };
 
-pub(super) const OF_CLUSTER: Measures = &[
-    ("jobmanager_memory_bytes", Merge::Mean),
-    ("taskmanagers_memory_bytes", Merge::Mean),
-    ("slots_free", Merge::Mean),
-    ("zookeeper_p50_ms", Merge::Mean),
-    ("zookeeper_p99_ms", Merge::Highest),
+pub(super) const CLUSTER_MEASURES: Measures = &[
+    ("jobmanager_memory_bytes", StepAggregation::Mean),
+    ("taskmanagers_memory_bytes", StepAggregation::Mean),
+    ("slots_free", StepAggregation::Mean),
+    ("zookeeper_p50_ms", StepAggregation::Mean),
+    ("zookeeper_p99_ms", StepAggregation::Highest),
 ];
 
-pub(super) const OF_PROCESS: Measures =
-    &[("memory_bytes", Merge::Mean), ("cpu_percent", Merge::Mean), ("open_files", Merge::Mean)];
+pub(super) const PROCESS_MEASURES: Measures = &[
+    ("memory_bytes", StepAggregation::Mean),
+    ("cpu_percent", StepAggregation::Mean),
+    ("open_files", StepAggregation::Mean),
+];
 
 /// A job's metrics. Rates are per second, over all sources or sinks; busy and back-pressured time are those
 /// of the busiest subtask.
-pub(super) const OF_JOB: Measures = &[
-    ("rows_in_per_s", Merge::Mean),
-    ("rows_out_per_s", Merge::Mean),
-    ("latency_ms", Merge::Highest),
-    ("lag_ms", Merge::Highest),
-    ("busy_percent", Merge::Mean),
-    ("back_pressured_percent", Merge::Mean),
-    ("checkpoint_ms", Merge::Highest),
-    ("checkpoint_bytes", Merge::Highest),
-    ("available_percent", Merge::Mean),
-    ("rows_counted_percent", Merge::Mean),
+pub(super) const JOB_MEASURES: Measures = &[
+    ("rows_in_per_s", StepAggregation::Mean),
+    ("rows_out_per_s", StepAggregation::Mean),
+    ("latency_ms", StepAggregation::Highest),
+    ("lag_ms", StepAggregation::Highest),
+    ("busy_percent", StepAggregation::Mean),
+    ("back_pressured_percent", StepAggregation::Mean),
+    ("checkpoint_ms", StepAggregation::Highest),
+    ("checkpoint_bytes", StepAggregation::Highest),
+    ("available_percent", StepAggregation::Mean),
+    ("rows_counted_percent", StepAggregation::Mean),
 ];
 
 pub(super) fn of_cluster(
     view: &ClusterView,
     process: &ProcessStatus,
     latencies: Option<[f64; 2]>,
-) -> [Option<f64>; OF_CLUSTER.len()] {
+) -> [Option<f64>; CLUSTER_MEASURES.len()] {
     let memory: u64 = view.task_managers.iter().map(|worker| worker.process.resident_bytes).sum();
     let free: usize = view.task_managers.iter().map(|worker| worker.free_slots).sum();
     [
@@ -49,19 +52,19 @@ pub(super) fn of_cluster(
     ]
 }
 
-pub(super) fn of_process(process: &ProcessStatus) -> [Option<f64>; OF_PROCESS.len()] {
+pub(super) fn of_process(process: &ProcessStatus) -> [Option<f64>; PROCESS_MEASURES.len()] {
     let cpu = process.load_permille as f64 / 10.0;
     [Some(process.resident_bytes as f64), Some(cpu), Some(process.open_files as f64)]
 }
 
 /// A job's row counters at one time: rows read by its sources, and rows written by its sinks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Counted {
+pub(super) struct RowCounts {
     at_ms: u64,
     rows: [i64; 2],
 }
 
-impl Counted {
+impl RowCounts {
     pub(super) fn of(job: &JobView, at_ms: u64) -> Self {
         let sum = |is: fn(&VertexView) -> bool, name: &str| {
             let subtasks =
@@ -87,9 +90,9 @@ impl Counted {
 pub(super) fn of_job(
     job: &JobView,
     now_ms: i64,
-    counted: Counted,
-    before: Option<Counted>,
-) -> [Option<f64>; OF_JOB.len()] {
+    counted: RowCounts,
+    before: Option<RowCounts>,
+) -> [Option<f64>; JOB_MEASURES.len()] {
     let subtasks = || job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
     let sources = || job.vertices.iter().filter(|v| v.shape.is_source).flat_map(|v| &v.subtasks);
     let [rows_in, rows_out] = counted.rates_since(before);
@@ -119,7 +122,7 @@ fn latency(job: &JobView, checkpoint: &CheckpointView) -> Option<f64> {
     let arrived = checkpoint.passed.iter().filter(|((vertex, _), _)| is_sink(*vertex));
     let last =
         arrived.map(|(_, passed)| passed.at_ms.saturating_sub_unsigned(passed.passage.captured_ms)).max()?;
-    matches!(checkpoint.outcome, Outcome::Completed(_))
+    matches!(checkpoint.outcome, CheckpointOutcome::Completed(_))
         .then(|| (last - checkpoint.triggered_ms).max(0) as f64)
 }
 
@@ -144,7 +147,7 @@ mod tests {
 
     #[test]
     fn rates_are_of_the_rows_since_the_last_look() {
-        let counted = |at_ms, read, written| Counted { at_ms, rows: [read, written] };
+        let counted = |at_ms, read, written| RowCounts { at_ms, rows: [read, written] };
         let before = Some(counted(1_000, 100, 50));
         assert_eq!(counted(3_000, 300, 50).rates_since(before), [Some(100.0), Some(0.0)]);
         assert_eq!(

@@ -10,11 +10,11 @@ use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointSt
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
 use streamkeeper_dataflow::executor::stepped::SteppedExecutor;
-use streamkeeper_dataflow::executor::{ExecutorSetup, Plan, TaskExecutor, metrics_of};
+use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::stepped::SteppedMaster;
-use streamkeeper_dataflow::job::workers::{Adoption, Deposed, Workers};
-use streamkeeper_dataflow::job::{Begin, JobConfig, JobHandle, MasterSetup};
+use streamkeeper_dataflow::job::workers::{Adoption, LeadershipLost, Workers};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, MasterSetup, StartMode};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::time::ManualClock;
@@ -73,7 +73,7 @@ impl Workers for MasterView {
         slots: usize,
         current: &[Option<Worker>],
         attempts: &BTreeMap<usize, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed> {
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         let mut control = self.control.get();
         let workers = control.orders.len();
         let place = |slot: usize| current[slot].clone().unwrap_or_else(|| worker(slot % workers));
@@ -158,7 +158,7 @@ impl Cluster {
             clock,
         };
         (0..scenario.workers).for_each(|index| cluster.start_process(index));
-        cluster.start_master(Begin::Fresh);
+        cluster.start_master(StartMode::Fresh);
         cluster
     }
 
@@ -191,7 +191,7 @@ impl Cluster {
         self.processes.push(Process { handle, executor, endpoint, plan: self.graph.fingerprint() });
     }
 
-    fn start_master(&mut self, begin: Begin) {
+    fn start_master(&mut self, begin: StartMode) {
         let setup = MasterSetup {
             graph: self.graph.clone(),
             config: self.config.clone(),
@@ -211,7 +211,7 @@ impl Cluster {
         let process = &mut self.processes[index];
         if matches!(order, Order::Deploy(_)) && process.plan != graph.fingerprint() {
             process.plan = graph.fingerprint();
-            process.handle.replan(Plan {
+            process.handle.replan(ExecutionPlan {
                 metrics: metrics_of(&graph),
                 graph,
                 channel_capacity_bytes: self.config.channel_capacity_bytes,
@@ -253,7 +253,7 @@ impl Cluster {
         }
         let retained = self.storage.load().expect("a pointer").map(|pointer| pointer.retained);
         let adoption = Adoption { slots, attempts, inventories };
-        self.start_master(Begin::Adopt { retained: retained.unwrap_or_default(), adoption });
+        self.start_master(StartMode::Adopt { retained: retained.unwrap_or_default(), adoption });
     }
 
     /// The inventory follows all orders so far, and replaces all reports so far.

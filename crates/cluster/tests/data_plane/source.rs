@@ -7,7 +7,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{
-    Assignment, Cut, Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkAlignment,
+    Assignment, Poll, Source, SourceReader, Split, SplitEnumerator, WatermarkAlignment, WatermarkCut,
     WatermarkGenerator, WatermarkStrategy,
 };
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
@@ -165,9 +165,13 @@ impl WatermarkGenerator<Rows> for Watermarks {
         Ok(batch.timestamps.iter().max().copied())
     }
 
-    fn on_records(&mut self, batch: &mut Rows, cuts: &mut Vec<Cut>) -> OperatorResult<Option<Timestamp>> {
+    fn on_records(
+        &mut self,
+        batch: &mut Rows,
+        cuts: &mut Vec<WatermarkCut>,
+    ) -> OperatorResult<Option<Timestamp>> {
         if batch.values.len() > 1 && batch.values[0].0.is_multiple_of(5) {
-            cuts.push(Cut { row: 1, watermark: batch.timestamps[0] - 1 });
+            cuts.push(WatermarkCut { row: 1, watermark: batch.timestamps[0] - 1 });
         }
         self.on_batch(batch)
     }

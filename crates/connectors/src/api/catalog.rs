@@ -7,7 +7,7 @@
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// A table in an external catalog.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -21,7 +21,7 @@ pub struct ExternalTable {
     /// `COMMENT`.
     pub comment: Option<String>,
     /// Its `WITH` clause.
-    pub options: Given,
+    pub options: OptionMap,
 }
 
 /// A DDL operation on a database of an external catalog.
@@ -61,7 +61,7 @@ pub trait ExternalCatalog: Send + Sync {
 }
 
 /// Refuses options but for these, and those that every catalog has.
-pub(crate) fn only_options(options: &Given, known: &[&str]) -> Result<(), ConnectorError> {
+pub(crate) fn only_options(options: &OptionMap, known: &[&str]) -> Result<(), ConnectorError> {
     let is_known = |name: &str| matches!(name, "type" | "property-version") || known.contains(&name);
     match options.keys().find(|name| !is_known(name)) {
         None => Ok(()),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::Declared;
+use streamkeeper_formats::declared::OptionSpec;
 use streamkeeper_formats::format::is_change_log;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -16,11 +16,11 @@ use super::lookup::LookupSource;
 use super::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 
 /// The options in a table's `WITH` clause.
-pub type Given = BTreeMap<String, String>;
+pub type OptionMap = BTreeMap<String, String>;
 
 /// A factory function that creates a source or sink from a table definition and a request. It must consume
 /// all options.
-pub type Create<R, T> = fn(&TableDescriptor, &R, &Options<'_>) -> Result<T, ConnectorError>;
+pub type TableFactoryFn<R, T> = fn(&TableDescriptor, &R, &Options<'_>) -> Result<T, ConnectorError>;
 
 /// A connector, selected by a table's `'connector'` option.
 #[derive(Clone, Copy)]
@@ -28,9 +28,9 @@ pub struct Connector {
     /// The option's value.
     pub name: &'static str,
     /// What may stand beside it in the `WITH` clause, but for the options of formats.
-    pub options: &'static [&'static [Declared]],
+    pub options: &'static [&'static [OptionSpec]],
     /// `None`: nothing can be read. Refuses the options that it does not know, by [`Options::finish`].
-    pub source: Option<Create<ScanRequest, ScanTable>>,
+    pub source: Option<TableFactoryFn<ScanRequest, ScanTable>>,
     /// How rows are looked up.
     pub lookup: Lookup,
     /// `None`: nothing can be written.
@@ -38,9 +38,9 @@ pub struct Connector {
     /// `None`: there are no `METADATA` columns.
     pub metadata: Option<MetadataKeys>,
     /// Whether what is read is updated and deleted: its batches have a row-kind column at their end.
-    pub gives_changes: fn(&Given) -> bool,
+    pub gives_changes: fn(&OptionMap) -> bool,
     /// Whether of what is read only the newest row of each primary key is told, and which keys are gone.
-    pub gives_upserts: fn(&Given) -> bool,
+    pub gives_upserts: fn(&OptionMap) -> bool,
     /// Whether its sink has a use for the old rows of updates.
     pub needs_update_before: bool,
 }
@@ -51,7 +51,7 @@ pub enum Lookup {
     /// They are not.
     No,
     /// By following what changes.
-    Follows(Create<ScanRequest, Arc<dyn LookupSource>>),
+    Follows(TableFactoryFn<ScanRequest, Arc<dyn LookupSource>>),
     /// By reading the whole table anew, which [`Connector::source`] can do in the end, every so often.
     Reads,
 }
@@ -60,10 +60,10 @@ pub enum Lookup {
 #[derive(Clone, Copy)]
 pub struct SinkConnector {
     /// Makes the sink, and describes it for a person: connector and where it writes to.
-    pub create: Create<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
+    pub create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
     /// Makes what writes the rows, in all subtasks, where one has to commit for all of them. Then the sink has one subtask, and gets what these
     /// emit in the place of rows.
-    pub writers: Option<Create<SinkRequest, OperatorFactory<RecordBatch, RecordBatch>>>,
+    pub writers: Option<TableFactoryFn<SinkRequest, OperatorFactory<RecordBatch, RecordBatch>>>,
     /// Which changes it takes.
     pub accepts: fn(&TableDescriptor) -> ChangelogSupport,
     /// What a person should know before a new job writes: that there are rows already.
@@ -104,7 +104,7 @@ impl Connector {
 
 impl SinkConnector {
     /// One that takes all changes, in any order.
-    pub const fn new(create: Create<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>) -> Self {
+    pub const fn new(create: TableFactoryFn<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>) -> Self {
         Self {
             create,
             writers: None,
@@ -122,7 +122,7 @@ pub(crate) fn by_primary_key(table: &TableDescriptor) -> Option<Vec<usize>> {
 }
 
 /// For connectors whose rows are updated and deleted if the format is a change log.
-pub fn changes_by_format(given: &Given) -> bool {
+pub fn changes_by_format(given: &OptionMap) -> bool {
     given.get("format").or_else(|| given.get("value.format")).is_some_and(|format| is_change_log(format))
 }
 

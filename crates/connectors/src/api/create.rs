@@ -1,6 +1,6 @@
 //! Validates a request against what a connector supports, then creates its source or sink.
 
-use streamkeeper_formats::options::{Options, Use};
+use streamkeeper_formats::options::{Options, TableUsage};
 use streamkeeper_types::ConnectorError;
 
 use super::connector::{Connector, SinkConnector};
@@ -30,7 +30,7 @@ impl Connector {
         }
         let options = options(table, self);
         let scan = source(table, request, &options)?;
-        options.warn_of_ignored(Use::Scan);
+        options.warn_of_ignored(TableUsage::Scan);
         Ok(scan)
     }
 
@@ -70,7 +70,7 @@ impl Connector {
         let writers = sink.writers.map(|writers| writers(table, request, &options)).transpose()?;
         let (sink, description) = (sink.create)(table, request, &options)?;
         options.finish()?;
-        options.warn_of_ignored(Use::Sink);
+        options.warn_of_ignored(TableUsage::Sink);
         Ok(SinkTable { sink, writers, accepts, description })
     }
 

@@ -22,14 +22,14 @@ pub trait LookupSource: Send + Sync {
 
     /// How to ask for the rows of some keys, which are the values of these columns, numbered as they were asked for; `None`: the table
     /// is to be followed.
-    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         let _ = keys;
         None
     }
 }
 
 /// A lookup table that is queried by key.
-pub trait AskedTable {
+pub trait KeyLookupTable {
     /// The rows with one of these keys, as batches of the columns asked for. There may be others among them. Waits for the answer.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ pub trait AskedTable {
     /// those that are equal to it.
     ///
     /// # Errors
-    /// As for [`AskedTable::rows`].
+    /// As for [`KeyLookupTable::rows`].
     fn matches(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
         Ok(self.rows(keys)?.into_iter().map(|batch| (batch, None)).collect())
     }
@@ -76,3 +76,7 @@ pub trait LookupTable {
     /// Whether the whole table was handed over, as it was at some moment since the subtask began.
     fn is_complete(&self) -> bool;
 }
+
+#[deprecated(note = "renamed to `KeyLookupTable`")]
+#[doc(hidden)]
+pub use self::KeyLookupTable as AskedTable;

@@ -22,17 +22,17 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{BATCH_ROWS, projected_schema};
 use streamkeeper_formats::column::Column;
-use streamkeeper_formats::declared::{Declared, choice, flag, ignored, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use self::generator::Generator;
 pub(crate) use self::generator::mix;
-use self::share::Share;
+use self::share::DataGenSplit;
 use crate::api::connector::Connector;
 use crate::api::table::ScanTable;
-use crate::pace::{Onward, Pace};
+use crate::rate_limit::{MonotonicTime, RateLimiter};
 use crate::split_queue::SplitQueue;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -45,7 +45,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("datagen")
 };
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text("rows-per-second", "10000", "total over all subtasks"),
     text("number-of-rows", "unbounded", ""),
     choice(
@@ -81,7 +81,7 @@ const OPTIONS: &[Declared] = &[
 pub(crate) const MAX_BYTES: usize = 1 << 26;
 
 /// Generates the values of a column.
-pub(crate) trait Values: Clone + Send + Sync + 'static {
+pub(crate) trait ValueGenerator: Clone + Send + Sync + 'static {
     /// How many bytes a value takes at most, roughly.
     fn bytes(&self) -> usize;
 
@@ -89,7 +89,7 @@ pub(crate) trait Values: Clone + Send + Sync + 'static {
     fn append(&mut self, column: &mut Column, random: u64, row: u64, at: Timestamp) -> OperatorResult<()>;
 }
 
-impl Values for Generator {
+impl ValueGenerator for Generator {
     fn bytes(&self) -> usize {
         Generator::bytes(self)
     }
@@ -168,12 +168,12 @@ impl<G> DataGenSource<G> {
     }
 }
 
-fn encode(share: &Share) -> OperatorResult<Vec<u8>> {
+fn encode(share: &DataGenSplit) -> OperatorResult<Vec<u8>> {
     serde_json::to_vec(share)
         .map_err(|e| OperatorError::fatal(format!("cannot serialize a split position: {e}")))
 }
 
-impl<G: Values> Source<RecordBatch> for DataGenSource<G> {
+impl<G: ValueGenerator> Source<RecordBatch> for DataGenSource<G> {
     fn enumerator(
         &self,
         parallelism: usize,
@@ -190,7 +190,7 @@ impl<G: Values> Source<RecordBatch> for DataGenSource<G> {
         let splits = (0..step)
             .map(|index| {
                 let payload =
-                    encode(&Share { next: index, step, rows: self.rows, seed, began_ms, rate: None })?;
+                    encode(&DataGenSplit { next: index, step, rows: self.rows, seed, began_ms, rate: None })?;
                 Ok(Split { id: format!("datagen-{index}"), payload, watermark: MIN_WATERMARK })
             })
             .collect::<OperatorResult<_>>()?;
@@ -204,10 +204,10 @@ impl<G: Values> Source<RecordBatch> for DataGenSource<G> {
             columns: self.projection.iter().map(|i| Column::new(&self.columns[*i].data_type)).collect(),
             schema: projected_schema(&self.columns, &self.projection),
             rows_per_second: self.rows_per_second,
-            pace: Pace::new(self.rows_per_second / context.parallelism.max(1) as f64),
+            pace: RateLimiter::new(self.rows_per_second / context.parallelism.max(1) as f64),
             rows: self.rows,
             batch_rows: BATCH_ROWS.min(MAX_BYTES / widest.max(1)),
-            onward: Onward::default(),
+            onward: MonotonicTime::default(),
             shares: VecDeque::new(),
         }))
     }
@@ -225,18 +225,18 @@ struct DataGenReader<G> {
     schema: SchemaRef,
     /// Of all readers together.
     rows_per_second: f64,
-    pace: Pace,
+    pace: RateLimiter,
     /// How many there are, of all readers together.
     rows: Option<u64>,
     /// The most of a batch.
     batch_rows: usize,
-    onward: Onward,
-    shares: VecDeque<(String, Share)>,
+    onward: MonotonicTime,
+    shares: VecDeque<(String, DataGenSplit)>,
 }
 
-impl<G: Values> SourceReader<RecordBatch> for DataGenReader<G> {
+impl<G: ValueGenerator> SourceReader<RecordBatch> for DataGenReader<G> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let mut share: Share = serde_json::from_slice(&split.payload)
+        let mut share: DataGenSplit = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a datagen split: {e}", split.id)))?;
         // The table may have other options than when the checkpoint was taken.
         share.rows = self.rows;

@@ -6,7 +6,7 @@ use streamkeeper_formats::codec::BATCH_ROWS;
 
 /// The rows `index`, `index + step`, … below `rows`. `next` is the next row to generate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Share {
+pub(super) struct DataGenSplit {
     pub(super) next: u64,
     pub(super) step: u64,
     pub(super) rows: Option<u64>,
@@ -19,7 +19,7 @@ pub(super) struct Share {
     pub(super) rate: Option<f64>,
 }
 
-impl Share {
+impl DataGenSplit {
     /// Goes on at this rate. The next row of an open loop is due when it was, and those after it in the new pace.
     pub(super) fn go_on(&mut self, rows_per_second: f64) {
         if let (Some(began), Some(before)) = (self.began_ms, self.rate.replace(rows_per_second))
@@ -60,7 +60,8 @@ mod tests {
     #[test]
     fn rows_of_an_open_loop_are_due_by_their_number() {
         let rate = 3000.0;
-        let mut share = Share { next: 1, step: 2, rows: None, seed: 0, began_ms: Some(10_000), rate: None };
+        let mut share =
+            DataGenSplit { next: 1, step: 2, rows: None, seed: 0, began_ms: Some(10_000), rate: None };
         assert_eq!(
             [0, 1, 3, 6].map(|row| share.due_ms(row, rate)),
             [10_000, 10_000, 10_001, 10_002].map(Some)
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn another_pace_holds_from_the_next_row_on() {
-        let share = |rate| Share { next: 1000, step: 1, rows: None, seed: 0, began_ms: Some(5_000), rate };
+        let share =
+            |rate| DataGenSplit { next: 1000, step: 1, rows: None, seed: 0, began_ms: Some(5_000), rate };
         for (rate, due) in [(Some(10.0), [105_000, 105_010]), (None, [15_000, 15_010])] {
             let mut share = share(rate);
             share.go_on(100.0);
@@ -89,7 +91,8 @@ mod tests {
     #[test]
     fn every_row_comes_in_its_millisecond() {
         for rate in [1.0, 7.0, 999.0, 12_345.0, 1_000_000.0] {
-            let mut share = Share { next: 0, step: 1, rows: None, seed: 0, began_ms: Some(0), rate: None };
+            let mut share =
+                DataGenSplit { next: 0, step: 1, rows: None, seed: 0, began_ms: Some(0), rate: None };
             let mut now = 0;
             while now < 2_000 {
                 match share.due_rows(now, rate).expect("an open loop") {

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::OperatorError;
 
 /// How to recover from a server error, according to the server's documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum ErrorRecovery {
     /// Nothing was done, and it may be done later.
     TryAgain,
     /// It may be done later, and nobody knows whether it was done already: where it must not be done twice, only the checkpoint helps.
@@ -17,19 +17,19 @@ pub(crate) enum Answer {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct DatabaseError {
     /// The SQL standard's code of the error, or the database's own, if the server has answered.
     pub(crate) code: Option<String>,
     pub(crate) message: String,
     /// Where in the statement or its data the server was.
     pub(crate) context: Option<String>,
     /// A lost or busy server may be there again.
-    pub(crate) may_pass: bool,
+    pub(crate) is_transient: bool,
     /// The server has said no: nothing of the statement was done.
     pub(crate) is_certain: bool,
 }
 
-impl Failure {
+impl DatabaseError {
     pub(crate) fn lost(error: &io::Error) -> Self {
         let message = match error.kind() {
             ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
@@ -38,18 +38,19 @@ impl Failure {
             ErrorKind::WouldBlock | ErrorKind::TimedOut => "timed out waiting for the server".to_owned(),
             _ => error.to_string(),
         };
-        Self { code: None, message, context: None, may_pass: true, is_certain: false }
+        Self { code: None, message, context: None, is_transient: true, is_certain: false }
     }
 
     /// What trying again does not mend.
     pub(crate) fn settings(message: impl Into<String>) -> Self {
-        Self { code: None, message: message.into(), context: None, may_pass: false, is_certain: true }
+        Self { code: None, message: message.into(), context: None, is_transient: false, is_certain: true }
     }
 
     /// What the server has said.
-    pub(crate) fn answered(code: Option<String>, message: String, answer: Answer) -> Self {
-        let (may_pass, is_certain) = (answer != Answer::Wrong, answer != Answer::StartAgain);
-        Self { code, message, context: None, may_pass, is_certain }
+    pub(crate) fn answered(code: Option<String>, message: String, answer: ErrorRecovery) -> Self {
+        let (is_transient, is_certain) =
+            (answer != ErrorRecovery::Wrong, answer != ErrorRecovery::StartAgain);
+        Self { code, message, context: None, is_transient, is_certain }
     }
 
     /// Whether the server has answered with this code.
@@ -60,11 +61,11 @@ impl Failure {
     /// What was being done, and where.
     pub(crate) fn during(self, what: impl fmt::Display) -> OperatorError {
         let message = format!("{what}: {}", self.message);
-        if self.may_pass { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
+        if self.is_transient { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for DatabaseError {
     fn from(error: io::Error) -> Self {
         Self::lost(&error)
     }

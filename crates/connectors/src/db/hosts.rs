@@ -3,12 +3,12 @@
 //! Invariant: a writer never gets a read-only server while another listed server accepts writes, so a job
 //! recovers from a failover as soon as the database does.
 
-use super::Failure;
-use crate::tls::Mode;
+use super::DatabaseError;
+use crate::tls::SslMode;
 
 /// The required server role, named as in the PostgreSQL JDBC driver (`targetServerType`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum TargetServerType {
     #[default]
     Any,
     Primary,
@@ -17,7 +17,7 @@ pub(crate) enum Role {
     PreferSecondary,
 }
 
-impl Role {
+impl TargetServerType {
     pub(crate) fn of(name: &str) -> Result<Self, String> {
         Ok(match name.to_ascii_lowercase().as_str() {
             "any" => Self::Any,
@@ -58,14 +58,14 @@ impl Role {
 /// be secret is not, if nobody has asked for it, as with the Java drivers. Old servers have an older TLS.
 pub(crate) fn open_first<T>(
     hosts: &[(String, u16)],
-    (role, mode): (Role, Mode),
-    open: impl Fn(&str, u16, Mode) -> Result<T, (Failure, bool)>,
-    is_read_only: impl Fn(&mut T) -> Result<bool, Failure>,
-) -> Result<T, Failure> {
+    (role, mode): (TargetServerType, SslMode),
+    open: impl Fn(&str, u16, SslMode) -> Result<T, (DatabaseError, bool)>,
+    is_read_only: impl Fn(&mut T) -> Result<bool, DatabaseError>,
+) -> Result<T, DatabaseError> {
     let (mut spare, mut failures) = (None, Vec::new());
     for (host, port) in hosts {
         let opened = match open(host, *port, mode) {
-            Err((_, true)) if mode == Mode::Prefer => open(host, *port, Mode::Disable),
+            Err((_, true)) if mode == SslMode::Prefer => open(host, *port, SslMode::Disable),
             opened => opened,
         };
         let mut connection = match opened {
@@ -76,7 +76,7 @@ pub(crate) fn open_first<T>(
             }
         };
         // There is nothing to choose from.
-        if role == Role::Any || (role.is_wish() && hosts.len() == 1) {
+        if role == TargetServerType::Any || (role.is_wish() && hosts.len() == 1) {
             return Ok(connection);
         }
         match is_read_only(&mut connection) {
@@ -85,7 +85,7 @@ pub(crate) fn open_first<T>(
             Ok(is_read_only) => {
                 let is = if is_read_only { "read-only" } else { "not a standby" };
                 let message = format!("{host}:{port} is {is}, so it does not have the required server role");
-                failures.push(Failure { may_pass: true, ..Failure::settings(message) });
+                failures.push(DatabaseError { is_transient: true, ..DatabaseError::settings(message) });
             }
             Err(failure) => failures.push(failure),
         }
@@ -94,13 +94,13 @@ pub(crate) fn open_first<T>(
 }
 
 /// One failure of several hosts: it passes if that of one of them does.
-fn all_of(failures: Vec<Failure>) -> Failure {
-    let may_pass = failures.iter().any(|failure| failure.may_pass);
+fn all_of(failures: Vec<DatabaseError>) -> DatabaseError {
+    let is_transient = failures.iter().any(|failure| failure.is_transient);
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let message = messages.join("; ");
     match failures.into_iter().last() {
-        Some(last) => Failure { message, may_pass, ..last },
-        None => Failure::settings("no host is configured"),
+        Some(last) => DatabaseError { message, is_transient, ..last },
+        None => DatabaseError::settings("no host is configured"),
     }
 }
 
@@ -109,26 +109,26 @@ mod tests {
     use super::*;
 
     /// The port of the host that is taken: an even one is read-only, and 9 is away.
-    fn taken(role: Role, ports: &[u16]) -> Result<u16, Failure> {
+    fn taken(role: TargetServerType, ports: &[u16]) -> Result<u16, DatabaseError> {
         let hosts: Vec<(String, u16)> = ports.iter().map(|port| ("h".to_owned(), *port)).collect();
-        let open = |_: &str, port: u16, _: Mode| match port {
-            9 => Err((Failure::lost(&std::io::ErrorKind::TimedOut.into()), false)),
+        let open = |_: &str, port: u16, _: SslMode| match port {
+            9 => Err((DatabaseError::lost(&std::io::ErrorKind::TimedOut.into()), false)),
             _ => Ok(port),
         };
-        open_first(&hosts, (role, Mode::Disable), open, |port| Ok(*port % 2 == 0))
+        open_first(&hosts, (role, SslMode::Disable), open, |port| Ok(*port % 2 == 0))
     }
 
     #[test]
     fn the_first_host_of_the_wanted_kind_is_taken() {
-        assert_eq!(taken(Role::Any, &[9, 2, 1]), Ok(2));
-        assert_eq!(taken(Role::Primary, &[9, 2, 1]), Ok(1));
-        assert_eq!(taken(Role::Secondary, &[1, 4, 2]), Ok(4));
-        assert_eq!(taken(Role::Any.to_write(), &[2, 1]), Ok(1));
+        assert_eq!(taken(TargetServerType::Any, &[9, 2, 1]), Ok(2));
+        assert_eq!(taken(TargetServerType::Primary, &[9, 2, 1]), Ok(1));
+        assert_eq!(taken(TargetServerType::Secondary, &[1, 4, 2]), Ok(4));
+        assert_eq!(taken(TargetServerType::Any.to_write(), &[2, 1]), Ok(1));
         // The write will tell.
-        assert_eq!(taken(Role::PreferPrimary, &[2, 4]), Ok(2));
-        assert_eq!(taken(Role::PreferSecondary, &[1, 3]), Ok(1));
-        let failure = taken(Role::Primary, &[2, 9]).expect_err("there is no primary");
-        assert!(failure.may_pass, "one will be promoted");
+        assert_eq!(taken(TargetServerType::PreferPrimary, &[2, 4]), Ok(2));
+        assert_eq!(taken(TargetServerType::PreferSecondary, &[1, 3]), Ok(1));
+        let failure = taken(TargetServerType::Primary, &[2, 9]).expect_err("there is no primary");
+        assert!(failure.is_transient, "one will be promoted");
         assert!(
             failure.message.contains("h:2 is read-only") && failure.message.contains("timed out waiting")
         );
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn roles_have_the_names_of_the_java_driver() {
-        assert_eq!(Role::of("master"), Ok(Role::Primary));
-        assert_eq!(Role::of("preferSecondary"), Ok(Role::PreferSecondary));
-        assert!(Role::of("first").is_err_and(|e| e.contains("preferPrimary")));
+        assert_eq!(TargetServerType::of("master"), Ok(TargetServerType::Primary));
+        assert_eq!(TargetServerType::of("preferSecondary"), Ok(TargetServerType::PreferSecondary));
+        assert!(TargetServerType::of("first").is_err_and(|e| e.contains("preferPrimary")));
     }
 }

@@ -16,7 +16,7 @@ pub(crate) mod postgres;
 mod socket;
 mod url;
 
-pub(crate) use failure::{Answer, Failure};
-pub(crate) use hosts::{Role, open_first};
+pub(crate) use failure::{DatabaseError, ErrorRecovery};
+pub(crate) use hosts::{TargetServerType, open_first};
 pub(crate) use socket::{connect, secured};
 pub(crate) use url::JdbcUrl;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use streamkeeper_net::stream::{self, Stream};
 
-use super::Failure;
-use crate::tls::Trust;
+use super::DatabaseError;
+use crate::tls::TlsClientSettings;
 
 /// A connection that is given up if the server is silent for as long as `patience`.
 pub(crate) fn connect(host: &str, port: u16, patience: Duration) -> io::Result<TcpStream> {
@@ -20,12 +20,16 @@ pub(crate) fn connect(host: &str, port: u16, patience: Duration) -> io::Result<T
 }
 
 /// Begins TLS on a connection.
-pub(crate) fn secured(socket: TcpStream, host: &str, trust: &Trust) -> Result<Stream, Failure> {
-    let config = trust.config().map_err(Failure::settings)?;
+pub(crate) fn secured(
+    socket: TcpStream,
+    host: &str,
+    trust: &TlsClientSettings,
+) -> Result<Stream, DatabaseError> {
+    let config = trust.config().map_err(DatabaseError::settings)?;
     Stream::secure(socket, host, Arc::new(config)).map_err(|e| match e.kind() {
         ErrorKind::InvalidData | ErrorKind::InvalidInput => {
-            Failure::settings(format!("TLS handshake with {host} failed: {e}"))
+            DatabaseError::settings(format!("TLS handshake with {host} failed: {e}"))
         }
-        _ => Failure::lost(&e),
+        _ => DatabaseError::lost(&e),
     })
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 /// The type of a bulk action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum BulkActionType {
     /// It is this and nothing else.
     Index,
     /// It has these fields, beside those that others have written.
@@ -22,7 +22,7 @@ pub(super) enum Verb {
 
 #[derive(Debug, Clone)]
 pub(super) struct Action {
-    pub(super) verb: Verb,
+    pub(super) verb: BulkActionType,
     /// Where in the bytes its index and id are, and its document.
     pub(super) target: Range<usize>,
     pub(super) document: Range<usize>,
@@ -30,7 +30,7 @@ pub(super) struct Action {
 
 impl Action {
     pub(super) fn deletes(&self) -> bool {
-        matches!(self.verb, Verb::Delete | Verb::Retract)
+        matches!(self.verb, BulkActionType::Delete | BulkActionType::Retract)
     }
 }
 
@@ -54,14 +54,17 @@ impl Bulk {
         for action in &self.actions {
             match known.entry(&self.bytes[action.target.clone()]) {
                 Entry::Vacant(entry) => {
-                    entry.insert((merged.len(), action.verb == Verb::Delete));
+                    entry.insert((merged.len(), action.verb == BulkActionType::Delete));
                     merged.push(action.clone());
                 }
                 Entry::Occupied(entry) => {
                     let (at, was_deleted) = entry.into_mut();
-                    *was_deleted |= action.verb == Verb::Delete;
-                    let verb =
-                        if action.verb == Verb::Update && *was_deleted { Verb::Index } else { action.verb };
+                    *was_deleted |= action.verb == BulkActionType::Delete;
+                    let verb = if action.verb == BulkActionType::Update && *was_deleted {
+                        BulkActionType::Index
+                    } else {
+                        action.verb
+                    };
                     merged[*at] = Action { verb, ..action.clone() };
                 }
             }
@@ -74,13 +77,13 @@ impl Bulk {
         let mut body = Vec::with_capacity(self.bytes.len() + 64 * actions.len());
         for Action { verb, target, document } in actions {
             let (name, before, behind) = match verb {
-                Verb::Index => ("{\"index\":{", "", "\n"),
-                Verb::Update => ("{\"update\":{", "{\"doc\":", ",\"doc_as_upsert\":true}\n"),
-                Verb::Delete | Verb::Retract => ("{\"delete\":{", "", ""),
+                BulkActionType::Index => ("{\"index\":{", "", "\n"),
+                BulkActionType::Update => ("{\"update\":{", "{\"doc\":", ",\"doc_as_upsert\":true}\n"),
+                BulkActionType::Delete | BulkActionType::Retract => ("{\"delete\":{", "", ""),
             };
             body.extend_from_slice(name.as_bytes());
             body.extend_from_slice(&self.bytes[target.clone()]);
-            if *verb == Verb::Update && conflict_retries > 0 {
+            if *verb == BulkActionType::Update && conflict_retries > 0 {
                 let _ = write!(body, ",\"retry_on_conflict\":{conflict_retries}");
             }
             for part in [b"}}\n", before.as_bytes(), &self.bytes[document.clone()], behind.as_bytes()] {
@@ -99,14 +102,14 @@ mod tests {
     fn the_changes_of_a_document_become_one() {
         let mut bulk = Bulk::default();
         let changes = [
-            (Verb::Update, "a", "1"),
-            (Verb::Retract, "b", ""),
-            (Verb::Delete, "c", ""),
-            (Verb::Update, "b", "2"),
-            (Verb::Update, "c", "3"),
-            (Verb::Retract, "a", ""),
-            (Verb::Retract, "c", ""),
-            (Verb::Update, "c", "4"),
+            (BulkActionType::Update, "a", "1"),
+            (BulkActionType::Retract, "b", ""),
+            (BulkActionType::Delete, "c", ""),
+            (BulkActionType::Update, "b", "2"),
+            (BulkActionType::Update, "c", "3"),
+            (BulkActionType::Retract, "a", ""),
+            (BulkActionType::Retract, "c", ""),
+            (BulkActionType::Update, "c", "4"),
         ];
         for (verb, target, document) in changes {
             let at = bulk.bytes.len();

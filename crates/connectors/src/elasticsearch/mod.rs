@@ -5,8 +5,8 @@
 //! - `bulk`: buffers actions into a request; `answer`: parses the outcome of each action
 //! - `sink`: sends requests, and retries until all actions are accepted
 
-mod answer;
 mod bulk;
+mod response;
 mod sink;
 mod target;
 
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{Declared, choice, flag, ignored, needless, only, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, only, secret, text};
 use streamkeeper_formats::json::{self, JsonOptions};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::blocking::{Client, Server};
@@ -24,10 +24,10 @@ use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_types::ConnectorError;
 
 use self::sink::{Backoff, SearchSink};
-use self::target::Target;
+use self::target::DocumentTarget;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
-use crate::tls::{Mode, Trust};
+use crate::tls::{SslMode, TlsClientSettings};
 
 /// All speak the same `_bulk`.
 pub(crate) const fn named(name: &'static str) -> Connector {
@@ -50,10 +50,10 @@ const CONNECTOR: Connector = Connector {
 /// Maximum request size, regardless of the options: servers reject requests of 100 MB.
 const MAX_BYTES: u64 = 32 << 20;
 /// Maximum response size. It also bounds the actions per request, since each may return an error.
-const MAX_ANSWER_BYTES: usize = 256 << 20;
+const MAX_BULK_RESPONSE_BYTES: usize = 256 << 20;
 const MAX_ACTIONS: usize = 100_000;
 
-static OPTIONS: [Declared; 30] = [
+static OPTIONS: [OptionSpec; 30] = [
     text(
         "hosts",
         "required",
@@ -140,7 +140,7 @@ fn table_sink(
     let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
     let sink = SearchSink {
         servers: servers(&table.name, options)?,
-        target: Target::new(table, request, options)?,
+        target: DocumentTarget::new(table, request, options)?,
         columns: table.columns.clone(),
         json: JsonOptions::from_options(options, "json")?,
         has_kinds: request.changelog,
@@ -191,8 +191,8 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
         "ssl.certificate-fingerprint",
         "set 'ssl.certificate-authorities' to the certificate's file instead",
     )?;
-    let mode = if options.bool("allow-insecure", false)? { Mode::Require } else { Mode::VerifyFull };
-    let trust = Trust { mode, trusted: options.path("ssl.certificate-authorities"), own: None };
+    let mode = if options.bool("allow-insecure", false)? { SslMode::Require } else { SslMode::VerifyFull };
+    let trust = TlsClientSettings { mode, trusted: options.path("ssl.certificate-authorities"), own: None };
     let tls: Tls = Arc::new(move || {
         trust.config().map(Arc::new).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))
     });
@@ -204,7 +204,7 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
         idleness: time("socket.timeout", 120)?,
         ..ClientSettings::new(time("connection.timeout", 30)?, tls)
     };
-    let client = Client::new(settings, MAX_ANSWER_BYTES);
+    let client = Client::new(settings, MAX_BULK_RESPONSE_BYTES);
     let given = |name| options.get(name).filter(|text| !text.is_empty());
     let login = match (given("username"), given("password")) {
         (Some(user), Some(password)) => Some(format!("{user}:{password}")),

@@ -17,17 +17,17 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::codec::{Encoder, shorten};
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
-use streamkeeper_net::answer::Meaning;
 use streamkeeper_net::blocking::{Method, Server, StatusCode};
+use streamkeeper_net::response::ResponseClass;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
-use super::answer::{Outcome, PATH, is_of_an_id, outcomes};
-use super::bulk::{Action, Bulk, Verb};
-use super::target::Target;
+use super::bulk::{Action, Bulk, BulkActionType};
+use super::response::{ActionOutcome, PATH, is_of_an_id, outcomes};
+use super::target::DocumentTarget;
 
 /// Upper bound on the retry delay, regardless of the options or the server's request.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
 pub(super) struct Backoff {
@@ -39,7 +39,7 @@ pub(super) struct Backoff {
 #[derive(Clone)]
 pub(super) struct SearchSink {
     pub(super) servers: Vec<Server>,
-    pub(super) target: Target,
+    pub(super) target: DocumentTarget,
     pub(super) columns: Vec<Field>,
     pub(super) json: JsonOptions,
     /// Batches have a row-kind column.
@@ -77,7 +77,7 @@ struct Writer {
 }
 
 /// The part of a bulk request that must be sent again.
-enum Left {
+enum BulkRemainder {
     /// With why, and how long the server wants to be left alone.
     Again(Vec<Action>, String, Duration),
     /// It was refused as a whole, for its size or for one of its changes.
@@ -103,12 +103,12 @@ impl Writer {
             let server = &sink.servers[self.turn % sink.servers.len()];
             self.turn = self.turn.wrapping_add(1);
             let (left, why, wanted) = match self.ask(server, &actions)? {
-                Left::Nothing => break,
-                Left::Halves => {
+                BulkRemainder::Nothing => break,
+                BulkRemainder::Halves => {
                     let second = actions.split_off(actions.len() / 2);
                     return self.send(actions).and_then(|()| self.send(second));
                 }
-                Left::Again(left, why, wanted) => (left, why, wanted),
+                BulkRemainder::Again(left, why, wanted) => (left, why, wanted),
             };
             if left.len() < actions.len() {
                 attempts = 0;
@@ -124,20 +124,20 @@ impl Writer {
                 tracing::warn!("cannot write to {server}: {why}; retrying");
             }
             let pause = delay.saturating_mul(if doubles { 2u32.saturating_pow(attempts) } else { 1 });
-            std::thread::sleep(pause.max(wanted).min(MAX_PAUSE));
+            std::thread::sleep(pause.max(wanted).min(MAX_RETRY_DELAY));
             attempts += 1;
         }
         Ok(())
     }
 
-    fn ask(&self, server: &Server, actions: &[Action]) -> OperatorResult<Left> {
+    fn ask(&self, server: &Server, actions: &[Action]) -> OperatorResult<BulkRemainder> {
         let fatal = |why: String| OperatorError::fatal(format!("cannot write to {server}: {why}"));
         let body = String::from_utf8(self.bulk.body(actions, self.sink.conflict_retries))
             .map_err(|e| fatal(e.to_string()))?;
         let answer = match server.ask(Method::POST, PATH, "application/x-ndjson", body) {
             Ok(answer) => answer,
-            Err(error) if error.may_pass() => {
-                return Ok(Left::Again(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
+            Err(error) if error.is_transient() => {
+                return Ok(BulkRemainder::Again(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
             }
             Err(error) if server.url().starts_with("https") => {
                 return Err(fatal(format!(
@@ -148,32 +148,34 @@ impl Writer {
             Err(error) => return Err(fatal(error.reason.to_string())),
         };
         let outcomes = match (answer.meaning(), answer.status) {
-            (Meaning::Done, _) => outcomes(&answer.body, actions)
+            (ResponseClass::Done, _) => outcomes(&answer.body, actions)
                 .ok_or_else(|| fatal(format!("invalid _bulk response: {}", answer.said())))?,
-            (Meaning::Again(pause), _) => return Ok(Left::Again(actions.to_vec(), answer.said(), pause)),
-            (Meaning::Refused, _) => {
+            (ResponseClass::Again(pause), _) => {
+                return Ok(BulkRemainder::Again(actions.to_vec(), answer.said(), pause));
+            }
+            (ResponseClass::Refused, _) => {
                 return Err(fatal(format!("{}. Check 'username' and 'password'", answer.said())));
             }
-            (Meaning::Wrong, status)
+            (ResponseClass::Wrong, status)
                 if status == StatusCode::PAYLOAD_TOO_LARGE || is_of_an_id(&answer.text()) =>
             {
                 match actions {
-                    [_] => vec![Outcome::Wrong(answer.said())],
-                    _ => return Ok(Left::Halves),
+                    [_] => vec![ActionOutcome::Wrong(answer.said())],
+                    _ => return Ok(BulkRemainder::Halves),
                 }
             }
-            (Meaning::Wrong, _) => return Err(fatal(answer.said())),
+            (ResponseClass::Wrong, _) => return Err(fatal(answer.said())),
         };
         let (mut left, mut first) = (Vec::new(), None);
         for (outcome, action) in outcomes.into_iter().zip(actions) {
             let which = || shorten(&self.bulk.bytes[action.target.clone()]);
             match outcome {
-                Outcome::Done => {}
-                Outcome::Again(why) => {
+                ActionOutcome::Done => {}
+                ActionOutcome::Again(why) => {
                     left.push(action.clone());
                     first.get_or_insert(why);
                 }
-                Outcome::Wrong(why) if self.sink.ignores_failures => {
+                ActionOutcome::Wrong(why) if self.sink.ignores_failures => {
                     // Told by its kind alone, so that many are counted as one notice.
                     let kind = why.split(':').next().unwrap_or_default();
                     notice::lost(
@@ -184,12 +186,12 @@ impl Writer {
                     );
                     tracing::debug!("{server} rejected the document {{{}}}: {why}", which());
                 }
-                Outcome::Wrong(why) | Outcome::Refused(why) => {
+                ActionOutcome::Wrong(why) | ActionOutcome::Refused(why) => {
                     return Err(fatal(format!("the document {{{}}} was rejected: {why}", which())));
                 }
             }
         }
-        Ok(first.map_or(Left::Nothing, |why| Left::Again(left, why, Duration::ZERO)))
+        Ok(first.map_or(BulkRemainder::Nothing, |why| BulkRemainder::Again(left, why, Duration::ZERO)))
     }
 }
 
@@ -203,9 +205,12 @@ impl SinkWriter<RecordBatch> for Writer {
         let mut begin = 0;
         for (row, end) in ends.into_iter().enumerate() {
             let (verb, document) = match kinds.map(|kinds| kinds.value(row)) {
-                Some(UPDATE_BEFORE) => (Verb::Retract, 0..0),
-                Some(DELETE) => (Verb::Delete, 0..0),
-                _ => (if sink.target.has_ids() { Verb::Update } else { Verb::Index }, begin..end),
+                Some(UPDATE_BEFORE) => (BulkActionType::Retract, 0..0),
+                Some(DELETE) => (BulkActionType::Delete, 0..0),
+                _ => (
+                    if sink.target.has_ids() { BulkActionType::Update } else { BulkActionType::Index },
+                    begin..end,
+                ),
             };
             begin = end + 1;
             let Bulk { bytes, actions } = &mut self.bulk;
@@ -215,7 +220,7 @@ impl SinkWriter<RecordBatch> for Writer {
             bytes.extend_from_slice(&documents[document]);
             actions.push(Action { verb, target: first..second, document: second..bytes.len() });
             // The new row of an update mostly comes next, and then nobody sees the document go.
-            let slack = if verb == Verb::Retract { 2 } else { 1 };
+            let slack = if verb == BulkActionType::Retract { 2 } else { 1 };
             if actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
                 self.flush()?;
             }

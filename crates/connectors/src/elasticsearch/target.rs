@@ -3,7 +3,7 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::json::write_string;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -17,10 +17,10 @@ use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::column_types::is_supported;
 
 #[derive(Clone)]
-pub(super) struct Target {
+pub(super) struct DocumentTarget {
     /// What stands before and behind the part of an index's name that varies.
     around: (String, String),
-    part: Part,
+    part: DynamicIndexPart,
     zone: Zone,
     document_type: Option<String>,
     keys: Vec<usize>,
@@ -28,7 +28,7 @@ pub(super) struct Target {
 }
 
 #[derive(Clone)]
-enum Part {
+enum DynamicIndexPart {
     None,
     /// At most so many characters of a column's value.
     Value(usize, usize),
@@ -41,7 +41,7 @@ fn has_text(kind: &TypeKind) -> bool {
     is_supported(kind) && !matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
 }
 
-impl Target {
+impl DocumentTarget {
     pub(super) fn new(
         table: &TableDescriptor,
         request: &SinkRequest,
@@ -75,17 +75,17 @@ impl Target {
             .number::<i64>("index.suffix.field.length")?
             .and_then(|length| usize::try_from(length).ok());
         let part = match (inner, options.get("index.suffix.field.name")) {
-            (None, None) => Ok(Part::None),
+            (None, None) => Ok(DynamicIndexPart::None),
             (None, Some(name)) => column(table, name)
-                .map(|at| Part::Value(at, length.filter(|most| *most > 0).unwrap_or(usize::MAX))),
-            (Some(inner), None) => Part::new(table, inner),
+                .map(|at| DynamicIndexPart::Value(at, length.filter(|most| *most > 0).unwrap_or(usize::MAX))),
+            (Some(inner), None) => DynamicIndexPart::new(table, inner),
             (Some(_), Some(_)) => {
                 Err("a column placeholder in the name cannot be combined with 'index.suffix.field.name'"
                     .to_owned())
             }
         };
         let part = part.map_err(|why| wrong(format!("index '{index}': {why}")))?;
-        if request.changelog && matches!(part, Part::Now(_)) {
+        if request.changelog && matches!(part, DynamicIndexPart::Now(_)) {
             return Err(wrong(format!(
                 "index '{index}' depends on the system time, so it supports only append-only input: \
                  an update would not find its document"
@@ -113,12 +113,19 @@ impl Target {
     }
 
     /// Those of a batch's rows, at this time.
-    pub(super) fn of<'a>(&'a self, batch: &'a RecordBatch, now_ms: Timestamp) -> OperatorResult<Targets<'a>> {
+    pub(super) fn of<'a>(
+        &'a self,
+        batch: &'a RecordBatch,
+        now_ms: Timestamp,
+    ) -> OperatorResult<DocumentTargetEncoder<'a>> {
         let column = |at: &usize| Column::new(batch.column(*at).as_ref());
-        let part =
-            if let Part::Value(at, _) | Part::Time(at, _) = &self.part { Some(column(at)?) } else { None };
+        let part = if let DynamicIndexPart::Value(at, _) | DynamicIndexPart::Time(at, _) = &self.part {
+            Some(column(at)?)
+        } else {
+            None
+        };
         let keys = self.keys.iter().map(column).collect::<OperatorResult<_>>()?;
-        Ok(Targets { target: self, part, keys, now_ms, text: Vec::new(), time: String::new() })
+        Ok(DocumentTargetEncoder { target: self, part, keys, now_ms, text: Vec::new(), time: String::new() })
     }
 }
 
@@ -133,7 +140,7 @@ fn column(table: &TableDescriptor, name: &str) -> Result<usize, String> {
     }
 }
 
-impl Part {
+impl DynamicIndexPart {
     /// From what is between the braces.
     fn new(table: &TableDescriptor, inner: &str) -> Result<Self, String> {
         let Some((name, pattern)) = inner.split_once('|') else {
@@ -162,8 +169,8 @@ impl Part {
     }
 }
 
-pub(super) struct Targets<'a> {
-    target: &'a Target,
+pub(super) struct DocumentTargetEncoder<'a> {
+    target: &'a DocumentTarget,
     part: Option<Column<'a>>,
     keys: Vec<Column<'a>>,
     now_ms: Timestamp,
@@ -171,10 +178,10 @@ pub(super) struct Targets<'a> {
     time: String,
 }
 
-impl Targets<'_> {
+impl DocumentTargetEncoder<'_> {
     /// Appends `"_index":"…","_id":"…"`.
     pub(super) fn write(&mut self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
-        let Target { around: (before, behind), document_type, delimiter, .. } = self.target;
+        let DocumentTarget { around: (before, behind), document_type, delimiter, .. } = self.target;
         self.text.clear();
         self.text.extend_from_slice(before.as_bytes());
         self.write_part(row);
@@ -211,30 +218,30 @@ impl Targets<'_> {
         };
         let (pattern, moment) = match (&self.target.part, &self.part) {
             (_, Some(column)) if column.is_null(row) => return self.text.extend_from_slice(b"null"),
-            (Part::Value(_, most), Some(column)) => {
+            (DynamicIndexPart::Value(_, most), Some(column)) => {
                 let begin = self.text.len();
                 match &column.cells {
                     // Without a pattern Flink shows them as it holds them.
-                    Cells::Date(c) => write_i64(c.value(row).into(), &mut self.text),
-                    Cells::Time(c) => write_i64(c.value(row).into(), &mut self.text),
+                    TypedArray::Date(c) => write_i64(c.value(row).into(), &mut self.text),
+                    TypedArray::Time(c) => write_i64(c.value(row).into(), &mut self.text),
                     cells => write_value(cells, row, &mut self.text),
                 }
                 let mut characters = (begin..self.text.len()).filter(|at| self.text[*at] & 0xc0 != 0x80);
                 let end = characters.nth(*most).unwrap_or(self.text.len());
                 return self.text.truncate(end);
             }
-            (Part::Time(_, pattern), Some(column)) => match &column.cells {
-                Cells::Date(c) => {
+            (DynamicIndexPart::Time(_, pattern), Some(column)) => match &column.cells {
+                TypedArray::Date(c) => {
                     (pattern, Moment { days: c.value(row).into(), nanos: 0, offset_seconds: 0 })
                 }
-                Cells::Time(c) => (pattern, Moment::of_millis(c.value(row).into())),
-                Cells::Timestamp(values, per_second, is_instant) => {
+                TypedArray::Time(c) => (pattern, Moment::of_millis(c.value(row).into())),
+                TypedArray::Timestamp(values, per_second, is_instant) => {
                     let ms = values[row].div_euclid(per_second / 1000);
                     (pattern, if *is_instant { of_instant(ms) } else { Moment::of_millis(ms) })
                 }
                 _ => return,
             },
-            (Part::Now(pattern), _) => (pattern, of_instant(self.now_ms)),
+            (DynamicIndexPart::Now(pattern), _) => (pattern, of_instant(self.now_ms)),
             _ => return,
         };
         self.time.clear();
@@ -244,26 +251,30 @@ impl Targets<'_> {
 }
 
 /// As Java's `toString`, so that a job finds the documents that Flink has written.
-fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
+fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
     match cells {
-        Cells::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
-        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
-        Cells::TinyInt(c) => write_i64(c.value(row).into(), out),
-        Cells::SmallInt(c) => write_i64(c.value(row).into(), out),
-        Cells::Int(c) => write_i64(c.value(row).into(), out),
-        Cells::BigInt(c) => write_i64(c.value(row), out),
-        Cells::Float(c) => write_f32(c.value(row), out),
-        Cells::Double(c) => write_f64(c.value(row), out),
-        Cells::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
-        Cells::Date(c) => write_date(c.value(row).into(), out),
-        Cells::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
-        Cells::Timestamp(values, per_second, _) => {
+        TypedArray::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
+        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        TypedArray::TinyInt(c) => write_i64(c.value(row).into(), out),
+        TypedArray::SmallInt(c) => write_i64(c.value(row).into(), out),
+        TypedArray::Int(c) => write_i64(c.value(row).into(), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Float(c) => write_f32(c.value(row), out),
+        TypedArray::Double(c) => write_f64(c.value(row), out),
+        TypedArray::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
+        TypedArray::Date(c) => write_date(c.value(row).into(), out),
+        TypedArray::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
+        TypedArray::Timestamp(values, per_second, _) => {
             let (days, nanos) = from_epoch(values[row], *per_second);
             write_date(days, out);
             out.push(b'T');
             write_java_time(nanos, false, out);
         }
         // Refused when the table was planned.
-        Cells::Binary(_) | Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {}
+        TypedArray::Binary(_)
+        | TypedArray::List(..)
+        | TypedArray::Map(..)
+        | TypedArray::Row(..)
+        | TypedArray::Null => {}
     }
 }

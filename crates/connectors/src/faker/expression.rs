@@ -5,7 +5,7 @@ use regex_syntax::hir::{Class, Hir, HirKind};
 use streamkeeper_types::date_format::{Pattern, Style};
 use streamkeeper_types::text::time::{self, DAY_MS, TimestampFormat};
 
-use super::text::Text;
+use super::text::TextTemplate;
 
 /// Word lists, as lines of `NAME NAME = TEXT|TEXT`. Each name expands to one of the texts, which may contain
 /// expressions.
@@ -15,7 +15,7 @@ const COMPUTED: &str = "regexify numerify letterify bothify Options.option Numbe
     Commerce.price Lorem.characters Lorem.sentence date.past date.future date.between date.birthday time.past time.future";
 
 /// Maximum number of repetitions of `*` and `+` beyond their minimum.
-const MORE: u32 = 10;
+const MAX_EXTRA_REPETITIONS: u32 = 10;
 /// Maximum number of characters used from a class such as `\p{Han}`.
 const MAX_CHARACTERS: usize = 1 << 12;
 /// Maximum size of an expression after all names are expanded.
@@ -24,7 +24,7 @@ const YEAR_MS: i64 = DAY_MS * 146_097 / 400;
 
 /// # Errors
 /// What is not known or wrong in it.
-pub(super) fn parse(text: &str) -> Result<Text, String> {
+pub(super) fn parse(text: &str) -> Result<TextTemplate, String> {
     Parser { room: MAX_PARTS, depth: 0 }.text(text)
 }
 
@@ -70,7 +70,7 @@ impl Parser {
         Ok(())
     }
 
-    fn text(&mut self, mut rest: &str) -> Result<Text, String> {
+    fn text(&mut self, mut rest: &str) -> Result<TextTemplate, String> {
         self.take(rest.len() + 1)?;
         self.depth += 1;
         let mut parts = Vec::new();
@@ -81,16 +81,16 @@ impl Parser {
                 .split_once([' ', '\''])
                 .map_or((call.trim(), ""), |(name, _)| (name, &call.trim()[name.len()..]));
             let arguments: Vec<&str> = arguments.split('\'').skip(1).step_by(2).collect();
-            parts.extend([Text::Fixed(before.into()), self.call(name, &arguments)?]);
+            parts.extend([TextTemplate::Fixed(before.into()), self.call(name, &arguments)?]);
             rest = behind;
         }
         self.depth -= 1;
-        parts.push(Text::Fixed(rest.into()));
-        parts.retain(|part| !matches!(part, Text::Fixed(text) if text.is_empty()));
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Text::All(parts) })
+        parts.push(TextTemplate::Fixed(rest.into()));
+        parts.retain(|part| !matches!(part, TextTemplate::Fixed(text) if text.is_empty()));
+        Ok(if parts.len() == 1 { parts.remove(0) } else { TextTemplate::All(parts) })
     }
 
-    fn call(&mut self, name: &str, arguments: &[&str]) -> Result<Text, String> {
+    fn call(&mut self, name: &str, arguments: &[&str]) -> Result<TextTemplate, String> {
         let key = folded(name);
         if let Some((_, mut rest)) =
             words().find(|(known, _)| folded(known) == key).filter(|_| arguments.is_empty())
@@ -101,9 +101,9 @@ impl Parser {
                 rest = behind;
             }
             choices.push(self.text(rest)?);
-            let text = Text::OneOf(choices);
+            let text = TextTemplate::OneOf(choices);
             return Ok(if ["internet.domainword", "internet.username"].contains(&key.as_str()) {
-                Text::Lower(Box::new(text))
+                TextTemplate::Lower(Box::new(text))
             } else {
                 text
             });
@@ -115,18 +115,22 @@ impl Parser {
                 let letter = if rest == ["true"] { "[A-Z]" } else { "[a-z]" };
                 Some(self.placeholders(text, if key == "bothify" { "[0-9]" } else { "#" }, letter)?)
             }
-            ("options.option", [_, ..]) => {
-                Some(Text::OneOf(arguments.iter().map(|text| self.text(text)).collect::<Result<_, _>>()?))
-            }
+            ("options.option", [_, ..]) => Some(TextTemplate::OneOf(
+                arguments.iter().map(|text| self.text(text)).collect::<Result<_, _>>()?,
+            )),
             ("number.digits" | "lorem.characters", _) => {
                 let character = self.regex(if key == "number.digits" { "[0-9]" } else { "[a-z0-9]" })?;
-                count(arguments, (255, 255)).map(|times| Text::Repeated(Box::new(character), times))
+                count(arguments, (255, 255)).map(|times| TextTemplate::Repeated(Box::new(character), times))
             }
             ("lorem.sentence", [] | [_]) => {
                 let (first, others) = (self.text("#{Lorem.word}")?, self.text(" #{Lorem.word}")?);
                 count(arguments, (3, 3)).map(|(least, _)| {
-                    let others = Text::Repeated(Box::new(others), ((least - 1).max(0), least + 5));
-                    Text::All(vec![Text::Capital(Box::new(first)), others, Text::Fixed(b".".into())])
+                    let others = TextTemplate::Repeated(Box::new(others), ((least - 1).max(0), least + 5));
+                    TextTemplate::All(vec![
+                        TextTemplate::Capital(Box::new(first)),
+                        others,
+                        TextTemplate::Fixed(b".".into()),
+                    ])
                 })
             }
             _ => number(&key, arguments).or_else(|| moment(&key, arguments)),
@@ -135,7 +139,7 @@ impl Parser {
     }
 
     /// A text in which `#` and `?` stand for these patterns.
-    fn placeholders(&mut self, text: &str, digit: &str, letter: &str) -> Result<Text, String> {
+    fn placeholders(&mut self, text: &str, digit: &str, letter: &str) -> Result<TextTemplate, String> {
         let part = |c: char| match c {
             '#' => digit.to_owned(),
             '?' => letter.to_owned(),
@@ -144,7 +148,7 @@ impl Parser {
         self.regex(&text.chars().map(part).collect::<String>())
     }
 
-    fn regex(&mut self, pattern: &str) -> Result<Text, String> {
+    fn regex(&mut self, pattern: &str) -> Result<TextTemplate, String> {
         let parsed = regex_syntax::ParserBuilder::new().nest_limit(32).build().parse(pattern);
         let parsed = parsed.map_err(|e| {
             format!(
@@ -155,19 +159,21 @@ impl Parser {
         self.matching(&parsed)
     }
 
-    fn matching(&mut self, pattern: &Hir) -> Result<Text, String> {
+    fn matching(&mut self, pattern: &Hir) -> Result<TextTemplate, String> {
         let mut each =
             |parts: &[Hir]| parts.iter().map(|part| self.matching(part)).collect::<Result<Vec<_>, _>>();
         Ok(match pattern.kind() {
-            HirKind::Empty | HirKind::Look(_) => Text::Fixed(Vec::new()),
-            HirKind::Literal(text) => Text::Fixed(text.0.to_vec()),
-            HirKind::Concat(parts) => Text::All(each(parts)?),
-            HirKind::Alternation(choices) => Text::OneOf(each(choices)?),
+            HirKind::Empty | HirKind::Look(_) => TextTemplate::Fixed(Vec::new()),
+            HirKind::Literal(text) => TextTemplate::Fixed(text.0.to_vec()),
+            HirKind::Concat(parts) => TextTemplate::All(each(parts)?),
+            HirKind::Alternation(choices) => TextTemplate::OneOf(each(choices)?),
             HirKind::Capture(group) => self.matching(&group.sub)?,
             HirKind::Repetition(repeated) => {
-                let times =
-                    (repeated.min.into(), repeated.max.unwrap_or(repeated.min.saturating_add(MORE)).into());
-                Text::Repeated(Box::new(self.matching(&repeated.sub)?), times)
+                let times = (
+                    repeated.min.into(),
+                    repeated.max.unwrap_or(repeated.min.saturating_add(MAX_EXTRA_REPETITIONS)).into(),
+                );
+                TextTemplate::Repeated(Box::new(self.matching(&repeated.sub)?), times)
             }
             HirKind::Class(class) => {
                 let class = match class {
@@ -183,7 +189,7 @@ impl Parser {
                     all.retain(is_plain);
                 }
                 self.take(all.len())?;
-                Text::Character(all)
+                TextTemplate::Character(all)
             }
         })
     }
@@ -220,7 +226,7 @@ fn below(one: i64, other: i64) -> (i64, i64) {
     (one.min(other), one.max(other) - i64::from(one != other))
 }
 
-fn number(key: &str, arguments: &[&str]) -> Option<Text> {
+fn number(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
     let whole = |text: &str| text.trim().parse::<i64>().ok();
     let fractions = |scale: u8, least: &str, most: &str| {
         let [least, most] = [least, most].map(|text| text.trim().parse::<f64>().ok());
@@ -228,23 +234,25 @@ fn number(key: &str, arguments: &[&str]) -> Option<Text> {
         let largest = least?.abs().max(most?.abs());
         let scale = (0..=scale.min(18)).rev().find(|scale| largest * 10f64.powi((*scale).into()) < 9e18)?;
         let [least, most] = [least?, most?].map(|number| (number * 10f64.powi(scale.into())).round() as i64);
-        Some(Text::Number((least.min(most), least.max(most)), scale))
+        Some(TextTemplate::Number((least.min(most), least.max(most)), scale))
     };
     match (key, arguments) {
-        ("number.numberbetween", [least, most]) => Some(Text::Number(below(whole(least)?, whole(most)?), 0)),
+        ("number.numberbetween", [least, most]) => {
+            Some(TextTemplate::Number(below(whole(least)?, whole(most)?), 0))
+        }
         ("number.randomdouble", [scale, least, most]) => fractions(scale.trim().parse().ok()?, least, most),
         ("commerce.price", []) => fractions(2, "0", "100"),
         ("commerce.price", [least, most]) => fractions(2, least, most),
-        ("number.randomnumber", []) => Some(Text::Number((0, 999_999_999), 0)),
+        ("number.randomnumber", []) => Some(TextTemplate::Number((0, 999_999_999), 0)),
         ("number.randomnumber", [digits, is_strict @ ..]) if is_strict.len() < 2 => {
             let end = 10i64.checked_pow(digits.trim().parse().ok()?)?;
-            Some(Text::Number(below(if is_strict == ["true"] { end / 10 } else { 0 }, end), 0))
+            Some(TextTemplate::Number(below(if is_strict == ["true"] { end / 10 } else { 0 }, end), 0))
         }
         _ => None,
     }
 }
 
-fn moment(key: &str, arguments: &[&str]) -> Option<Text> {
+fn moment(key: &str, arguments: &[&str]) -> Option<TextTemplate> {
     let (provider, method) = key
         .split_once('.')
         .filter(|(provider, _)| ["date", "dateandtime", "timeanddate", "time"].contains(provider))?;
@@ -275,9 +283,9 @@ fn moment(key: &str, arguments: &[&str]) -> Option<Text> {
         _ => return None,
     };
     match (provider, rest) {
-        ("time", []) => is_from_now.then_some(Text::TimeOfDay(range)),
-        (_, []) => Some(Text::Moment { range, is_from_now, pattern: None }),
-        (_, [pattern]) if pattern.len() < 100 => Some(Text::Moment {
+        ("time", []) => is_from_now.then_some(TextTemplate::TimeOfDay(range)),
+        (_, []) => Some(TextTemplate::Moment { range, is_from_now, pattern: None }),
+        (_, [pattern]) if pattern.len() < 100 => Some(TextTemplate::Moment {
             range,
             is_from_now,
             pattern: Some(Pattern::new(pattern, Style::Formatter).ok()?),

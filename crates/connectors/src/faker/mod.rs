@@ -18,19 +18,19 @@ use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
 use streamkeeper_formats::column::Column;
-use streamkeeper_formats::declared::{Declared, ignored, only, text};
+use streamkeeper_formats::declared::{OptionSpec, ignored, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use streamkeeper_types::text::number::parse_i64;
 use streamkeeper_types::text::time::{self, TimestampFormat};
 
-use self::text::{Random, Text};
+use self::text::{Random, TextTemplate};
 use crate::api::connector::{Connector, Lookup};
-use crate::api::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
-use crate::datagen::{DataGenSource, MAX_BYTES, Values};
+use crate::datagen::{DataGenSource, MAX_BYTES, ValueGenerator};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],
@@ -39,7 +39,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("faker")
 };
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text(
         "fields.#.expression",
         "required",
@@ -65,7 +65,7 @@ struct Faker {
     null_rate: f64,
     length: usize,
     /// One, or those of key and value, or of each field.
-    texts: Vec<Arc<Text>>,
+    texts: Vec<Arc<TextTemplate>>,
     room: Vec<u8>,
 }
 
@@ -89,7 +89,10 @@ fn table_lookup(
     let all = fakers(table, options)?;
     let seed = options.number("seed")?;
     options.finish()?;
-    Ok(Arc::new(MadeUp { fakers: request.projection.iter().map(|at| all[*at].clone()).collect(), seed }))
+    Ok(Arc::new(FakerLookupSource {
+        fakers: request.projection.iter().map(|at| all[*at].clone()).collect(),
+        seed,
+    }))
 }
 
 fn fakers(table: &TableDescriptor, options: &Options<'_>) -> Result<Vec<Faker>, ConnectorError> {
@@ -219,7 +222,7 @@ fn push(column: &mut Column, text: &[u8]) -> Option<()> {
     is_pushed.then_some(())
 }
 
-impl Values for Faker {
+impl ValueGenerator for Faker {
     fn bytes(&self) -> usize {
         self.texts
             .iter()
@@ -234,31 +237,34 @@ impl Values for Faker {
 }
 
 /// A lookup source that generates a new row for every lookup of any key.
-struct MadeUp {
+struct FakerLookupSource {
     fakers: Vec<Faker>,
     seed: Option<u64>,
 }
 
-struct Asked {
+struct FakerLookupTable {
     fakers: Vec<Faker>,
     keys: Vec<usize>,
     random: Random,
 }
 
-impl LookupSource for MadeUp {
+impl LookupSource for FakerLookupSource {
     fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         Err(OperatorError::fatal(
             "a lookup join on a 'faker' table must use plain columns as keys, not computed expressions",
         ))
     }
 
-    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         let random = Random::new(self.seed.unwrap_or_else(|| RandomState::new().hash_one(0)));
-        Some((Box::new(Asked { fakers: self.fakers.clone(), keys: keys.to_vec(), random }), Cache::default()))
+        Some((
+            Box::new(FakerLookupTable { fakers: self.fakers.clone(), keys: keys.to_vec(), random }),
+            Cache::default(),
+        ))
     }
 }
 
-impl AskedTable for Asked {
+impl KeyLookupTable for FakerLookupTable {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         let (mut arrays, now_ms) = (Vec::new(), SystemClock.now_ms());
         for (at, faker) in self.fakers.iter_mut().enumerate() {

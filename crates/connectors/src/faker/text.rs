@@ -38,11 +38,11 @@ impl Random {
 
 /// A string template. Ranges are inclusive.
 #[derive(Debug)]
-pub(super) enum Text {
+pub(super) enum TextTemplate {
     Fixed(Vec<u8>),
-    All(Vec<Text>),
-    OneOf(Vec<Text>),
-    Repeated(Box<Text>, (i64, i64)),
+    All(Vec<TextTemplate>),
+    OneOf(Vec<TextTemplate>),
+    Repeated(Box<TextTemplate>, (i64, i64)),
     /// One of these characters.
     Character(Vec<char>),
     /// Unscaled, and with so many digits behind the point.
@@ -55,12 +55,12 @@ pub(super) enum Text {
     },
     /// Milliseconds from now, written as nanoseconds of the day.
     TimeOfDay((i64, i64)),
-    Lower(Box<Text>),
+    Lower(Box<TextTemplate>),
     /// With a capital first letter.
-    Capital(Box<Text>),
+    Capital(Box<TextTemplate>),
 }
 
-impl Text {
+impl TextTemplate {
     pub(super) fn write(&self, random: &mut Random, now_ms: Timestamp, out: &mut Vec<u8>) {
         let begin = out.len();
         match self {

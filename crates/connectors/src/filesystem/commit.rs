@@ -18,7 +18,7 @@ use streamkeeper_dataflow::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 
-use super::complete::CompletePartition;
+use super::partition_commit::CompletePartition;
 use super::sync::sync_all;
 use super::uploads;
 
@@ -155,8 +155,8 @@ fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> 
     let (mut files, mut partitions) = (Vec::new(), Vec::new());
     for bytes in committables {
         match decode(bytes)? {
-            Decoded::File(file) => files.push(file),
-            Decoded::Partition(partition) => partitions.push(partition),
+            FileCommittable::File(file) => files.push(file),
+            FileCommittable::Partition(partition) => partitions.push(partition),
         }
     }
     let mut hidden = Vec::with_capacity(files.len());
@@ -227,7 +227,7 @@ impl FileCommitter {
         let complete = show(committables)?;
         let mut kept = BTreeSet::new();
         for bytes in held {
-            if let Decoded::File(file) = decode(bytes)? {
+            if let FileCommittable::File(file) = decode(bytes)? {
                 kept.extend(file.pending.file_name().map(|name| name.to_string_lossy().into_owned()));
             }
         }
@@ -303,12 +303,12 @@ pub(super) fn attempt_of(rest: &str) -> Option<u32> {
 /// A deserialized committable.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Decoded {
+enum FileCommittable {
     File(PendingFile),
     Partition(CompletePartition),
 }
 
-fn decode(bytes: &[u8]) -> OperatorResult<Decoded> {
+fn decode(bytes: &[u8]) -> OperatorResult<FileCommittable> {
     serde_json::from_slice(bytes).map_err(|e| {
         OperatorError::fatal(format!("cannot deserialize a pending file in the checkpoint: {e}"))
     })

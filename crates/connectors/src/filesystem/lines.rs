@@ -9,12 +9,12 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::raw::RawOptions;
 use streamkeeper_types::schema::{DataType, Field};
 
-use super::facts::Facts;
+use super::file_columns::FileColumns;
 use super::source::{FileSource as TableSource, Selection};
 
 /// A source that reads files.
@@ -40,12 +40,12 @@ impl FileSource {
             columns: vec![Field::new("line", DataType::string())],
             projection: vec![0],
             output: Vec::new(),
-            facts: Facts::default(),
+            facts: FileColumns::default(),
             inferred: None,
             max_rows_per_second: None,
             split_bytes: TableSource::DEFAULT_SPLIT_BYTES,
             filters: Vec::new(),
-            told: Told::default(),
+            told: ReportedWarnings::default(),
             dead_letters: None,
             selection: Selection::default(),
         }

@@ -1,36 +1,36 @@
 //! The `filesystem` connector.
 //!
 //! - [`table`]: parses table options, and creates the source or sink
-//! - [`known`]: recognizes files after the table has moved
+//! - [`relocation`]: recognizes files after the table has moved
 //! - [`source`]: file splits and their assignment
 //! - [`reader`]: reads splits; [`records`]: decodes a split's bytes
-//! - [`ahead`]: parallel decoding of a large file
+//! - [`parallel_decode`]: parallel decoding of a large file
 //! - [`dead_letters`]: stores malformed records
-//! - [`facts`]: metadata and partition columns
+//! - [`file_columns`]: metadata and partition columns
 //! - [`watch`]: continuous file discovery, divided into [`shares`]; [`tail`]: lines appended to files
 //! - [`version`]: detects a replaced file
 //! - [`sink`]: writes files that become visible exactly when their checkpoint is durable
 //! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint; [`sync`]:
 //!   their `fsync`
 //! - [`partitioned`]: one directory per partition
-//! - [`complete`]: partition commit, using [`partition_time`]
+//! - [`partition_commit`]: partition commit, using [`partition_time`]
 //! - [`commit`]: commits files, and verifies the commit of missing ones
 //! - [`uploads`]: the same for S3
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
-mod ahead;
 mod commit;
-mod complete;
 mod dead_letters;
-pub(crate) mod facts;
-mod known;
+pub(crate) mod file_columns;
 pub(crate) mod lines;
+mod parallel_decode;
+mod partition_commit;
 mod partition_time;
 pub(crate) mod partitioned;
 mod pending;
 pub(crate) mod reader;
 mod records;
+mod relocation;
 mod shares;
 pub(crate) mod sink;
 pub(crate) mod source;

@@ -18,8 +18,8 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::print::cell_texts;
 
-use super::complete::{Completion, Incomplete};
-use super::facts::directory;
+use super::file_columns::directory;
+use super::partition_commit::{PartitionCommitPolicy, PartitionCommitTracker};
 use super::pending::PendingFiles;
 use super::writer::{FileWriter, WriterOptions};
 
@@ -40,7 +40,7 @@ pub(crate) struct Partitions {
     /// The name of the partition of NULL, and of an empty text.
     pub(crate) default: String,
     /// When and how they are told to be complete, if they are.
-    pub(crate) completion: Option<Completion>,
+    pub(crate) completion: Option<PartitionCommitPolicy>,
 }
 
 pub(super) struct PartitionedWriter {
@@ -51,7 +51,7 @@ pub(super) struct PartitionedWriter {
     writers: HashMap<PathBuf, FileWriter>,
     pending: PendingFiles,
     /// Only with a partition commit policy.
-    incomplete: Option<Incomplete>,
+    incomplete: Option<PartitionCommitTracker>,
     budget: usize,
     /// The sum of [`FileWriter::buffered_bytes`].
     buffered: usize,
@@ -65,7 +65,7 @@ impl PartitionedWriter {
         partitions: Partitions,
         options: Arc<WriterOptions>,
         pending: PendingFiles,
-        incomplete: Option<Incomplete>,
+        incomplete: Option<PartitionCommitTracker>,
         budget: usize,
     ) -> Self {
         let writers = HashMap::new();
@@ -173,7 +173,7 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
     }
 
     fn state(&self) -> Vec<Vec<u8>> {
-        self.incomplete.as_ref().map(Incomplete::state).unwrap_or_default()
+        self.incomplete.as_ref().map(PartitionCommitTracker::state).unwrap_or_default()
     }
 
     fn on_watermark(&mut self, watermark: Timestamp) {

@@ -10,16 +10,16 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::sink::Committable;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
-use streamkeeper_files::upload::Pending;
+use streamkeeper_files::upload::PendingUpload;
 
 use super::commit::{PendingFile, make_mark};
 use super::sync::sync_all;
 use super::uploads::PendingObject;
 
 /// A complete file that is not yet visible.
-pub(super) enum Closed {
+pub(super) enum ClosedFile {
     File { path: PathBuf, is_synced: bool },
-    Upload(Pending),
+    Upload(PendingUpload),
 }
 
 /// The files that a subtask has closed since the last checkpoint.
@@ -30,7 +30,7 @@ pub(super) struct PendingFiles {
     incarnation: String,
     overwrites: bool,
     sequence: u64,
-    by_directory: BTreeMap<PathBuf, Vec<Closed>>,
+    by_directory: BTreeMap<PathBuf, Vec<ClosedFile>>,
     count: usize,
     has_finished: bool,
 }
@@ -47,7 +47,7 @@ impl PendingFiles {
         format!("part-{}-{}-{}", self.writer, self.incarnation, self.sequence - 1)
     }
 
-    pub(super) fn add(&mut self, directory: &Path, file: Closed) {
+    pub(super) fn add(&mut self, directory: &Path, file: ClosedFile) {
         self.by_directory.entry(directory.to_owned()).or_default().push(file);
         self.count += 1;
     }
@@ -68,7 +68,7 @@ impl PendingFiles {
             make_mark(directory, &self.writer)?;
             directories.push(directory.as_path());
             paths.extend(files.iter().filter_map(|file| match file {
-                Closed::File { path, is_synced: false } => Some(path.as_path()),
+                ClosedFile::File { path, is_synced: false } => Some(path.as_path()),
                 _ => None,
             }));
         }
@@ -84,11 +84,11 @@ impl PendingFiles {
         for (directory, files) in std::mem::take(&mut self.by_directory) {
             for (index, file) in files.into_iter().enumerate() {
                 let stored = match file {
-                    Closed::Upload(object) => {
+                    ClosedFile::Upload(object) => {
                         let writer = writer.clone();
                         serde_json::to_vec(&PendingObject { object, checkpoint, writer, last, replaces })
                     }
-                    Closed::File { path: pending, .. } => {
+                    ClosedFile::File { path: pending, .. } => {
                         let visible = directory.join(format!("part-{writer}-{checkpoint}-{index}"));
                         serde_json::to_vec(&PendingFile { pending, visible, marked: true, last, replaces })
                     }

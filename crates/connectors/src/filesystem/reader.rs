@@ -15,57 +15,57 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
-use streamkeeper_formats::codec::{BATCH_ROWS, Told};
+use streamkeeper_formats::codec::{BATCH_ROWS, ReportedWarnings};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input::{self, Compression, Input};
 use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_formats::file::zip;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::ipc::IpcRows;
-use streamkeeper_formats::parquet::{ParquetRows, Wanted};
+use streamkeeper_formats::parquet::{ParquetRows, ParquetScanConfig};
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
-use super::ahead::{self, Ahead};
 use super::dead_letters::DeadLetters;
-use super::facts::Facts;
-use super::records::{CHUNK_BYTES, Lines, Next, OpenSplit, Text};
+use super::file_columns::FileColumns;
+use super::parallel_decode::{self, ParallelDecoder};
+use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{self, Tail};
 use super::version::Version;
-use crate::pace::{Onward, Pace};
+use crate::rate_limit::{MonotonicTime, RateLimiter};
 
 /// The number of batches decoded sequentially before parallel decoding starts. A query that needs no more
 /// would finish before the threads start.
-const BATCHES_ALONE: u32 = 32;
+const SEQUENTIAL_BATCHES: u32 = 32;
 
 pub(crate) struct FileReader {
     format: FileFormat,
     columns: Vec<Field>,
     projection: Vec<usize>,
     output: Vec<Field>,
-    facts: Facts,
+    facts: FileColumns,
     filters: Vec<Filter>,
     /// Of files that are stored by columns.
-    wanted: Option<Arc<Wanted>>,
+    wanted: Option<Arc<ParquetScanConfig>>,
     inferred: Option<String>,
-    told: Told,
+    told: ReportedWarnings,
     dead_letters: Option<DeadLetters>,
     /// The subtask was never started before.
     is_first_attempt: bool,
     waker: Arc<Signal>,
     metrics: Arc<TaskMetrics>,
-    pace: Option<Pace>,
-    onward: Onward,
+    pace: Option<RateLimiter>,
+    onward: MonotonicTime,
     /// Not opened yet.
     waiting: VecDeque<(String, FileRange)>,
-    current: Option<Open>,
+    current: Option<CurrentFileSplit>,
     /// Kept from split to split.
     buffer: Vec<u8>,
     /// Files may get more lines, and others may take their names.
     follows: bool,
     /// The file that was read to its end last, if files are followed.
-    ended: Option<Ended>,
+    ended: Option<FinishedFile>,
     /// Other cores may help with a large file.
     may_go_ahead: bool,
     /// After so many more batches of the file at hand they do; `None`: that was looked at.
@@ -73,29 +73,29 @@ pub(crate) struct FileReader {
 }
 
 /// The position at which a file was read to its end.
-pub(super) struct Ended {
+pub(super) struct FinishedFile {
     pub(super) path: PathBuf,
     pub(super) tail: Tail,
 }
 
 /// A split that is being read.
-struct Open {
+struct CurrentFileSplit {
     id: String,
     /// What is known of the file, a row each.
     facts: Vec<ArrayRef>,
-    rows: Rows,
+    rows: SplitRowReader,
 }
 
-enum Rows {
+enum SplitRowReader {
     Records(Box<OpenSplit>),
-    Ahead(Box<Ahead>),
+    Ahead(Box<ParallelDecoder>),
     Columns(FileRange, Box<ParquetRows>),
     Arrow(FileRange, Box<IpcRows>),
     /// Its rows are not wanted.
     None(FileRange),
 }
 
-impl Rows {
+impl SplitRowReader {
     fn range(&self) -> &FileRange {
         match self {
             Self::Records(split) => &split.range,
@@ -105,14 +105,17 @@ impl Rows {
     }
 
     /// What is known of a file that was read to its end; `None`: its rows were not wanted.
-    fn ended(&self) -> Option<Ended> {
+    fn ended(&self) -> Option<FinishedFile> {
         let (range, position) = match self {
             Self::Records(split) => (&split.range, Some(split.position).filter(|_| split.grows)),
             Self::Columns(range, _) | Self::Arrow(range, _) => (range, None),
             Self::Ahead(_) | Self::None(_) => return None,
         };
         let (version, took_rest) = (range.version.clone(), range.end.is_some());
-        Some(Ended { path: range.path.clone(), tail: Tail { position, length: None, version, took_rest } })
+        Some(FinishedFile {
+            path: range.path.clone(),
+            tail: Tail { position, length: None, version, took_rest },
+        })
     }
 
     fn is_finished(&self) -> bool {
@@ -134,20 +137,20 @@ impl Rows {
         max_rows: usize,
         metrics: &TaskMetrics,
         dead_letters: &mut Option<DeadLetters>,
-    ) -> OperatorResult<Next> {
+    ) -> OperatorResult<RecordPoll> {
         match self {
             Self::Records(split) => split.next(buffer, max_rows, metrics, dead_letters.as_mut()),
             Self::Columns(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
-                Ok(batch.map_or(Next::End, Next::Batch))
+                Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
             }
             Self::Arrow(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
-                Ok(batch.map_or(Next::End, Next::Batch))
+                Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
             }
-            Self::Ahead(_) | Self::None(_) => Ok(Next::End),
+            Self::Ahead(_) | Self::None(_) => Ok(RecordPoll::End),
         }
     }
 }
@@ -177,8 +180,10 @@ impl FileReader {
             is_first_attempt: context.attempt == 0,
             waker: context.waker.clone(),
             metrics: context.metrics.clone(),
-            pace: source.max_rows_per_second.map(|rate| Pace::new(rate / context.parallelism.max(1) as f64)),
-            onward: Onward::default(),
+            pace: source
+                .max_rows_per_second
+                .map(|rate| RateLimiter::new(rate / context.parallelism.max(1) as f64)),
+            onward: MonotonicTime::default(),
             waiting: VecDeque::new(),
             current: None,
             buffer: Vec::new(),
@@ -195,7 +200,7 @@ impl FileReader {
     }
 
     /// What was read to its end since the last call.
-    pub(super) fn take_ended(&mut self) -> Option<Ended> {
+    pub(super) fn take_ended(&mut self) -> Option<FinishedFile> {
         self.ended.take()
     }
 
@@ -231,52 +236,58 @@ impl FileReader {
         Ok(())
     }
 
-    fn open(&mut self, id: String, mut range: FileRange) -> OperatorResult<Open> {
+    fn open(&mut self, id: String, mut range: FileRange) -> OperatorResult<CurrentFileSplit> {
         self.identify(&mut range)?;
         let facts = self.facts.of(&range.path)?;
         let rows = match (&self.format, &self.wanted) {
-            _ if !self.facts.may_match(&facts, &self.filters) => Rows::None(range),
+            _ if !self.facts.may_match(&facts, &self.filters) => SplitRowReader::None(range),
             (FileFormat::Parquet(_), Some(wanted)) => {
                 let part = (range.start as usize, range.end.map(|end| end as usize));
                 let rows = ParquetRows::open(&range.path, wanted.clone(), part, range.position)?;
-                Rows::Columns(range, Box::new(rows))
+                SplitRowReader::Columns(range, Box::new(rows))
             }
             (FileFormat::Records(format), _) => {
                 let format = format.clone();
-                Rows::Records(Box::new(self.open_records(&format, range)?))
+                SplitRowReader::Records(Box::new(self.open_records(&format, range)?))
             }
             (FileFormat::Arrow, Some(wanted)) => {
                 let rows = IpcRows::open(&range.path, &wanted.columns, range.position.unwrap_or(0))?;
-                Rows::Arrow(range, Box::new(rows))
+                SplitRowReader::Arrow(range, Box::new(rows))
             }
             (FileFormat::Parquet(_) | FileFormat::Arrow, None) => {
                 return Err(OperatorError::fatal("no columns were requested from the file"));
             }
         };
-        Ok(Open { id, facts, rows })
+        Ok(CurrentFileSplit { id, facts, rows })
     }
 
     /// Lets other cores help with a file that turns out to be a large one.
     fn go_ahead(&mut self) {
         let (Some(left), Some(open)) = (&mut self.until_ahead, &mut self.current) else { return };
-        let (Rows::Records(split), FileFormat::Records(format)) = (&open.rows, &self.format) else { return };
+        let (SplitRowReader::Records(split), FileFormat::Records(format)) = (&open.rows, &self.format) else {
+            return;
+        };
         *left = left.saturating_sub(1);
         if *left > 0 {
             return;
         }
         // Once is enough to find out.
         self.until_ahead = None;
-        if let Some(ahead) = Ahead::new(format, &self.columns, &self.projection, &split.range, &self.told) {
-            open.rows = Rows::Ahead(Box::new(ahead));
+        if let Some(ahead) =
+            ParallelDecoder::new(format, &self.columns, &self.projection, &split.range, &self.told)
+        {
+            open.rows = SplitRowReader::Ahead(Box::new(ahead));
         }
     }
 
     /// Reads a file on by itself where the others have ended.
     fn go_on_alone(&mut self) -> OperatorResult<()> {
-        let Some(Open { rows: Rows::Ahead(ahead), .. }) = &self.current else { return Ok(()) };
+        let Some(CurrentFileSplit { rows: SplitRowReader::Ahead(ahead), .. }) = &self.current else {
+            return Ok(());
+        };
         let range = ahead.range.clone();
         let FileFormat::Records(format) = self.format.clone() else { return Ok(()) };
-        let rows = Rows::Records(Box::new(self.open_records(&format, range)?));
+        let rows = SplitRowReader::Records(Box::new(self.open_records(&format, range)?));
         if let Some(open) = &mut self.current {
             open.rows = rows;
         }
@@ -303,7 +314,7 @@ impl FileReader {
                 range.end = tail::at_rest(path);
             }
             range.version = range.version.or(tag.map(Version::Tagged));
-            (Text::File(text), position, at_start)
+            (SplitInput::File(text), position, at_start)
         } else {
             if range.position.is_some() || !self.is_first_attempt {
                 return Err(OperatorError::fatal(format!(
@@ -315,7 +326,7 @@ impl FileReader {
             }
             let pipe = Pipe::open(path.clone(), content, self.waker.clone())
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
-            (Text::Pipe(pipe, 1), 0, true)
+            (SplitInput::Pipe(pipe, 1), 0, true)
         };
         let mut decoder = format.decoder(&self.columns, &self.projection);
         if at_start {
@@ -337,7 +348,12 @@ impl FileReader {
             eof: false,
             finished: false,
             waiting: false,
-            lines: Lines { are_counted: self.dead_letters.is_some(), from: position, first: None, passed: 0 },
+            lines: LineCounter {
+                are_counted: self.dead_letters.is_some(),
+                from: position,
+                first: None,
+                passed: 0,
+            },
             header: at_start && matches!(format, Format::Csv(options) if options.ignore_first_line),
             // Behind comments nobody knows yet which line is the header, of which all is passed over.
             is_text: content != Content::Bytes
@@ -397,12 +413,12 @@ impl SourceReader<RecordBatch> for FileReader {
         if self.current.is_none() {
             let Some((id, range)) = self.waiting.pop_front() else { return Ok(Poll::NeedSplit) };
             self.current = Some(self.open(id, range)?);
-            self.until_ahead = self.may_go_ahead.then_some(BATCHES_ALONE);
+            self.until_ahead = self.may_go_ahead.then_some(SEQUENTIAL_BATCHES);
         }
         self.go_ahead();
         let Some(split) = &mut self.current else { return Ok(Poll::NeedSplit) };
-        if let Rows::Ahead(ahead) = &mut split.rows
-            && let ahead::Next::Batch(batch) = ahead.next()
+        if let SplitRowReader::Ahead(ahead) = &mut split.rows
+            && let parallel_decode::ParallelPoll::Batch(batch) = ahead.next()
         {
             let batch = self.facts.joined(batch, &split.facts, &self.output)?;
             return Ok(Poll::Batch { split: split.id.clone(), batch });
@@ -411,7 +427,7 @@ impl SourceReader<RecordBatch> for FileReader {
         let Some(split) = &mut self.current else { return Ok(Poll::NeedSplit) };
         let onward_ms = self.onward.at(now_ms);
         let next = if split.rows.is_finished() {
-            Next::End
+            RecordPoll::End
         } else {
             let max_rows = match &mut self.pace {
                 None => BATCH_ROWS,
@@ -424,7 +440,7 @@ impl SourceReader<RecordBatch> for FileReader {
             next.map_err(|error| explained(error, self.inferred.as_deref()))?
         };
         match next {
-            Next::Batch(batch) => {
+            RecordPoll::Batch(batch) => {
                 let batch = self.facts.joined(batch, &split.facts, &self.output)?;
                 if let Some(pace) = &mut self.pace {
                     pace.took(batch.num_rows(), onward_ms);
@@ -432,8 +448,8 @@ impl SourceReader<RecordBatch> for FileReader {
                 Ok(Poll::Batch { split: split.id.clone(), batch })
             }
             // The pipe's thread wakes the task.
-            Next::Wait => Ok(Poll::WaitUntil(Timestamp::MAX)),
-            Next::End => {
+            RecordPoll::Wait => Ok(Poll::WaitUntil(Timestamp::MAX)),
+            RecordPoll::End => {
                 let id = std::mem::take(&mut split.id);
                 self.ended = split.rows.ended().filter(|_| self.follows);
                 self.current = None;
@@ -443,7 +459,7 @@ impl SourceReader<RecordBatch> for FileReader {
     }
 
     fn has_unread(&self, split: &str) -> bool {
-        let is_open = |open: &Open| open.id == split && !open.rows.is_silent();
+        let is_open = |open: &CurrentFileSplit| open.id == split && !open.rows.is_silent();
         self.current.as_ref().is_some_and(is_open) || self.waiting.iter().any(|(id, _)| id == split)
     }
 

@@ -7,7 +7,7 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::{Decoder, Doubt, RecordError, Told};
+use streamkeeper_formats::codec::{Decoder, ParseWarning, RecordError, ReportedWarnings};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input;
 use streamkeeper_formats::file::pipe::Pipe;
@@ -22,7 +22,7 @@ pub(super) const CHUNK_BYTES: usize = 512 << 10;
 const MAX_RECORD_BYTES: usize = 16 << 20;
 
 /// The result of polling a split.
-pub(super) enum Next {
+pub(super) enum RecordPoll {
     Batch(RecordBatch),
     /// There is no more at the moment.
     Wait,
@@ -31,10 +31,10 @@ pub(super) enum Next {
 
 pub(super) struct OpenSplit {
     pub(super) range: FileRange,
-    pub(super) text: Text,
+    pub(super) text: SplitInput,
     pub(super) content: Content,
     pub(super) decoder: Box<dyn Decoder>,
-    pub(super) told: Told,
+    pub(super) told: ReportedWarnings,
     /// In the file, of `buffer[start]`.
     pub(super) position: u64,
     pub(super) start: usize,
@@ -43,7 +43,7 @@ pub(super) struct OpenSplit {
     pub(super) finished: bool,
     /// There is no more at the moment.
     pub(super) waiting: bool,
-    pub(super) lines: Lines,
+    pub(super) lines: LineCounter,
     /// The first line is passed over, whatever it holds.
     pub(super) header: bool,
     /// Each line has to be UTF-8.
@@ -53,7 +53,7 @@ pub(super) struct OpenSplit {
 }
 
 /// Tracks the current line number of a file, for repeated lookups.
-pub(super) struct Lines {
+pub(super) struct LineCounter {
     pub(super) are_counted: bool,
     /// Where the first of them is.
     pub(super) from: u64,
@@ -62,7 +62,7 @@ pub(super) struct Lines {
     pub(super) passed: u64,
 }
 
-impl Lines {
+impl LineCounter {
     fn number(&mut self, path: &Path, content: Content) -> Option<u64> {
         if self.first.is_none() {
             self.first = line_number(path, self.from, content);
@@ -72,7 +72,7 @@ impl Lines {
 }
 
 /// The input of a split: a file or a pipe.
-pub(super) enum Text {
+pub(super) enum SplitInput {
     File(Box<dyn Read + Send>),
     /// With the number of its lines up to the position, which cannot be counted later.
     Pipe(Pipe, u64),
@@ -82,9 +82,9 @@ impl OpenSplit {
     pub(super) fn advance(&mut self, bytes: usize, buffer: &[u8]) {
         let line_ends = || memchr::memchr_iter(b'\n', &buffer[self.start..self.start + bytes]).count() as u64;
         match &mut self.text {
-            Text::Pipe(_, line) => *line += line_ends(),
-            Text::File(_) if self.lines.are_counted => self.lines.passed += line_ends(),
-            Text::File(_) => {}
+            SplitInput::Pipe(_, line) => *line += line_ends(),
+            SplitInput::File(_) if self.lines.are_counted => self.lines.passed += line_ends(),
+            SplitInput::File(_) => {}
         }
         self.start += bytes;
         self.position += bytes as u64;
@@ -108,8 +108,8 @@ impl OpenSplit {
         self.waiting = false;
         loop {
             let read = match &mut self.text {
-                Text::File(text) => text.read(&mut buffer[self.filled..]),
-                Text::Pipe(pipe, _) => match pipe.read(&mut buffer[self.filled..])? {
+                SplitInput::File(text) => text.read(&mut buffer[self.filled..]),
+                SplitInput::Pipe(pipe, _) => match pipe.read(&mut buffer[self.filled..])? {
                     Some(read) => Ok(read),
                     None => {
                         self.waiting = true;
@@ -206,7 +206,7 @@ impl OpenSplit {
         max_rows: usize,
         metrics: &TaskMetrics,
         mut dead_letters: Option<&mut DeadLetters>,
-    ) -> OperatorResult<Next> {
+    ) -> OperatorResult<RecordPoll> {
         let from = self.position;
         let collected = self.collect(buffer, max_rows, &mut dead_letters);
         metrics.num_records_in_errors.add(self.decoder.take_skipped());
@@ -215,25 +215,25 @@ impl OpenSplit {
         }
         collected?;
         if self.decoder.rows() == 0 {
-            return Ok(if self.waiting { Next::Wait } else { Next::End });
+            return Ok(if self.waiting { RecordPoll::Wait } else { RecordPoll::End });
         }
         let batch = self.decoder.finish().map_err(|e| self.not_utf8(from, e))?;
         for (doubt, about) in self.decoder.take_doubts() {
             self.told.tell(doubt, &self.range.path, &about);
         }
         self.range.position = Some(self.position);
-        Ok(Next::Batch(batch))
+        Ok(RecordPoll::Batch(batch))
     }
 
     /// `file, line n` of what is so far behind the position.
     fn place(&self, offset: usize, buffer: &[u8]) -> String {
         let path = self.range.path.display();
         let line = match &self.text {
-            Text::Pipe(_, line) => {
+            SplitInput::Pipe(_, line) => {
                 let before = &buffer[self.start..(self.start + offset).min(self.filled)];
                 Some(line + memchr::memchr_iter(b'\n', before).count() as u64)
             }
-            Text::File(_) => line_number(&self.range.path, self.position + offset as u64, self.content),
+            SplitInput::File(_) => line_number(&self.range.path, self.position + offset as u64, self.content),
         };
         match line {
             Some(line) => format!("{path}, line {line}"),
@@ -249,7 +249,7 @@ impl OpenSplit {
         buffer: &mut Vec<u8>,
         letters: &mut DeadLetters,
     ) -> OperatorResult<bool> {
-        if self.told.is_new(Doubt::DeadLetter) {
+        if self.told.is_new(ParseWarning::DeadLetter) {
             let (what, directory) = (self.malformed(error, buffer), letters.directory().display());
             tracing::warn!("{what}; such records go to {directory}");
         }
@@ -270,8 +270,8 @@ impl OpenSplit {
             }
         };
         let line = match &self.text {
-            Text::Pipe(_, line) => Some(*line),
-            Text::File(_) => self.lines.number(&self.range.path, self.content),
+            SplitInput::Pipe(_, line) => Some(*line),
+            SplitInput::File(_) => self.lines.number(&self.range.path, self.content),
         };
         let record = &buffer[self.start..self.start + length];
         let record = record.strip_suffix(b"\n").unwrap_or(record);
@@ -296,7 +296,7 @@ impl OpenSplit {
     fn not_utf8(&self, from: u64, error: OperatorError) -> OperatorError {
         let path = &self.range.path;
         let find = || {
-            let Text::File(_) = self.text else { return None };
+            let SplitInput::File(_) = self.text else { return None };
             let input = input::open(path, from, self.content).ok()?;
             let mut bytes = Vec::new();
             input.text.take(self.position - from).read_to_end(&mut bytes).ok()?;

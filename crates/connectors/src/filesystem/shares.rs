@@ -9,7 +9,7 @@ use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::known::root;
+use super::relocation::root;
 use super::source::{FileRange, encode_split};
 use super::tail::Tail;
 
@@ -19,59 +19,59 @@ const MAGIC: &[u8] = b"share2";
 const MAGIC_1: &[u8] = b"share1";
 
 /// Identifies a file by a hash of its name.
-pub(super) type Name = [u8; 16];
+pub(super) type FileNameHash = [u8; 16];
 
 /// The checkpointed state of a share.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Share {
+pub(super) struct FileShare {
     pub(super) number: u32,
     pub(super) of: u32,
     /// The table's folder, below which the names are.
     pub(super) root: PathBuf,
     /// All files that there were.
-    pub(super) known: Vec<Name>,
+    pub(super) known: Vec<FileNameHash>,
     /// Those that have not been read to their end, as the payloads of their splits.
     pub(super) open: Vec<Vec<u8>>,
     /// Those that were.
-    pub(super) tails: Vec<(Name, Tail)>,
+    pub(super) tails: Vec<(FileNameHash, Tail)>,
 }
 
 /// The state of a share, as stored by earlier builds.
 #[derive(Serialize, Deserialize)]
-struct Share1 {
+struct FileShareV1 {
     number: u32,
     of: u32,
     root: PathBuf,
-    known: Vec<Name>,
-    open: Vec<Range1>,
+    known: Vec<FileNameHash>,
+    open: Vec<FileRangeV1>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Range1 {
+struct FileRangeV1 {
     path: PathBuf,
     start: u64,
     end: Option<u64>,
     position: Option<u64>,
 }
 
-impl Share1 {
-    fn now(self) -> OperatorResult<Share> {
+impl FileShareV1 {
+    fn now(self) -> OperatorResult<FileShare> {
         let Self { number, of, root, known, open } = self;
-        let range = |Range1 { path, start, end, position }| {
+        let range = |FileRangeV1 { path, start, end, position }| {
             let range = FileRange { path, start, end, position, version: None };
             encode_split(&range).map(|split| split.payload)
         };
         let open = open.into_iter().map(range).collect::<OperatorResult<_>>()?;
-        Ok(Share { number, of, root, known, open, tails: Vec::new() })
+        Ok(FileShare { number, of, root, known, open, tails: Vec::new() })
     }
 }
 
-pub(super) fn name(root: &Path, path: &Path) -> Name {
+pub(super) fn name(root: &Path, path: &Path) -> FileNameHash {
     let name = path.strip_prefix(root).unwrap_or(path);
     xxh3_128(name.as_os_str().as_encoded_bytes()).to_le_bytes()
 }
 
-impl Share {
+impl FileShare {
     /// The splits of a table that nobody has read; `known`: files that were read before, by their paths.
     pub(super) fn all(path: &Path, readers: usize, known: &[PathBuf]) -> OperatorResult<Vec<Split>> {
         let (root, of) = (root(path), u32::try_from(readers.max(1)).unwrap_or(u32::MAX));
@@ -84,7 +84,7 @@ impl Share {
         (0..of).map(share).collect()
     }
 
-    pub(super) fn has(&self, name: &Name) -> bool {
+    pub(super) fn has(&self, name: &FileNameHash) -> bool {
         u128::from_le_bytes(*name) % u128::from(self.of) == u128::from(self.number)
     }
 
@@ -103,7 +103,7 @@ impl Share {
     pub(super) fn of(split: &Split) -> OperatorResult<Option<Self>> {
         let damaged = |e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id));
         if let Some(payload) = split.payload.strip_prefix(MAGIC_1) {
-            let share: Share1 = postcard::from_bytes(payload).map_err(damaged)?;
+            let share: FileShareV1 = postcard::from_bytes(payload).map_err(damaged)?;
             return share.now().map(Some);
         }
         let Some(payload) = split.payload.strip_prefix(MAGIC) else { return Ok(None) };
@@ -112,7 +112,7 @@ impl Share {
 }
 
 /// The magic bytes at the start of a payload that bundles several splits.
-pub(super) const SEVERAL: &[u8] = b"several1";
+pub(super) const BUNDLE_MAGIC: &[u8] = b"several1";
 
 /// Assigns shares, and file ranges that were started before the table was monitored. A reader with a share
 /// never requests another split, so each reader gets all its splits in one bundle.
@@ -129,14 +129,14 @@ impl ShareEnumerator {
     }
 
     fn add(&mut self, split: Split) {
-        if let Some(several) = split.payload.strip_prefix(SEVERAL) {
+        if let Some(several) = split.payload.strip_prefix(BUNDLE_MAGIC) {
             match postcard::from_bytes::<Vec<Split>>(several) {
                 Ok(splits) => splits.into_iter().for_each(|split| self.add(split)),
                 Err(error) => tracing::error!("split {} is corrupt: {error}", split.id),
             }
             return;
         }
-        let number = match Share::of(&split) {
+        let number = match FileShare::of(&split) {
             Ok(Some(share)) => u128::from(share.number),
             _ => xxh3_128(split.id.as_bytes()),
         };
@@ -148,7 +148,7 @@ impl ShareEnumerator {
 impl SplitEnumerator for ShareEnumerator {
     fn next_split(&mut self, subtask: usize) -> Assignment {
         let own = self.splits.get_mut(subtask).map(std::mem::take).unwrap_or_default();
-        match postcard::to_extend(&own, SEVERAL.to_vec()) {
+        match postcard::to_extend(&own, BUNDLE_MAGIC.to_vec()) {
             Ok(payload) if !own.is_empty() => {
                 let id = format!("files of reader {subtask}");
                 Assignment::Split(Split { id, payload, watermark: MIN_WATERMARK })

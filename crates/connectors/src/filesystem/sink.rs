@@ -19,7 +19,7 @@ use streamkeeper_formats::format::FileFormat;
 use streamkeeper_types::schema::Field;
 
 use super::commit::{FileCommitter, short};
-use super::complete::Incomplete;
+use super::partition_commit::PartitionCommitTracker;
 use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
 use super::pending::PendingFiles;
 use super::uploads::TableCommitter;
@@ -78,7 +78,9 @@ impl Sink<RecordBatch> for FileSink {
         let incomplete = partitions
             .completion
             .clone()
-            .map(|completion| Incomplete::new(completion, context.clock.clone(), &restored_state(context)?))
+            .map(|completion| {
+                PartitionCommitTracker::new(completion, context.clock.clone(), &restored_state(context)?)
+            })
             .transpose()?;
         let budget = buffer_budget(context);
         Ok(Box::new(PartitionedWriter::new(directory, partitions, options, pending, incomplete, budget)))

@@ -9,7 +9,7 @@
 //!
 //! The source reads the files that existed when the job started, unless it [monitors](super::watch) the path.
 //! If the table's path has changed after a restore, each file is resumed at the new path
-//! ([`known`](super::known)), and files that exist only there are read as well.
+//! ([`relocation`](super::relocation)), and files that exist only there are read as well.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -19,28 +19,28 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::error::may_pass;
+use streamkeeper_dataflow::error::is_transient;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::object;
 use streamkeeper_files::path::is_remote;
-use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::file::files::{self, InputFile};
 use streamkeeper_formats::file::input::Compression;
 use streamkeeper_formats::file::workbook::is_workbook;
 use streamkeeper_formats::format::{FileFormat, Format};
-use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, Wanted};
+use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetScanConfig};
 use streamkeeper_text::{Charset, Encoding, encoding};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
-use super::facts::{self, Facts};
-use super::known::Known;
+use super::file_columns::{self, FileColumns};
 use super::reader::FileReader;
-use super::shares::{Share, ShareEnumerator};
+use super::relocation::FileFingerprints;
+use super::shares::{FileShare, ShareEnumerator};
 use super::version::Version;
 use super::watch::WatchingReader;
 
@@ -74,7 +74,7 @@ pub(crate) struct FileSource {
     pub(crate) projection: Vec<usize>,
     /// The columns of the batches.
     pub(crate) output: Vec<Field>,
-    pub(crate) facts: Facts,
+    pub(crate) facts: FileColumns,
     /// The name by which the columns were inferred, if they were.
     pub(crate) inferred: Option<String>,
     /// Of all readers together.
@@ -82,7 +82,7 @@ pub(crate) struct FileSource {
     pub(crate) split_bytes: u64,
     /// What rows have to fulfil, by indices into `output`.
     pub(crate) filters: Vec<Filter>,
-    pub(crate) told: Told,
+    pub(crate) told: ReportedWarnings,
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
     pub(crate) selection: Selection,
@@ -126,13 +126,14 @@ impl FileSource {
 
     /// Of a table that is watched.
     fn shares(&self, readers: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        let stored: Option<Stored> = restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
+        let stored: Option<FileEnumeratorState> =
+            restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
         let splits = match stored {
-            None => Share::all(&self.path, readers, &[])?,
-            Some(Stored::Splits(splits)) => splits.into(),
+            None => FileShare::all(&self.path, readers, &[])?,
+            Some(FileEnumeratorState::Splits(splits)) => splits.into(),
             // It was not watched then.
-            Some(Stored::Files { known, splits }) => {
-                let mut all = Share::all(&self.path, readers, &known.paths())?;
+            Some(FileEnumeratorState::Files { known, splits }) => {
+                let mut all = FileShare::all(&self.path, readers, &known.paths())?;
                 all.extend(splits);
                 all
             }
@@ -141,7 +142,7 @@ impl FileSource {
     }
 
     /// What is wanted of files that are stored by columns, if they are.
-    pub(super) fn wanted(&self) -> Option<Wanted> {
+    pub(super) fn wanted(&self) -> Option<ParquetScanConfig> {
         let options = match &self.format {
             FileFormat::Records(_) => return None,
             FileFormat::Parquet(options) => options.clone(),
@@ -149,10 +150,12 @@ impl FileSource {
             FileFormat::Arrow => ParquetOptions::for_all(),
         };
         let filters = self.filters.iter().filter_map(|filter| match self.facts.output.get(filter.column) {
-            Some(facts::From::Rows(column)) => Some(Filter { column: *column, ..filter.clone() }),
+            Some(file_columns::FileColumnSource::Rows(column)) => {
+                Some(Filter { column: *column, ..filter.clone() })
+            }
             _ => None,
         });
-        Some(Wanted {
+        Some(ParquetScanConfig {
             columns: self.projection.iter().map(|column| self.columns[*column].clone()).collect(),
             options,
             filters: filters.collect(),
@@ -162,7 +165,9 @@ impl FileSource {
     fn list(&self) -> OperatorResult<Vec<InputFile>> {
         self.selection.list(&self.path).map_err(|error| match &error {
             // A path that was never there is a mistake, which is told at once.
-            ConnectorError::Io { reason, .. } if reason.kind() != ErrorKind::NotFound && may_pass(reason) => {
+            ConnectorError::Io { reason, .. }
+                if reason.kind() != ErrorKind::NotFound && is_transient(reason) =>
+            {
                 OperatorError::recoverable(error)
             }
             _ => OperatorError::fatal(error),
@@ -267,11 +272,11 @@ pub(crate) fn decode_split(split: &Split) -> OperatorResult<FileRange> {
 /// The checkpointed state of the enumerator.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-enum Stored {
+enum FileEnumeratorState {
     /// As it was written before files were known by name: of a table that has not moved.
     Splits(VecDeque<Split>),
     Files {
-        known: Known,
+        known: FileFingerprints,
         splits: VecDeque<Split>,
     },
 }
@@ -283,9 +288,9 @@ fn not_ours(error: serde_json::Error) -> OperatorError {
 struct FileEnumerator {
     returned: VecDeque<Split>,
     pending: VecDeque<Split>,
-    known: Known,
+    known: FileFingerprints,
     /// Where the table was when the checkpoint was taken, if that is not where it is.
-    before: Option<Known>,
+    before: Option<FileFingerprints>,
 }
 
 impl FileEnumerator {
@@ -313,7 +318,7 @@ impl SplitEnumerator for FileEnumerator {
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
         let splits = self.returned.iter().chain(&self.pending).cloned().collect();
-        serde_json::to_vec(&Stored::Files { known: self.known.clone(), splits })
+        serde_json::to_vec(&FileEnumeratorState::Files { known: self.known.clone(), splits })
             .map_err(|e| OperatorError::fatal(format!("cannot serialize the splits: {e}")))
     }
 }
@@ -327,18 +332,21 @@ impl Source<RecordBatch> for FileSource {
         if self.selection.interval.is_some() {
             return self.shares(parallelism, restored);
         }
-        let stored: Option<Stored> = restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
+        let stored: Option<FileEnumeratorState> =
+            restored.map(serde_json::from_slice).transpose().map_err(not_ours)?;
         let (pending, known, before) = match stored {
             None => {
                 let files = self.list()?;
-                (self.splits(&files, parallelism)?, Known::of(&self.path, &files)?, None)
+                (self.splits(&files, parallelism)?, FileFingerprints::of(&self.path, &files)?, None)
             }
             // What has been read may be gone.
-            Some(Stored::Splits(splits)) => {
-                (splits, Known::of(&self.path, &self.list().unwrap_or_default())?, None)
+            Some(FileEnumeratorState::Splits(splits)) => {
+                (splits, FileFingerprints::of(&self.path, &self.list().unwrap_or_default())?, None)
             }
-            Some(Stored::Files { known, splits }) if known.is_of(&self.path) => (splits, known, None),
-            Some(Stored::Files { known: before, splits }) => {
+            Some(FileEnumeratorState::Files { known, splits }) if known.is_of(&self.path) => {
+                (splits, known, None)
+            }
+            Some(FileEnumeratorState::Files { known: before, splits }) => {
                 let mut known = before.clone();
                 let new = known.move_to(&self.path, self.list()?)?;
                 let moved = splits.into_iter().filter_map(|split| before.moved(&known, split).transpose());

@@ -8,8 +8,8 @@ use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_files::path::is_remote;
-use streamkeeper_formats::codec::Told;
-use streamkeeper_formats::declared::{Declared, choice, flag, ignored, needless, text};
+use streamkeeper_formats::codec::ReportedWarnings;
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
 use streamkeeper_formats::file::files;
 use streamkeeper_formats::file::partition_path::DEFAULT_PARTITION;
 use streamkeeper_formats::format::FileFormat;
@@ -18,8 +18,8 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
-use super::complete::{Completion, Trigger};
-use super::facts::{self, Fact, Facts};
+use super::file_columns::{self, FileColumns, FileConstant};
+use super::partition_commit::{PartitionCommitPolicy, Trigger};
 use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::FileSink;
@@ -29,10 +29,10 @@ use crate::api::connector::{
     takes_changes_by_format,
 };
 use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::reloaded;
+use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
-    options: &[OPTIONS, reloaded::OPTIONS, PARTITION_OPTIONS],
+    options: &[OPTIONS, full_cache::OPTIONS, PARTITION_OPTIONS],
     source: Some(file_source),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
@@ -42,7 +42,11 @@ pub(crate) const CONNECTOR: Connector = Connector {
         overwrites: true,
         ..SinkConnector::new(file_sink)
     }),
-    metadata: Some(MetadataKeys { keys: facts::METADATA_KEYS, type_of: facts::metadata_type, written: &[] }),
+    metadata: Some(MetadataKeys {
+        keys: file_columns::METADATA_KEYS,
+        type_of: file_columns::metadata_type,
+        written: &[],
+    }),
     gives_changes: changes_by_format,
     ..Connector::new("filesystem")
 };
@@ -61,7 +65,7 @@ fn earlier_output(table: &TableDescriptor) -> Option<String> {
 
 const DEAD_LETTERS: &str = "source.dead-letter.path";
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text(
         "path",
         "required",
@@ -94,7 +98,7 @@ const OPTIONS: &[Declared] = &[
 ];
 
 /// Options of tables that are `PARTITIONED BY`.
-const PARTITION_OPTIONS: &[Declared] = &[
+const PARTITION_OPTIONS: &[OptionSpec] = &[
     text(
         "sink.partition-commit.policy.kind",
         "none",
@@ -184,7 +188,7 @@ fn selection(options: &Options<'_>) -> Result<Selection, ConnectorError> {
 }
 
 /// When a sink tells that a partition is complete; `None`: never.
-fn completion(options: &Options<'_>) -> Result<Option<Completion>, ConnectorError> {
+fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, ConnectorError> {
     options.refuse("sink.partition-commit.policy.class", "Java classes cannot be loaded")?;
     options.refuse("partition.time-extractor.class", "Java classes cannot be loaded")?;
     let mut tells = false;
@@ -231,7 +235,7 @@ fn completion(options: &Options<'_>) -> Result<Option<Completion>, ConnectorErro
         return Err(options.invalid("sink.partition-commit.success-file.name", file, "the name of a file"));
     }
     let delay_ms = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
-    Ok(tells.then(|| Completion { trigger, delay_ms, file: file.to_owned() }))
+    Ok(tells.then(|| PartitionCommitPolicy { trigger, delay_ms, file: file.to_owned() }))
 }
 
 /// Rows of a partition meet in one subtask where somebody is told that it is complete.
@@ -266,34 +270,34 @@ fn file_source(
     let kept = in_files(table);
     let columns: Vec<Field> = kept.iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
-    let mut facts = Facts { default_partition: default_partition(options), ..Facts::default() };
+    let mut facts = FileColumns { default_partition: default_partition(options), ..FileColumns::default() };
     let (mut projection, mut output) = (Vec::new(), Vec::new());
     for wanted in &request.projection {
         let (fact, field) = match wanted.checked_sub(table.columns.len()) {
             Some(metadata) => {
                 let column = &table.metadata_columns[metadata];
                 let field = Field::new(&column.name, column.data_type.clone());
-                if let Some(key) = facts::of_format(&column.key) {
-                    facts.output.push(facts::From::Rows(projection.len()));
+                if let Some(key) = file_columns::of_format(&column.key) {
+                    facts.output.push(file_columns::FileColumnSource::Rows(projection.len()));
                     projection.push(columns.len() + format.add_metadata(column, key)?);
                     output.push(field);
                     continue;
                 }
-                (Some(Fact::Metadata(column.key.clone())), field)
+                (Some(FileConstant::Metadata(column.key.clone())), field)
             }
             None => {
                 let field = table.columns[*wanted].clone();
-                (table.partition_keys.contains(wanted).then(|| Fact::Partition(field.clone())), field)
+                (table.partition_keys.contains(wanted).then(|| FileConstant::Partition(field.clone())), field)
             }
         };
         output.push(field);
         match (fact, kept.binary_search(wanted)) {
             (None, Ok(at)) => {
-                facts.output.push(facts::From::Rows(projection.len()));
+                facts.output.push(file_columns::FileColumnSource::Rows(projection.len()));
                 projection.push(at);
             }
             (fact, _) => {
-                facts.output.push(facts::From::File(facts.known.len()));
+                facts.output.push(file_columns::FileColumnSource::File(facts.known.len()));
                 facts.known.extend(fact);
             }
         }
@@ -340,7 +344,7 @@ fn file_source(
                 Some(Filter { column, ..filter.clone() })
             })
             .collect(),
-        told: Told::default(),
+        told: ReportedWarnings::default(),
         dead_letters,
         selection,
     };

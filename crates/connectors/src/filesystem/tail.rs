@@ -13,13 +13,13 @@ use super::version::Version;
 
 /// An unterminated last line counts as complete after this long without a change. A block-buffered writer can
 /// stay in the middle of a line for a while.
-const QUIET_MS: i64 = 60_000;
+const PARTIAL_LINE_TIMEOUT_MS: i64 = 60_000;
 
 /// The length of a file in which nobody is in the middle of a last line.
 pub(super) fn at_rest(path: &Path) -> Option<u64> {
     let about = std::fs::metadata(path).ok()?;
     let quiet = about.modified().ok()?.elapsed().ok()?;
-    (quiet.as_millis() >= QUIET_MS.unsigned_abs().into()).then_some(about.len())
+    (quiet.as_millis() >= PARTIAL_LINE_TIMEOUT_MS.unsigned_abs().into()).then_some(about.len())
 }
 
 /// A file that was read to its end.
@@ -65,7 +65,7 @@ impl Tail {
             return Ok(if changed { Change::Unread } else { Change::None });
         };
         if is_known == Some(length) {
-            let has_rest = length > position && quiet_ms >= QUIET_MS;
+            let has_rest = length > position && quiet_ms >= PARTIAL_LINE_TIMEOUT_MS;
             // To its end, whatever stands there.
             let rest = FileRange { position: Some(position), ..range(position, Some(length)) };
             return Ok(if has_rest { Change::Rest(rest) } else { Change::None });
@@ -106,8 +106,8 @@ mod tests {
         };
         // Since the reader was at its end, more may have come.
         assert_eq!(grown(look(length, 0)), (4, Some(4)));
-        assert_eq!(look(length, QUIET_MS - 1), Change::None);
-        let Change::Rest(rest) = look(length, QUIET_MS) else { panic!("it has a rest") };
+        assert_eq!(look(length, PARTIAL_LINE_TIMEOUT_MS - 1), Change::None);
+        let Change::Rest(rest) = look(length, PARTIAL_LINE_TIMEOUT_MS) else { panic!("it has a rest") };
         assert_eq!((rest.position, rest.end), (Some(4), Some(5)));
         let length = write("a\nb\ncd\ne\n");
         assert_eq!(grown(look(length, 0)), (4, Some(4)));

@@ -5,12 +5,12 @@ use std::path::Path;
 use arrow::array::AsArray;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
-use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::csv::CsvOptions;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_types::schema::{DataType, Field};
 
-use super::facts::Facts;
+use super::file_columns::FileColumns;
 use super::source::{FileSource, Selection};
 
 pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
@@ -20,12 +20,12 @@ pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
         columns: vec![Field::new("a", DataType::string()), Field::new("b", DataType::string())],
         projection: vec![1],
         output: Vec::new(),
-        facts: Facts::default(),
+        facts: FileColumns::default(),
         inferred: None,
         max_rows_per_second: None,
         split_bytes: 50,
         filters: Vec::new(),
-        told: Told::default(),
+        told: ReportedWarnings::default(),
         dead_letters: None,
         selection: Selection::default(),
     }

@@ -16,14 +16,14 @@ use streamkeeper_dataflow::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
-use streamkeeper_files::upload::{Pending, complete, unfinished};
+use streamkeeper_files::upload::{PendingUpload, complete, unfinished};
 
 use super::commit::{FileCommitter, attempt_of, failed, mark_of, short};
 
 /// A fully uploaded object that is not visible yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PendingObject {
-    pub(super) object: Pending,
+    pub(super) object: PendingUpload,
     pub(super) checkpoint: CheckpointId,
     /// `<lineage>-<uid hash>-<subtask>`.
     pub(super) writer: String,
@@ -145,7 +145,7 @@ fn show(objects: &[PendingObject]) -> OperatorResult<()> {
         }
         shown.insert(mark, before);
     }
-    let pending: Vec<&Pending> = objects.iter().map(|object| &object.object).collect();
+    let pending: Vec<&PendingUpload> = objects.iter().map(|object| &object.object).collect();
     let completed = complete(&pending);
     let mut replaced = BTreeSet::new();
     for (object, completed) in objects.iter().zip(completed) {

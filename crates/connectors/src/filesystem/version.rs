@@ -12,9 +12,9 @@ use streamkeeper_formats::file::zip;
 pub(super) const BEGINNING_BYTES: u64 = 1024;
 
 /// The length and CRC-32 of a file's leading bytes.
-pub(super) type Beginning = (u64, u32);
+pub(super) type PrefixChecksum = (u64, u32);
 
-pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<Beginning> {
+pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<PrefixChecksum> {
     let mut read = Vec::new();
     if is_remote(path) {
         return Ok((0, 0));

@@ -18,12 +18,12 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::file::files::InputFile;
 
-use super::known::root;
-use super::reader::{Ended, FileReader};
-use super::shares::{Name, SEVERAL, Share, name};
+use super::reader::{FileReader, FinishedFile};
+use super::relocation::root;
+use super::shares::{BUNDLE_MAGIC, FileNameHash, FileShare, name};
 use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
-use crate::pace::Onward;
+use crate::rate_limit::MonotonicTime;
 
 /// Maximum number of files per share, which take 160 MB in each checkpoint.
 const MAX_FILES: usize = 10_000_000;
@@ -31,18 +31,18 @@ const MAX_FILES: usize = 10_000_000;
 const MAX_TAILS: usize = 100_000;
 
 /// The reader state of a share.
-struct Watched {
-    share: Share,
-    known: HashSet<Name>,
+struct MonitoredShare {
+    share: FileShare,
+    known: HashSet<FileNameHash>,
     files: FileReader,
     /// Those that are being read.
-    open: HashMap<Name, Seen>,
-    tails: HashMap<Name, (Tail, Timestamp)>,
+    open: HashMap<FileNameHash, ObservedLength>,
+    tails: HashMap<FileNameHash, (Tail, Timestamp)>,
 }
 
 /// A file's length at the last check, and since when it has had that length.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct ObservedLength {
     length: Option<u64>,
     since_ms: Timestamp,
 }
@@ -52,14 +52,14 @@ pub(super) struct WatchingReader {
     source: FileSource,
     context: OperatorContext,
     interval_ms: i64,
-    shares: Vec<Watched>,
+    shares: Vec<MonitoredShare>,
     /// What was assigned in one, and what is left of it.
     several: Option<(String, VecDeque<Split>)>,
     /// Parts of files that were begun before the table was watched.
     begun: FileReader,
     /// When to look for new files, by a clock that is never set back.
     next_look: Timestamp,
-    onward: Onward,
+    onward: MonotonicTime,
 }
 
 impl WatchingReader {
@@ -72,7 +72,7 @@ impl WatchingReader {
             several: None,
             begun: FileReader::new(source, context),
             next_look: Timestamp::MIN,
-            onward: Onward::default(),
+            onward: MonotonicTime::default(),
         }
     }
 
@@ -90,14 +90,14 @@ impl WatchingReader {
     }
 }
 
-impl Watched {
+impl MonitoredShare {
     fn add(&mut self, files: &[InputFile], now_ms: Timestamp) -> OperatorResult<()> {
         for file in files {
             let name = name(&self.share.root, &file.path);
             if !self.share.has(&name) {
                 continue;
             }
-            let seen = Seen { length: Some(file.length), since_ms: now_ms };
+            let seen = ObservedLength { length: Some(file.length), since_ms: now_ms };
             if self.known.insert(name) {
                 if self.known.len() > MAX_FILES {
                     return Err(OperatorError::fatal(format!(
@@ -115,14 +115,14 @@ impl Watched {
             {
                 self.files.add_split(encode_split(&range)?)?;
                 let since_ms = self.tails.get(&name).map_or(now_ms, |(_, since_ms)| *since_ms);
-                self.open.insert(name, Seen { since_ms, ..seen });
+                self.open.insert(name, ObservedLength { since_ms, ..seen });
             }
         }
         Ok(())
     }
 
     /// What is to be read of a file that was read before.
-    fn look_again(&mut self, name: Name, file: &InputFile, now_ms: Timestamp) -> Option<FileRange> {
+    fn look_again(&mut self, name: FileNameHash, file: &InputFile, now_ms: Timestamp) -> Option<FileRange> {
         let path = &file.path;
         let Some((tail, since_ms)) = self.tails.get_mut(&name) else {
             // Nobody knows how far it was read, but only whether it changes.
@@ -174,9 +174,9 @@ impl Watched {
     }
 
     /// A file was read to its end.
-    fn ended(&mut self, Ended { path, tail }: Ended) {
+    fn ended(&mut self, FinishedFile { path, tail }: FinishedFile) {
         let name = name(&self.share.root, &path);
-        let Some(Seen { length, since_ms }) = self.open.remove(&name) else { return };
+        let Some(ObservedLength { length, since_ms }) = self.open.remove(&name) else { return };
         self.tails.insert(name, (Tail { length, ..tail }, since_ms));
         if self.tails.len() > 2 * MAX_TAILS {
             let mut tails: Vec<_> = std::mem::take(&mut self.tails).into_iter().collect();
@@ -189,14 +189,14 @@ impl Watched {
 
 impl SourceReader<RecordBatch> for WatchingReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        if let Some(several) = split.payload.strip_prefix(SEVERAL) {
+        if let Some(several) = split.payload.strip_prefix(BUNDLE_MAGIC) {
             let several = postcard::from_bytes(several);
             let several =
                 several.map_err(|e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id)))?;
             self.several = Some((split.id, several));
             return Ok(());
         }
-        let Some(mut share) = Share::of(&split)? else { return self.begun.add_split(split) };
+        let Some(mut share) = FileShare::of(&split)? else { return self.begun.add_split(split) };
         // The rate is for all shares together.
         let context = OperatorContext { parallelism: share.of as usize, ..self.context.clone() };
         let mut files = FileReader::new(&self.source, &context).following();
@@ -209,13 +209,13 @@ impl SourceReader<RecordBatch> for WatchingReader {
                 range.path = root.join(name);
             }
             files.add_split(encode_split(&range)?)?;
-            let seen = Seen { length: None, since_ms: Timestamp::MIN };
+            let seen = ObservedLength { length: None, since_ms: Timestamp::MIN };
             open.insert(name(&root, &range.path), seen);
         }
         let known = std::mem::take(&mut share.known).into_iter().collect();
         let tails = std::mem::take(&mut share.tails).into_iter();
         let tails = tails.map(|(name, tail)| (name, (tail, Timestamp::MIN))).collect();
-        self.shares.push(Watched { share: Share { root, ..share }, known, files, open, tails });
+        self.shares.push(MonitoredShare { share: FileShare { root, ..share }, known, files, open, tails });
         self.next_look = Timestamp::MIN;
         Ok(())
     }
@@ -265,17 +265,17 @@ impl SourceReader<RecordBatch> for WatchingReader {
     }
 
     fn has_unread(&self, split: &str) -> bool {
-        let of_share = |watched: &Watched| watched.share.id() == split && watched.files.has_files();
+        let of_share = |watched: &MonitoredShare| watched.share.id() == split && watched.files.has_files();
         self.begun.has_unread(split) || self.shares.iter().any(of_share)
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         let mut splits = self.begun.snapshot()?;
         splits.extend(self.several.iter().flat_map(|(_, left)| left).cloned());
-        for Watched { share, known, files, tails, .. } in &mut self.shares {
+        for MonitoredShare { share, known, files, tails, .. } in &mut self.shares {
             let open = files.snapshot()?.into_iter().map(|split| split.payload).collect();
             let tails = tails.iter().map(|(name, (tail, _))| (*name, tail.clone())).collect();
-            let share = Share { known: known.iter().copied().collect(), open, tails, ..share.clone() };
+            let share = FileShare { known: known.iter().copied().collect(), open, tails, ..share.clone() };
             splits.push(share.split()?);
         }
         Ok(splits)
@@ -448,7 +448,7 @@ mod tests {
     fn positions_of_earlier_builds_are_read() {
         let share = b"share1\x00\x01\x02/d\x01ABCDEFGHIJKLMNOP\x01\x04/d/a\x00\x00\x01\xac\x02";
         let split = Split { id: "files 1 of 1".into(), payload: share.to_vec(), watermark: 0 };
-        let share = Share::of(&split).unwrap().expect("it is one");
+        let share = FileShare::of(&split).unwrap().expect("it is one");
         assert_eq!((share.of, share.known.as_slice()), (1, [*b"ABCDEFGHIJKLMNOP"].as_slice()));
         let of_file = Split { payload: share.open[0].clone(), ..split };
         let range =

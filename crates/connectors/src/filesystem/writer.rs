@@ -18,7 +18,7 @@ use streamkeeper_formats::format::{FileEncoder, FileFormat};
 use streamkeeper_types::schema::Field;
 
 use super::commit::failed;
-use super::pending::{Closed, PendingFiles};
+use super::pending::{ClosedFile, PendingFiles};
 
 /// Encoded bytes are handed to the file in portions of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -182,14 +182,14 @@ impl FileWriter {
         let Some(CurrentFile { path, target, written, .. }) = self.current.take() else { return Ok(()) };
         let closed = match target {
             Target::File(file) => {
-                file.sync_all().map(|()| Closed::File { path: path.clone(), is_synced: true })
+                file.sync_all().map(|()| ClosedFile::File { path: path.clone(), is_synced: true })
             }
             // The length shows a write that a file server rejected only when its descriptor was closed.
             Target::Reopened => std::fs::metadata(&path).and_then(|metadata| match metadata.len() {
-                length if length == written => Ok(Closed::File { path: path.clone(), is_synced: false }),
+                length if length == written => Ok(ClosedFile::File { path: path.clone(), is_synced: false }),
                 length => Err(io::Error::other(format!("it has {length} bytes, but {written} were written"))),
             }),
-            Target::Upload(upload) => upload.finish().map(Closed::Upload),
+            Target::Upload(upload) => upload.finish().map(ClosedFile::Upload),
         };
         pending.add(&self.directory, closed.map_err(|e| failed("finish", &path, &e))?);
         Ok(())

@@ -18,14 +18,14 @@ mod write;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{Declared, ignored, needless, text};
+use streamkeeper_formats::declared::{OptionSpec, ignored, needless, text};
 
 pub(crate) use self::statements::open_catalog;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
-use crate::reloaded;
+use crate::full_cache;
 
 pub(crate) const CONNECTOR: Connector = Connector {
-    options: &[catalog::OPTIONS, OPTIONS, read::OPTIONS, write::OPTIONS, reloaded::OPTIONS],
+    options: &[catalog::OPTIONS, OPTIONS, read::OPTIONS, write::OPTIONS, full_cache::OPTIONS],
     source: Some(read::table_source),
     lookup: Lookup::Reads,
     sink: Some(SinkConnector {
@@ -38,7 +38,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("iceberg")
 };
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text("catalog-database", "the SQL table's database", "the namespace in the catalog"),
     text("catalog-table", "the SQL table's name", "the table's name in the catalog"),
     text(

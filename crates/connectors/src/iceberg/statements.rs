@@ -13,16 +13,16 @@ use super::format::partition::Transform;
 use super::read::snapshots;
 use super::write::check_format;
 use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// Maximum attempts to change table properties when concurrent commits conflict.
-const ATTEMPTS: usize = 20;
+const MAX_ALTER_ATTEMPTS: usize = 20;
 
 struct IcebergCatalog {
     catalog: Arc<dyn Catalog>,
     default_database: String,
     /// What each table has, to be reached without the session.
-    options: Given,
+    options: OptionMap,
 }
 
 fn told(error: OperatorError) -> ConnectorError {
@@ -32,7 +32,7 @@ fn told(error: OperatorError) -> ConnectorError {
 /// Makes sure that the catalog can be reached.
 pub(crate) fn open_catalog(
     name: &str,
-    given: &Given,
+    given: &OptionMap,
     base_dir: &Path,
 ) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
     let catalog = catalog::of(given, base_dir).map_err(ConnectorError::invalid)?;
@@ -48,7 +48,7 @@ pub(crate) fn open_catalog(
 
 impl IcebergCatalog {
     /// The options by which the connector finds a table, and its columns.
-    fn way_to(&self, database: &str, name: &str, schema: i32) -> Given {
+    fn way_to(&self, database: &str, name: &str, schema: i32) -> OptionMap {
         let place =
             [("catalog-database", database), ("catalog-table", name), ("schema-id", &schema.to_string())];
         let mut options = self.options.clone();
@@ -74,7 +74,7 @@ impl IcebergCatalog {
             if database != self.default_database {
                 return Err(ConnectorError::invalid(format!("database `{database}` does not exist")));
             }
-            self.catalog.create_database(database, &Given::new()).map_err(told)?;
+            self.catalog.create_database(database, &OptionMap::new()).map_err(told)?;
         }
         match self.catalog.create(database, name, &new).map_err(told)? {
             true => Ok(()),
@@ -82,7 +82,13 @@ impl IcebergCatalog {
         }
     }
 
-    fn alter(&self, database: &str, name: &str, set: &Given, reset: &[String]) -> Result<(), ConnectorError> {
+    fn alter(
+        &self,
+        database: &str,
+        name: &str,
+        set: &OptionMap,
+        reset: &[String],
+    ) -> Result<(), ConnectorError> {
         let is_no_property = |option: &&String| {
             is_of_catalog(option)
                 || matches!(
@@ -95,7 +101,7 @@ impl IcebergCatalog {
                 "ALTER TABLE cannot change the property '{option}'"
             )));
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ALTER_ATTEMPTS {
             let Some(table) = self.catalog.load(database, name).map_err(told)? else { break };
             if self.catalog.commit(database, name, &table, Update::Properties(set, reset)).map_err(told)? {
                 return Ok(());

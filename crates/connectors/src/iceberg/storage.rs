@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::object::Parts;
+use streamkeeper_files::object::RangeReader;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{logins, private};
 
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// Maximum size of a metadata file or manifest.
 pub(super) const MAX_DOCUMENT_BYTES: usize = 512 << 20;
@@ -31,11 +31,11 @@ const S3_SETTINGS: [(&str, &str); 7] = [
 #[derive(Clone, Default)]
 pub(super) struct Storage {
     /// What counts before the settings of the process.
-    s3: Given,
+    s3: OptionMap,
 }
 
 impl Storage {
-    pub(super) fn of(options: &Given) -> Self {
+    pub(super) fn of(options: &OptionMap) -> Self {
         let given = |(name, setting): (&str, &str)| Some((setting.to_owned(), options.get(name)?.clone()));
         Self { s3: S3_SETTINGS.into_iter().filter_map(given).collect() }
     }
@@ -75,7 +75,7 @@ impl Storage {
     }
 
     pub(super) fn has(&self, location: &str) -> OperatorResult<bool> {
-        self.with("access", location, |path| Ok(if_there(Parts::open(path))?.is_some()))
+        self.with("access", location, |path| Ok(if_there(RangeReader::open(path))?.is_some()))
     }
 
     /// Whether there is such a directory; in S3, anything below it.
@@ -144,7 +144,7 @@ fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn whole(path: &Path) -> io::Result<Vec<u8>> {
-    let (parts, about) = Parts::open(path)?;
+    let (parts, about) = RangeReader::open(path)?;
     match usize::try_from(about.length) {
         Ok(length @ ..=MAX_DOCUMENT_BYTES) => parts.read(0, length),
         _ => Err(io::Error::new(

@@ -1,6 +1,6 @@
 //! Maps a table's columns to the key and the value of a Kafka record.
 
-use streamkeeper_formats::declared::{Declared, choice, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, text};
 use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -8,7 +8,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::api::table::TableDescriptor;
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     text("value.format", "required", "the format of the value; the `kafka` connector also accepts `format`"),
     text("key.format", "no key", "the format of the key"),
     text("key.fields", "none", "the key's columns, separated by `;`; `upsert-kafka` uses the PRIMARY KEY"),
@@ -26,7 +26,7 @@ pub(super) const OPTIONS: &[Declared] = &[
 
 /// The format and columns of a record's key or value.
 #[derive(Debug, Clone)]
-pub(super) struct Part {
+pub(super) struct RecordPart {
     pub(super) format: Format,
     /// Of the physical columns.
     pub(super) columns: Vec<usize>,
@@ -36,8 +36,8 @@ pub(super) struct Part {
 
 #[derive(Debug, Clone)]
 pub(super) struct Columns {
-    pub(super) key: Option<Part>,
-    pub(super) value: Part,
+    pub(super) key: Option<RecordPart>,
+    pub(super) value: RecordPart,
 }
 
 impl Columns {
@@ -72,7 +72,7 @@ impl Columns {
         };
         let fields: Vec<Field> = table.primary_key.iter().map(plain).collect();
         key.check(&fields)?;
-        let key = Part { format: key, columns: table.primary_key.clone(), fields };
+        let key = RecordPart { format: key, columns: table.primary_key.clone(), fields };
         Self::with_value(table, value, Some(key), includes_key)
     }
 
@@ -138,7 +138,7 @@ impl Columns {
             });
             let fields = fields.collect::<Result<Vec<_>, ConnectorError>>()?;
             format.check(&fields)?;
-            Ok::<_, ConnectorError>(Part { format, columns, fields })
+            Ok::<_, ConnectorError>(RecordPart { format, columns, fields })
         });
         let key = key.transpose()?;
         Self::with_value(table, value_format, key, includes_key)
@@ -147,7 +147,7 @@ impl Columns {
     fn with_value(
         table: &TableDescriptor,
         format: Format,
-        key: Option<Part>,
+        key: Option<RecordPart>,
         includes_key: bool,
     ) -> Result<Self, ConnectorError> {
         let is_in_key = |at: &usize| key.as_ref().is_some_and(|key| key.columns.contains(at));
@@ -155,7 +155,7 @@ impl Columns {
             (0..table.columns.len()).filter(|at| includes_key || !is_in_key(at)).collect();
         let fields: Vec<Field> = columns.iter().map(|at| table.columns[*at].clone()).collect();
         format.check(&fields)?;
-        Ok(Self { key, value: Part { format, columns, fields } })
+        Ok(Self { key, value: RecordPart { format, columns, fields } })
     }
 }
 

@@ -18,7 +18,7 @@ use super::{failure, ids};
 
 /// A transaction that is waiting to be committed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Written {
+pub(super) struct PendingTransaction {
     pub(super) checkpoint: CheckpointId,
     pub(super) id: String,
     /// The producer's id and epoch.
@@ -33,22 +33,22 @@ pub(super) struct Written {
 /// completed. A restore repeats the commits of its checkpoint, and the broker must still know them as
 /// committed.
 #[derive(Default)]
-pub(super) struct SpareIds {
-    spare: Mutex<Spare>,
+pub(super) struct TransactionalIdPool {
+    spare: Mutex<IdPoolState>,
     /// What earlier runs have left was looked for in this process.
     has_looked: AtomicBool,
 }
 
 #[derive(Default)]
-struct Spare {
+struct IdPoolState {
     /// Each with the first checkpoint that does not hold it, once there is one.
     ids: Vec<(String, Option<CheckpointId>)>,
     /// The last that is complete.
     complete: CheckpointId,
 }
 
-impl SpareIds {
-    fn spare(&self) -> MutexGuard<'_, Spare> {
+impl TransactionalIdPool {
+    fn spare(&self) -> MutexGuard<'_, IdPoolState> {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,17 +88,22 @@ fn is_own(id: &str, prefix: &str) -> bool {
 pub(super) struct KafkaCommitter {
     prefix: String,
     uid: String,
-    spare: Arc<SpareIds>,
+    spare: Arc<TransactionalIdPool>,
     client: Mutex<Client>,
 }
 
 impl KafkaCommitter {
-    pub(super) fn new(settings: Settings, prefix: String, uid: String, spare: Arc<SpareIds>) -> Self {
+    pub(super) fn new(
+        settings: Settings,
+        prefix: String,
+        uid: String,
+        spare: Arc<TransactionalIdPool>,
+    ) -> Self {
         Self { prefix, uid, spare, client: Mutex::new(Client::new(settings)) }
     }
 }
 
-fn decode(committables: &[Committable]) -> OperatorResult<Vec<Written>> {
+fn decode(committables: &[Committable]) -> OperatorResult<Vec<PendingTransaction>> {
     let decode = |bytes: &Committable| {
         postcard::from_bytes(bytes)
             .map_err(|e| OperatorError::fatal(format!("a transaction in the checkpoint is corrupt: {e}")))
@@ -110,7 +115,8 @@ impl KafkaCommitter {
     /// Commits transactions, and gives their numbers and ids to `done`; also those that the broker has ended itself.
     fn end(&self, committables: &[Committable], done: impl Fn(CheckpointId, String)) -> OperatorResult<()> {
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
-        for Written { checkpoint, id, producer: (producer, epoch), rows } in decode(committables)? {
+        for PendingTransaction { checkpoint, id, producer: (producer, epoch), rows } in decode(committables)?
+        {
             match client.end_transaction(&id, ProducerId { id: producer, epoch }, true) {
                 // A commit that is repeated succeeds until the id is used again, after a later checkpoint. So this one was aborted, or an older
                 // checkpoint than the last is restored.
@@ -209,7 +215,7 @@ impl KafkaCommitter {
 
 /// Ends what earlier runs of any job with this prefix have left open here when they were killed, once in a process and in the background: readers
 /// of committed records wait for it.
-pub(super) fn abort_left(settings: &Settings, prefix: &str, spare: &SpareIds) {
+pub(super) fn abort_left(settings: &Settings, prefix: &str, spare: &TransactionalIdPool) {
     if spare.has_looked.swap(true, Ordering::Relaxed) {
         return;
     }
@@ -275,7 +281,7 @@ mod tests {
 
     #[test]
     fn an_id_is_used_again_when_no_restore_needs_it_and_by_its_writer_alone() {
-        let spare = SpareIds::default();
+        let spare = TransactionalIdPool::default();
         spare.committed(1, "p-0-1".into());
         spare.committed(1, "p-01-1".into());
         assert_eq!(spare.take("p-0"), None, "a restore of checkpoint 1 commits it again");

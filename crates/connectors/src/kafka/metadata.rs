@@ -22,7 +22,7 @@ pub(super) const CONNECTOR_KEYS: MetadataKeys = MetadataKeys {
 };
 
 /// The prefix of metadata keys that the value format provides.
-pub(super) const OF_FORMAT: &str = "value.";
+pub(super) const FORMAT_KEY_PREFIX: &str = "value.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Metadata {
@@ -67,12 +67,12 @@ impl Metadata {
 
 /// The type of a metadata column.
 fn metadata_type(key: &str) -> Option<DataType> {
-    let of_format = || json::metadata_type(key.strip_prefix(OF_FORMAT)?);
+    let of_format = || json::metadata_type(key.strip_prefix(FORMAT_KEY_PREFIX)?);
     Metadata::of(key).map(Metadata::data_type).or_else(of_format)
 }
 
 /// Builds the metadata columns of the buffered rows, which all come from one partition.
-pub(super) struct Known {
+pub(super) struct RecordMetadataBuilder {
     wanted: Vec<Metadata>,
     topic: String,
     partition: i32,
@@ -83,7 +83,7 @@ pub(super) struct Known {
     headers: Option<MapBuilder<StringBuilder, BinaryBuilder>>,
 }
 
-impl Known {
+impl RecordMetadataBuilder {
     pub(super) fn new(wanted: Vec<Metadata>) -> Self {
         let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
         let headers = wanted

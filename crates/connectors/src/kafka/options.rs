@@ -6,7 +6,7 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{Declared, choice, ignored, needless, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, ignored, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_types::ConnectorError;
@@ -15,9 +15,9 @@ use super::columns::{self, Columns};
 use super::dead_letters::DeadLetterTopic;
 use super::metadata;
 use super::reader::KafkaSource;
-use super::rows::Wanted;
+use super::rows::KafkaProjection;
 use super::sink::{KafkaSink, Partitioner};
-use super::splits::{Point, Topics};
+use super::splits::{OffsetSpec, Topics};
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 
@@ -47,7 +47,7 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
 const DEAD_LETTERS: &str = "scan.dead-letter.topic";
 
 /// Options of both connectors.
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text("properties.bootstrap.servers", "required", "comma-separated list of `HOST:PORT`"),
     text(
         "topic",
@@ -103,7 +103,7 @@ const OPTIONS: &[Declared] = &[
 ];
 
 /// Options of `kafka` only.
-const PLAIN_OPTIONS: &[Declared] = &[
+const PLAIN_OPTIONS: &[OptionSpec] = &[
     text("format", "required", "any format"),
     choice(
         "scan.startup.mode",
@@ -115,7 +115,7 @@ const PLAIN_OPTIONS: &[Declared] = &[
 ];
 
 /// Options of `upsert-kafka` only.
-const UPSERT_OPTIONS: &[Declared] =
+const UPSERT_OPTIONS: &[OptionSpec] =
     &[ignored("sink.buffer-flush.interval"), ignored("sink.buffer-flush.max-rows")];
 
 fn settings(table: &TableDescriptor, options: &Options<'_>) -> Result<Settings, ConnectorError> {
@@ -148,7 +148,7 @@ fn topics(table: &TableDescriptor, options: &Options<'_>) -> Result<Topics, Conn
 }
 
 /// `partition:0,offset:42;partition:1,offset:300`.
-fn offsets(options: &Options<'_>, name: &str) -> Result<Point, ConnectorError> {
+fn offsets(options: &Options<'_>, name: &str) -> Result<OffsetSpec, ConnectorError> {
     let text = options.required(name)?;
     let one = |part: &str| {
         let (partition, offset) = part.split_once(',')?;
@@ -156,7 +156,7 @@ fn offsets(options: &Options<'_>, name: &str) -> Result<Point, ConnectorError> {
         Some((partition, offset.trim().strip_prefix("offset:")?.trim().parse().ok()?))
     };
     let parts = text.split(';').filter(|part| !part.trim().is_empty()).map(one).collect::<Option<Vec<_>>>();
-    parts.filter(|parts| !parts.is_empty()).map(Point::Offsets).ok_or_else(|| {
+    parts.filter(|parts| !parts.is_empty()).map(OffsetSpec::Offsets).ok_or_else(|| {
         options.invalid(name, text, "of the form 'partition:0,offset:42;partition:1,offset:300'")
     })
 }
@@ -182,9 +182,9 @@ fn dead_letters(
     Ok(Some(DeadLetterTopic { settings: settings.clone(), topic: topic.to_owned() }))
 }
 
-fn time(options: &Options<'_>, name: &str) -> Result<Point, ConnectorError> {
+fn time(options: &Options<'_>, name: &str) -> Result<OffsetSpec, ConnectorError> {
     options.required(name)?;
-    Ok(Point::Time(options.number(name)?.unwrap_or(0)))
+    Ok(OffsetSpec::Time(options.number(name)?.unwrap_or(0)))
 }
 
 fn table_source(
@@ -193,9 +193,9 @@ fn table_source(
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     let start = match options.get("scan.startup.mode").unwrap_or("group-offsets") {
-        "earliest-offset" => Point::Earliest,
-        "latest-offset" => Point::Latest,
-        "group-offsets" => Point::Group,
+        "earliest-offset" => OffsetSpec::Earliest,
+        "latest-offset" => OffsetSpec::Latest,
+        "group-offsets" => OffsetSpec::Group,
         "timestamp" => time(options, "scan.startup.timestamp-millis")?,
         "specific-offsets" => offsets(options, "scan.startup.specific-offsets")?,
         other => {
@@ -212,14 +212,14 @@ fn upsert_source(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
-    scan(table, request, options, Point::Earliest, true)
+    scan(table, request, options, OffsetSpec::Earliest, true)
 }
 
 fn scan(
     table: &TableDescriptor,
     request: &ScanRequest,
     options: &Options<'_>,
-    start: Point,
+    start: OffsetSpec,
     is_upsert: bool,
 ) -> Result<ScanTable, ConnectorError> {
     let settings = settings(table, options)?;
@@ -227,8 +227,8 @@ fn scan(
     let mode = "scan.bounded.mode";
     let stop = match options.get(mode).unwrap_or("unbounded") {
         "unbounded" => None,
-        "latest-offset" => Some(Point::Latest),
-        "group-offsets" => Some(Point::Group),
+        "latest-offset" => Some(OffsetSpec::Latest),
+        "group-offsets" => Some(OffsetSpec::Group),
         "timestamp" => Some(time(options, "scan.bounded.timestamp-millis")?),
         "specific-offsets" => Some(offsets(options, "scan.bounded.specific-offsets")?),
         other => {
@@ -254,7 +254,7 @@ fn scan(
         // What ends does not look for more.
         discovery: Some(discovery).filter(|interval| !interval.is_zero() && stop.is_none()),
         stop,
-        wanted: Wanted::new(table, request, columns, is_upsert, dead_letters)?,
+        wanted: KafkaProjection::new(table, request, columns, is_upsert, dead_letters)?,
     };
     Ok(ScanTable { source: Arc::new(source), description })
 }

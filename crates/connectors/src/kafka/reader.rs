@@ -15,27 +15,27 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
-use streamkeeper_kafka::client::{Client, Committed as Offset, EARLIEST, Partition};
-use streamkeeper_kafka::consumer::{Consumer, Event, Fetched};
-use streamkeeper_kafka::records::{Committed, batches};
+use streamkeeper_kafka::client::{Client, CommittedOffset as Offset, EARLIEST, Partition};
+use streamkeeper_kafka::consumer::{Consumer, Event, FetchedBatches};
+use streamkeeper_kafka::records::{ReadCommittedFilter, batches};
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_kafka::{TopicId, TopicPartition};
 
 use super::failure;
-use super::rows::{Rows, Wanted};
-use super::splits::{Enumerator, Payload, Point, Position, Topics, owner, place_of};
+use super::rows::{KafkaBatchBuilder, KafkaProjection};
+use super::splits::{Enumerator, OffsetSpec, Payload, Position, Topics, owner, place_of};
 
 /// A source that reads topics as a table.
 #[derive(Clone)]
 pub(super) struct KafkaSource {
     pub(super) settings: Settings,
     pub(super) topics: Topics,
-    pub(super) start: Point,
+    pub(super) start: OffsetSpec,
     /// `None`: without end.
-    pub(super) stop: Option<Point>,
+    pub(super) stop: Option<OffsetSpec>,
     /// How often to look for new partitions.
     pub(super) discovery: Option<Duration>,
-    pub(super) wanted: Wanted,
+    pub(super) wanted: KafkaProjection,
 }
 
 impl Source<RecordBatch> for KafkaSource {
@@ -58,7 +58,7 @@ impl Source<RecordBatch> for KafkaSource {
         Ok(Box::new(Reader {
             source: self.clone(),
             context: context.without_state(),
-            rows: Rows::new(self.wanted.clone()),
+            rows: KafkaBatchBuilder::new(self.wanted.clone()),
             consumer: None,
             share: None,
             readers: 1,
@@ -119,19 +119,19 @@ impl KafkaSource {
 struct Reader {
     source: KafkaSource,
     context: OperatorContext,
-    rows: Rows,
+    rows: KafkaBatchBuilder,
     /// Once there are partitions.
     consumer: Option<Consumer>,
     /// The share's id, and what of it was not taken apart yet.
     share: Option<(String, VecDeque<Split>)>,
     /// How many readers have partitions.
     readers: usize,
-    partitions: BTreeMap<TopicPartition, Reading>,
+    partitions: BTreeMap<TopicPartition, PartitionReadState>,
     /// New partitions.
     found: VecDeque<Split>,
     /// Ids of splits that were read to their end.
     ended: VecDeque<String>,
-    current: Option<Current>,
+    current: Option<CurrentFetch>,
     /// The last topic that was told to be a new one.
     anew: Option<TopicId>,
     /// Positions in the last snapshot.
@@ -140,7 +140,7 @@ struct Reader {
 }
 
 /// The read position in an assigned partition.
-struct Reading {
+struct PartitionReadState {
     id: String,
     topic_id: Option<TopicId>,
     /// Or [`EARLIEST`] or [`LATEST`], before it has begun.
@@ -149,11 +149,11 @@ struct Reading {
 }
 
 /// Fetched records that have not all been returned yet.
-struct Current {
-    fetched: Fetched,
+struct CurrentFetch {
+    fetched: FetchedBatches,
     /// Where the next batch begins.
     at: usize,
-    committed: Option<Committed>,
+    committed: Option<ReadCommittedFilter>,
 }
 
 impl Reader {
@@ -181,10 +181,10 @@ impl Reader {
             Event::Failed(error) => return Err(failure(error)),
             Event::Fetched(fetched) => {
                 let read_committed = self.source.settings.read_committed;
-                let committed = read_committed.then(|| Committed::new(fetched.aborted.clone()));
+                let committed = read_committed.then(|| ReadCommittedFilter::new(fetched.aborted.clone()));
                 if let Some(partition) = self.partitions.get_mut(&fetched.partition) {
                     partition.next = partition.next.max(fetched.offset);
-                    self.current = Some(Current { fetched, at: 0, committed });
+                    self.current = Some(CurrentFetch { fetched, at: 0, committed });
                 }
             }
             Event::Partitions(places) => {
@@ -346,7 +346,7 @@ impl SourceReader<RecordBatch> for Reader {
                     return Ok(());
                 }
                 self.consumer()?.go_on(place.clone(), next, topic_id, end);
-                self.partitions.insert(place, Reading { id: split.id, topic_id, next, stop });
+                self.partitions.insert(place, PartitionReadState { id: split.id, topic_id, next, stop });
             }
             // It was read as a position.
             Payload::Partition { .. } => {}
@@ -409,7 +409,8 @@ impl SourceReader<RecordBatch> for Reader {
         let mut splits = own.collect::<OperatorResult<Vec<_>>>()?;
         splits.extend(self.share.iter().flat_map(|share| &share.1).chain(&self.found).cloned());
         let begun = self.partitions.iter().filter(|(_, partition)| partition.next >= 0);
-        let offset = |partition: &Reading| Offset { offset: partition.next, topic_id: partition.topic_id };
+        let offset =
+            |partition: &PartitionReadState| Offset { offset: partition.next, topic_id: partition.topic_id };
         self.read = begun.map(|(place, partition)| (place.clone(), offset(partition))).collect();
         Ok(splits)
     }

@@ -6,8 +6,8 @@ use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, 
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::codec::{Doubt, Told, Unreadable, shorten};
-use streamkeeper_formats::documents::Documents;
+use streamkeeper_formats::codec::{DocumentError, ParseWarning, ReportedWarnings, shorten};
+use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::records::{Batch, Record};
@@ -15,14 +15,14 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::columns::{Columns, Part};
+use super::columns::{Columns, RecordPart};
 use super::dead_letters::{DeadLetterTopic, DeadLetters, Stage};
-use super::metadata::{Known, Metadata, OF_FORMAT};
+use super::metadata::{FORMAT_KEY_PREFIX, Metadata, RecordMetadataBuilder};
 use crate::api::table::{ScanRequest, TableDescriptor};
 
 /// The origin of an output column: an index into the key, value or metadata columns that are read.
 #[derive(Debug, Clone, Copy)]
-enum Cell {
+enum OutputColumnSource {
     Key(usize),
     Value(usize),
     Metadata(usize),
@@ -30,21 +30,21 @@ enum Cell {
 
 /// The key, value and metadata columns to read from each record.
 #[derive(Clone)]
-pub(super) struct Wanted {
+pub(super) struct KafkaProjection {
     columns: Columns,
     key: Vec<usize>,
     value: Vec<usize>,
     metadata: Vec<Metadata>,
-    cells: Vec<Cell>,
+    cells: Vec<OutputColumnSource>,
     output: Vec<Field>,
     /// A record is the newest row of its key, or says that there is none.
     is_upsert: bool,
     /// Takes the records that cannot be read; `None`: such a record is an error.
     dead_letters: Option<DeadLetterTopic>,
-    told: Told,
+    told: ReportedWarnings,
 }
 
-impl Wanted {
+impl KafkaProjection {
     pub(super) fn new(
         table: &TableDescriptor,
         request: &ScanRequest,
@@ -54,13 +54,15 @@ impl Wanted {
     ) -> Result<Self, ConnectorError> {
         let (mut key, mut value, mut metadata) = (Vec::new(), Vec::new(), Vec::new());
         let (mut cells, mut output) = (Vec::new(), Vec::new());
-        let at = |part: &Part, column: usize| part.columns.iter().position(|known| *known == column);
+        let at = |part: &RecordPart, column: usize| part.columns.iter().position(|known| *known == column);
         for wanted in &request.projection {
             if let Some(number) = wanted.checked_sub(table.columns.len()) {
                 let column = &table.metadata_columns[number];
-                if let (None, Some(key)) = (Metadata::of(&column.key), column.key.strip_prefix(OF_FORMAT)) {
+                if let (None, Some(key)) =
+                    (Metadata::of(&column.key), column.key.strip_prefix(FORMAT_KEY_PREFIX))
+                {
                     let at = columns.value.format.add_metadata(column, key)?;
-                    cells.push(Cell::Value(value.len()));
+                    cells.push(OutputColumnSource::Value(value.len()));
                     value.push(columns.value.fields.len() + at);
                     output.push(Field::new(&column.name, column.data_type.clone()));
                     continue;
@@ -71,7 +73,7 @@ impl Wanted {
                         column.key, table.name
                     ))
                 })?;
-                cells.push(Cell::Metadata(metadata.len()));
+                cells.push(OutputColumnSource::Metadata(metadata.len()));
                 metadata.push(known);
                 output.push(Field::new(&column.name, column.data_type.clone()));
                 continue;
@@ -81,21 +83,21 @@ impl Wanted {
             let in_key = columns.key.as_ref().and_then(|key| at(key, *wanted));
             match (at(&columns.value, *wanted), in_key) {
                 (Some(at), None) => {
-                    cells.push(Cell::Value(value.len()));
+                    cells.push(OutputColumnSource::Value(value.len()));
                     value.push(at);
                 }
                 (Some(at), Some(_)) if !is_upsert => {
-                    cells.push(Cell::Value(value.len()));
+                    cells.push(OutputColumnSource::Value(value.len()));
                     value.push(at);
                 }
                 (_, Some(at)) => {
-                    cells.push(Cell::Key(key.len()));
+                    cells.push(OutputColumnSource::Key(key.len()));
                     key.push(at);
                 }
                 (None, None) => {}
             }
         }
-        let told = Told::default();
+        let told = ReportedWarnings::default();
         Ok(Self { columns, key, value, metadata, cells, output, is_upsert, dead_letters, told })
     }
 
@@ -106,13 +108,13 @@ impl Wanted {
 }
 
 /// Builds record batches from the records of one partition at a time.
-pub(super) struct Rows {
-    wanted: Wanted,
+pub(super) struct KafkaBatchBuilder {
+    wanted: KafkaProjection,
     /// `None`: nothing of the key is wanted.
-    key: Option<Documents>,
-    value: Documents,
+    key: Option<DocumentDecoder>,
+    value: DocumentDecoder,
     dead_letters: Option<DeadLetters>,
-    known: Known,
+    known: RecordMetadataBuilder,
     /// For each row, its key among those read.
     key_rows: Vec<Option<u32>>,
     keys: u32,
@@ -123,10 +125,10 @@ pub(super) struct Rows {
     schema: SchemaRef,
 }
 
-impl Rows {
-    pub(super) fn new(wanted: Wanted) -> Self {
-        let documents = |part: &Part, projection: &[usize]| {
-            let documents = Documents::new(&part.format, &part.fields, projection);
+impl KafkaBatchBuilder {
+    pub(super) fn new(wanted: KafkaProjection) -> Self {
+        let documents = |part: &RecordPart, projection: &[usize]| {
+            let documents = DocumentDecoder::new(&part.format, &part.fields, projection);
             if wanted.dead_letters.is_some() { documents.checked() } else { documents }
         };
         let key = wanted.columns.key.as_ref().filter(|_| !wanted.key.is_empty());
@@ -138,7 +140,7 @@ impl Rows {
             key: key.map(|key| documents(key, &wanted.key)),
             value: documents(&wanted.columns.value, &wanted.value),
             dead_letters: wanted.dead_letters.clone().map(DeadLetters::new),
-            known: Known::new(wanted.metadata.clone()),
+            known: RecordMetadataBuilder::new(wanted.metadata.clone()),
             key_rows: Vec::new(),
             keys: 0,
             value_rows: Vec::new(),
@@ -176,7 +178,7 @@ impl Rows {
             Ok(rows) => {
                 self.known.push(batch, record, rows)?;
                 self.rows += rows;
-                if self.value.has_doubts() || self.key.as_ref().is_some_and(Documents::has_doubts) {
+                if self.value.has_doubts() || self.key.as_ref().is_some_and(DocumentDecoder::has_doubts) {
                     self.tell_doubts(place, record.offset);
                 }
                 return Ok(());
@@ -195,8 +197,8 @@ impl Rows {
             )
         };
         match (unreadable, &mut self.dead_letters) {
-            (Unreadable::Malformed(reason), Some(letters)) => {
-                if self.wanted.told.is_new(Doubt::DeadLetter) {
+            (DocumentError::Malformed(reason), Some(letters)) => {
+                if self.wanted.told.is_new(ParseWarning::DeadLetter) {
                     let topic = letters.topic();
                     tracing::warn!("{}; such records go to topic '{topic}'", told(&reason));
                 }
@@ -207,7 +209,7 @@ impl Rows {
     }
 
     /// Appends what is in the documents of a record, all of it or nothing, and tells how many rows that are.
-    fn documents(&mut self, record: &Record<'_>) -> Result<usize, (Stage, Unreadable)> {
+    fn documents(&mut self, record: &Record<'_>) -> Result<usize, (Stage, DocumentError)> {
         let before = self.value.rows();
         let rows = match record.value {
             None => 1,
@@ -221,7 +223,7 @@ impl Rows {
                     key.push(bytes).and_then(|found| {
                         if found > 1 {
                             key.take_back(before);
-                            return Err(Unreadable::Malformed(format!(
+                            return Err(DocumentError::Malformed(format!(
                                 "expected one row, but found {found} rows"
                             )));
                         }
@@ -249,7 +251,7 @@ impl Rows {
 
     /// Says where something was passed over, or read as something else, the first of each kind.
     fn tell_doubts(&mut self, place: &TopicPartition, offset: i64) {
-        let of_key = self.key.iter_mut().flat_map(Documents::take_doubts);
+        let of_key = self.key.iter_mut().flat_map(DocumentDecoder::take_doubts);
         for (doubt, reason) in self.value.take_doubts().into_iter().chain(of_key) {
             if self.wanted.told.is_new(doubt) {
                 tracing::warn!("{place}, offset {offset}: {reason}");
@@ -259,7 +261,7 @@ impl Rows {
 
     /// Returns when the dead letters are where they belong, and tells how many records and fields could not be read.
     pub(super) fn settle(&mut self) -> OperatorResult<u64> {
-        let skipped = self.value.take_skipped() + self.key.as_mut().map_or(0, Documents::take_skipped);
+        let skipped = self.value.take_skipped() + self.key.as_mut().map_or(0, DocumentDecoder::take_skipped);
         let letters = self.dead_letters.as_mut().map_or(Ok(0), DeadLetters::flush)?;
         Ok(skipped + letters)
     }
@@ -284,10 +286,10 @@ impl Rows {
             }
         };
         let known = self.known.finish()?;
-        let column = |cell: &Cell| match cell {
-            Cell::Key(at) => keys[*at].clone(),
-            Cell::Value(at) => values[*at].clone(),
-            Cell::Metadata(at) => known[*at].clone(),
+        let column = |cell: &OutputColumnSource| match cell {
+            OutputColumnSource::Key(at) => keys[*at].clone(),
+            OutputColumnSource::Value(at) => values[*at].clone(),
+            OutputColumnSource::Metadata(at) => known[*at].clone(),
         };
         let mut columns: Vec<ArrayRef> = self.wanted.cells.iter().map(column).collect();
         // The row kind is the last that a change log gives.

@@ -19,14 +19,14 @@ use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::settings::Settings;
 
-use super::columns::{Columns, Part};
-use super::commit::{KafkaCommitter, SpareIds, Written, abort_left};
+use super::columns::{Columns, RecordPart};
+use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_left};
 use super::{failure, ids};
 
 /// Buffered records are sent immediately when they reach this size.
 const SEND_BYTES: usize = 512 << 10;
 /// How often to poll for the brokers' acknowledgements.
-const CHECK_MS: i64 = 1_000;
+const ACK_POLL_INTERVAL_MS: i64 = 1_000;
 
 /// Which partition a record goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) struct KafkaSink {
     pub(super) is_upsert: bool,
     pub(super) uid: String,
     /// Transactional ids that can be used again.
-    pub(super) spare: Arc<SpareIds>,
+    pub(super) spare: Arc<TransactionalIdPool>,
 }
 
 impl Sink<RecordBatch> for KafkaSink {
@@ -67,7 +67,7 @@ impl Sink<RecordBatch> for KafkaSink {
             let run = ids::of_run(prefix, &context.lineage, &self.uid);
             ids::of_writer(&run, context.attempt, context.subtask, context.clock.now_ms())
         });
-        let documents = |part: &Part| Encoded::new(part);
+        let documents = |part: &RecordPart| EncodedRows::new(part);
         let mut writer = Writer {
             key: self.columns.key.as_ref().map(documents),
             value: documents(&self.columns.value),
@@ -96,7 +96,7 @@ impl Sink<RecordBatch> for KafkaSink {
 }
 
 /// The rows of a batch, serialized back to back in one format.
-struct Encoded {
+struct EncodedRows {
     columns: Vec<usize>,
     /// `None`: the one column is the document.
     encoder: Option<Box<dyn Encoder>>,
@@ -104,8 +104,8 @@ struct Encoded {
     ends: Vec<usize>,
 }
 
-impl Encoded {
-    fn new(part: &Part) -> Self {
+impl EncodedRows {
+    fn new(part: &RecordPart) -> Self {
         let encoder = match &part.format {
             Format::Raw(_) => None,
             format => Some(format.encoder(&part.fields)),
@@ -139,8 +139,8 @@ impl Encoded {
 
 struct Writer {
     sink: KafkaSink,
-    key: Option<Encoded>,
-    value: Encoded,
+    key: Option<EncodedRows>,
+    value: EncodedRows,
     producer: Producer,
     subtask: usize,
     /// The next partition of those that take turns.
@@ -196,7 +196,7 @@ impl Writer {
 
     fn send(&mut self, now: Timestamp) -> OperatorResult<()> {
         self.due = None;
-        self.check_due.get_or_insert(now + CHECK_MS);
+        self.check_due.get_or_insert(now + ACK_POLL_INTERVAL_MS);
         self.producer.send().map_err(failure)
     }
 }
@@ -300,7 +300,7 @@ impl SinkWriter<RecordBatch> for Writer {
         // A transaction without records goes on.
         let Some(transaction) = self.producer.transaction() else { return Ok(Vec::new()) };
         self.uncommitted.extend(self.begun.map(|begun| (transaction.id.clone(), begun)));
-        let written = Written {
+        let written = PendingTransaction {
             checkpoint,
             id: transaction.id,
             producer: (transaction.producer.id, transaction.producer.epoch),
@@ -325,7 +325,7 @@ impl SinkWriter<RecordBatch> for Writer {
         }
         if self.check_due.is_some_and(|due| due <= now_ms) {
             self.producer.check().map_err(failure)?;
-            self.check_due = (!self.producer.is_settled()).then_some(now_ms + CHECK_MS);
+            self.check_due = (!self.producer.is_settled()).then_some(now_ms + ACK_POLL_INTERVAL_MS);
         }
         Ok(())
     }

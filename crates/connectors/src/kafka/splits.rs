@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_kafka::client::{At, Client, EARLIEST, LATEST, Partition};
+use streamkeeper_kafka::client::{Client, EARLIEST, LATEST, OffsetQuery, Partition};
 use streamkeeper_kafka::settings::Reset;
 use streamkeeper_kafka::{Error, TopicId, TopicPartition};
 
@@ -29,7 +29,7 @@ pub(super) enum Topics {
 
 /// The offsets at which reading starts or stops.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Point {
+pub(super) enum OffsetSpec {
     Earliest,
     Latest,
     /// What the group has committed.
@@ -132,12 +132,12 @@ impl Topics {
 fn offsets(
     client: &mut Client,
     partitions: &[&Partition],
-    at: At,
+    at: OffsetQuery,
 ) -> Result<Vec<(TopicPartition, i64)>, Error> {
     let later = match at {
-        At::Earliest => Some(EARLIEST),
-        At::Latest => Some(LATEST),
-        At::Time(_) => None,
+        OffsetQuery::Earliest => Some(EARLIEST),
+        OffsetQuery::Latest => Some(LATEST),
+        OffsetQuery::Time(_) => None,
     };
     let (known, others): (Vec<&Partition>, Vec<&Partition>) =
         partitions.iter().copied().partition(|partition| partition.leader.is_some() || later.is_none());
@@ -147,7 +147,7 @@ fn offsets(
     Ok(found)
 }
 
-impl Point {
+impl OffsetSpec {
     /// The offset of each partition.
     pub(super) fn offsets(
         &self,
@@ -157,9 +157,9 @@ impl Point {
     ) -> Result<Vec<(TopicPartition, i64)>, Error> {
         let all: Vec<&Partition> = partitions.iter().collect();
         match self {
-            Self::Earliest => offsets(client, &all, At::Earliest),
-            Self::Latest => offsets(client, &all, At::Latest),
-            Self::Time(time) => offsets(client, &all, At::Time(*time)),
+            Self::Earliest => offsets(client, &all, OffsetQuery::Earliest),
+            Self::Latest => offsets(client, &all, OffsetQuery::Latest),
+            Self::Time(time) => offsets(client, &all, OffsetQuery::Time(*time)),
             Self::Offsets(given) => {
                 let (mut found, mut others) = (Vec::new(), Vec::new());
                 for partition in partitions {
@@ -168,7 +168,7 @@ impl Point {
                         None => others.push(partition),
                     }
                 }
-                found.extend(offsets(client, &others, At::Earliest)?);
+                found.extend(offsets(client, &others, OffsetQuery::Earliest)?);
                 Ok(found)
             }
             Self::Group => of_group(client, partitions, group, reset),
@@ -202,12 +202,12 @@ fn of_group(
              reading it from its first record",
             first.place.topic
         ));
-        found.extend(offsets(client, &anew, At::Earliest)?);
+        found.extend(offsets(client, &anew, OffsetQuery::Earliest)?);
     }
     let at = match (missing.first(), reset) {
         (None, _) => return Ok(found),
-        (Some(_), Some(Reset::Earliest)) => At::Earliest,
-        (Some(_), Some(Reset::Latest)) => At::Latest,
+        (Some(_), Some(Reset::Earliest)) => OffsetQuery::Earliest,
+        (Some(_), Some(Reset::Latest)) => OffsetQuery::Latest,
         (Some(partition), None) => {
             let group = group.map_or_else(
                 || "'properties.group.id' is not set".to_owned(),

@@ -164,15 +164,15 @@ impl<T: Record> SourceReader<Records<T>> for Reader<T> {
 #[derive(Debug, Clone)]
 pub struct KafkaSink<T> {
     options: Options,
-    made: Made,
+    made: LazyTableSink,
     record: PhantomData<fn() -> T>,
 }
 
 /// The table sink, created on first use, so that its writers and its committer share state.
 #[derive(Clone, Default)]
-struct Made(Arc<OnceLock<Arc<dyn Sink<RecordBatch>>>>);
+struct LazyTableSink(Arc<OnceLock<Arc<dyn Sink<RecordBatch>>>>);
 
-impl fmt::Debug for Made {
+impl fmt::Debug for LazyTableSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Made").field(&self.0.get().is_some()).finish()
     }
@@ -181,14 +181,18 @@ impl fmt::Debug for Made {
 impl<T: Record> KafkaSink<T> {
     /// Writes to a topic, which has to be there.
     pub fn new(servers: impl Into<String>, topic: impl Into<String>) -> Self {
-        Self { options: options(servers.into(), topic.into()), made: Made::default(), record: PhantomData }
+        Self {
+            options: options(servers.into(), topic.into()),
+            made: LazyTableSink::default(),
+            record: PhantomData,
+        }
     }
 
     /// Any option of the SQL connector, such as `key.fields` or `properties.compression.type`.
     #[must_use]
     pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.insert(name.into(), value.into());
-        self.made = Made::default();
+        self.made = LazyTableSink::default();
         self
     }
 

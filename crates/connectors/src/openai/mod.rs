@@ -3,7 +3,7 @@
 //! - this module: a model's options, the request body, and the output columns
 //! - `ask`: sends requests, with retries, and interprets the responses
 
-mod ask;
+mod client;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use arrow::array::{
 };
 use arrow::datatypes::Float32Type;
 use serde_json::{Value, json};
-use streamkeeper_formats::declared::{Declared, choice, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, needless, secret, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_net::blocking::Uri;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-pub use self::ask::{Asked, Asker, Failure, Prediction, Reply};
+pub use self::client::{Failure, ModelClient, PendingPrediction, Prediction, Reply};
 
-pub(crate) const OPTIONS: &[&[Declared]] = &[
+pub(crate) const OPTIONS: &[&[OptionSpec]] = &[
     &[
         text("provider", "required", "`openai`"),
         text("endpoint", "required", "the full URL, ending in `/chat/completions` or `/embeddings`"),
@@ -71,7 +71,7 @@ pub struct Budget {
 
 /// The content of an output column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Gives {
+enum ModelOutputColumn {
     Prediction,
     Error,
     Status,
@@ -89,7 +89,7 @@ pub struct Model {
     retries: u32,
     /// A request that has failed for good fails no job.
     ignores: bool,
-    output: Vec<Gives>,
+    output: Vec<ModelOutputColumn>,
     /// How much may be asked.
     pub budget: Budget,
 }
@@ -187,21 +187,23 @@ impl Model {
         }
         let (predictions, failures) =
             (|| rows.iter().map(|row| row.ok()), || rows.iter().map(|row| row.err()));
-        let column = |gives: &Gives| -> ArrayRef {
+        let column = |gives: &ModelOutputColumn| -> ArrayRef {
             match gives {
-                Gives::Prediction if self.system_prompt.is_some() => {
+                ModelOutputColumn::Prediction if self.system_prompt.is_some() => {
                     Arc::new(StringArray::from_iter(predictions().map(|prediction| prediction?.text())))
                 }
-                Gives::Prediction => Arc::new(ListArray::from_iter_primitive::<Float32Type, _, _>(
-                    predictions().map(|prediction| Some(prediction?.vector()?.iter().copied().map(Some))),
-                )),
-                Gives::Error => {
+                ModelOutputColumn::Prediction => {
+                    Arc::new(ListArray::from_iter_primitive::<Float32Type, _, _>(
+                        predictions().map(|prediction| Some(prediction?.vector()?.iter().copied().map(Some))),
+                    ))
+                }
+                ModelOutputColumn::Error => {
                     Arc::new(StringArray::from_iter(failures().map(|failure| Some(&failure?.reason))))
                 }
-                Gives::Status => {
+                ModelOutputColumn::Status => {
                     Arc::new(Int32Array::from_iter(failures().map(|failure| failure?.status.map(i32::from))))
                 }
-                Gives::Headers => headers(failures()),
+                ModelOutputColumn::Headers => headers(failures()),
             }
         };
         (places, self.output.iter().map(column).collect())
@@ -248,7 +250,11 @@ fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
 }
 
 /// What each column of the output has; or what the model should have instead.
-fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<Vec<Gives>, String> {
+fn columns(
+    input: &[Field],
+    output: &[(Field, bool)],
+    is_chat: bool,
+) -> Result<Vec<ModelOutputColumn>, String> {
     let list = |element: DataType| DataType::from(TypeKind::Array(Box::new(element)));
     if !matches!(input, [field] if field.data_type.kind == DataType::string().kind) {
         return Err("needs one INPUT column, a STRING".into());
@@ -257,14 +263,14 @@ fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<V
     let wanted = format!("needs one OUTPUT column that is not METADATA, of the type {prediction}");
     let headers = TypeKind::Map(Box::new(DataType::string()), Box::new(list(DataType::string())));
     let metadata = [
-        ("error-string", Gives::Error, DataType::string()),
-        ("http-status-code", Gives::Status, TypeKind::Int.into()),
-        ("http-headers-map", Gives::Headers, headers.into()),
+        ("error-string", ModelOutputColumn::Error, DataType::string()),
+        ("http-status-code", ModelOutputColumn::Status, TypeKind::Int.into()),
+        ("http-headers-map", ModelOutputColumn::Headers, headers.into()),
     ];
     let gives = |(field, is_metadata): &(Field, bool)| {
         if !is_metadata {
             return (field.data_type == prediction)
-                .then_some(Gives::Prediction)
+                .then_some(ModelOutputColumn::Prediction)
                 .ok_or_else(|| wanted.clone());
         }
         let known =
@@ -280,8 +286,12 @@ fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<V
             )
         })
     };
-    let all: Vec<Gives> = output.iter().map(gives).collect::<Result<_, _>>()?;
-    if all.iter().filter(|gives| **gives == Gives::Prediction).count() == 1 { Ok(all) } else { Err(wanted) }
+    let all: Vec<ModelOutputColumn> = output.iter().map(gives).collect::<Result<_, _>>()?;
+    if all.iter().filter(|gives| **gives == ModelOutputColumn::Prediction).count() == 1 {
+        Ok(all)
+    } else {
+        Err(wanted)
+    }
 }
 
 fn headers<'a>(failures: impl Iterator<Item = Option<&'a Failure>>) -> ArrayRef {
@@ -297,3 +307,10 @@ fn headers<'a>(failures: impl Iterator<Item = Option<&'a Failure>>) -> ArrayRef 
     }
     Arc::new(maps.finish())
 }
+
+#[deprecated(note = "renamed to `ModelClient`")]
+#[doc(hidden)]
+pub use self::ModelClient as Asker;
+#[deprecated(note = "renamed to `PendingPrediction`")]
+#[doc(hidden)]
+pub use self::PendingPrediction as Asked;

@@ -4,20 +4,20 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use expect_test::expect_file;
-use streamkeeper_formats::declared::{Declared, Kind};
+use streamkeeper_formats::declared::{Kind, OptionSpec};
 
 const BEGIN: &str = "<!-- options: ";
 const END: &str = "<!-- end of options -->";
 
 /// What the manual says of a list, each option with `begin` in front of its name.
-fn table(options: &[Declared], begin: &str) -> String {
+fn table(options: &[OptionSpec], begin: &str) -> String {
     let of_kind = |kind| options.iter().filter(move |option| option.kind == kind);
     let known: Vec<_> = options.iter().filter(|option| option.has_effect()).collect();
     let mut lines = String::new();
     if !known.is_empty() {
         lines.push_str("| option | default | |\n|---|---|---|\n");
     }
-    for Declared { name, kind, default, help } in known {
+    for OptionSpec { name, kind, default, help } in known {
         let (default, others) = match kind {
             Kind::OneOf(values) => {
                 let others: Vec<String> = values[1..].iter().map(|value| format!("`{value}`")).collect();
@@ -45,7 +45,7 @@ fn table(options: &[Declared], begin: &str) -> String {
 /// `<!-- options: kafka 2 -->` stands before the second list of `kafka`.
 #[test]
 fn the_manual_has_all_options() {
-    let mut lists: Vec<(String, String, &[Declared])> = Vec::new();
+    let mut lists: Vec<(String, String, &[OptionSpec])> = Vec::new();
     let connectors = super::BUILT_IN.iter().map(|known| (known.name, String::new(), known.options));
     let formats = streamkeeper_formats::format::FORMATS
         .iter()
@@ -58,7 +58,7 @@ fn the_manual_has_all_options() {
         }
     }
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let mut told: Vec<*const Declared> = Vec::new();
+    let mut told: Vec<*const OptionSpec> = Vec::new();
     let files = std::fs::read_dir(docs).expect("the manual").map(|file| file.expect("a file").path());
     for page in files.filter(|file| file.extension().is_some_and(|end| end == "md")) {
         let old = std::fs::read_to_string(&page).expect("a page of the manual");

@@ -3,7 +3,7 @@
 use std::sync::{PoisonError, RwLock};
 
 use streamkeeper_dataflow::config::secret::declare;
-use streamkeeper_formats::declared::{Declared, Kind};
+use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_formats::format::{FORMATS, NamedFormat};
 use streamkeeper_types::ConnectorError;
 
@@ -90,18 +90,18 @@ pub fn all_names() -> (Vec<&'static str>, Vec<&'static str>) {
 
 /// A user-facing description of a connector or format: its name, capabilities and options.
 #[derive(Debug, Clone)]
-pub struct Described {
+pub struct ConnectorDescription {
     /// Its name in a `WITH` clause.
     pub name: &'static str,
     /// What can be done with its tables: `scan`, `lookup`, `sink`; of a format nothing.
     pub can: Vec<&'static str>,
     /// What may stand beside it, but for options that change nothing. Those of a format have its name and a dot before theirs.
-    pub options: Vec<&'static Declared>,
+    pub options: Vec<&'static OptionSpec>,
 }
 
 /// All connectors, and all formats.
-pub fn describe() -> (Vec<Described>, Vec<Described>) {
-    let known = |lists: &'static [&'static [Declared]]| {
+pub fn describe() -> (Vec<ConnectorDescription>, Vec<ConnectorDescription>) {
+    let known = |lists: &'static [&'static [OptionSpec]]| {
         lists.iter().copied().flatten().filter(|option| option.has_effect()).collect()
     };
     let connector = |connector: &'static Connector| {
@@ -111,9 +111,9 @@ pub fn describe() -> (Vec<Described>, Vec<Described>) {
             ("sink", connector.sink.is_some()),
         ];
         let can = can.into_iter().filter(|(_, can)| *can).map(|(what, _)| what).collect();
-        Described { name: connector.name, can, options: known(connector.options) }
+        ConnectorDescription { name: connector.name, can, options: known(connector.options) }
     };
-    let format = |format: &'static NamedFormat| Described {
+    let format = |format: &'static NamedFormat| ConnectorDescription {
         name: format.name,
         can: Vec::new(),
         options: known(format.options),

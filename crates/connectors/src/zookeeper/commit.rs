@@ -14,7 +14,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::{CreateMode, Error, Multi, Outcome, ZooKeeper};
 
 /// Maximum attempts of a commit that conflicts with concurrent writes.
-const ATTEMPTS: usize = 20;
+const MAX_COMMIT_ATTEMPTS: usize = 20;
 
 /// Maximum number of znodes whose versions are cached.
 const MAX_KNOWN: usize = 1_000_000;
@@ -68,11 +68,11 @@ impl Fence {
 }
 
 /// For each znode that this process has written: its resulting version, or `None` if it was deleted.
-pub(crate) type Known = HashMap<String, Option<i32>>;
+pub(crate) type WrittenVersions = HashMap<String, Option<i32>>;
 
 /// The fence at `path` and its znode's version. Makes it where it is missing.
 pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<(Fence, i32)> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_COMMIT_ATTEMPTS {
         match zookeeper.get(path).await {
             Ok((data, stat)) => {
                 let fence: Fence = serde_json::from_slice(&data)
@@ -97,7 +97,7 @@ pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRes
 
 /// Begins a new epoch of the fence: what was written under the one before, and is not committed, never will be.
 pub(crate) async fn raise_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorResult<()> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_COMMIT_ATTEMPTS {
         let (fence, version) = read_fence(zookeeper, path).await?;
         let raised = Fence::new(fence.epoch + 1, (0, 0)).encode()?;
         match zookeeper.set(path, raised, Some(version)).await {
@@ -115,10 +115,10 @@ pub(crate) async fn commit(
     zookeeper: &ZooKeeper,
     chunk: &Chunk,
     on_conflict: OnConflict,
-    known: &mut Known,
+    known: &mut WrittenVersions,
 ) -> OperatorResult<()> {
     let mut last = None;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_COMMIT_ATTEMPTS {
         zookeeper.sync(&chunk.fence).await.map_err(failure)?;
         let (fence, version) = read_fence(zookeeper, &chunk.fence).await?;
         if !fence.admits(chunk) {
@@ -180,7 +180,7 @@ pub(crate) async fn commit(
 }
 
 /// The request: the fence first, then each change as what there is demands it.
-fn plan(chunk: &Chunk, fence: Vec<u8>, version: i32, exist: &[bool], known: &Known) -> Multi {
+fn plan(chunk: &Chunk, fence: Vec<u8>, version: i32, exist: &[bool], known: &WrittenVersions) -> Multi {
     let mut multi = Multi::new().set(&chunk.fence, fence, Some(version));
     for ((path, data), exists) in chunk.changes.iter().zip(exist) {
         let expected = known.get(path).copied();
@@ -198,7 +198,7 @@ fn plan(chunk: &Chunk, fence: Vec<u8>, version: i32, exist: &[bool], known: &Kno
     multi
 }
 
-fn remember(chunk: &Chunk, exist: &[bool], outcomes: &[Outcome], known: &mut Known) {
+fn remember(chunk: &Chunk, exist: &[bool], outcomes: &[Outcome], known: &mut WrittenVersions) {
     if known.len() > MAX_KNOWN {
         known.clear();
     }

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::notice::Notices;
 use streamkeeper_zookeeper::{Error, EventType, Watch, WatchEvent, WatchMode, ZooKeeper};
 use tokio::sync::mpsc::Sender;
 
-use crate::zookeeper::mirror::{Limits, Reading};
+use crate::zookeeper::mirror::{Limits, ZNodeRead};
 use crate::zookeeper::znode::{Mode, ZNode, join};
 
 /// The number of znodes requested concurrently.
@@ -23,30 +23,30 @@ const READ_AT_ONCE: usize = 256;
 const MAX_DIRTY: usize = 10_000;
 
 /// The delay before retrying after an error response.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A message to the task. An error is the last one.
-pub(crate) type Handed = Result<Reading, Error>;
+pub(crate) type ZNodeReadResult = Result<ZNodeRead, Error>;
 
 /// Watches a path until the task disconnects or a permanent error occurs.
-pub(crate) struct Follower {
+pub(crate) struct ZNodeWatcher {
     pub(crate) zookeeper: ZooKeeper,
     pub(crate) root: String,
     pub(crate) mode: Mode,
     pub(crate) limits: Limits,
-    pub(crate) readings: Sender<Handed>,
+    pub(crate) readings: Sender<ZNodeReadResult>,
     pub(crate) waker: Arc<Signal>,
     pub(crate) notices: Notices,
 }
 
 /// The znodes that must be read again.
 #[derive(Debug, Default)]
-struct Dirty {
+struct DirtyZNodes {
     everything: bool,
     paths: BTreeSet<String>,
 }
 
-impl Dirty {
+impl DirtyZNodes {
     fn take_in(&mut self, event: WatchEvent, mode: Mode, root: &str) {
         match event {
             WatchEvent::Watching => self.everything = true,
@@ -64,7 +64,7 @@ impl Dirty {
     }
 }
 
-impl Follower {
+impl ZNodeWatcher {
     pub(crate) async fn run(self) {
         let mode = if self.mode == Mode::Node { WatchMode::Node } else { WatchMode::Recursive };
         let watched = match self.zookeeper.watch(&self.root, mode) {
@@ -78,7 +78,7 @@ impl Follower {
     }
 
     async fn follow(&self, mut watch: Watch) -> Result<(), Error> {
-        let mut dirty = Dirty::default();
+        let mut dirty = DirtyZNodes::default();
         loop {
             if !dirty.everything && dirty.paths.is_empty() {
                 let Some(event) = watch.next().await else { return Err(Error::Closed) };
@@ -89,7 +89,7 @@ impl Follower {
             }
             match self.read(&dirty).await {
                 Ok(readings) => {
-                    dirty = Dirty::default();
+                    dirty = DirtyZNodes::default();
                     for reading in readings {
                         if self.readings.send(Ok(reading)).await.is_err() {
                             return Ok(());
@@ -97,13 +97,13 @@ impl Follower {
                         self.waker.notify();
                     }
                 }
-                Err(error) if error.is_transient() => tokio::time::sleep(RETRY).await,
+                Err(error) if error.is_transient() => tokio::time::sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    async fn read(&self, dirty: &Dirty) -> Result<Vec<Reading>, Error> {
+    async fn read(&self, dirty: &DirtyZNodes) -> Result<Vec<ZNodeRead>, Error> {
         if dirty.everything {
             // The server that we are at now may be behind the one before.
             self.zookeeper.sync(&self.root).await?;
@@ -113,12 +113,12 @@ impl Follower {
             if znodes.is_empty() {
                 self.tell_what_is_missing().await?;
             }
-            return Ok(vec![Reading::Everything(znodes)]);
+            return Ok(vec![ZNodeRead::Everything(znodes)]);
         }
         let mut znodes = self.znodes(dirty.paths.iter().cloned().collect()).await?;
         // As they were written; when something was deleted is not known.
         znodes.sort_by_key(|(_, znode)| znode.as_ref().map(|znode| znode.mzxid));
-        Ok(znodes.into_iter().map(|(path, znode)| Reading::One(path, znode)).collect())
+        Ok(znodes.into_iter().map(|(path, znode)| ZNodeRead::One(path, znode)).collect())
     }
 
     /// Whoever has misspelt a path would wait for ever.

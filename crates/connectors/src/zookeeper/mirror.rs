@@ -9,7 +9,7 @@ use crate::zookeeper::znode::ZNode;
 
 /// The result of reading all znodes, or one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum ZNodeRead {
     /// All that is followed: what is not in it does not exist.
     Everything(Vec<ZNode>),
     /// One path; `None`: there is nothing.
@@ -61,11 +61,11 @@ impl Mirror {
 
     /// What has changed by this reading, in the order in which it was written: so times of modification come in order, too, and a
     /// watermark that follows them is right. To be applied as it is emitted.
-    pub(crate) fn step(&self, reading: Reading) -> Vec<Change> {
+    pub(crate) fn step(&self, reading: ZNodeRead) -> Vec<Change> {
         let mut changes = Vec::new();
         match reading {
-            Reading::One(path, after) => compare(self.znodes.get(&path), after, &mut changes),
-            Reading::Everything(now) => {
+            ZNodeRead::One(path, after) => compare(self.znodes.get(&path), after, &mut changes),
+            ZNodeRead::Everything(now) => {
                 let mut now: BTreeMap<String, ZNode> = now.into_iter().map(|z| (z.path.clone(), z)).collect();
                 for (path, before) in &self.znodes {
                     compare(Some(before), now.remove(path), &mut changes);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     /// Applies a reading; the changes as `+path=data`, `-path`, `path=data`.
-    fn told(mirror: &mut Mirror, reading: Reading) -> Vec<String> {
+    fn told(mirror: &mut Mirror, reading: ZNodeRead) -> Vec<String> {
         let changes = mirror.step(reading);
         changes.iter().for_each(|change| mirror.apply(change));
         let describe = |change: Change| match (change.before, change.after) {
@@ -150,18 +150,18 @@ mod tests {
     fn only_differences_are_told() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)];
-        assert_eq!(told(&mut mirror, Reading::Everything(first.clone())), ["+/a=1", "+/b=2"]);
-        assert_eq!(told(&mut mirror, Reading::Everything(first)), [""; 0]);
+        assert_eq!(told(&mut mirror, ZNodeRead::Everything(first.clone())), ["+/a=1", "+/b=2"]);
+        assert_eq!(told(&mut mirror, ZNodeRead::Everything(first)), [""; 0]);
         let second = vec![znode("/b", "3", 2, 4), znode("/c", "4", 5, 5)];
-        assert_eq!(told(&mut mirror, Reading::Everything(second)), ["-/a=1", "/b=3", "+/c=4"]);
-        assert_eq!(told(&mut mirror, Reading::One("/c".into(), None)), ["-/c=4"]);
-        assert_eq!(told(&mut mirror, Reading::One("/c".into(), None)), [""; 0]);
+        assert_eq!(told(&mut mirror, ZNodeRead::Everything(second)), ["-/a=1", "/b=3", "+/c=4"]);
+        assert_eq!(told(&mut mirror, ZNodeRead::One("/c".into(), None)), ["-/c=4"]);
+        assert_eq!(told(&mut mirror, ZNodeRead::One("/c".into(), None)), [""; 0]);
     }
 
     #[test]
     fn a_znode_that_was_created_again_is_deleted_first() {
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 3)]);
-        let again = Reading::One("/a".into(), Some(znode("/a", "2", 7, 7)));
+        let again = ZNodeRead::One("/a".into(), Some(znode("/a", "2", 7, 7)));
         assert_eq!(told(&mut mirror, again), ["-/a=1", "+/a=2"]);
     }
 
@@ -169,25 +169,25 @@ mod tests {
     fn changes_come_in_the_order_in_which_they_were_written() {
         let mut mirror = Mirror::default();
         let first = vec![znode("/a", "1", 1, 9), znode("/b", "2", 2, 2), znode("/c", "3", 3, 5)];
-        assert_eq!(told(&mut mirror, Reading::Everything(first)), ["+/b=2", "+/c=3", "+/a=1"]);
+        assert_eq!(told(&mut mirror, ZNodeRead::Everything(first)), ["+/b=2", "+/c=3", "+/a=1"]);
         let second = vec![znode("/a", "4", 12, 12), znode("/b", "5", 2, 11), znode("/c", "6", 3, 10)];
-        assert_eq!(told(&mut mirror, Reading::Everything(second)), ["-/a=1", "/c=6", "/b=5", "+/a=4"]);
+        assert_eq!(told(&mut mirror, ZNodeRead::Everything(second)), ["-/a=1", "/c=6", "/b=5", "+/a=4"]);
     }
 
     #[test]
     fn a_server_that_is_behind_takes_nothing_back() {
         let mut mirror = Mirror::new(vec![znode("/a", "new", 5, 9)]);
-        assert_eq!(told(&mut mirror, Reading::One("/a".into(), Some(znode("/a", "old", 5, 6)))), [""; 0]);
-        assert_eq!(told(&mut mirror, Reading::One("/a".into(), Some(znode("/a", "older", 2, 3)))), [""; 0]);
+        assert_eq!(told(&mut mirror, ZNodeRead::One("/a".into(), Some(znode("/a", "old", 5, 6)))), [""; 0]);
+        assert_eq!(told(&mut mirror, ZNodeRead::One("/a".into(), Some(znode("/a", "older", 2, 3)))), [""; 0]);
     }
 
     #[test]
     fn a_checkpoint_finds_what_changed_and_was_deleted_meanwhile() {
         let mut before = Mirror::default();
-        told(&mut before, Reading::Everything(vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)]));
+        told(&mut before, ZNodeRead::Everything(vec![znode("/a", "1", 1, 1), znode("/b", "2", 2, 2)]));
         let mut restored = Mirror::new(before.znodes().into_iter().cloned().collect());
         let now = vec![znode("/a", "3", 1, 4)];
-        assert_eq!(told(&mut restored, Reading::Everything(now)), ["-/b=2", "/a=3"]);
+        assert_eq!(told(&mut restored, ZNodeRead::Everything(now)), ["-/b=2", "/a=3"]);
     }
 
     #[test]
@@ -195,11 +195,11 @@ mod tests {
         let limits = Limits { max_znodes: 1, max_bytes: 1 << 20 };
         let mut mirror = Mirror::new(vec![znode("/a", "1", 1, 1)]);
         assert_eq!(mirror.excess(&limits), None);
-        told(&mut mirror, Reading::One("/b".into(), Some(znode("/b", "", 2, 2))));
+        told(&mut mirror, ZNodeRead::One("/b".into(), Some(znode("/b", "", 2, 2))));
         assert!(mirror.excess(&limits).unwrap().contains("scan.max-znodes"));
         let limits = Limits { max_znodes: 9, max_bytes: 20 };
         assert!(mirror.excess(&limits).unwrap().contains("scan.max-bytes"));
-        told(&mut mirror, Reading::Everything(Vec::new()));
+        told(&mut mirror, ZNodeRead::Everything(Vec::new()));
         assert_eq!(mirror.bytes, 0);
     }
 }

@@ -15,12 +15,12 @@
 
 mod commit;
 mod follow;
-mod following;
 mod mirror;
 mod options;
 mod rows;
 mod sink;
 mod source;
+mod subscription;
 mod znode;
 
 pub(crate) use options::CONNECTOR;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{Declared, choice, flag, ignored, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, secret, text};
 use streamkeeper_formats::format::Format;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -35,7 +35,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("zookeeper")
 };
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text(
         "zookeeper.quorum",
         "required",
@@ -83,7 +83,7 @@ const OPTIONS: &[Declared] = &[
 const METADATA_KEYS: &str = "path, version, czxid, mzxid, ctime, mtime, ephemeral-owner";
 
 /// The parsed options that the source and the sink share.
-struct Place {
+struct ZooKeeperTableConfig {
     session: SessionOptions,
     root: String,
     mode: Mode,
@@ -94,7 +94,7 @@ struct Place {
     values: Vec<usize>,
 }
 
-impl Place {
+impl ZooKeeperTableConfig {
     fn from_options(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
         let quorum = options.required("zookeeper.quorum")?;
         let mut session = SessionOptions::new(quorum);
@@ -144,7 +144,7 @@ fn login(options: &Options<'_>, name: &str) -> Result<Option<(String, String)>, 
 
 /// TLS, and a login by SASL.
 fn security(options: &Options<'_>) -> Result<Security, ConnectorError> {
-    const OF_CLIENTS: [&str; 6] = [
+    const CLIENT_TLS_OPTIONS: [&str; 6] = [
         "zookeeper.client.secure",
         "zookeeper.ssl.trustStore.location",
         "zookeeper.ssl.trustStore.password",
@@ -152,7 +152,8 @@ fn security(options: &Options<'_>) -> Result<Security, ConnectorError> {
         "zookeeper.ssl.keyStore.password",
         "zookeeper.ssl.hostnameVerification",
     ];
-    let given: Vec<_> = OF_CLIENTS.into_iter().filter_map(|name| Some((name, options.get(name)?))).collect();
+    let given: Vec<_> =
+        CLIENT_TLS_OPTIONS.into_iter().filter_map(|name| Some((name, options.get(name)?))).collect();
     let wrong = |error: &dyn std::fmt::Display| ConnectorError::invalid(error.to_string());
     let settings = ClientSettings::read(given, None, []).map_err(|error| wrong(&error))?;
     let sasl = login(options, "zookeeper.sasl")?;
@@ -221,7 +222,7 @@ fn followed(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<(TableSource, String), ConnectorError> {
-    let place = Place::from_options(table, options)?;
+    let place = ZooKeeperTableConfig::from_options(table, options)?;
     let defaults = Limits::default();
     let max_znodes = options.number::<usize>("scan.max-znodes")?.unwrap_or(defaults.max_znodes);
     let max_bytes = options.memory_size("scan.max-bytes", defaults.max_bytes as u64)?;
@@ -259,7 +260,7 @@ fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
-    let place = Place::from_options(table, options)?;
+    let place = ZooKeeperTableConfig::from_options(table, options)?;
     if place.key.is_none() && place.mode != Mode::Node {
         return Err(ConnectorError::invalid(format!(
             "table `{}`: a 'zookeeper' sink with 'mode' = 'children' or 'tree' needs a PRIMARY KEY (one STRING column) \

@@ -13,15 +13,15 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
-use streamkeeper_formats::documents::Documents;
+use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::format::Format;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use crate::api::lookup::{LookupSource, LookupTable};
-use crate::zookeeper::following::Following;
 use crate::zookeeper::mirror::Change;
-use crate::zookeeper::source::{Rows, ZooKeeperSource, enumerator};
+use crate::zookeeper::source::{ZNodeBatchBuilder, ZooKeeperSource, enumerator};
+use crate::zookeeper::subscription::ZNodeSubscription;
 use crate::zookeeper::znode::{ZNode, below};
 
 /// A metadata column of the connector.
@@ -113,18 +113,18 @@ impl Source<RecordBatch> for TableSource {
 
 impl LookupSource for TableSource {
     fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
-        let following = Following::start(&self.source, context, Vec::new())?;
-        Ok(Box::new(Looked { following, rows: TableRows::new(self) }))
+        let following = ZNodeSubscription::start(&self.source, context, Vec::new())?;
+        Ok(Box::new(ZNodeLookupTable { following, rows: TableRows::new(self) }))
     }
 }
 
 /// A lookup table backed by znodes.
-struct Looked {
-    following: Following,
+struct ZNodeLookupTable {
+    following: ZNodeSubscription,
     rows: TableRows,
 }
 
-impl LookupTable for Looked {
+impl LookupTable for ZNodeLookupTable {
     fn changes(&mut self) -> OperatorResult<Option<RecordBatch>> {
         while let Some(changes) = self.following.changes()? {
             // Documents that the format skips are no rows.
@@ -145,7 +145,7 @@ impl LookupTable for Looked {
 }
 
 /// Appends the row of a znode's data; false if the format skips them.
-fn push(documents: &mut Documents, znode: &ZNode) -> OperatorResult<bool> {
+fn push(documents: &mut DocumentDecoder, znode: &ZNode) -> OperatorResult<bool> {
     let data = znode.data.as_deref().unwrap_or_default();
     // An empty document has no fields.
     let document = if data.trim_ascii().is_empty() && !documents.is_raw() { b"{}" } else { data };
@@ -167,7 +167,7 @@ fn push(documents: &mut Documents, znode: &ZNode) -> OperatorResult<bool> {
 
 struct TableRows {
     root: String,
-    values: Documents,
+    values: DocumentDecoder,
     cells: Vec<Cell>,
     schema: SchemaRef,
 }
@@ -179,14 +179,14 @@ impl TableRows {
         arrow.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
         Self {
             root: table.source.root.clone(),
-            values: Documents::new(&table.format, &table.values, &table.projection),
+            values: DocumentDecoder::new(&table.format, &table.values, &table.projection),
             cells: table.columns.iter().map(|(_, cell)| *cell).collect(),
             schema: Arc::new(Schema::new(arrow)),
         }
     }
 }
 
-impl Rows<RecordBatch> for TableRows {
+impl ZNodeBatchBuilder<RecordBatch> for TableRows {
     fn batch(&mut self, changes: &[Change]) -> OperatorResult<Option<RecordBatch>> {
         let mut kinds: Vec<i8> = Vec::with_capacity(changes.len() * 2);
         let mut znodes = Vec::with_capacity(changes.len() * 2);

@@ -15,7 +15,9 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
-use crate::zookeeper::commit::{Chunk, Known, OnConflict, commit, failure, raise_fence, read_fence};
+use crate::zookeeper::commit::{
+    Chunk, OnConflict, WrittenVersions, commit, failure, raise_fence, read_fence,
+};
 use crate::zookeeper::znode::{Mode, join};
 
 /// Maximum number of changes per request.
@@ -55,7 +57,7 @@ pub(crate) struct ZooKeeperSink {
 struct Shared {
     options: SinkOptions,
     session: Mutex<Option<ZooKeeper>>,
-    known: Mutex<Known>,
+    known: Mutex<WrittenVersions>,
 }
 
 impl Shared {

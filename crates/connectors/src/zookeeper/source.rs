@@ -11,8 +11,8 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::Options;
 
-use crate::zookeeper::following::Following;
 use crate::zookeeper::mirror::{Change, Limits};
+use crate::zookeeper::subscription::ZNodeSubscription;
 use crate::zookeeper::znode::{Mode, ZNode};
 
 const SPLIT: &str = "zookeeper";
@@ -87,7 +87,7 @@ impl ZooKeeperSource {
     }
 
     /// Reads with batches made by `rows`.
-    pub(crate) fn read<B: 'static, R: Rows<B> + 'static>(
+    pub(crate) fn read<B: 'static, R: ZNodeBatchBuilder<B> + 'static>(
         &self,
         context: &OperatorContext,
         rows: R,
@@ -103,15 +103,15 @@ impl ZooKeeperSource {
 }
 
 /// Converts changes into batches.
-pub(crate) trait Rows<B> {
+pub(crate) trait ZNodeBatchBuilder<B> {
     /// `None`: nothing of it is to be seen.
     fn batch(&mut self, changes: &[Change]) -> OperatorResult<Option<B>>;
 }
 
 /// Emits changes as [`ZNode`] records.
-struct Typed;
+struct TypedZNodeBatches;
 
-impl Rows<Records<ZNode>> for Typed {
+impl ZNodeBatchBuilder<Records<ZNode>> for TypedZNodeBatches {
     fn batch(&mut self, changes: &[Change]) -> OperatorResult<Option<Records<ZNode>>> {
         let latest =
             |change: &Change| change.after.clone().or_else(|| change.before.clone().map(ZNode::deleted));
@@ -127,7 +127,7 @@ impl Source<Records<ZNode>> for ZooKeeperSource {
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Records<ZNode>>>> {
-        Ok(self.read(context, Typed))
+        Ok(self.read(context, TypedZNodeBatches))
     }
 }
 
@@ -166,11 +166,11 @@ struct Reader<B, R> {
     rows: R,
     context: OperatorContext,
     /// While there is a split.
-    following: Option<Following>,
+    following: Option<ZNodeSubscription>,
     batch: PhantomData<fn() -> B>,
 }
 
-impl<B, R: Rows<B>> SourceReader<B> for Reader<B, R> {
+impl<B, R: ZNodeBatchBuilder<B>> SourceReader<B> for Reader<B, R> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let told = if split.payload.is_empty() {
             Vec::new()
@@ -179,7 +179,7 @@ impl<B, R: Rows<B>> SourceReader<B> for Reader<B, R> {
                 OperatorError::fatal(format!("the checkpoint of {} is corrupt: {e}", self.source.place()))
             })?
         };
-        self.following = Some(Following::start(&self.source, &self.context, told)?);
+        self.following = Some(ZNodeSubscription::start(&self.source, &self.context, told)?);
         Ok(())
     }
 

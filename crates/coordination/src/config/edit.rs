@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::Scope;
 use super::document::{Document, VERSION, WARN_BYTES};
-use super::follow::Followed;
+use super::follow::WatchedDocument;
 use crate::error::{Error, Result};
 
 /// Number of revisions that are retained in the history.
@@ -21,7 +21,7 @@ const MAX_DELETES: usize = 50;
 
 /// The current content and history of a document, as read from ZooKeeper.
 #[derive(Debug, Clone, Default)]
-pub struct Found {
+pub struct StoredRevisions {
     /// Text and version of the document's znode, if it is there.
     pub current: Option<(Vec<u8>, i32)>,
     /// The revisions in the history, in order.
@@ -30,10 +30,10 @@ pub struct Found {
     pub newest: Option<Document>,
 }
 
-impl Found {
+impl StoredRevisions {
     /// The revision in force, and why the znode's content is not if it is another.
-    pub fn followed(&self) -> Followed {
-        let mut followed = Followed::new(self.newest.clone());
+    pub fn followed(&self) -> WatchedDocument {
+        let mut followed = WatchedDocument::new(self.newest.clone());
         followed.observe(self.current.as_ref().map(|(text, _)| text.as_slice()));
         followed
     }
@@ -74,7 +74,7 @@ pub struct Edit {
 
 /// One transaction: the document is created or set at `version`, the `archive` is created, `delete` is deleted.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
+pub struct WritePlan {
     /// The new revision.
     pub document: Document,
     /// Its text.
@@ -94,7 +94,7 @@ pub struct Plan {
 /// # Errors
 /// [`Error::Conflict`] when another revision than the expected one is in force, [`Error::InvalidDocument`] when the new one
 /// would not be valid.
-pub fn plan(scope: &Scope, found: &Found, edit: Edit, kept: &BTreeSet<u64>) -> Result<Plan> {
+pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<u64>) -> Result<WritePlan> {
     let followed = found.followed();
     let in_force = followed.in_force();
     let at = in_force.map_or(0, |document| document.revision);
@@ -136,7 +136,7 @@ pub fn plan(scope: &Scope, found: &Found, edit: Edit, kept: &BTreeSet<u64>) -> R
         )
     });
     let version = found.current.as_ref().map(|(_, version)| *version);
-    Ok(Plan { document, text, version, archive, delete, warning })
+    Ok(WritePlan { document, text, version, archive, delete, warning })
 }
 
 /// The edit that makes the content and schema of `old` a new revision.
@@ -150,6 +150,13 @@ pub fn rollback(old: &Document, author: String, time: String, comment: String) -
         expected: None,
     }
 }
+
+#[deprecated(note = "renamed to `StoredRevisions`")]
+#[doc(hidden)]
+pub use self::StoredRevisions as Found;
+#[deprecated(note = "renamed to `WritePlan`")]
+#[doc(hidden)]
+pub use self::WritePlan as Plan;
 
 #[cfg(test)]
 mod tests {
@@ -178,19 +185,19 @@ mod tests {
     }
 
     /// What ZooKeeper holds after `revisions` were written.
-    fn written(revisions: std::ops::RangeInclusive<u64>) -> Found {
+    fn written(revisions: std::ops::RangeInclusive<u64>) -> StoredRevisions {
         let newest = document(*revisions.end());
         let current = Some((newest.encode().expect("valid"), 3));
-        Found { current, revisions: revisions.collect(), newest: Some(newest) }
+        StoredRevisions { current, revisions: revisions.collect(), newest: Some(newest) }
     }
 
-    fn planned(found: &Found, edit: Edit) -> Plan {
+    fn planned(found: &StoredRevisions, edit: Edit) -> WritePlan {
         plan(&scope(), found, edit, &BTreeSet::new()).expect("valid")
     }
 
     #[test]
     fn the_first_write_creates_and_the_next_replaces_that_version() {
-        let first = planned(&Found::default(), edit(json!({"threshold": 5})));
+        let first = planned(&StoredRevisions::default(), edit(json!({"threshold": 5})));
         assert_eq!((first.document.revision, first.version), (1, None));
         assert_eq!(first.archive, [(1, first.text.clone())]);
         let next = planned(&written(1..=1), edit(json!({"threshold": 6})));
@@ -213,11 +220,14 @@ mod tests {
     fn the_schema_stays_until_it_is_replaced_or_dropped() {
         let schema = json!({"properties": {"threshold": {"type": "integer"}}});
         let first = planned(
-            &Found::default(),
+            &StoredRevisions::default(),
             Edit { schema: SchemaEdit::Replace(schema.clone()), ..edit(json!({"threshold": 5})) },
         );
-        let found =
-            Found { current: Some((first.text, 0)), revisions: vec![1], newest: Some(first.document) };
+        let found = StoredRevisions {
+            current: Some((first.text, 0)),
+            revisions: vec![1],
+            newest: Some(first.document),
+        };
         let refused = plan(&scope(), &found, edit(json!({"threshold": "x"})), &BTreeSet::new());
         assert!(
             matches!(refused, Err(Error::InvalidDocument { reason, .. }) if reason.contains("/threshold"))
@@ -234,7 +244,7 @@ mod tests {
         spoilt.current = Some((b"oops".to_vec(), 9));
         let repaired = planned(&spoilt, edit(json!({})));
         assert_eq!((repaired.document.revision, repaired.version, repaired.archive.len()), (8, Some(9), 1));
-        let deleted = Found { current: None, ..written(1..=7) };
+        let deleted = StoredRevisions { current: None, ..written(1..=7) };
         assert_eq!(planned(&deleted, edit(json!({}))).document.revision, 8);
     }
 
@@ -269,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_large_document_is_warned_of() {
-        let warning = planned(&Found::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
+        let warning =
+            planned(&StoredRevisions::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
         assert!(warning.expect("a warning").contains("sends the whole document"));
     }
 }

@@ -8,7 +8,7 @@ use super::document::Document;
 
 /// The outcome of reading the znode again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum UpdateOutcome {
     /// It holds what is in force already.
     Unchanged,
     /// A newer revision is in force from now on.
@@ -19,12 +19,12 @@ pub enum Verdict {
 
 /// A watched document: the revision in effect, and the current problem, if any.
 #[derive(Debug, Clone, Default)]
-pub struct Followed {
+pub struct WatchedDocument {
     in_force: Option<Document>,
     problem: Option<String>,
 }
 
-impl Followed {
+impl WatchedDocument {
     /// One of which `known` is known to have been in force: the newest valid one of the history.
     pub fn new(known: Option<Document>) -> Self {
         Self { in_force: known, problem: None }
@@ -41,29 +41,29 @@ impl Followed {
     }
 
     /// Takes what the znode holds; `None` when there is none.
-    pub fn observe(&mut self, text: Option<&[u8]>) -> Verdict {
+    pub fn observe(&mut self, text: Option<&[u8]>) -> UpdateOutcome {
         let verdict = match (text, &self.in_force) {
-            (None, None) => Verdict::Unchanged,
-            (None, Some(known)) => Verdict::Ignored(format!(
+            (None, None) => UpdateOutcome::Unchanged,
+            (None, Some(known)) => UpdateOutcome::Ignored(format!(
                 "the document was deleted; revision {} stays in effect",
                 known.revision
             )),
             (Some(text), known) => match judge(known.as_ref(), text) {
-                Ok(None) => Verdict::Unchanged,
+                Ok(None) => UpdateOutcome::Unchanged,
                 Ok(Some(document)) => {
                     self.in_force = Some(document);
-                    Verdict::Changed
+                    UpdateOutcome::Changed
                 }
                 Err(reason) => {
                     let stays = known.as_ref().map_or("no revision is in effect".into(), |known| {
                         format!("revision {} stays in effect", known.revision)
                     });
-                    Verdict::Ignored(format!("the znode's content is ignored: {reason}; {stays}"))
+                    UpdateOutcome::Ignored(format!("the znode's content is ignored: {reason}; {stays}"))
                 }
             },
         };
         self.problem = match &verdict {
-            Verdict::Ignored(reason) => Some(reason.clone()),
+            UpdateOutcome::Ignored(reason) => Some(reason.clone()),
             _ => None,
         };
         verdict
@@ -92,6 +92,13 @@ fn judge(known: Option<&Document>, text: &[u8]) -> Result<Option<Document>, Stri
     }
 }
 
+#[deprecated(note = "renamed to `UpdateOutcome`")]
+#[doc(hidden)]
+pub use self::UpdateOutcome as Verdict;
+#[deprecated(note = "renamed to `WatchedDocument`")]
+#[doc(hidden)]
+pub use self::WatchedDocument as Followed;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -100,32 +107,32 @@ mod tests {
         format!(r#"{{"v":1,"revision":{revision},"data":{{"threshold":{threshold}}}}}"#).into_bytes()
     }
 
-    fn in_force(followed: &Followed) -> Option<(u64, u64)> {
+    fn in_force(followed: &WatchedDocument) -> Option<(u64, u64)> {
         let document = followed.in_force()?;
         Some((document.revision, document.data["threshold"].as_u64()?))
     }
 
     #[test]
     fn newer_revisions_come_into_force() {
-        let mut followed = Followed::default();
-        assert_eq!((followed.observe(None), in_force(&followed)), (Verdict::Unchanged, None));
+        let mut followed = WatchedDocument::default();
+        assert_eq!((followed.observe(None), in_force(&followed)), (UpdateOutcome::Unchanged, None));
         assert_eq!(
             (followed.observe(Some(&text(1, 5))), in_force(&followed)),
-            (Verdict::Changed, Some((1, 5)))
+            (UpdateOutcome::Changed, Some((1, 5)))
         );
         assert_eq!(
             (followed.observe(Some(&text(1, 5))), in_force(&followed)),
-            (Verdict::Unchanged, Some((1, 5)))
+            (UpdateOutcome::Unchanged, Some((1, 5)))
         );
         assert_eq!(
             (followed.observe(Some(&text(9, 6))), in_force(&followed)),
-            (Verdict::Changed, Some((9, 6)))
+            (UpdateOutcome::Changed, Some((9, 6)))
         );
     }
 
     #[test]
     fn an_invalid_edit_is_ignored_and_the_last_good_revision_stays() {
-        let mut followed = Followed::new(Document::decode(&text(4, 5)).ok());
+        let mut followed = WatchedDocument::new(Document::decode(&text(4, 5)).ok());
         let with_schema =
             br#"{"v":1,"revision":5,"schema":{"properties":{"threshold":{"maximum":9}}},"data":{"threshold":10}}"#;
         for (edit, reason) in [
@@ -135,7 +142,7 @@ mod tests {
             (Some(with_schema.to_vec()), "more than the maximum 9"),
             (None, "deleted"),
         ] {
-            assert!(matches!(followed.observe(edit.as_deref()), Verdict::Ignored(_)), "{reason}");
+            assert!(matches!(followed.observe(edit.as_deref()), UpdateOutcome::Ignored(_)), "{reason}");
             let problem = followed.problem().expect("a problem");
             assert!(problem.contains(reason) && problem.contains("revision 4 stays in effect"), "{problem}");
             assert_eq!(in_force(&followed), Some((4, 5)));

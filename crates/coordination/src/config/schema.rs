@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 use super::secret;
 
 /// Maximum number of validation errors that are listed.
-const MAX_COMPLAINTS: usize = 20;
+const MAX_VALIDATION_ERRORS: usize = 20;
 
 /// Maximum nesting depth of a schema.
 const MAX_DEPTH: usize = 32;
@@ -33,7 +33,7 @@ pub struct Schema {
     types: Vec<&'static str>,
     properties: BTreeMap<String, Schema>,
     required: Vec<String>,
-    additional: Additional,
+    additional: AdditionalProperties,
     items: Option<Box<Schema>>,
     one_of: Option<Vec<Value>>,
     minimum: Option<f64>,
@@ -43,7 +43,7 @@ pub struct Schema {
 }
 
 #[derive(Debug, Default)]
-enum Additional {
+enum AdditionalProperties {
     #[default]
     Allowed,
     Refused,
@@ -86,11 +86,11 @@ impl Schema {
                 "required" => parsed.required = strings(value).ok_or_else(|| fail("an array of names"))?,
                 "additionalProperties" => {
                     parsed.additional = match value {
-                        Value::Bool(true) => Additional::Allowed,
-                        Value::Bool(false) => Additional::Refused,
+                        Value::Bool(true) => AdditionalProperties::Allowed,
+                        Value::Bool(false) => AdditionalProperties::Refused,
                         other => {
                             let at = format!("{at}/additionalProperties");
-                            Additional::Like(Box::new(Self::parse_at(other, &at, depth + 1)?))
+                            AdditionalProperties::Like(Box::new(Self::parse_at(other, &at, depth + 1)?))
                         }
                     };
                 }
@@ -122,15 +122,15 @@ impl Schema {
     pub fn validate(&self, data: &Value) -> Vec<String> {
         let mut complaints = Vec::new();
         self.check(data, &mut String::new(), &mut complaints);
-        if complaints.len() > MAX_COMPLAINTS {
-            complaints.truncate(MAX_COMPLAINTS);
+        if complaints.len() > MAX_VALIDATION_ERRORS {
+            complaints.truncate(MAX_VALIDATION_ERRORS);
             complaints.push("… and more".into());
         }
         complaints
     }
 
     fn check(&self, value: &Value, at: &mut String, complaints: &mut Vec<String>) {
-        if complaints.len() > MAX_COMPLAINTS {
+        if complaints.len() > MAX_VALIDATION_ERRORS {
             return;
         }
         let place = if at.is_empty() { "/" } else { at.as_str() };
@@ -195,9 +195,11 @@ impl Schema {
         for (name, value) in object {
             match (self.properties.get(name), &self.additional) {
                 (Some(schema), _) => below(at, name, |at| schema.check(value, at, complaints)),
-                (None, Additional::Allowed) => {}
-                (None, Additional::Like(schema)) => below(at, name, |at| schema.check(value, at, complaints)),
-                (None, Additional::Refused) => {
+                (None, AdditionalProperties::Allowed) => {}
+                (None, AdditionalProperties::Like(schema)) => {
+                    below(at, name, |at| schema.check(value, at, complaints))
+                }
+                (None, AdditionalProperties::Refused) => {
                     let known: Vec<&str> = self.properties.keys().map(String::as_str).collect();
                     complaints.push(format!(
                         "{at}/{}: unknown property; allowed: {}",

@@ -28,7 +28,7 @@ pub const KEY_ENV: &str = "STREAMKEEPER_SECRET_KEY";
 pub const KEY_FILE_ENV: &str = "STREAMKEEPER_SECRET_KEY_FILE";
 
 /// The only key of a JSON object that represents a secret.
-const MARK: &str = "$secret";
+const SECRET_MARKER: &str = "$secret";
 
 /// Maximum size of a secret, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
@@ -41,12 +41,12 @@ const PURPOSE: &[u8] = b"streamkeeper secret v1";
 #[serde(deny_unknown_fields)]
 pub struct Secret {
     #[serde(rename = "$secret")]
-    form: Form,
+    form: SecretSource,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Form {
+enum SecretSource {
     Env(String),
     File(PathBuf),
     Sealed(String),
@@ -84,8 +84,8 @@ impl Secret {
     /// A reference in a configuration key: `env:NAME` or `file:PATH`; `None`: it is neither.
     pub fn from_reference(text: &str) -> Option<Self> {
         let form = match text.trim().split_once(':')? {
-            ("env", name) => Form::Env(name.to_owned()),
-            ("file", path) => Form::File(PathBuf::from(path)),
+            ("env", name) => SecretSource::Env(name.to_owned()),
+            ("file", path) => SecretSource::File(PathBuf::from(path)),
             _ => return None,
         };
         Some(Self { form })
@@ -103,7 +103,7 @@ impl Secret {
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| Error::Secret("the system random number generator failed".into()))?;
-        key.seal(plain, nonce).map(|text| Self { form: Form::Sealed(text) })
+        key.seal(plain, nonce).map(|text| Self { form: SecretSource::Sealed(text) })
     }
 
     /// Looks the secret up, or opens its ciphertext with `key`.
@@ -112,11 +112,11 @@ impl Secret {
     /// When the variable, file or key is missing, or does not fit.
     pub fn resolve(&self, key: Option<&Key>) -> Result<Plain> {
         match &self.form {
-            Form::Env(name) => std::env::var(name)
+            SecretSource::Env(name) => std::env::var(name)
                 .map(Plain)
                 .map_err(|_| Error::Secret(format!("environment variable {name} is not set, or not UTF-8"))),
-            Form::File(path) => read_file(path).map(Plain),
-            Form::Sealed(text) => {
+            SecretSource::File(path) => read_file(path).map(Plain),
+            SecretSource::Sealed(text) => {
                 let key = key.ok_or_else(|| {
                     Error::Secret(format!(
                         "it is sealed, but no key is configured; set {KEY_ENV} or {KEY_FILE_ENV}"
@@ -130,11 +130,11 @@ impl Secret {
     /// As it stands in a document.
     pub fn to_json(&self) -> Value {
         let (form, text) = match &self.form {
-            Form::Env(name) => ("env", name.clone()),
-            Form::File(path) => ("file", path.display().to_string()),
-            Form::Sealed(text) => ("sealed", text.clone()),
+            SecretSource::Env(name) => ("env", name.clone()),
+            SecretSource::File(path) => ("file", path.display().to_string()),
+            SecretSource::Sealed(text) => ("sealed", text.clone()),
         };
-        serde_json::json!({ MARK: { form: text } })
+        serde_json::json!({ SECRET_MARKER: { form: text } })
     }
 }
 
@@ -158,12 +158,12 @@ pub enum Sharing {
     Unknown,
 }
 
-struct Given {
+struct ProvidedKey {
     digits: String,
     sharing: Sharing,
 }
 
-static GIVEN: OnceLock<Given> = OnceLock::new();
+static PROVIDED_KEY: OnceLock<ProvidedKey> = OnceLock::new();
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -237,7 +237,7 @@ impl Key {
     /// # Errors
     /// When there is one that cannot be used.
     pub fn of_process() -> Result<Option<Self>> {
-        let given = GIVEN.get().map(|given| given.digits.as_str());
+        let given = PROVIDED_KEY.get().map(|given| given.digits.as_str());
         let Some(mut digits) = of_environment()? else { return given.map(Self::from_hex_digits).transpose() };
         digits.push('\n');
         digits.push_str(given.unwrap_or_default());
@@ -251,18 +251,18 @@ impl Key {
     pub fn give(digits: String, sharing: Sharing) -> Result<()> {
         Self::from_hex_digits(&digits)?;
         // The first one counts.
-        let _ = GIVEN.set(Given { digits, sharing });
+        let _ = PROVIDED_KEY.set(ProvidedKey { digits, sharing });
         Ok(())
     }
 
     /// Whether the key of this process may seal what others will have to open.
     pub fn may_seal() -> bool {
-        is_in_environment() || GIVEN.get().is_none_or(|given| given.sharing != Sharing::Unknown)
+        is_in_environment() || PROVIDED_KEY.get().is_none_or(|given| given.sharing != Sharing::Unknown)
     }
 
     /// Whether others may be unable to open what this process can.
     pub fn is_for_this_process_alone() -> bool {
-        !is_in_environment() && GIVEN.get().is_some_and(|given| given.sharing != Sharing::Shared)
+        !is_in_environment() && PROVIDED_KEY.get().is_some_and(|given| given.sharing != Sharing::Shared)
     }
 }
 
@@ -280,7 +280,7 @@ fn of_environment() -> Result<Option<String>> {
 
 /// Whether a value of a document stands for a secret.
 pub fn is_secret(value: &Value) -> bool {
-    value.as_object().is_some_and(|object| object.contains_key(MARK))
+    value.as_object().is_some_and(|object| object.contains_key(SECRET_MARKER))
 }
 
 /// Whether all secrets in `value` are written as they must be.
@@ -291,7 +291,7 @@ pub(crate) fn check(value: &Value) -> std::result::Result<(), String> {
     match value {
         Value::Array(items) => items.iter().try_for_each(check),
         Value::Object(_) if is_secret(value) => match serde_json::from_value::<Secret>(value.clone()) {
-            Ok(Secret { form: Form::Sealed(text) })
+            Ok(Secret { form: SecretSource::Sealed(text) })
                 if from_hex(&text).is_none_or(|b| b.len() < NONCE_LEN) =>
             {
                 Err("a sealed secret is not valid ciphertext; create it with `streamkeeper config seal`"

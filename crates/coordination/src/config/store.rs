@@ -10,12 +10,12 @@ use streamkeeper_zookeeper::{CreateMode, Error as ZkError, Multi, ZooKeeper};
 
 use super::Scope;
 use super::document::Document;
-use super::edit::{Edit, Found, Plan, plan};
+use super::edit::{Edit, StoredRevisions, WritePlan, plan};
 use crate::error::{Error, Result};
 use crate::layout::Layout;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
-const ATTEMPTS: usize = 50;
+const MAX_WRITE_ATTEMPTS: usize = 50;
 
 /// The documents of one cluster.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl ConfigStore {
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
-    pub async fn find(&self, scope: &Scope) -> Result<Found> {
+    pub async fn find(&self, scope: &Scope) -> Result<StoredRevisions> {
         let revisions = self.revisions(scope).await?;
         let mut newest = None;
         for revision in revisions.iter().rev() {
@@ -63,7 +63,7 @@ impl ConfigStore {
                 break;
             }
         }
-        Ok(Found { current: self.current(scope).await?, revisions, newest })
+        Ok(StoredRevisions { current: self.current(scope).await?, revisions, newest })
     }
 
     /// Text and version of the document's znode.
@@ -167,8 +167,8 @@ impl ConfigStore {
     ///
     /// # Errors
     /// Those of [`plan`]; [`Error::Contended`]; [`Error::ZooKeeper`].
-    pub async fn write(&self, scope: &Scope, edit: Edit, kept: &BTreeSet<u64>) -> Result<Plan> {
-        for _ in 0..ATTEMPTS {
+    pub async fn write(&self, scope: &Scope, edit: Edit, kept: &BTreeSet<u64>) -> Result<WritePlan> {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             self.sync().await?;
             let found = self.find(scope).await?;
             let planned = plan(scope, &found, edit.clone(), kept)?;
@@ -192,10 +192,10 @@ impl ConfigStore {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::Contended { scope: scope.to_string(), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: scope.to_string(), attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    fn transaction(&self, scope: &Scope, planned: &Plan) -> Multi {
+    fn transaction(&self, scope: &Scope, planned: &WritePlan) -> Multi {
         let path = self.layout.config(scope);
         let mut multi = match planned.version {
             None => Multi::new().create(&path, planned.text.clone(), CreateMode::Persistent),

@@ -15,7 +15,7 @@ use streamkeeper_zookeeper::{Error as ZkError, Watch, WatchEvent, WatchMode};
 
 use super::Scope;
 use super::document::Document;
-use super::follow::{Followed, Verdict};
+use super::follow::{UpdateOutcome, WatchedDocument};
 use super::store::ConfigStore;
 use crate::error::{Error, Result};
 
@@ -27,13 +27,13 @@ pub const MAX_DOCUMENTS: usize = 256;
 const MAX_ROUNDS: usize = 20;
 
 /// Delay before a failed read is retried.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The documents of some scopes, as they are now.
 pub struct Watcher {
     store: ConfigStore,
     watch: Watch,
-    followed: BTreeMap<Scope, Followed>,
+    followed: BTreeMap<Scope, WatchedDocument>,
     /// The scope of each document's path.
     paths: BTreeMap<String, Scope>,
     dirty: BTreeSet<Scope>,
@@ -62,7 +62,7 @@ impl Watcher {
         watcher.store.sync().await?;
         for scope in scopes {
             let found = watcher.store.find(&scope).await?;
-            watcher.followed.insert(scope, Followed::new(found.newest));
+            watcher.followed.insert(scope, WatchedDocument::new(found.newest));
         }
         watcher.read().await?;
         Ok(watcher)
@@ -82,7 +82,7 @@ impl Watcher {
     ///
     /// # Errors
     /// When the documents cannot be followed any more: the handle was closed, or access is denied.
-    pub async fn changed(&mut self) -> Result<Vec<(Scope, Verdict)>> {
+    pub async fn changed(&mut self) -> Result<Vec<(Scope, UpdateOutcome)>> {
         loop {
             if self.dirty.is_empty() {
                 let event = self.watch.next().await;
@@ -93,7 +93,7 @@ impl Watcher {
                 Ok(verdicts) => return Ok(verdicts),
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
                     tracing::debug!("cannot read configuration documents: {error}");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -101,7 +101,7 @@ impl Watcher {
     }
 
     /// Reads what has changed until nothing more has.
-    async fn read(&mut self) -> Result<Vec<(Scope, Verdict)>> {
+    async fn read(&mut self) -> Result<Vec<(Scope, UpdateOutcome)>> {
         let mut texts: BTreeMap<Scope, Option<Vec<u8>>> = BTreeMap::new();
         for _ in 0..MAX_ROUNDS {
             if self.stale {
@@ -125,7 +125,7 @@ impl Watcher {
             let Some(followed) = self.followed.get_mut(&scope) else { continue };
             let before = followed.problem().map(str::to_owned);
             let verdict = followed.observe(text.as_deref());
-            if verdict == Verdict::Changed || followed.problem() != before.as_deref() {
+            if verdict == UpdateOutcome::Changed || followed.problem() != before.as_deref() {
                 verdicts.push((scope, verdict));
             }
         }

@@ -26,7 +26,7 @@ pub(super) enum Event {
     /// The session is gone.
     Lost,
     /// What was to be seen.
-    Looked(Look),
+    Looked(ElectionSnapshot),
     /// What was to be done is over, or a look has failed; nothing is known of how it went.
     Acted,
     /// Something may have changed.
@@ -38,7 +38,7 @@ pub(super) enum Event {
 /// The election state that a candidate has read. The epoch must be read before the latch nodes. Then a leader
 /// that is elected in between is not mistaken for one that is gone, because the version has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Look {
+pub(super) struct ElectionSnapshot {
     /// The content of `leader/epoch`; none if it is spoilt.
     pub(super) document: Option<LeaderDocument>,
     /// Its version.
@@ -58,12 +58,12 @@ pub(super) enum Action {
     /// Delete a latch node: one too many.
     Remove(String),
     /// Take the leadership.
-    Take(Take),
+    Take(AcquireTransaction),
 }
 
 /// The transaction that acquires leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Take {
+pub(super) struct AcquireTransaction {
     /// The document; its latch node must be there.
     pub(super) document: LeaderDocument,
     /// The version of `leader/epoch` that it replaces.
@@ -74,18 +74,18 @@ pub(super) struct Take {
 
 /// A candidate's role: standby, leader, or suspended leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CandidateRole {
     /// Somebody else leads, or nobody.
     Standby,
     /// It leads.
-    Leading(Held),
+    Leading(HeldLeadership),
     /// It leads, as far as it knows, and has no connection; nothing is to be written.
-    Suspended(Held),
+    Suspended(HeldLeadership),
 }
 
 /// The leader document and znode version of a leadership that this candidate holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct HeldLeadership {
     pub(super) document: LeaderDocument,
     /// The version of `leader/epoch` while it lasts.
     pub(super) version: i32,
@@ -107,7 +107,7 @@ pub(super) struct Candidate {
     fresh: bool,
     /// Whether to look again once it is over.
     stale: bool,
-    held: Option<Held>,
+    held: Option<HeldLeadership>,
     /// Whether what is held was seen since the connection was made.
     confirmed: bool,
     /// The highest epoch that it has seen.
@@ -137,11 +137,11 @@ impl Candidate {
     }
 
     /// Where it stands.
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> CandidateRole {
         match &self.held {
-            None => Standing::Standby,
-            Some(held) if self.connected && self.confirmed => Standing::Leading(held.clone()),
-            Some(held) => Standing::Suspended(held.clone()),
+            None => CandidateRole::Standby,
+            Some(held) if self.connected && self.confirmed => CandidateRole::Leading(held.clone()),
+            Some(held) => CandidateRole::Suspended(held.clone()),
         }
     }
 
@@ -201,7 +201,7 @@ impl Candidate {
         self.watched = None;
     }
 
-    fn looked(&mut self, look: &Look) -> Option<Action> {
+    fn looked(&mut self, look: &ElectionSnapshot) -> Option<Action> {
         let prefix = format!("{}-{}-", self.guid, self.session?);
         let document = look.document.clone().unwrap_or_default();
         self.highest = self.highest.max(document.epoch);
@@ -209,7 +209,7 @@ impl Candidate {
         self.held = self
             .held
             .take()
-            .or_else(|| is_own.then(|| Held { document: document.clone(), version: look.version }));
+            .or_else(|| is_own.then(|| HeldLeadership { document: document.clone(), version: look.version }));
         self.held.take_if(|held| !is_own || held.version != look.version);
         self.confirmed |= self.connected && self.fresh;
 
@@ -237,7 +237,7 @@ impl Candidate {
             // Each leadership is one more version, so that a spoilt document does not make the epoch go back.
             let seen = self.highest.max(u64::try_from(look.version).unwrap_or(0));
             let about = self.about.clone();
-            return Some(Action::Take(Take {
+            return Some(Action::Take(AcquireTransaction {
                 document: LeaderDocument { epoch: seen + 1, latch: latch.to_owned(), ..about },
                 version: look.version,
                 delete: incumbent.map(str::to_owned),
@@ -269,7 +269,7 @@ mod tests {
 
     fn looked(document: LeaderDocument, version: i32, latches: &[&str]) -> Event {
         let latches = latches.iter().map(|name| (*name).to_owned()).collect();
-        Event::Looked(Look { document: Some(document), version, latches })
+        Event::Looked(ElectionSnapshot { document: Some(document), version, latches })
     }
 
     /// One that is connected, has a latch node, and is looking.
@@ -287,8 +287,8 @@ mod tests {
         candidate
     }
 
-    fn leading(version: i32) -> Standing {
-        Standing::Leading(Held { document: led_by("me", 8, OWN), version })
+    fn leading(version: i32) -> CandidateRole {
+        CandidateRole::Leading(HeldLeadership { document: led_by("me", 8, OWN), version })
     }
 
     #[test]
@@ -298,12 +298,12 @@ mod tests {
         assert_eq!(candidate.step(looked(nobody.clone(), 0, &[])), Some(Action::Join("own-1-".into())));
         assert_eq!(candidate.step(Event::Changed), None, "one thing at a time");
         assert_eq!(candidate.step(Event::Acted), Some(Action::Look));
-        let take = Take { document: led_by("me", 1, OWN), version: 0, delete: None };
+        let take = AcquireTransaction { document: led_by("me", 1, OWN), version: 0, delete: None };
         assert_eq!(candidate.step(looked(nobody, 0, &[OWN])), Some(Action::Take(take)));
         assert_eq!(candidate.step(Event::Acted), Some(Action::Look));
         assert_eq!(candidate.step(looked(led_by("me", 1, OWN), 1, &[OWN])), None);
-        let held = Held { document: led_by("me", 1, OWN), version: 1 };
-        assert_eq!(candidate.standing(), Standing::Leading(held));
+        let held = HeldLeadership { document: led_by("me", 1, OWN), version: 1 };
+        assert_eq!(candidate.standing(), CandidateRole::Leading(held));
     }
 
     #[test]
@@ -331,10 +331,10 @@ mod tests {
     fn suspended_is_not_lost() {
         let mut leader = leader();
         leader.step(Event::Suspended);
-        let Standing::Suspended(held) = leader.standing() else { panic!("{:?}", leader.standing()) };
-        assert_eq!(Standing::Leading(held), leading(8));
+        let CandidateRole::Suspended(held) = leader.standing() else { panic!("{:?}", leader.standing()) };
+        assert_eq!(CandidateRole::Leading(held), leading(8));
         assert_eq!(leader.step(Event::Connected(1)), Some(Action::Look));
-        assert!(matches!(leader.standing(), Standing::Suspended(_)), "not before it has looked");
+        assert!(matches!(leader.standing(), CandidateRole::Suspended(_)), "not before it has looked");
         leader.step(looked(led_by("me", 8, OWN), 8, &[OWN]));
         assert_eq!(leader.standing(), leading(8));
     }
@@ -346,7 +346,7 @@ mod tests {
         leader.step(Event::Suspended);
         assert_eq!(leader.step(Event::Connected(1)), None, "it looks already");
         assert_eq!(leader.step(looked(led_by("me", 8, OWN), 8, &[OWN])), Some(Action::Look));
-        assert!(matches!(leader.standing(), Standing::Suspended(_)));
+        assert!(matches!(leader.standing(), CandidateRole::Suspended(_)));
         leader.step(looked(led_by("me", 8, OWN), 8, &[OWN]));
         assert_eq!(leader.standing(), leading(8));
     }
@@ -355,11 +355,11 @@ mod tests {
     fn a_lost_session_revokes_and_it_rejoins_under_another_name() {
         let mut leader = leader();
         leader.step(Event::Lost);
-        assert_eq!(leader.standing(), Standing::Standby);
+        assert_eq!(leader.standing(), CandidateRole::Standby);
         assert_eq!(leader.step(Event::Connected(2)), Some(Action::Look));
         let join = Some(Action::Join("own-2-".into()));
         assert_eq!(leader.step(looked(led_by("me", 8, OWN), 8, &[OWN])), join);
-        assert_eq!(leader.standing(), Standing::Standby);
+        assert_eq!(leader.standing(), CandidateRole::Standby);
     }
 
     #[test]
@@ -367,7 +367,7 @@ mod tests {
         let mut candidate = candidate();
         candidate.step(Event::Lost);
         assert_eq!(candidate.step(looked(led_by("me", 8, OWN), 8, &[OWN])), None);
-        assert_eq!(candidate.standing(), Standing::Standby);
+        assert_eq!(candidate.standing(), CandidateRole::Standby);
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
         leader.step(Event::Changed);
         let join = Some(Action::Join("own-1-".into()));
         assert_eq!(leader.step(looked(led_by("b", 9, "b-1-0000000003"), 9, &["b-1-0000000003"])), join);
-        assert_eq!(leader.standing(), Standing::Standby);
+        assert_eq!(leader.standing(), CandidateRole::Standby);
     }
 
     #[test]
@@ -385,7 +385,7 @@ mod tests {
         let mut candidate = candidate();
         candidate.step(looked(led_by("a", 7, a), 7, &[a, OWN]));
         assert_eq!(candidate.step(Event::Depose("a".into())), Some(Action::Look));
-        let take = Take { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
+        let take = AcquireTransaction { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
         assert_eq!(candidate.step(looked(led_by("a", 7, a), 7, &[a, OWN])), Some(Action::Take(take)));
         candidate.step(Event::Acted);
         assert_eq!(candidate.step(looked(led_by("b", 8, b), 8, &[b, OWN])), None, "another was faster");
@@ -397,12 +397,12 @@ mod tests {
     fn a_spoilt_document_is_replaced_and_the_epoch_goes_on() {
         let mut leader = leader();
         leader.step(Event::Changed);
-        let spoilt = Look { document: None, version: 9, latches: vec![OWN.into()] };
+        let spoilt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN.into()] };
         let Some(Action::Take(take)) = leader.step(Event::Looked(spoilt)) else {
             panic!("takes the leadership")
         };
         assert_eq!((take.document.epoch, take.version), (10, 9));
-        assert_eq!(leader.standing(), Standing::Standby, "its writes would not get through");
+        assert_eq!(leader.standing(), CandidateRole::Standby, "its writes would not get through");
     }
 
     #[test]

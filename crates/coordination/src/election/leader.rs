@@ -7,7 +7,7 @@ use super::CandidateInfo;
 use crate::cluster::Cluster;
 use crate::document;
 use crate::error::Result;
-use crate::follow::{Fold, Followed, follow};
+use crate::follow::{SubtreeView, WatchedSubtree, follow};
 
 /// The document in `leader/epoch`. It remains after its leader is gone, and then identifies the last leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct LeaderDocument {
     pub latch: String,
 }
 
-impl Fold for Option<LeaderDocument> {
+impl SubtreeView for Option<LeaderDocument> {
     fn observe(&mut self, _: &str, found: Option<(&[u8], &Stat)>) {
         let Some((text, _)) = found else { return };
         match document::decode::<LeaderDocument>(text) {
@@ -61,7 +61,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].
-    pub async fn watch_leader(&self) -> Result<Followed<Option<LeaderDocument>>> {
+    pub async fn watch_leader(&self) -> Result<WatchedSubtree<Option<LeaderDocument>>> {
         follow(self.zookeeper(), self.layout().epoch(), WatchMode::Node, None).await
     }
 }

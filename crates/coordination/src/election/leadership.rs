@@ -11,14 +11,14 @@ use streamkeeper_zookeeper::Error as ZkError;
 use tokio::sync::watch;
 
 use super::LeaderDocument;
-use super::core::Held;
+use super::core::HeldLeadership;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::guard::{Guard, Write};
 use crate::jobs::{JobCache, ResultCache};
 
 /// Delay before a failed read is retried.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The handle for the fenced writes of one epoch's leader. Clones share the same leadership.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ struct Inner {
 }
 
 impl Leadership {
-    pub(super) fn new(cluster: Cluster, held: &Held) -> Self {
+    pub(super) fn new(cluster: Cluster, held: &HeldLeadership) -> Self {
         Self {
             inner: Arc::new(Inner {
                 cluster,
@@ -79,7 +79,7 @@ impl Leadership {
         self.inner.revoked.send_replace(true);
     }
 
-    pub(super) fn is(&self, held: &Held) -> bool {
+    pub(super) fn is(&self, held: &HeldLeadership) -> bool {
         self.inner.version == held.version && self.inner.document == held.document
     }
 
@@ -116,7 +116,7 @@ impl Leadership {
                         let (operation, quorum) = (operation.to_owned(), options.quorum.clone());
                         return Err(ZkError::Suspended { operation, quorum, waited }.into());
                     }
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 read => return read,
             }

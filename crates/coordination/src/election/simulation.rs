@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::LeaderDocument;
-use super::core::{Action, Candidate, Event, Look, Standing};
+use super::core::{Action, Candidate, CandidateRole, ElectionSnapshot, Event};
 
 const CANDIDATES: usize = 3;
 const SEEDS: u64 = 5_000;
@@ -51,7 +51,7 @@ enum Request {
 #[derive(Debug, Clone)]
 enum Answer {
     Epoch(LeaderDocument, i32),
-    Latches(Look),
+    Latches(ElectionSnapshot),
     Done,
     Watch,
 }
@@ -86,7 +86,7 @@ impl Server {
             Request::ReadEpoch => Answer::Epoch(self.document.clone(), self.version),
             Request::ReadLatches { document, version } => {
                 let latches = self.latches.keys().cloned().collect();
-                Answer::Latches(Look { document: Some(document), version, latches })
+                Answer::Latches(ElectionSnapshot { document: Some(document), version, latches })
             }
             Request::Do(Action::Look) => unreachable!("reading the election state takes two requests"),
             Request::Do(Action::Join(prefix)) => {
@@ -189,7 +189,7 @@ impl Client {
             }
         }
         assert!(
-            self.connected || !matches!(self.core.standing(), Standing::Leading(_)),
+            self.connected || !matches!(self.core.standing(), CandidateRole::Leading(_)),
             "leads without a connection"
         );
     }
@@ -313,7 +313,7 @@ impl World {
     fn write(&mut self, n: usize) {
         let client = &mut self.clients[n];
         // One that is suspended does not write; that it has not noticed yet is covered by late requests.
-        if let Standing::Leading(held) = client.core.standing() {
+        if let CandidateRole::Leading(held) = client.core.standing() {
             let (epoch, version) = (held.document.epoch, held.version);
             let stray = Request::Write { leader: client.id.clone(), epoch, version };
             self.stray.push((client.session, stray));
@@ -362,10 +362,10 @@ impl World {
 
     fn check(&self) {
         let leaders: Vec<&Client> =
-            self.clients.iter().filter(|c| matches!(c.core.standing(), Standing::Leading(_))).collect();
+            self.clients.iter().filter(|c| matches!(c.core.standing(), CandidateRole::Leading(_))).collect();
         let ids: Vec<&str> = leaders.iter().map(|client| client.id.as_str()).collect();
         assert_eq!(ids, [self.server.document.leader.as_str()], "expected exactly one leader, known to all");
-        if let Standing::Leading(held) = leaders[0].core.standing() {
+        if let CandidateRole::Leading(held) = leaders[0].core.standing() {
             assert_eq!((held.version, held.document), (self.server.version, self.server.document.clone()));
         }
         assert_eq!(

@@ -7,11 +7,11 @@ use std::pin::Pin;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::{
-    CreateMode, Error as ZkError, Multi, Spawned, State, Status, Watch, WatchMode, spawn,
+    CreateMode, Error as ZkError, Multi, SpawnedTask, State, Status, Watch, WatchMode, spawn,
 };
 use tokio::sync::{mpsc, watch};
 
-use super::core::{Action, Candidate, Event, Look, Standing, Take};
+use super::core::{AcquireTransaction, Action, Candidate, CandidateRole, ElectionSnapshot, Event};
 use super::{LeaderDocument, Leadership};
 use crate::cluster::Cluster;
 use crate::document;
@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::layout::checked;
 
 /// Capacity of the queue of requests to depose a leader.
-const COMMANDS: usize = 16;
+const DEPOSE_QUEUE_CAPACITY: usize = 16;
 
 /// The identity and addresses of a candidate, as stored in its latch node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct Election {
     commands: mpsc::Sender<String>,
     cluster: Cluster,
     guid: String,
-    task: Spawned,
+    task: SpawnedTask,
 }
 
 impl Election {
@@ -82,7 +82,7 @@ impl Election {
             rest_address: candidate.rest_address.clone(),
             ..LeaderDocument::default()
         };
-        let (commands, commanded) = mpsc::channel(COMMANDS);
+        let (commands, commanded) = mpsc::channel(DEPOSE_QUEUE_CAPACITY);
         let (state, shown) = watch::channel(ElectionState::Standby);
         let epoch = cluster.zookeeper().watch(&cluster.layout().epoch(), WatchMode::Node)?;
         let guid = guid()?;
@@ -192,7 +192,7 @@ fn guid() -> Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-type Running = Pin<Box<dyn Future<Output = Event> + Send>>;
+type PendingAction = Pin<Box<dyn Future<Output = Event> + Send>>;
 
 struct Task {
     core: Candidate,
@@ -208,7 +208,7 @@ impl Task {
     async fn run(mut self, mut commands: mpsc::Receiver<String>) {
         let mut status = self.cluster.zookeeper().watch_status();
         let mut known = *status.borrow_and_update();
-        let mut running: Option<Running> = None;
+        let mut running: Option<PendingAction> = None;
         let mut event = session_event(None, known);
         loop {
             if let Some(event) = event.take()
@@ -259,7 +259,7 @@ impl Task {
     }
 
     /// Tells where the candidate stands, if that is new.
-    fn show(&self, standing: Standing) {
+    fn show(&self, standing: CandidateRole) {
         self.state.send_if_modified(|state| {
             let old = match state {
                 ElectionState::Standby => None,
@@ -268,9 +268,9 @@ impl Task {
                 }
             };
             let (held, connected) = match &standing {
-                Standing::Standby => (None, false),
-                Standing::Leading(held) => (Some(held), true),
-                Standing::Suspended(held) => (Some(held), false),
+                CandidateRole::Standby => (None, false),
+                CandidateRole::Leading(held) => (Some(held), true),
+                CandidateRole::Suspended(held) => (Some(held), false),
             };
             let leadership = held.map(|held| match &old {
                 Some(old) if old.is(held) => old.clone(),
@@ -295,7 +295,7 @@ impl Task {
 /// Also when the task is aborted: a leadership without a candidate behind it is none.
 impl Drop for Task {
     fn drop(&mut self) {
-        self.show(Standing::Standby);
+        self.show(CandidateRole::Standby);
     }
 }
 
@@ -311,7 +311,7 @@ fn session_event(before: Option<Status>, now: Status) -> Option<Event> {
     }
 }
 
-async fn done(running: &mut Option<Running>) -> Event {
+async fn done(running: &mut Option<PendingAction>) -> Event {
     match running {
         Some(running) => running.await,
         None => pending().await,
@@ -365,17 +365,17 @@ async fn perform(cluster: Cluster, action: Action, latch: Vec<u8>) -> Event {
     Event::Acted
 }
 
-async fn look(cluster: &Cluster) -> Result<Look> {
+async fn look(cluster: &Cluster) -> Result<ElectionSnapshot> {
     cluster.sync().await?;
     let path = cluster.layout().epoch();
     let (text, stat) = cluster.zookeeper().get(&path).await?;
     let document = document::decode(&text)
         .inspect_err(|reason| tracing::error!("ignoring {path}: {reason}; the next leader replaces it"));
     let (latches, _) = cluster.zookeeper().children(&cluster.layout().latches()).await?;
-    Ok(Look { document: document.ok(), version: stat.version, latches })
+    Ok(ElectionSnapshot { document: document.ok(), version: stat.version, latches })
 }
 
-async fn take_leadership(cluster: &Cluster, take: &Take) -> Result<()> {
+async fn take_leadership(cluster: &Cluster, take: &AcquireTransaction) -> Result<()> {
     let layout = cluster.layout();
     let text = document::encode(&layout.epoch(), &take.document)?;
     // Any version of the latch node: that it is there says that the session is.
@@ -404,7 +404,7 @@ mod tests {
             let zookeeper = ZooKeeper::connect(Options::new(address.to_string())).await.expect("connects");
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("opens");
             let about = LeaderDocument { epoch: 1, leader: "me".into(), ..LeaderDocument::default() };
-            let take = |latch: &str, version, delete: Option<&str>| Take {
+            let take = |latch: &str, version, delete: Option<&str>| AcquireTransaction {
                 document: LeaderDocument { latch: latch.into(), ..about.clone() },
                 version,
                 delete: delete.map(str::to_owned),
@@ -431,7 +431,7 @@ mod tests {
         let cluster = Cluster::at(zookeeper, Layout::default());
         let led_in = |epoch| {
             let document = LeaderDocument { epoch, ..LeaderDocument::default() };
-            Leadership::new(cluster.clone(), &super::super::core::Held { document, version: 1 })
+            Leadership::new(cluster.clone(), &super::super::core::HeldLeadership { document, version: 1 })
         };
         let (old, new) = (led_in(1), led_in(2));
         let leading = |leadership: &Leadership| ElectionState::Leading(leadership.clone());

@@ -19,13 +19,13 @@ use crate::guard::Write;
 use crate::layout::{JobPart, checked};
 
 /// Maximum number of attempts of a write whose document was modified externally.
-const ATTEMPTS: usize = 5;
+const MAX_WRITE_ATTEMPTS: usize = 5;
 
 /// Size of a request in addition to its operations.
 const REQUEST_OVERHEAD: usize = 1024;
 
 /// Number of job results that are requested at once.
-const BATCH: usize = 256;
+const READ_BATCH_SIZE: usize = 256;
 
 /// The cached znode versions and checkpoint pointer of a job.
 #[derive(Debug, Default)]
@@ -73,35 +73,35 @@ impl JobUpdate {
         self
     }
 
-    fn texts(&self, leadership: &Leadership) -> Result<BTreeMap<JobPart, Text>> {
+    fn texts(&self, leadership: &Leadership) -> Result<BTreeMap<JobPart, PendingDocument>> {
         let mut texts = BTreeMap::new();
         let path = |part| leadership.cluster().layout().job_document(&self.job, part);
         if let Some(spec) = &self.spec {
             let path = path(JobPart::Spec);
             let data = encode_large(&path, spec)?;
-            texts.insert(JobPart::Spec, Text { path, data, version: None });
+            texts.insert(JobPart::Spec, PendingDocument { path, data, version: None });
         }
         if let Some(desired) = &self.desired {
             let path = path(JobPart::Desired);
             let data = encode(&path, &desired.value)?;
-            texts.insert(JobPart::Desired, Text { path, data, version: Some(desired.version) });
+            texts.insert(JobPart::Desired, PendingDocument { path, data, version: Some(desired.version) });
         }
         if let Some(assignment) = &self.assignment {
             let path = path(JobPart::Assignment);
             let data = encode(&path, assignment)?;
-            texts.insert(JobPart::Assignment, Text { path, data, version: None });
+            texts.insert(JobPart::Assignment, PendingDocument { path, data, version: None });
         }
         if let Some(status) = &self.status {
             let path = path(JobPart::Status);
             let data = encode(&path, status)?;
-            texts.insert(JobPart::Status, Text { path, data, version: None });
+            texts.insert(JobPart::Status, PendingDocument { path, data, version: None });
         }
         Ok(texts)
     }
 }
 
 /// A document that is to be written.
-struct Text {
+struct PendingDocument {
     path: String,
     data: Vec<u8>,
     /// The version that it replaces; none for the one that this leader knows, or finds.
@@ -110,7 +110,7 @@ struct Text {
 
 /// The outcome of updating a checkpoint pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moved {
+pub enum PointerUpdate {
     /// It was written.
     Written,
     /// It was there already: an earlier attempt, whose outcome was unknown, had written it.
@@ -151,14 +151,14 @@ impl Leadership {
         if batch.is_empty() { Ok(()) } else { self.write_jobs(batch).await }
     }
 
-    async fn write_jobs(&self, batch: Vec<(&str, BTreeMap<JobPart, Text>)>) -> Result<()> {
+    async fn write_jobs(&self, batch: Vec<(&str, BTreeMap<JobPart, PendingDocument>)>) -> Result<()> {
         let caches: Vec<_> = batch.iter().map(|(job, _)| self.job_cache(job)).collect();
         let mut locked = Vec::with_capacity(caches.len());
         for cache in &caches {
             locked.push(cache.lock().await);
         }
         let mut last = None;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let mut writes = Vec::new();
             for ((job, texts), cache) in batch.iter().zip(&mut locked) {
                 self.learn_versions(job, texts, cache).await?;
@@ -182,7 +182,7 @@ impl Leadership {
                     return Ok(());
                 }
                 Err(Error::Changed { path }) => {
-                    let wished = |text: &Text| text.path == path && text.version.is_some();
+                    let wished = |text: &PendingDocument| text.path == path && text.version.is_some();
                     if batch.iter().any(|(_, texts)| texts.values().any(wished)) {
                         return Err(Error::Changed { path });
                     }
@@ -192,14 +192,14 @@ impl Leadership {
                 Err(error) => return Err(error),
             }
         }
-        Err(Error::Contended { scope: last.unwrap_or_default(), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: last.unwrap_or_default(), attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Reads the versions that are not known yet.
     async fn learn_versions(
         &self,
         job: &str,
-        texts: &BTreeMap<JobPart, Text>,
+        texts: &BTreeMap<JobPart, PendingDocument>,
         cache: &mut JobCache,
     ) -> Result<()> {
         let unknown: Vec<JobPart> =
@@ -227,7 +227,7 @@ impl Leadership {
         let data = encode_large(&path, spec)?;
         let cache = self.job_cache(job);
         let mut cache = cache.lock().await;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Spec, JobPart::Assignment]).await?;
             let [spec_found, Some(_)] = &found[..] else {
                 self.forget_job(job);
@@ -246,7 +246,7 @@ impl Leadership {
                 Err(error) => return Err(error),
             }
         }
-        Err(Error::Contended { scope: path, attempts: ATTEMPTS })
+        Err(Error::Contended { scope: path, attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Moves a job's checkpoint pointer to a checkpoint that has just completed, in one transaction. Doing it again, after
@@ -255,7 +255,7 @@ impl Leadership {
     /// # Errors
     /// [`Error::CheckpointGoesBack`] when the pointer names this or a later checkpoint already, with something else beside it;
     /// [`Error::Deposed`], [`Error::NoJob`], [`Error::Unresolved`], [`Error::InvalidDocument`], [`Error::ZooKeeper`].
-    pub async fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<Moved> {
+    pub async fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<PointerUpdate> {
         checked("job id", job)?;
         let path = self.cluster().layout().job_document(job, JobPart::Checkpoint);
         let invalid = |reason: &str| Error::InvalidDocument { scope: path.clone(), reason: reason.into() };
@@ -266,7 +266,7 @@ impl Leadership {
         let data = encode(&path, pointer)?;
         let cache = self.job_cache(job);
         let mut cache = cache.lock().await;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             // Taken out until it is known what it is now.
             let known = match cache.checkpoint.take() {
                 Some(known) => known,
@@ -281,7 +281,7 @@ impl Leadership {
             };
             if known.value == *pointer {
                 cache.checkpoint = Some(known);
-                return Ok(Moved::AlreadyThere);
+                return Ok(PointerUpdate::AlreadyThere);
             }
             // What is kept of earlier ones may change behind the latest.
             let is_same = known.value.retained == pointer.retained;
@@ -295,13 +295,13 @@ impl Leadership {
                 Ok(()) => {
                     let version = known.version + 1;
                     cache.checkpoint = Some(Versioned { value: pointer.clone(), version });
-                    return Ok(Moved::Written);
+                    return Ok(PointerUpdate::Written);
                 }
                 Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally"),
                 Err(error) => return Err(error),
             }
         }
-        Err(Error::Contended { scope: path.clone(), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: path.clone(), attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Ends a job, for good: its result takes the place of its other documents, and the oldest results go if there are more than
@@ -329,7 +329,7 @@ impl Leadership {
         let _locked = cache.lock().await;
         let mut results = self.results().lock().await;
         let mut prune = true;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let mut parts = vec![JobPart::Result];
             parts.extend(JobPart::LIVE);
             let found = self.documents(job, &parts).await?;
@@ -377,7 +377,7 @@ impl Leadership {
                 Err(error) => return Err(error),
             }
         }
-        Err(Error::Contended { scope: path, attempts: ATTEMPTS })
+        Err(Error::Contended { scope: path, attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Text and version of some documents of a job, as they are now.
@@ -396,7 +396,7 @@ async fn read_results(cluster: &Cluster) -> Result<BTreeSet<(u64, String)>> {
     let layout = cluster.layout();
     let (jobs, _) = cluster.zookeeper().children(&layout.jobs()).await?;
     let mut results = BTreeSet::new();
-    for jobs in jobs.chunks(BATCH) {
+    for jobs in jobs.chunks(READ_BATCH_SIZE) {
         let paths = jobs.iter().map(|job| layout.job_document(job, JobPart::Result)).collect();
         for (job, found) in jobs.iter().zip(cluster.zookeeper().get_many(paths).await?) {
             let Some((text, stat)) = found else { continue };

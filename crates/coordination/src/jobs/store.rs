@@ -21,11 +21,11 @@ use crate::layout::{JobPart, checked};
 pub const MAX_JOBS: usize = 10_000;
 
 /// Maximum number of attempts of a write that conflicts with concurrent writes.
-const ATTEMPTS: usize = 20;
+const MAX_WRITE_ATTEMPTS: usize = 20;
 
 /// The outcome of a job submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Submitted {
+pub enum SubmitOutcome {
     /// The job is new.
     New,
     /// The same job is there already.
@@ -50,16 +50,16 @@ impl JobStore {
     /// [`Error::JobExists`] when another job has this id, [`Error::JobEnded`] when it has run already; [`Error::Unresolved`] when
     /// it may have been submitted or not; [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::TooMany`],
     /// [`Error::ZooKeeper`].
-    pub async fn submit(&self, job: &str, spec: &JobSpec) -> Result<Submitted> {
+    pub async fn submit(&self, job: &str, spec: &JobSpec) -> Result<SubmitOutcome> {
         checked("job id", job)?;
         let mut attempt = Attempt::new(format!("submit job {job}"));
         let ended = self.try_submit(job, spec, &mut attempt.unsure).await;
         attempt.outcome(ended)
     }
 
-    async fn try_submit(&self, job: &str, spec: &JobSpec, unsure: &mut bool) -> Result<Submitted> {
+    async fn try_submit(&self, job: &str, spec: &JobSpec, unsure: &mut bool) -> Result<SubmitOutcome> {
         let layout = self.cluster.layout();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Result, JobPart::Spec]).await?;
             if let Some((text, _)) = &found[0] {
                 return Err(ended(job, read(&layout.job_document(job, JobPart::Result), text)?));
@@ -70,17 +70,17 @@ impl JobStore {
                     return Err(Error::JobExists { job: job.to_owned() });
                 }
                 let ours = *unsure && known.submitted_ms == spec.submitted_ms;
-                return Ok(if ours { Submitted::New } else { Submitted::AlreadyThere });
+                return Ok(if ours { SubmitOutcome::New } else { SubmitOutcome::AlreadyThere });
             }
             match self.cluster.zookeeper().multi(self.creation(job, spec).await?).await {
-                Ok(_) => return Ok(Submitted::New),
+                Ok(_) => return Ok(SubmitOutcome::New),
                 Err(error) if error.is_outcome_unknown() => *unsure = true,
                 Err(ZkError::Multi { source, .. }) if is_race(&source) => {}
                 Err(error) => return Err(error.into()),
             }
             self.cluster.sync().await?;
         }
-        Err(Error::Contended { scope: format!("job {job}"), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: format!("job {job}"), attempts: MAX_WRITE_ATTEMPTS })
     }
 
     async fn creation(&self, job: &str, spec: &JobSpec) -> Result<Multi> {
@@ -136,16 +136,16 @@ impl JobStore {
     }
 
     /// Writes what `wish` makes of what is wanted (`None`: nobody knows); it refuses to when the job is being canceled.
-    async fn write_desired(&self, job: &str, wish: &Wish<'_>) -> Result<()> {
+    async fn write_desired(&self, job: &str, wish: &DesiredUpdate<'_>) -> Result<()> {
         checked("job id", job)?;
         let mut attempt = Attempt::new(format!("write the desired state of job {job}"));
         let ended = self.try_desire(job, wish, &mut attempt.unsure).await;
         attempt.outcome(ended)
     }
 
-    async fn try_desire(&self, job: &str, wish: &Wish<'_>, unsure: &mut bool) -> Result<()> {
+    async fn try_desire(&self, job: &str, wish: &DesiredUpdate<'_>, unsure: &mut bool) -> Result<()> {
         let path = self.cluster.layout().job_document(job, JobPart::Desired);
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Result, JobPart::Desired]).await?;
             if let Some((text, _)) = &found[0] {
                 return Err(ended(
@@ -171,7 +171,7 @@ impl JobStore {
             }
             self.cluster.sync().await?;
         }
-        Err(Error::Contended { scope: format!("job {job}"), attempts: ATTEMPTS })
+        Err(Error::Contended { scope: format!("job {job}"), attempts: MAX_WRITE_ATTEMPTS })
     }
 
     /// Lets a job end. The leader sees to it.
@@ -214,7 +214,7 @@ impl JobStore {
 }
 
 /// Computes the new desired state from the current one. It returns `None` if the change is not allowed.
-type Wish<'a> = dyn Fn(Option<Desired>) -> Option<Desired> + Sync + 'a;
+type DesiredUpdate<'a> = dyn Fn(Option<Desired>) -> Option<Desired> + Sync + 'a;
 
 /// A write that is retried until its outcome is known.
 struct Attempt {

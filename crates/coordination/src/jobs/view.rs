@@ -12,7 +12,7 @@ use super::document::{Assignment, CheckpointPointer, Desired, JobResult, JobSpec
 use crate::cluster::Cluster;
 use crate::document::{Versioned, decode};
 use crate::error::Result;
-use crate::follow::{Fold, Followed, follow};
+use crate::follow::{SubtreeView, WatchedSubtree, follow};
 use crate::layout::JobPart;
 
 /// The existing documents of a job: all but the result before it ends, and only the result afterwards.
@@ -107,7 +107,7 @@ impl FromIterator<(String, Arc<Job>)> for JobsView {
     }
 }
 
-impl Fold for JobsView {
+impl SubtreeView for JobsView {
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>) {
         let Some((id, part)) = path.split_once('/') else {
             return;
@@ -129,7 +129,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].
-    pub async fn watch_jobs(&self) -> Result<Followed<JobsView>> {
+    pub async fn watch_jobs(&self) -> Result<WatchedSubtree<JobsView>> {
         follow(self.zookeeper(), self.layout().jobs(), WatchMode::Recursive, JobsView::default()).await
     }
 }

@@ -1,7 +1,7 @@
 //! A leader's writes when the answer does not come.
 
 use streamkeeper_coordination::election::{Election, ElectionEvent};
-use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, Moved};
+use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, PointerUpdate};
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_zookeeper::{Error as ZkError, Options, ZooKeeper, block_on};
@@ -28,7 +28,7 @@ fn a_lost_answer_is_looked_up() {
         for n in 1..=20 {
             proxy.swallow_next_answer();
             let moved = leadership.complete_checkpoint("j1", &pointer(1..=n)).await.unwrap();
-            assert_eq!(moved, Moved::Written);
+            assert_eq!(moved, PointerUpdate::Written);
             let stored = jobs.get("j1").await.unwrap().checkpoint.unwrap();
             assert_eq!(stored.value, pointer(1..=n));
             assert_eq!(u64::try_from(stored.version).unwrap(), n, "each was written once");
@@ -143,7 +143,7 @@ fn without_a_connection_nothing_is_sent_and_the_error_says_so() {
         leading.zookeeper().connected(std::time::Duration::from_secs(30)).await.unwrap();
         // It had been written.
         let again = leadership.complete_checkpoint("j1", &pointer(1..=2)).await.unwrap();
-        assert_eq!(again, Moved::AlreadyThere);
+        assert_eq!(again, PointerUpdate::AlreadyThere);
         leadership.complete_checkpoint("j1", &pointer(1..=3)).await.unwrap();
     });
 }
@@ -158,7 +158,10 @@ fn a_pointer_never_goes_back() {
         let jobs = JobStore::new(cluster.clone());
         jobs.submit("j1", &JobSpec::default()).await.unwrap();
         leadership.complete_checkpoint("j1", &pointer(4..=7)).await.unwrap();
-        assert_eq!(leadership.complete_checkpoint("j1", &pointer(4..=7)).await.unwrap(), Moved::AlreadyThere);
+        assert_eq!(
+            leadership.complete_checkpoint("j1", &pointer(4..=7)).await.unwrap(),
+            PointerUpdate::AlreadyThere
+        );
         for lower in [pointer(4..=6), pointer(6..=7)] {
             let refused = leadership.complete_checkpoint("j1", &lower).await.unwrap_err();
             assert!(matches!(refused, Error::CheckpointGoesBack { latest: 7, .. }), "{refused}");

@@ -6,7 +6,7 @@ use serde_json::json;
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::jobs::{
     Assignment, DesiredState, JobResult, JobSpec, JobState, JobStatus, JobStore, JobUpdate, RegionAssignment,
-    Submitted,
+    SubmitOutcome,
 };
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_zookeeper::{State, block_on};
@@ -27,9 +27,9 @@ fn a_job_is_submitted_once() {
     let jobs = JobStore::new(block_on(cluster(keeper.client_address().unwrap())));
     block_on(async {
         let first = JobSpec { submitted_ms: 1, ..spec("etl") };
-        assert_eq!(jobs.submit("j1", &first).await.unwrap(), Submitted::New);
+        assert_eq!(jobs.submit("j1", &first).await.unwrap(), SubmitOutcome::New);
         let again = JobSpec { submitted_ms: 2, ..spec("etl") };
-        assert_eq!(jobs.submit("j1", &again).await.unwrap(), Submitted::AlreadyThere);
+        assert_eq!(jobs.submit("j1", &again).await.unwrap(), SubmitOutcome::AlreadyThere);
         let other = jobs.submit("j1", &spec("other")).await.unwrap_err();
         assert!(matches!(&other, Error::JobExists { job } if job == "j1"), "{other}");
         assert_eq!(jobs.get("j1").await.unwrap().spec.unwrap().value, first);
@@ -42,7 +42,7 @@ fn a_job_is_submitted_once() {
         assert!(matches!(jobs.cancel("j2").await.unwrap_err(), Error::NoJob { .. }));
         let list: Vec<String> = (0..100_000u64).map(|n| (n * 7_919_003 % 999_999_937).to_string()).collect();
         let ordinary = JobSpec { statements: vec![list.join(", ")], ..spec("large") };
-        assert_eq!(jobs.submit("j3", &ordinary).await.unwrap(), Submitted::New);
+        assert_eq!(jobs.submit("j3", &ordinary).await.unwrap(), SubmitOutcome::New);
         assert_eq!(jobs.get("j3").await.unwrap().spec.unwrap().value, ordinary);
     });
 }
@@ -60,7 +60,7 @@ fn a_submission_whose_answer_is_lost_is_one_job() {
             while let Err(error) = jobs.submit(&id, &spec("etl")).await {
                 assert!(matches!(error, Error::ZooKeeper(_) | Error::Unresolved { .. }), "{error}");
             }
-            assert_eq!(jobs.submit(&id, &spec("etl")).await.unwrap(), Submitted::AlreadyThere);
+            assert_eq!(jobs.submit(&id, &spec("etl")).await.unwrap(), SubmitOutcome::AlreadyThere);
         }
         assert_eq!(jobs.list().await.unwrap().live().count(), 20);
     });

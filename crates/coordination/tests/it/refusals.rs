@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_coordination::election::Election;
-use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, Moved};
+use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, PointerUpdate};
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
@@ -40,7 +40,7 @@ fn a_full_disk_refuses_for_a_while_and_the_leader_stays() {
                 moved => break moved.unwrap(),
             }
         };
-        assert_eq!((moved, leadership.is_revoked()), (Moved::Written, false));
+        assert_eq!((moved, leadership.is_revoked()), (PointerUpdate::Written, false));
     });
 }
 

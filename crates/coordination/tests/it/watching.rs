@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use streamkeeper_coordination::config::follow::Verdict;
+use streamkeeper_coordination::config::follow::UpdateOutcome;
 use streamkeeper_coordination::config::watch::Watcher;
 use streamkeeper_zookeeper::block_on;
 
@@ -24,18 +24,18 @@ fn changes_come_and_spoilt_documents_change_nothing() {
         assert_eq!(revisions(&watcher), []);
         store.write(&other, edit(json!({})), &BTreeSet::new()).await.unwrap();
         store.write(&rules, edit(json!({"threshold": 5})), &BTreeSet::new()).await.unwrap();
-        assert_eq!(watcher.changed().await.unwrap(), [(rules.clone(), Verdict::Changed)]);
+        assert_eq!(watcher.changed().await.unwrap(), [(rules.clone(), UpdateOutcome::Changed)]);
         assert_eq!(revisions(&watcher), [("shared/rules".into(), 1)]);
         let path = store.layout().config(&rules);
         store.zookeeper().set(&path, "nonsense", None).await.unwrap();
         let verdicts = watcher.changed().await.unwrap();
-        assert!(matches!(&verdicts[..], [(_, Verdict::Ignored(_))]), "{verdicts:?}");
+        assert!(matches!(&verdicts[..], [(_, UpdateOutcome::Ignored(_))]), "{verdicts:?}");
         assert_eq!(watcher.problems().count(), 1);
         // Whoever comes now gets the last good revision from the history.
         let late = Watcher::start(store.clone(), scopes).await.unwrap();
         assert_eq!((revisions(&late), late.problems().count()), (revisions(&watcher), 1));
         store.write(&rules, edit(json!({"threshold": 6})), &BTreeSet::new()).await.unwrap();
-        assert_eq!(watcher.changed().await.unwrap(), [(rules, Verdict::Changed)]);
+        assert_eq!(watcher.changed().await.unwrap(), [(rules, UpdateOutcome::Changed)]);
         assert_eq!((revisions(&watcher), watcher.problems().count()), (vec![("shared/rules".into(), 2)], 0));
         store.zookeeper().close().await;
         assert!(watcher.changed().await.is_err(), "a closed handle ends the watcher");

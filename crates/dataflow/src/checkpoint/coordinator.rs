@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::checkpoint::requests::{Request, RequestId, Requests};
+use crate::checkpoint::requests::{Request, RequestId, RequestQueue};
 use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::graph::VertexId;
 use crate::live_config::ConfigSnapshot;
@@ -83,7 +83,7 @@ pub enum Effect {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct InFlightCheckpoint {
     barrier: Barrier,
     missing: BTreeSet<Subtask>,
     started: Timestamp,
@@ -93,7 +93,7 @@ struct InFlight {
     request: Option<RequestId>,
 }
 
-impl InFlight {
+impl InFlightCheckpoint {
     /// The job does not restart from it.
     fn is_savepoint(&self) -> bool {
         self.barrier.kind == BarrierKind::Savepoint
@@ -102,19 +102,19 @@ impl InFlight {
 
 /// Configuration changes within this time after the start of a checkpoint share the next checkpoint. A longer
 /// `min-pause` does not delay a change.
-pub const CHANGE_PAUSE_MS: i64 = 250;
+pub const RECONFIGURE_DEBOUNCE_MS: i64 = 250;
 
 /// After a failed checkpoint, a configuration change triggers no new one for this long. A periodic checkpoint
 /// still includes the change.
-pub const CHANGE_RETRY_MS: i64 = 1_000;
+pub const RECONFIGURE_RETRY_DELAY_MS: i64 = 1_000;
 
 /// Maximum delay of the first checkpoint of a job that [serves its state](CheckpointCoordinator::staying).
 /// The state cannot be queried before that checkpoint.
-const FIRST_MS: i64 = 1_000;
+const MAX_FIRST_CHECKPOINT_DELAY_MS: i64 = 1_000;
 
 /// Periodic checkpoints are postponed for this long after a task reports that it is restoring, because the
 /// barrier would block the rows that flow during the restore.
-const RESTORING_MS: i64 = 1_000;
+const RESTORE_CHECKPOINT_DELAY_MS: i64 = 1_000;
 
 /// The state machine that triggers, completes and aborts a job's checkpoints.
 #[derive(Debug)]
@@ -123,7 +123,7 @@ pub struct CheckpointCoordinator {
     tasks: BTreeSet<Subtask>,
     next_id: CheckpointId,
     next_trigger: Option<Timestamp>,
-    in_flight: Option<InFlight>,
+    in_flight: Option<InFlightCheckpoint>,
     suspended: bool,
     all_finished: bool,
     done: bool,
@@ -137,7 +137,7 @@ pub struct CheckpointCoordinator {
     changed: bool,
     /// A change causes no checkpoint before this time.
     change_not_before: Timestamp,
-    requests: Requests,
+    requests: RequestQueue,
 }
 
 impl CheckpointCoordinator {
@@ -166,7 +166,7 @@ impl CheckpointCoordinator {
             snapshot,
             changed: false,
             change_not_before: now_ms,
-            requests: Requests::default(),
+            requests: RequestQueue::default(),
         }
     }
 
@@ -223,7 +223,7 @@ impl CheckpointCoordinator {
                         self.suspended |= flight.barrier.kind == BarrierKind::Rescale;
                         self.change_not_before = self
                             .change_not_before
-                            .max(now_ms + self.config.min_pause_ms.min(CHANGE_PAUSE_MS));
+                            .max(now_ms + self.config.min_pause_ms.min(RECONFIGURE_DEBOUNCE_MS));
                         self.changed = self.changed && flight.barrier.config != self.snapshot;
                     }
                     effects.push(Effect::Completed(flight.barrier));
@@ -245,13 +245,14 @@ impl CheckpointCoordinator {
             }
             Event::Resumed => {
                 self.suspended = false;
-                let latest = if self.stays { FIRST_MS } else { i64::MAX };
+                let latest = if self.stays { MAX_FIRST_CHECKPOINT_DELAY_MS } else { i64::MAX };
                 self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval.min(latest));
             }
             Event::Restoring => {
                 // A restore that outlasts the timeout would otherwise begin anew for ever.
                 self.in_flight.iter_mut().for_each(|flight| flight.waits_from = now_ms);
-                self.next_trigger = self.next_trigger.map(|due| due.max(now_ms + RESTORING_MS));
+                self.next_trigger =
+                    self.next_trigger.map(|due| due.max(now_ms + RESTORE_CHECKPOINT_DELAY_MS));
             }
             Event::Adopted => {
                 self.suspended = false;
@@ -269,8 +270,9 @@ impl CheckpointCoordinator {
             }
             Event::Requested(request) => effects.extend(self.requests.add(request)),
         }
-        let timed_out =
-            |f: &InFlight| !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms;
+        let timed_out = |f: &InFlightCheckpoint| {
+            !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms
+        };
         if self.in_flight.as_ref().is_some_and(timed_out) {
             self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
@@ -318,8 +320,8 @@ impl CheckpointCoordinator {
         let (config, savepoint) = (self.snapshot.clone(), savepoint.flatten());
         let barrier = Barrier { checkpoint: self.next_id, kind, config, savepoint, builds_on: None };
         self.next_id += 1;
-        self.change_not_before = now_ms + CHANGE_PAUSE_MS;
-        self.in_flight = Some(InFlight {
+        self.change_not_before = now_ms + RECONFIGURE_DEBOUNCE_MS;
+        self.in_flight = Some(InFlightCheckpoint {
             barrier: barrier.clone(),
             missing: self.tasks.clone(),
             started: now_ms,
@@ -338,7 +340,7 @@ impl CheckpointCoordinator {
             return;
         }
         self.failures_in_a_row += 1;
-        self.change_not_before = now_ms + CHANGE_RETRY_MS;
+        self.change_not_before = now_ms + RECONFIGURE_RETRY_DELAY_MS;
         if self.failures_in_a_row > self.config.tolerable_failures {
             let failures = std::mem::take(&mut self.failures_in_a_row);
             (self.suspended, self.all_finished, self.rests_from) = (true, false, None);
@@ -350,7 +352,7 @@ impl CheckpointCoordinator {
     }
 
     /// Says when the next one is due. A savepoint does not put it off.
-    fn pause(&mut self, ended: &InFlight, now_ms: Timestamp) {
+    fn pause(&mut self, ended: &InFlightCheckpoint, now_ms: Timestamp) {
         let after = now_ms + self.config.min_pause_ms;
         self.next_trigger = match (self.next_trigger, self.config.interval_ms) {
             (Some(due), _) if ended.barrier.savepoint.is_some() => Some(due.max(after)),
@@ -359,10 +361,17 @@ impl CheckpointCoordinator {
     }
 }
 
-fn give_up(flight: &InFlight, reason: &str, effects: &mut Vec<Effect>) {
+fn give_up(flight: &InFlightCheckpoint, reason: &str, effects: &mut Vec<Effect>) {
     effects.push(Effect::Aborted(flight.barrier.checkpoint, reason.to_owned()));
     effects.extend(flight.request.map(|request| Effect::Answered(request, Err(reason.to_owned()))));
 }
+
+#[deprecated(note = "renamed to `RECONFIGURE_DEBOUNCE_MS`")]
+#[doc(hidden)]
+pub use self::RECONFIGURE_DEBOUNCE_MS as CHANGE_PAUSE_MS;
+#[deprecated(note = "renamed to `RECONFIGURE_RETRY_DELAY_MS`")]
+#[doc(hidden)]
+pub use self::RECONFIGURE_RETRY_DELAY_MS as CHANGE_RETRY_MS;
 
 #[cfg(test)]
 mod tests {
@@ -441,7 +450,7 @@ mod tests {
     fn a_restore_that_gets_on_puts_a_checkpoint_off_and_outlasts_its_timeout() {
         let mut c = coordinator(0);
         assert_eq!(c.step(Event::Restoring, 90), []);
-        assert_eq!(c.next_tick(), Some(90 + RESTORING_MS));
+        assert_eq!(c.next_tick(), Some(90 + RESTORE_CHECKPOINT_DELAY_MS));
         assert!(matches!(c.step(Event::Tick, 2000)[..], [Effect::Trigger(_)]));
         for now in (2040..3000).step_by(40) {
             assert_eq!(c.step(Event::Restoring, now), []);
@@ -518,9 +527,9 @@ mod tests {
         c.next_trigger = None;
         c.step(Event::Reconfigured(snapshot(1)), 10);
         assert!(matches!(c.step(Event::Tick, 60)[..], [Effect::Aborted(1, _)]));
-        assert_eq!(c.next_tick(), Some(60 + CHANGE_RETRY_MS));
+        assert_eq!(c.next_tick(), Some(60 + RECONFIGURE_RETRY_DELAY_MS));
         let again = configured(2, BarrierKind::Reconfigure, 1);
-        assert_eq!(c.step(Event::Tick, 60 + CHANGE_RETRY_MS), [Effect::Trigger(again)]);
+        assert_eq!(c.step(Event::Tick, 60 + RECONFIGURE_RETRY_DELAY_MS), [Effect::Trigger(again)]);
         assert!(matches!(c.step(Event::Suspended, 1070)[..], [Effect::Aborted(2, _)]));
         let third = configured(3, BarrierKind::Reconfigure, 1);
         let mut effects = c.step(Event::Resumed, 2000);

@@ -16,9 +16,9 @@ use object_store::ObjectStoreExt;
 use streamkeeper_files::path::is_same_bucket;
 use streamkeeper_files::{disk, explain, object, private};
 
-use super::location::{Found, Location, find};
-use super::manifest::{Manifest, Origin};
-use super::pieces::Pieces;
+use super::chunked_upload::ChunkedUpload;
+use super::location::{CheckpointLocation, RestoreSource, find};
+use super::manifest::{Manifest, StateOrigin};
 use super::savepoint;
 use super::storage::{CheckpointStorage, MANIFEST, state_file};
 use crate::element::{BarrierKind, CheckpointId};
@@ -42,8 +42,8 @@ pub fn import(
         return Ok(begun);
     }
     match find(path)? {
-        Found::Savepoint(path) => from_savepoint(storage, lineage, &path, claim),
-        Found::Checkpoint(at) => from_checkpoint(storage, lineage, &at, claim),
+        RestoreSource::Savepoint(path) => from_savepoint(storage, lineage, &path, claim),
+        RestoreSource::Checkpoint(at) => from_checkpoint(storage, lineage, &at, claim),
     }
 }
 
@@ -66,13 +66,13 @@ fn from_savepoint(
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
     savepoint::name_absolutely(&mut manifest, &path);
-    begin(storage, lineage, manifest, Origin { path, claimed })
+    begin(storage, lineage, manifest, StateOrigin { path, claimed })
 }
 
 fn from_checkpoint(
     storage: &CheckpointStorage,
     lineage: &str,
-    at: &Location,
+    at: &CheckpointLocation,
     claimed: bool,
 ) -> Result<CheckpointId, Error> {
     let mut manifest = CheckpointStorage::directory(&at.directory, &at.lineage)?.manifest(at.checkpoint)?;
@@ -90,14 +90,14 @@ fn from_checkpoint(
         };
         state.object = name;
     }
-    begin(storage, lineage, manifest, Origin { path: at.path(), claimed })
+    begin(storage, lineage, manifest, StateOrigin { path: at.path(), claimed })
 }
 
 fn begin(
     storage: &CheckpointStorage,
     lineage: &str,
     manifest: Manifest,
-    origin: Origin,
+    origin: StateOrigin,
 ) -> Result<CheckpointId, Error> {
     let (lineage, kind) = (lineage.to_owned(), BarrierKind::Checkpoint);
     let manifest = Manifest { lineage, kind, origin: Some(origin), ..manifest };
@@ -106,7 +106,7 @@ fn begin(
 }
 
 /// The error text for a state file that no longer exists.
-const GONE: &str = "the file no longer exists; a running job deletes its older checkpoints, so specify the latest \
+const STATE_FILE_DELETED: &str = "the file no longer exists; a running job deletes its older checkpoints, so specify the latest \
      one or take a savepoint";
 
 impl CheckpointStorage {
@@ -114,7 +114,7 @@ impl CheckpointStorage {
     /// written. Where the file system cannot do that, the file is copied; so is an object, by S3 itself within a bucket.
     fn link_or_copy(&self, from: &str, name: &str) -> Result<(), Error> {
         let fail = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => self.read_error(from, GONE),
+            io::ErrorKind::NotFound => self.read_error(from, STATE_FILE_DELETED),
             _ => self.read_error(from, error),
         };
         let source = state_file(FilePath::new(from));
@@ -135,7 +135,7 @@ impl CheckpointStorage {
         }
         let refused = |error: object_store::Error| self.read_error(from, explain(&error));
         self.runtime.block_on(async {
-            let mut pieces = Pieces::new(self, self.path(name));
+            let mut pieces = ChunkedUpload::new(self, self.path(name));
             loop {
                 let mut part = Vec::new();
                 if (&mut file).take(COPY_BYTES).read_to_end(&mut part).map_err(fail)? == 0 {
@@ -165,10 +165,10 @@ fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
 }
 
 /// Deletes what a job has begun with and claimed. What that in turn had begun with is left alone.
-pub(super) fn dispose(origin: &Origin) -> Result<(), Error> {
+pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
-        Found::Savepoint(path) => savepoint::dispose(&path),
-        Found::Checkpoint(at) => {
+        RestoreSource::Savepoint(path) => savepoint::dispose(&path),
+        RestoreSource::Checkpoint(at) => {
             CheckpointStorage::directory(&at.directory, &at.lineage)?.delete_one(at.checkpoint)
         }
     }

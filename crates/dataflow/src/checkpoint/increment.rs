@@ -16,10 +16,10 @@ use crate::channel::lock;
 use crate::element::CheckpointId;
 
 /// Maximum number of deltas before a full checkpoint is written. A restore has to read each of them.
-const MOST_LAYERS: usize = 64;
+const MAX_DELTAS: usize = 64;
 
 /// State smaller than this is always written in full, because an additional file costs as much.
-const LEAST_BYTES: u64 = 1 << 20;
+const MIN_INCREMENTAL_BYTES: u64 = 1 << 20;
 
 /// The state in which a delta lists the keys that were deleted.
 const TOMBSTONES: &str = "gone-keys";
@@ -71,7 +71,7 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
 
 /// The state entries of one checkpoint.
 #[derive(Debug, Clone)]
-pub struct Parts {
+pub struct CheckpointParts {
     /// The checkpoint.
     pub checkpoint: CheckpointId,
     /// Where they are.
@@ -80,13 +80,13 @@ pub struct Parts {
 
 /// The state entries that a store has written, by checkpoint.
 #[derive(Debug, Clone, Default)]
-struct Written(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
+struct WrittenEntries(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
 
 /// Tracks how the incremental checkpoints of a store build on one another. Changes are stamped with a turn
 /// number, which advances with each checkpoint.
 #[derive(Debug, Default)]
-pub struct Increments {
-    written: Written,
+pub struct IncrementTracker {
+    written: WrittenEntries,
     /// The last turn that each checkpoint has.
     ends: BTreeMap<CheckpointId, u32>,
     turn: u32,
@@ -94,21 +94,21 @@ pub struct Increments {
 
 /// The range of changes that a checkpoint must contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Begun {
+pub struct DeltaScope {
     /// All changes behind this turn; `None`: all state.
     pub since: Option<u32>,
     /// No later checkpoint has to know what has changed up to this turn.
     pub done: u32,
 }
 
-impl Increments {
+impl IncrementTracker {
     /// The turn in which something changes now.
     pub fn turn(&self) -> u32 {
         self.turn
     }
 
     /// A checkpoint is captured, and a new turn begins. `builds_on`: the latest that is complete, or 0.
-    pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> Begun {
+    pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> DeltaScope {
         let end = self.ends.get(&builds_on).copied();
         let since = end.filter(|_| self.written.bears_more(builds_on));
         // Without a base all changes so far are `done`, so no later checkpoint can build on an earlier one.
@@ -117,11 +117,11 @@ impl Increments {
         lock(&self.written.0).retain(|earlier, _| *earlier >= oldest);
         self.ends.insert(checkpoint, self.turn);
         self.turn += 1;
-        Begun { since, done: end.unwrap_or(self.turn - 1) }
+        DeltaScope { since, done: end.unwrap_or(self.turn - 1) }
     }
 
     /// The state is that of a checkpoint, which consists of these parts.
-    pub fn restored(&mut self, from: Parts) {
+    pub fn restored(&mut self, from: CheckpointParts) {
         lock(&self.written.0).insert(from.checkpoint, from.entries);
         self.ends.insert(from.checkpoint, self.turn);
         self.turn += 1;
@@ -139,12 +139,12 @@ impl Increments {
         checkpoint: CheckpointId,
         base: Option<CheckpointId>,
         keys: Vec<(&'static str, Vec<usize>)>,
-    ) -> History {
-        History { written: self.written.clone(), checkpoint, base, keys }
+    ) -> IncrementHistory {
+        IncrementHistory { written: self.written.clone(), checkpoint, base, keys }
     }
 }
 
-impl Written {
+impl WrittenEntries {
     /// Whether another layer on top of a checkpoint costs less than to write all again.
     fn bears_more(&self, checkpoint: CheckpointId) -> bool {
         let written = lock(&self.0);
@@ -154,20 +154,20 @@ impl Written {
         };
         let layers: BTreeSet<CheckpointId> =
             entries.iter().map(|entry| entry.layer).filter(|layer| *layer > 0).collect();
-        layers.len() < MOST_LAYERS && bytes(false) >= LEAST_BYTES.max(bytes(true))
+        layers.len() < MAX_DELTAS && bytes(false) >= MIN_INCREMENTAL_BYTES.max(bytes(true))
     }
 }
 
 /// The earlier checkpoints on which a store's incremental checkpoint builds.
 #[derive(Debug)]
-pub struct History {
-    written: Written,
+pub struct IncrementHistory {
+    written: WrittenEntries,
     checkpoint: CheckpointId,
     base: Option<CheckpointId>,
     keys: Vec<(&'static str, Vec<usize>)>,
 }
 
-impl History {
+impl IncrementHistory {
     /// All that the checkpoint consists of, of which `own` was written for it. They are durable.
     pub fn complete(&self, mut own: Vec<StateEntry>) -> Vec<StateEntry> {
         let mut written = lock(&self.written.0);
@@ -183,6 +183,19 @@ impl History {
         all
     }
 }
+
+#[deprecated(note = "renamed to `CheckpointParts`")]
+#[doc(hidden)]
+pub use self::CheckpointParts as Parts;
+#[deprecated(note = "renamed to `DeltaScope`")]
+#[doc(hidden)]
+pub use self::DeltaScope as Begun;
+#[deprecated(note = "renamed to `IncrementHistory`")]
+#[doc(hidden)]
+pub use self::IncrementHistory as History;
+#[deprecated(note = "renamed to `IncrementTracker`")]
+#[doc(hidden)]
+pub use self::IncrementTracker as Increments;
 
 #[cfg(test)]
 mod tests {
@@ -208,20 +221,20 @@ mod tests {
 
     /// Takes a checkpoint of which so much is written, and tells since which turn, and of how many parts it consists.
     fn take(
-        increments: &mut Increments,
+        increments: &mut IncrementTracker,
         checkpoint: CheckpointId,
         on: CheckpointId,
         bytes: u64,
     ) -> (Option<u32>, usize) {
-        let Begun { since, .. } = increments.begin(checkpoint, on);
+        let DeltaScope { since, .. } = increments.begin(checkpoint, on);
         let history = increments.history(checkpoint, since.map(|_| on), vec![("rows", vec![0])]);
         (since, history.complete(vec![entry(bytes)]).len())
     }
 
     #[test]
     fn a_checkpoint_builds_on_the_latest_that_is_complete_until_all_costs_no_more() {
-        let mut increments = Increments::default();
-        let half = 2 * LEAST_BYTES;
+        let mut increments = IncrementTracker::default();
+        let half = 2 * MIN_INCREMENTAL_BYTES;
         assert_eq!(take(&mut increments, 1, 0, 2 * half), (None, 1));
         assert_eq!(take(&mut increments, 2, 1, half), (Some(0), 2));
         // The third did not complete, so that the fourth has what has changed since the second.
@@ -237,8 +250,9 @@ mod tests {
 
     #[test]
     fn a_checkpoint_builds_on_the_one_that_was_restored() {
-        let mut increments = Increments::default();
-        increments.restored(Parts { checkpoint: 7, entries: vec![entry(2 * LEAST_BYTES)] });
+        let mut increments = IncrementTracker::default();
+        increments
+            .restored(CheckpointParts { checkpoint: 7, entries: vec![entry(2 * MIN_INCREMENTAL_BYTES)] });
         assert_eq!(increments.turn(), 1, "what was restored has not changed since");
         assert_eq!(take(&mut increments, 8, 7, 1), (Some(0), 2));
         assert_eq!(take(&mut increments, 9, 8, 1), (Some(1), 3));
@@ -246,11 +260,11 @@ mod tests {
 
     #[test]
     fn nothing_builds_on_a_checkpoint_from_before_a_forced_full_one() {
-        let mut increments = Increments::default();
-        take(&mut increments, 1, 0, LEAST_BYTES);
-        assert_eq!(take(&mut increments, 2, 0, LEAST_BYTES), (None, 1));
+        let mut increments = IncrementTracker::default();
+        take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
+        assert_eq!(take(&mut increments, 2, 0, MIN_INCREMENTAL_BYTES), (None, 1));
         // The second was aborted, and a new master does not know that a full one is due.
-        assert_eq!(take(&mut increments, 3, 1, LEAST_BYTES), (None, 1));
+        assert_eq!(take(&mut increments, 3, 1, MIN_INCREMENTAL_BYTES), (None, 1));
     }
 
     /// Runs an operator that writes deltas beside one that is always written in full, in the same files. Returns the highest
@@ -306,11 +320,11 @@ mod tests {
 
     #[test]
     fn there_are_only_so_many_layers() {
-        let mut increments = Increments::default();
-        take(&mut increments, 1, 0, LEAST_BYTES);
+        let mut increments = IncrementTracker::default();
+        take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         let whole: Vec<u64> =
             (2..200).filter(|id| take(&mut increments, *id, id - 1, 1).0.is_none()).collect();
         // What follows on one that was small is whole as well.
-        assert_eq!(whole[0], MOST_LAYERS as u64 + 2);
+        assert_eq!(whole[0], MAX_DELTAS as u64 + 2);
     }
 }

@@ -1,7 +1,7 @@
 //! Maps the state in a checkpoint to the operators of a changed version of the job.
 //!
 //! Invariant: state belongs to the operator with the same uid. Remaining state belongs to the one operator
-//! with the same [`Meaning`]. If several operators match, none gets it, and unassigned state is reported as
+//! with the same [`StateSemantics`]. If several operators match, none gets it, and unassigned state is reported as
 //! lost. State is therefore never misinterpreted. The mapping depends only on the graph and the manifest, so
 //! every process computes the same one.
 
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::manifest::{Manifest, StateEntry};
-use super::storage::{CheckpointStorage, Restored};
+use super::storage::{CheckpointStorage, RestoredCheckpoint};
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::graph::JobGraph;
 
 /// Describes the semantics of an operator's state, independently of the job's sources and sinks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Meaning {
+pub struct StateSemantics {
     /// From the most exact to the most general. Operators that have one of them in common, at the same place, write and read the same
     /// state.
     pub ids: Vec<String>,
@@ -37,13 +37,13 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
     let (ours, theirs): (BTreeSet<&String>, BTreeSet<&String>) =
         (operators().collect(), manifest.operators.iter().collect());
     let left = |uid: &&String, others: &BTreeSet<&String>| !others.contains(*uid);
-    let mut old: Vec<(&String, &Meaning)> = manifest
+    let mut old: Vec<(&String, &StateSemantics)> = manifest
         .operators
         .iter()
         .filter(|uid| left(uid, &ours))
         .filter_map(|uid| manifest.meanings.get_key_value(uid))
         .collect();
-    let mut new: Vec<(&String, &Meaning)> = operators()
+    let mut new: Vec<(&String, &StateSemantics)> = operators()
         .filter(|uid| left(uid, &theirs))
         .filter_map(|uid| graph.meanings.get_key_value(uid))
         .collect();
@@ -94,7 +94,7 @@ impl CheckpointStorage {
         graph: &JobGraph,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredCheckpoint, Error> {
         self.read_parts_for(graph, checkpoint, wanted, None)
     }
 
@@ -104,7 +104,7 @@ impl CheckpointStorage {
         graph: &JobGraph,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredCheckpoint, Error> {
         self.read_parts_for(graph, checkpoint, wanted, Some(self))
     }
 
@@ -114,7 +114,7 @@ impl CheckpointStorage {
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
         later: Option<&Arc<Self>>,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredCheckpoint, Error> {
         let heirs = heirs(graph, &self.manifest(checkpoint)?);
         if heirs.is_empty() {
             return self.read_parts(checkpoint, wanted, later);
@@ -123,7 +123,7 @@ impl CheckpointStorage {
             Some(heir) => wanted(&StateEntry { uid: heir.clone(), ..entry.clone() }),
             None => wanted(entry),
         };
-        let Restored { mut manifest, segments } = self.read_parts(checkpoint, wanted, later)?;
+        let RestoredCheckpoint { mut manifest, segments } = self.read_parts(checkpoint, wanted, later)?;
         rename(&mut manifest, &heirs);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
@@ -131,13 +131,13 @@ impl CheckpointStorage {
                 segment.uid.clone_from(heir);
             }
         }
-        Ok(Restored { manifest, segments: Arc::new(segments) })
+        Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments) })
     }
 }
 
 /// The result of matching a checkpoint's state against a job: which state is restored, lost or starts empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Fit {
+pub struct StateCompatibility {
     /// Operators that go on with their state, and its names.
     pub kept: Vec<String>,
     /// Operators that the job does not have, and the names of their state.
@@ -150,7 +150,7 @@ pub struct Fit {
     pub unexplained: bool,
 }
 
-impl Fit {
+impl StateCompatibility {
     /// What would become of the state that `manifest` names.
     pub fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
         let heirs = heirs(graph, manifest);
@@ -194,7 +194,7 @@ impl Fit {
     }
 }
 
-impl fmt::Display for Fit {
+impl fmt::Display for StateCompatibility {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lists = [
             ("kept", &self.kept),
@@ -211,6 +211,13 @@ impl fmt::Display for Fit {
     }
 }
 
+#[deprecated(note = "renamed to `StateCompatibility`")]
+#[doc(hidden)]
+pub use self::StateCompatibility as Fit;
+#[deprecated(note = "renamed to `StateSemantics`")]
+#[doc(hidden)]
+pub use self::StateSemantics as Meaning;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -224,9 +231,12 @@ mod tests {
     /// What is changed, the operators before and after, and who goes on with whose state.
     type Case<'a> = (&'a str, Operators<'a>, Operators<'a>, &'a [(&'a str, &'a str)]);
 
-    fn meaning((uid, ids): &(&str, &[&str])) -> (String, Meaning) {
+    fn meaning((uid, ids): &(&str, &[&str])) -> (String, StateSemantics) {
         let ids = ids.iter().map(ToString::to_string).collect();
-        ((*uid).to_owned(), Meaning { ids, what: format!("what {uid} does"), ..Meaning::default() })
+        (
+            (*uid).to_owned(),
+            StateSemantics { ids, what: format!("what {uid} does"), ..StateSemantics::default() },
+        )
     }
 
     fn graph(operators: Operators<'_>) -> JobGraph {
@@ -300,7 +310,7 @@ mod tests {
     fn what_is_kept_and_lost_is_told() {
         let old: Operators<'_> = &[("a", &["x"]), ("b", &["y"]), ("c", &["z"])];
         let new: Operators<'_> = &[("a", &["x"]), ("d", &["y"]), ("e", &["w"])];
-        let fit = Fit::of(&graph(new), &taken(old)).to_string();
+        let fit = StateCompatibility::of(&graph(new), &taken(old)).to_string();
         let expected = "kept: what a does (`s`)\nkept: what b does (`s`)\nlost: what c does (`s`)\n\
                         begins without state: what e does\n";
         assert_eq!(fit, expected);

@@ -15,9 +15,9 @@ const MAX_LISTED_RUNS: usize = 3;
 
 /// The checkpoint or savepoint that the user specified to restore from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum RestoreSource {
     /// A checkpoint of a run or a job.
-    Checkpoint(Location),
+    Checkpoint(CheckpointLocation),
     /// A savepoint, with which a new run begins.
     Savepoint(std::path::PathBuf),
 }
@@ -26,7 +26,7 @@ pub enum Found {
 ///
 /// # Errors
 /// When there is none, or more than one could be meant.
-pub fn find(path: &std::path::Path) -> Result<Found, Error> {
+pub fn find(path: &std::path::Path) -> Result<RestoreSource, Error> {
     // The REST API and `list` name them by URIs.
     let path = path.to_str().map_or(path, |text| std::path::Path::new(without_scheme(text)));
     let directory = match path.file_name() {
@@ -34,14 +34,14 @@ pub fn find(path: &std::path::Path) -> Result<Found, Error> {
         _ => path,
     };
     match is_savepoint(directory) {
-        true => Ok(Found::Savepoint(directory.to_path_buf())),
-        false => locate(path).map(Found::Checkpoint),
+        true => Ok(RestoreSource::Savepoint(directory.to_path_buf())),
+        false => locate(path).map(RestoreSource::Checkpoint),
     }
 }
 
 /// A checkpoint: directory, lineage and number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Location {
+pub struct CheckpointLocation {
     /// The checkpoint directory (`execution.checkpointing.dir`).
     pub directory: std::path::PathBuf,
     /// The lineage within it.
@@ -50,7 +50,7 @@ pub struct Location {
     pub checkpoint: CheckpointId,
 }
 
-impl Location {
+impl CheckpointLocation {
     /// Its own directory.
     pub fn path(&self) -> std::path::PathBuf {
         self.directory.join(&self.lineage).join(format!("chk-{}", self.checkpoint))
@@ -73,7 +73,7 @@ impl Location {
 ///
 /// # Errors
 /// When there is none, or more than one could be meant.
-pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
+pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     let path = if path.file_name().is_some_and(|name| name == MANIFEST) {
         path.parent().unwrap_or(path)
@@ -94,7 +94,7 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
     if let Some(id) = name(&path).strip_prefix("chk-") {
         let checkpoint = id.parse().map_err(|_| fail(format!("`{id}` is not a valid checkpoint id")))?;
         let lineage = parent(&path);
-        return Ok(Location { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
+        return Ok(CheckpointLocation { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
     }
     let lineage_directory = if disk::is_file(&path.join(POINTER)) {
         path
@@ -120,5 +120,12 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
     let checkpoint = pointer
         .and_then(|p| p.retained.last().copied())
         .ok_or_else(|| fail("the directory contains no completed checkpoint".into()))?;
-    Ok(Location { directory, lineage, checkpoint })
+    Ok(CheckpointLocation { directory, lineage, checkpoint })
 }
+
+#[deprecated(note = "renamed to `CheckpointLocation`")]
+#[doc(hidden)]
+pub use self::CheckpointLocation as Location;
+#[deprecated(note = "renamed to `RestoreSource`")]
+#[doc(hidden)]
+pub use self::RestoreSource as Found;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::inherit::Meaning;
+use super::inherit::StateSemantics;
 use crate::element::{BarrierKind, CheckpointId};
 use crate::live_config::ConfigSnapshot;
 use crate::state::{Frame, StateKind, StateSegment};
@@ -18,7 +18,7 @@ use crate::time::Timestamp;
 /// The manifest version of a full checkpoint.
 pub const VERSION: u32 = 1;
 /// The manifest version of an [incremental](super::increment) checkpoint.
-const LAYERED: u32 = 2;
+const INCREMENTAL_VERSION: u32 = 2;
 
 /// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub struct Manifest {
     pub config: ConfigSnapshot,
     /// What the job began with; it is only in the checkpoint that stands for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<Origin>,
+    pub origin: Option<StateOrigin>,
     /// Uids of all operators of the job.
     pub operators: Vec<String>,
     /// By uid, the name of the task that the operator is in.
@@ -50,7 +50,7 @@ pub struct Manifest {
     pub names: BTreeMap<String, String>,
     /// By uid, what an operator's state means: for another version of the job, whose operators have other uids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub meanings: BTreeMap<String, Meaning>,
+    pub meanings: BTreeMap<String, StateSemantics>,
     /// Uids of vertices all of whose subtasks had finished.
     pub finished: Vec<String>,
     /// The pieces of state.
@@ -59,7 +59,7 @@ pub struct Manifest {
 
 /// The savepoint or checkpoint from which a job got its initial state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct StateOrigin {
     /// The directory of a savepoint, or `chk-<n>` of another lineage.
     #[serde(rename = "savepoint")]
     pub path: PathBuf,
@@ -108,12 +108,12 @@ impl StateEntry {
 }
 
 /// The magic number of the `_metadata` file of Flink's checkpoints and savepoints.
-const OF_FLINK: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
+const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 
 impl Manifest {
     /// The version with which everybody who reads it understands it.
     pub(crate) fn least_version(&self) -> u32 {
-        if self.states.iter().any(|state| state.layer > 0) { LAYERED } else { VERSION }
+        if self.states.iter().any(|state| state.layer > 0) { INCREMENTAL_VERSION } else { VERSION }
     }
 
     /// The text of the manifest's object.
@@ -131,7 +131,7 @@ impl Manifest {
     /// # Errors
     /// Says what is wrong with the text.
     pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, String> {
-        if text.as_ref().starts_with(&OF_FLINK) {
+        if text.as_ref().starts_with(&FLINK_METADATA_MAGIC) {
             return Err(
                 "it was written by Apache Flink, whose state format is not supported. Start the job from \
              the same input position instead: see docs/from-flink.md, A running job"
@@ -150,10 +150,10 @@ impl Manifest {
         }
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
         match version.get("v").and_then(serde_json::Value::as_u64) {
-            Some(v) if (u64::from(VERSION)..=u64::from(LAYERED)).contains(&v) => {}
+            Some(v) if (u64::from(VERSION)..=u64::from(INCREMENTAL_VERSION)).contains(&v) => {}
             v => {
                 return Err(format!(
-                    "the manifest has version {v:?}; this build reads versions {VERSION} to {LAYERED}"
+                    "the manifest has version {v:?}; this build reads versions {VERSION} to {INCREMENTAL_VERSION}"
                 ));
             }
         }
@@ -196,6 +196,10 @@ pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, String> {
     }
     Ok(frames)
 }
+
+#[deprecated(note = "renamed to `StateOrigin`")]
+#[doc(hidden)]
+pub use self::StateOrigin as Origin;
 
 #[cfg(test)]
 pub(super) mod tests {

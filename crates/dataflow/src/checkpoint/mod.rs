@@ -10,6 +10,7 @@
 //! commits. Only checkpoints that the pointer lists are complete; anything else in the directory is garbage
 //! from a failed attempt.
 
+mod chunked_upload;
 pub mod coordinator;
 pub mod import;
 pub mod increment;
@@ -18,7 +19,6 @@ mod lease;
 pub mod location;
 pub mod manifest;
 pub(crate) mod parts;
-mod pieces;
 mod pointer;
 pub(crate) mod references;
 pub mod requests;

@@ -81,12 +81,12 @@ impl PointerFile {
 pub(super) struct Ownership {
     /// A random id that distinguishes this storage from all others.
     pub(super) writer: String,
-    tenure: Mutex<Tenure>,
+    tenure: Mutex<OwnershipState>,
     is_fenced: AtomicBool,
 }
 
 #[derive(Default)]
-struct Tenure {
+struct OwnershipState {
     lease: Option<Lease>,
     /// The version of the pointer file that this storage wrote last; `None`: it is not the owner.
     version: Option<UpdateVersion>,
@@ -102,7 +102,7 @@ impl Default for Ownership {
 }
 
 impl Ownership {
-    fn tenure(&self) -> MutexGuard<'_, Tenure> {
+    fn tenure(&self) -> MutexGuard<'_, OwnershipState> {
         lock(&self.tenure)
     }
 
@@ -160,7 +160,7 @@ impl CheckpointStorage {
     /// Replaces `file`, which another owner wrote, and thereby fences that owner.
     pub(super) fn become_owner(&self, lease: Lease, file: PointerFile) -> Result<(), String> {
         let PointerFile { pointer, last_id, version, .. } = file;
-        *self.ownership.tenure() = Tenure { lease: Some(lease), version, last_id };
+        *self.ownership.tenure() = OwnershipState { lease: Some(lease), version, last_id };
         self.write_pointer(&pointer)
     }
 

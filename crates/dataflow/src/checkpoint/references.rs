@@ -14,14 +14,14 @@ const MAX_HEAD_REQUESTS: usize = 4;
 
 /// The result of checking the files that state entries refer to.
 #[derive(Debug)]
-pub(crate) enum References {
+pub(crate) enum ReferenceCheck {
     /// All are there. Their total size includes parts that the entries do not refer to.
     Intact { bytes: u64 },
     /// One is missing or truncated.
     Broken(Error),
 }
 
-impl References {
+impl ReferenceCheck {
     /// The total size of the files.
     ///
     /// # Errors
@@ -38,11 +38,11 @@ impl CheckpointStorage {
     /// Checks the files that `entries` refer to, without reading them.
     ///
     /// # Errors
-    /// When the storage fails. A missing file is [`References::Broken`].
+    /// When the storage fails. A missing file is [`ReferenceCheck::Broken`].
     pub(crate) fn references<'a>(
         &self,
         entries: impl IntoIterator<Item = &'a StateEntry>,
-    ) -> Result<References, Error> {
+    ) -> Result<ReferenceCheck, Error> {
         let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in entries {
             let end = ends.entry(&entry.object).or_default();
@@ -70,8 +70,8 @@ impl CheckpointStorage {
                 }
                 None => "the file is missing, but the manifest refers to it".into(),
             };
-            return Ok(References::Broken(self.read_error(object, reason)));
+            return Ok(ReferenceCheck::Broken(self.read_error(object, reason)));
         }
-        Ok(References::Intact { bytes })
+        Ok(ReferenceCheck::Intact { bytes })
     }
 }

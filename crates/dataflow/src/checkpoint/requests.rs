@@ -27,9 +27,9 @@ pub struct Request {
 
 /// The queued requests, in arrival order.
 #[derive(Debug, Default)]
-pub(super) struct Requests(VecDeque<Request>);
+pub(super) struct RequestQueue(VecDeque<Request>);
 
-impl Requests {
+impl RequestQueue {
     /// Takes a request; the effect refuses it.
     pub(super) fn add(&mut self, request: Request) -> Option<Effect> {
         if self.0.len() >= MAX_REQUESTS {
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn requests_wait_in_order_and_are_bounded() {
         let request = |id| Request { id, kind: BarrierKind::Savepoint, savepoint: Some("d".into()) };
-        let mut requests = Requests::default();
+        let mut requests = RequestQueue::default();
         let most = MAX_REQUESTS as u64;
         assert!((0..most).all(|id| requests.add(request(id)).is_none()));
         assert!(matches!(requests.add(request(most)), Some(Effect::Answered(id, Err(_))) if id == most));

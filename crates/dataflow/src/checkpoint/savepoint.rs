@@ -10,7 +10,7 @@ use streamkeeper_files::disk;
 use streamkeeper_files::path::is_absolute;
 
 use super::manifest::Manifest;
-use super::storage::{CheckpointStorage, MANIFEST, Restored, state_name};
+use super::storage::{CheckpointStorage, MANIFEST, RestoredCheckpoint, state_name};
 use crate::error::Error;
 use crate::sink::COMMITTABLES;
 
@@ -39,7 +39,7 @@ pub fn read(path: &Path) -> Result<Manifest, Error> {
 ///
 /// # Errors
 /// When any part of it is missing or damaged.
-pub fn read_state(path: &Path) -> Result<Restored, Error> {
+pub fn read_state(path: &Path) -> Result<RestoredCheckpoint, Error> {
     let checkpoint = read(path)?.checkpoint;
     CheckpointStorage::savepoint(path)?.read(checkpoint)
 }

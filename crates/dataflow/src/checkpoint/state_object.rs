@@ -10,9 +10,9 @@ use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use streamkeeper_files::explain;
 
+use crate::checkpoint::chunked_upload::ChunkedUpload;
 use crate::checkpoint::manifest::{StateEntry, encode_frames};
 use crate::checkpoint::parts::split;
-use crate::checkpoint::pieces::Pieces;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::spill::reservation::Reservation;
 use crate::state::StateSegment;
@@ -26,14 +26,14 @@ const MEMORY_HEADROOM_BYTES: usize = 96 << 20;
 pub(super) struct StateObject<'a> {
     storage: &'a CheckpointStorage,
     name: String,
-    pieces: Pieces<'a>,
+    pieces: ChunkedUpload<'a>,
     bytes: u64,
     states: Vec<StateEntry>,
 }
 
 impl<'a> StateObject<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, name: String) -> Self {
-        let pieces = Pieces::new(storage, storage.path(&name));
+        let pieces = ChunkedUpload::new(storage, storage.path(&name));
         Self { storage, name, pieces, bytes: 0, states: Vec::new() }
     }
 
@@ -75,7 +75,7 @@ impl<'a> StateObject<'a> {
             return Ok(());
         }
         self.storage.is_exhausted.store(true, Ordering::Relaxed);
-        Err("memory is nearly gone: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
+        Err("out of memory: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
              state in them. Set it to a directory"
             .into())
     }

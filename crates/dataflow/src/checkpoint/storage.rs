@@ -13,14 +13,14 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use streamkeeper_files::path::{is_absolute, is_remote};
 use streamkeeper_files::{disk, explain, own_directory};
 
-use crate::checkpoint::increment::Parts;
+use crate::checkpoint::increment::CheckpointParts;
 use crate::checkpoint::manifest::{Manifest, StateEntry, decode_frames};
 use crate::checkpoint::pointer::Ownership;
 use crate::checkpoint::state_object::StateObject;
 use crate::element::CheckpointId;
 use crate::error::{Error, OperatorError};
 use crate::fault;
-use crate::state::{Frame, ReadParts, SnapshotFn, StateKind, StateSegment, StateWriter, Stored};
+use crate::state::{Frame, LazyFrames, ReadParts, SnapshotFn, StateKind, StateSegment, StateWriter};
 
 pub use super::pointer::{CheckpointStore, Pointer};
 
@@ -36,14 +36,14 @@ const MAX_VERIFIED_BYTES: u64 = 256 << 20;
 
 /// Parts of keyed state of at least this size are read lazily, when an operator loads them. A restore then
 /// needs little more memory than the state itself.
-const READ_LATER_BYTES: u64 = 1 << 20;
+const MIN_LAZY_READ_BYTES: u64 = 1 << 20;
 
 /// Chunk size for reading state lazily.
 const READ_BYTES: u64 = 16 << 20;
 
 /// The state to restore a job from.
 #[derive(Debug, Clone)]
-pub struct Restored {
+pub struct RestoredCheckpoint {
     /// What the checkpoint consists of.
     pub manifest: Manifest,
     /// Its state.
@@ -252,7 +252,7 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When any part of it is missing or damaged.
-    pub fn read(&self, checkpoint: CheckpointId) -> Result<Restored, Error> {
+    pub fn read(&self, checkpoint: CheckpointId) -> Result<RestoredCheckpoint, Error> {
         self.read_where(checkpoint, |_| true)
     }
 
@@ -264,7 +264,7 @@ impl CheckpointStorage {
         &self,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredCheckpoint, Error> {
         self.read_parts(checkpoint, wanted, None)
     }
 
@@ -274,7 +274,7 @@ impl CheckpointStorage {
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
         later: Option<&Arc<Self>>,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredCheckpoint, Error> {
         let manifest = self.manifest(checkpoint)?;
         let mut objects: BTreeMap<&str, Vec<&StateEntry>> = BTreeMap::new();
         for entry in manifest.states.iter().filter(|entry| wanted(entry)) {
@@ -283,13 +283,13 @@ impl CheckpointStorage {
         let mut segments = Vec::new();
         for (object, entries) in objects {
             let waits = |entry: &&StateEntry| {
-                later.is_some() && entry.kind == StateKind::Keyed && entry.length >= READ_LATER_BYTES
+                later.is_some() && entry.kind == StateKind::Keyed && entry.length >= MIN_LAZY_READ_BYTES
             };
             let (stored, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(waits);
             let Some(parts) = self.get_parts(object, &entries)? else {
                 return Err(self.read_error(object, "the file is missing, but the manifest refers to it"));
             };
-            let from = |entries| Some(Parts { checkpoint, entries });
+            let from = |entries| Some(CheckpointParts { checkpoint, entries });
             for (entry, bytes) in entries.into_iter().zip(parts) {
                 let segment = self.segment(entry, decode_frames(&self.checked(entry, bytes)?))?;
                 segments.push(StateSegment { read_from: from(vec![entry.clone()]), ..segment });
@@ -300,11 +300,11 @@ impl CheckpointStorage {
                 let parts = entries.iter().map(part).collect();
                 let segment = self.segment(&entries[0], Ok(Vec::new()))?;
                 let read_from = from(entries.clone());
-                let stored = Some(Stored { parts, read: later.clone().reading(entries), on_frame: None });
+                let stored = Some(LazyFrames { parts, read: later.clone().reading(entries), on_frame: None });
                 segments.push(StateSegment { stored, read_from, ..segment });
             }
         }
-        Ok(Restored { manifest, segments: Arc::new(segments) })
+        Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments) })
     }
 
     /// The state that a manifest names, as far as it is `wanted`. Each part is read, and its checksum checked, when it is asked for.
@@ -640,6 +640,10 @@ pub(super) fn state_file(path: &FilePath) -> PathBuf {
     let whole = || Some(FilePath::new("/").join(encoded(path.as_os_str()))).filter(|file| file.exists());
     found.or_else(whole).unwrap_or_else(|| path.to_path_buf())
 }
+
+#[deprecated(note = "renamed to `RestoredCheckpoint`")]
+#[doc(hidden)]
+pub use self::RestoredCheckpoint as Restored;
 
 #[cfg(test)]
 mod tests;

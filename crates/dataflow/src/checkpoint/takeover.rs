@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else {
 
 /// The checkpoint that a run is to resume from.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Resume {
+pub(crate) enum ResumePoint {
     Latest,
     /// The user named it. With `keep` it is never deleted.
     Named {
@@ -48,11 +48,11 @@ impl CheckpointStorage {
     ///
     /// # Errors
     /// When the checkpoint is missing or corrupt, or the pointer cannot be read or replaced.
-    pub(crate) fn take_over(&self, resume: Resume) -> Result<Takeover, Error> {
+    pub(crate) fn take_over(&self, resume: ResumePoint) -> Result<Takeover, Error> {
         let failed = |reason: String| self.read_error(POINTER, reason);
         let named = match resume {
-            Resume::Latest => None,
-            Resume::Named { checkpoint, .. } => Some(checkpoint),
+            ResumePoint::Latest => None,
+            ResumePoint::Named { checkpoint, .. } => Some(checkpoint),
         };
         let superseded = |file: &PointerFile| {
             let latest = file.latest().filter(|latest| named.is_some_and(|named| named < *latest))?;
@@ -89,7 +89,8 @@ impl CheckpointStorage {
             // The owner died between manifest and pointer. Sinks commit only what the pointer names.
             file.pointer.retained.push(checkpoint);
         }
-        if matches!(resume, Resume::Named { keep: true, .. }) && !file.pointer.kept.contains(&checkpoint) {
+        if matches!(resume, ResumePoint::Named { keep: true, .. }) && !file.pointer.kept.contains(&checkpoint)
+        {
             file.pointer.kept.push(checkpoint);
         }
         let needed: Vec<_> = file.pointer.retained.iter().chain(&file.pointer.kept).copied().collect();

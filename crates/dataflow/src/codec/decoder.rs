@@ -202,9 +202,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     ) -> Result<V::Value> {
         self.rest = Tag::Map.strip(self.rest)?;
         self.descend()?;
-        let mut access = Fields { decoder: &mut *self, name: "", read: 0, has_ignored: false };
+        let mut access = StructFields { decoder: &mut *self, name: "", read: 0, has_ignored: false };
         let value = visitor.visit_map(&mut access)?;
-        let Fields { read, has_ignored, .. } = access;
+        let StructFields { read, has_ignored, .. } = access;
         self.has_ignored_field |= has_ignored;
         self.may_have_misnamed_field |= has_ignored && read < fields.len();
         self.ascend().map(|()| value)
@@ -254,14 +254,14 @@ impl<'de> MapAccess<'de> for Decoder<'de> {
 }
 
 /// The fields of a struct. Notes whether the type ignores any.
-struct Fields<'r, 'de> {
+struct StructFields<'r, 'de> {
     decoder: &'r mut Decoder<'de>,
     name: &'de str,
     read: usize,
     has_ignored: bool,
 }
 
-impl<'de> MapAccess<'de> for Fields<'_, 'de> {
+impl<'de> MapAccess<'de> for StructFields<'_, 'de> {
     type Error = CodecError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {

@@ -66,7 +66,7 @@ impl Codec {
             return codec;
         }
         // The survey runs user code, so it runs without the lock.
-        let survey::Survey { strategy, arities, shape } = survey::survey::<T>();
+        let survey::TypeSurvey { strategy, arities, shape } = survey::survey::<T>();
         let codec =
             Self { type_name: type_name::<T>(), strategy, arities, shape, round_trips: round_trips::<T> };
         lock(&CODECS).entry(TypeId::of::<T>()).or_insert_with(|| Box::leak(Box::new(codec)))

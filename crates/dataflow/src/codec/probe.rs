@@ -14,7 +14,7 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-use super::shape::{NUMBERS, Shape, TEXTS};
+use super::shape::{SAMPLE_NUMBERS, SAMPLE_STRINGS, Shape};
 
 /// A tuple with more elements than this is treated as an array.
 const MAX_TUPLE: usize = 16;
@@ -27,7 +27,7 @@ const MAX_PARTS: u64 = 20_000;
 
 /// The state shared by all probes of one type.
 #[derive(Default)]
-pub(super) struct Trace {
+pub(super) struct ProbeTrace {
     /// The types that are being asked for, from the outermost on.
     open: Vec<&'static str>,
     asked: u64,
@@ -38,7 +38,7 @@ pub(super) struct Trace {
     ends: HashMap<&'static str, (usize, Shape)>,
     /// Structs are asked for their fields by name, to learn which names are of the same field.
     by_name: bool,
-    names: HashMap<&'static str, Names>,
+    names: HashMap<&'static str, FieldNames>,
     /// The enums that list more names than they have variants, because of aliases. Learned only `by_name`.
     aliased: HashMap<&'static str, AliasedEnum>,
     /// The shape is known, and variants are chosen in turn.
@@ -54,14 +54,14 @@ struct AliasedEnum {
 
 /// The known field names and aliases of a struct.
 #[derive(Default)]
-struct Names {
+struct FieldNames {
     /// Further names of fields.
     others: Vec<&'static str>,
     /// The own names of fields that have others, by their number.
     own: HashMap<usize, &'static str>,
 }
 
-impl Trace {
+impl ProbeTrace {
     /// One that learns the own names of fields.
     pub(super) fn by_name() -> Self {
         Self { by_name: true, ..Self::default() }
@@ -88,15 +88,15 @@ impl Trace {
         self.asked
     }
 
-    fn ask(&mut self) -> Result<u64, Refused> {
+    fn ask(&mut self) -> Result<u64, ProbeAbort> {
         self.asked += 1;
-        if self.asked - self.run_began > MAX_PARTS { Err(Refused::Unsupported) } else { Ok(self.asked) }
+        if self.asked - self.run_began > MAX_PARTS { Err(ProbeAbort::Unsupported) } else { Ok(self.asked) }
     }
 }
 
 /// Why a run of `Deserialize` ended early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum ProbeAbort {
     /// The type does not like the value that it was given.
     Value,
     /// A type contains itself; the next run gives it an end.
@@ -111,15 +111,15 @@ pub(super) enum Refused {
     NoSuchVariant,
 }
 
-impl Display for Refused {
+impl Display for ProbeAbort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{self:?}")
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for ProbeAbort {}
 
-impl Error for Refused {
+impl Error for ProbeAbort {
     fn custom<T: Display>(_: T) -> Self {
         Self::Value
     }
@@ -132,16 +132,16 @@ impl Error for Refused {
 /// Learns the shape of one part of a type.
 pub(super) struct Probe<'a> {
     shape: &'a mut Shape,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
 impl<'a> Probe<'a> {
-    pub(super) fn new(shape: &'a mut Shape, trace: &'a mut Trace) -> Self {
+    pub(super) fn new(shape: &'a mut Shape, trace: &'a mut ProbeTrace) -> Self {
         Self { shape, trace }
     }
 
     /// A plain value; returns which one to give.
-    fn leaf(self, kind: &'static str) -> Result<usize, Refused> {
+    fn leaf(self, kind: &'static str) -> Result<usize, ProbeAbort> {
         let now = self.trace.ask()?;
         if let Shape::Leaf { attempt, asked, .. } = self.shape {
             *asked = now;
@@ -151,12 +151,12 @@ impl<'a> Probe<'a> {
         Ok(0)
     }
 
-    fn number(self, kind: &'static str) -> Result<u8, Refused> {
-        Ok(NUMBERS[self.leaf(kind)? % NUMBERS.len()])
+    fn number(self, kind: &'static str) -> Result<u8, ProbeAbort> {
+        Ok(SAMPLE_NUMBERS[self.leaf(kind)? % SAMPLE_NUMBERS.len()])
     }
 
-    fn text(self) -> Result<&'static str, Refused> {
-        Ok(TEXTS[self.leaf("String")? % TEXTS.len()])
+    fn text(self) -> Result<&'static str, ProbeAbort> {
+        Ok(SAMPLE_STRINGS[self.leaf("String")? % SAMPLE_STRINGS.len()])
     }
 
     /// Goes into the type that `V` makes, with `visit`, unless it is in itself already.
@@ -164,16 +164,16 @@ impl<'a> Probe<'a> {
         self,
         name: &'static str,
         first: impl FnOnce() -> Shape,
-        visit: impl FnOnce(&mut Shape, &mut Trace) -> Result<R, Refused>,
-    ) -> Result<R, Refused> {
+        visit: impl FnOnce(&mut Shape, &mut ProbeTrace) -> Result<R, ProbeAbort>,
+    ) -> Result<R, ProbeAbort> {
         self.trace.ask()?;
         let identity = type_name::<V>();
         if self.trace.open.len() >= MAX_DEPTH {
-            return Err(Refused::Unsupported);
+            return Err(ProbeAbort::Unsupported);
         }
         if !name.is_empty() && self.trace.open.contains(&identity) {
             *self.shape = Shape::Recursive(name);
-            return Err(Refused::Recursion);
+            return Err(ProbeAbort::Recursion);
         }
         if matches!(self.shape, Shape::Unseen) {
             *self.shape = first();
@@ -189,15 +189,17 @@ impl<'a> Probe<'a> {
         name: &'static str,
         length: usize,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         let first = || match length > MAX_TUPLE {
             true => Shape::Array(Box::new(Shape::Unseen), length),
             false => Shape::Tuple(name, vec![Shape::Unseen; length]),
         };
         self.within::<V, _>(name, first, |shape, trace| match shape {
-            Shape::Tuple(_, parts) => visitor.visit_seq(Parts { parts: parts.iter_mut(), trace }),
-            Shape::Array(inner, length) => visitor.visit_seq(Same { shape: inner, left: *length, trace }),
-            _ => Err(Refused::Unsupported),
+            Shape::Tuple(_, parts) => visitor.visit_seq(TupleElements { parts: parts.iter_mut(), trace }),
+            Shape::Array(inner, length) => {
+                visitor.visit_seq(UniformElements { shape: inner, left: *length, trace })
+            }
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 
@@ -206,14 +208,14 @@ impl<'a> Probe<'a> {
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Struct(name, fields.iter().map(|field| (*field, Shape::Unseen)).collect());
         self.within::<V, _>(name, first, |shape, trace| match shape {
             Shape::Struct(_, parts) if trace.by_name => named(fields, parts, trace, visitor),
             Shape::Struct(_, parts) => {
-                visitor.visit_seq(Parts { parts: parts.iter_mut().map(|(_, part)| part), trace })
+                visitor.visit_seq(TupleElements { parts: parts.iter_mut().map(|(_, part)| part), trace })
             }
-            _ => Err(Refused::Unsupported),
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 }
@@ -222,20 +224,26 @@ impl<'a> Probe<'a> {
 fn named<'de, V: Visitor<'de>>(
     fields: &'static [&'static str],
     parts: &mut Vec<(&'static str, Shape)>,
-    trace: &mut Trace,
+    trace: &mut ProbeTrace,
     visitor: V,
-) -> Result<V::Value, Refused> {
+) -> Result<V::Value, ProbeAbort> {
     let identity = type_name::<V>();
-    let mut access =
-        Named { identity, fields: fields.iter(), name: "", count: 0, parts: &mut *parts, trace: &mut *trace };
+    let mut access = NamedFieldAccess {
+        identity,
+        fields: fields.iter(),
+        name: "",
+        count: 0,
+        parts: &mut *parts,
+        trace: &mut *trace,
+    };
     let result = visitor.visit_map(&mut access);
     let (name, count) = (access.name, access.count);
     match result {
-        Err(Refused::Twice(own)) if count > 0 => {
+        Err(ProbeAbort::Twice(own)) if count > 0 => {
             let names = trace.names.entry(identity).or_default();
             names.others.push(name);
             names.own.insert(count - 1, own);
-            Err(Refused::OtherName)
+            Err(ProbeAbort::OtherName)
         }
         Ok(value) => {
             parts.truncate(count);
@@ -246,7 +254,7 @@ fn named<'de, V: Visitor<'de>>(
 }
 
 /// Supplies the fields of a struct, each under one of its names.
-struct Named<'a> {
+struct NamedFieldAccess<'a> {
     identity: &'static str,
     fields: std::slice::Iter<'static, &'static str>,
     /// The name under which one was given last.
@@ -254,25 +262,25 @@ struct Named<'a> {
     /// How many fields have had a value.
     count: usize,
     parts: &'a mut Vec<(&'static str, Shape)>,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
-impl<'de> MapAccess<'de> for &mut Named<'_> {
-    type Error = Refused;
+impl<'de> MapAccess<'de> for &mut NamedFieldAccess<'_> {
+    type Error = ProbeAbort;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Refused> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ProbeAbort> {
         let names = self.trace.names.get(self.identity);
         let is_other = |name: &&'static str| names.is_some_and(|names| names.others.contains(name));
         let next = self.fields.by_ref().copied().find(|name| !is_other(name));
         let Some(name) = next else { return Ok(None) };
         self.name = name;
-        seed.deserialize(BorrowedStrDeserializer::<Refused>::new(name)).map(Some)
+        seed.deserialize(BorrowedStrDeserializer::<ProbeAbort>::new(name)).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Refused> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ProbeAbort> {
         let own = self.trace.names.get(self.identity).and_then(|names| names.own.get(&self.count));
         let own = own.copied().unwrap_or(self.name);
-        let Some((name, shape)) = self.parts.get_mut(self.count) else { return Err(Refused::Unsupported) };
+        let Some((name, shape)) = self.parts.get_mut(self.count) else { return Err(ProbeAbort::Unsupported) };
         *name = own;
         self.count += 1;
         seed.deserialize(Probe { shape, trace: &mut *self.trace })
@@ -280,15 +288,18 @@ impl<'de> MapAccess<'de> for &mut Named<'_> {
 }
 
 /// The parts of a tuple or struct, each with a shape of its own.
-struct Parts<'a, I> {
+struct TupleElements<'a, I> {
     parts: I,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
-impl<'de, 'a, I: Iterator<Item = &'a mut Shape>> SeqAccess<'de> for Parts<'_, I> {
-    type Error = Refused;
+impl<'de, 'a, I: Iterator<Item = &'a mut Shape>> SeqAccess<'de> for TupleElements<'_, I> {
+    type Error = ProbeAbort;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Refused> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, ProbeAbort> {
         self.parts.next().map(|shape| seed.deserialize(Probe { shape, trace: self.trace })).transpose()
     }
 
@@ -298,16 +309,19 @@ impl<'de, 'a, I: Iterator<Item = &'a mut Shape>> SeqAccess<'de> for Parts<'_, I>
 }
 
 /// Supplies sequence elements that all have the same shape.
-struct Same<'a> {
+struct UniformElements<'a> {
     shape: &'a mut Shape,
     left: usize,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
-impl<'de> SeqAccess<'de> for Same<'_> {
-    type Error = Refused;
+impl<'de> SeqAccess<'de> for UniformElements<'_> {
+    type Error = ProbeAbort;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Refused> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, ProbeAbort> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -324,13 +338,13 @@ impl<'de> SeqAccess<'de> for Same<'_> {
 struct Entry<'a> {
     entry: &'a mut (Shape, Shape),
     left: usize,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
 impl<'de> MapAccess<'de> for Entry<'_> {
-    type Error = Refused;
+    type Error = ProbeAbort;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Refused> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ProbeAbort> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -338,7 +352,7 @@ impl<'de> MapAccess<'de> for Entry<'_> {
         seed.deserialize(Probe { shape: &mut self.entry.0, trace: self.trace }).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Refused> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ProbeAbort> {
         seed.deserialize(Probe { shape: &mut self.entry.1, trace: self.trace })
     }
 
@@ -348,38 +362,38 @@ impl<'de> MapAccess<'de> for Entry<'_> {
 }
 
 /// The variant of an enum that this run is about.
-struct Variant<'a> {
+struct ProbedVariant<'a> {
     index: usize,
     shape: &'a mut Shape,
-    trace: &'a mut Trace,
+    trace: &'a mut ProbeTrace,
 }
 
-impl<'de> EnumAccess<'de> for Variant<'_> {
-    type Error = Refused;
+impl<'de> EnumAccess<'de> for ProbedVariant<'_> {
+    type Error = ProbeAbort;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Refused> {
-        let index: U32Deserializer<Refused> = (self.index as u32).into_deserializer();
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), ProbeAbort> {
+        let index: U32Deserializer<ProbeAbort> = (self.index as u32).into_deserializer();
         let by_name = self.trace.by_name;
         let variant =
-            seed.deserialize(index).map_err(|e| if by_name { Refused::NoSuchVariant } else { e })?;
+            seed.deserialize(index).map_err(|e| if by_name { ProbeAbort::NoSuchVariant } else { e })?;
         Ok((variant, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Variant<'_> {
-    type Error = Refused;
+impl<'de> VariantAccess<'de> for ProbedVariant<'_> {
+    type Error = ProbeAbort;
 
-    fn unit_variant(self) -> Result<(), Refused> {
+    fn unit_variant(self) -> Result<(), ProbeAbort> {
         *self.shape = Shape::Unit("");
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Refused> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ProbeAbort> {
         seed.deserialize(Probe { shape: self.shape, trace: self.trace })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Refused> {
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, ProbeAbort> {
         Probe { shape: self.shape, trace: self.trace }.tuple("", length, visitor)
     }
 
@@ -387,21 +401,21 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         Probe { shape: self.shape, trace: self.trace }.fields("", fields, visitor)
     }
 }
 
 macro_rules! numbers {
     ($($method:ident $visit:ident $kind:ty),*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
             visitor.$visit(<$kind>::from(self.number(stringify!($kind))?))
         }
     )*};
 }
 
 impl<'de> Deserializer<'de> for Probe<'_> {
-    type Error = Refused;
+    type Error = ProbeAbort;
 
     numbers! {
         deserialize_i16 visit_i16 i16, deserialize_i32 visit_i32 i32, deserialize_i64 visit_i64 i64,
@@ -410,47 +424,47 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         deserialize_f32 visit_f32 f32, deserialize_f64 visit_f64 f64
     }
 
-    fn deserialize_i8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_i8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         visitor.visit_i8(self.number("i8")? as i8)
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         visitor.visit_bool(self.leaf("bool")? == 0)
     }
 
-    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         visitor.visit_char(char::from(b'a' + self.number("char")?))
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         visitor.visit_borrowed_str(self.text()?)
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         visitor.visit_borrowed_str(self.text()?)
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         // A UUID needs 16 bytes. Fingerprints were always taken with none.
         let bytes: &[u8] = if self.trace.by_name { &[0; 16] } else { &[] };
         self.leaf("bytes")?;
         visitor.visit_borrowed_bytes(bytes)
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Option(Box::new(Shape::Unseen));
         self.within::<V, _>("", first, |shape, trace| match shape {
             Shape::Option(inner) if inner.never_ends() => visitor.visit_none(),
             Shape::Option(inner) => visitor.visit_some(Probe { shape: inner, trace }),
-            _ => Err(Refused::Unsupported),
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         *self.shape = Shape::Unit("");
         visitor.visit_unit()
     }
@@ -459,7 +473,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         *self.shape = Shape::Unit(name);
         visitor.visit_unit()
     }
@@ -468,40 +482,40 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Tuple(name, vec![Shape::Unseen]);
         self.within::<V, _>(name, first, |shape, trace| match shape {
             Shape::Tuple(_, parts) => match parts.first_mut() {
                 Some(shape) => visitor.visit_newtype_struct(Probe { shape, trace }),
-                None => Err(Refused::Unsupported),
+                None => Err(ProbeAbort::Unsupported),
             },
-            _ => Err(Refused::Unsupported),
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Sequence(Box::new(Shape::Unseen));
         self.within::<V, _>("", first, |shape, trace| match shape {
             Shape::Sequence(inner) => {
                 let left = usize::from(!inner.never_ends());
-                visitor.visit_seq(Same { shape: inner, left, trace })
+                visitor.visit_seq(UniformElements { shape: inner, left, trace })
             }
-            _ => Err(Refused::Unsupported),
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         let first = || Shape::Map(Box::new((Shape::Unseen, Shape::Unseen)));
         self.within::<V, _>("", first, |shape, trace| match shape {
             Shape::Map(entry) => {
                 let left = usize::from(!(entry.0.never_ends() || entry.1.never_ends()));
                 visitor.visit_map(Entry { entry, left, trace })
             }
-            _ => Err(Refused::Unsupported),
+            _ => Err(ProbeAbort::Unsupported),
         })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, ProbeAbort> {
         self.tuple("", length, visitor)
     }
 
@@ -510,7 +524,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         name: &'static str,
         length: usize,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         self.tuple(name, length, visitor)
     }
 
@@ -519,7 +533,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         self.fields(name, fields, visitor)
     }
 
@@ -528,16 +542,16 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, ProbeAbort> {
         let identity = type_name::<V>();
         if self.trace.open.contains(&identity) {
             *self.shape = Shape::Recursive(name);
-            let (index, mut shape) = self.trace.ends.get(identity).cloned().ok_or(Refused::Recursion)?;
-            return visitor.visit_enum(Variant { index, shape: &mut shape, trace: self.trace });
+            let (index, mut shape) = self.trace.ends.get(identity).cloned().ok_or(ProbeAbort::Recursion)?;
+            return visitor.visit_enum(ProbedVariant { index, shape: &mut shape, trace: self.trace });
         }
         let first = || Shape::Enum(name, variants.iter().map(|variant| (*variant, Shape::Unseen)).collect());
         self.within::<V, _>(name, first, |shape, trace| {
-            let Shape::Enum(_, parts) = shape else { return Err(Refused::Unsupported) };
+            let Shape::Enum(_, parts) = shape else { return Err(ProbeAbort::Unsupported) };
             if let Some(known) = trace.aliased.get(identity) {
                 parts.truncate(known.variants);
             }
@@ -546,13 +560,13 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_whole();
             let unknown = (0..parts.len()).filter(is_wanted).min_by_key(|i| tried[*i]);
             let index = unknown.or_else(|| parts.iter().position(|(_, part)| !part.never_ends()));
-            let index = index.ok_or(Refused::Unsupported)?;
+            let index = index.ok_or(ProbeAbort::Unsupported)?;
             tried[index] += 1;
             let part = &mut parts[index].1;
-            let value = match visitor.visit_enum(Variant { index, shape: part, trace }) {
-                Err(Refused::NoSuchVariant) => {
+            let value = match visitor.visit_enum(ProbedVariant { index, shape: part, trace }) {
+                Err(ProbeAbort::NoSuchVariant) => {
                     trace.aliased.insert(identity, AliasedEnum { name, names: variants, variants: index });
-                    return Err(Refused::OtherName);
+                    return Err(ProbeAbort::OtherName);
                 }
                 value => value?,
             };
@@ -564,16 +578,16 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     /// Only what is self-describing asks for this, which the positional format is not.
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refused> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeAbort> {
         *self.shape = Shape::Unsupported;
-        Err(Refused::Unsupported)
+        Err(ProbeAbort::Unsupported)
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeAbort> {
         self.deserialize_any(visitor)
     }
 

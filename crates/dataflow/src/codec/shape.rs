@@ -91,7 +91,7 @@ impl Shape {
 }
 
 /// Sample strings that many types accept: empty, timestamps, numbers and addresses.
-pub(super) const TEXTS: [&str; 9] = [
+pub(super) const SAMPLE_STRINGS: [&str; 9] = [
     "",
     "a",
     "0",
@@ -104,15 +104,15 @@ pub(super) const TEXTS: [&str; 9] = [
 ];
 
 /// Sample numbers that many types accept.
-pub(super) const NUMBERS: [u8; 3] = [1, 0, 2];
+pub(super) const SAMPLE_NUMBERS: [u8; 3] = [1, 0, 2];
 
 /// How many different values a plain value can be given.
 fn values_of(kind: &str) -> usize {
     match kind {
-        "String" => TEXTS.len(),
+        "String" => SAMPLE_STRINGS.len(),
         "bytes" => 1,
         "bool" => 2,
-        _ => NUMBERS.len(),
+        _ => SAMPLE_NUMBERS.len(),
     }
 }
 

@@ -7,17 +7,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::encoder::{Arities, Encoder, VariantName};
-use super::probe::{Probe, Refused, Trace};
+use super::probe::{Probe, ProbeAbort, ProbeTrace};
 use super::{Shape, Strategy, round_trips};
 
 /// Bounds the runs of `Deserialize`: there is one per enum variant, and one per rejected value.
 const MAX_RUNS: usize = 512;
 
 /// One run of a type's `Deserialize`.
-type Run<'a> = &'a mut dyn FnMut(Probe<'_>) -> Result<(), Refused>;
+type ProbeRun<'a> = &'a mut dyn FnMut(Probe<'_>) -> Result<(), ProbeAbort>;
 
 /// The result of [`survey`].
-pub(super) struct Survey {
+pub(super) struct TypeSurvey {
     pub(super) strategy: Strategy,
     pub(super) arities: Arities,
     pub(super) shape: Option<Shape>,
@@ -25,12 +25,12 @@ pub(super) struct Survey {
 
 /// The shape of `T`, and whether all of it was seen. Aliases are not resolved. State fingerprints are made from it, so it must never change.
 pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
-    explore(&mut Trace::default(), &mut |probe| T::deserialize(probe).map(drop))
+    explore(&mut ProbeTrace::default(), &mut |probe| T::deserialize(probe).map(drop))
 }
 
 /// Decides how values of `T` are encoded. The positional format is trusted if a sample of every variant survives a round trip.
-pub(super) fn survey<T: Serialize + DeserializeOwned>() -> Survey {
-    let mut trace = Trace::by_name();
+pub(super) fn survey<T: Serialize + DeserializeOwned>() -> TypeSurvey {
+    let mut trace = ProbeTrace::by_name();
     let (mut shape, is_whole) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
     let (mut is_symmetric, mut variants, mut arities) = (true, Vec::new(), Arities::default());
     let is_sampled = is_whole
@@ -68,24 +68,24 @@ pub(super) fn survey<T: Serialize + DeserializeOwned>() -> Survey {
         true => Strategy::Trusted,
         false => Strategy::Verified,
     };
-    Survey { strategy, arities, shape: (is_whole && has_names && !needs_tags).then_some(shape) }
+    TypeSurvey { strategy, arities, shape: (is_whole && has_names && !needs_tags).then_some(shape) }
 }
 
 /// Runs once. A type may also reject a made-up value by panicking.
-fn run_once(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> Result<(), Refused> {
+fn run_once(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> Result<(), ProbeAbort> {
     trace.begin_run();
-    catch_unwind(AssertUnwindSafe(|| run(Probe::new(shape, trace)))).unwrap_or(Err(Refused::Value))
+    catch_unwind(AssertUnwindSafe(|| run(Probe::new(shape, trace)))).unwrap_or(Err(ProbeAbort::Value))
 }
 
 /// Runs until the whole shape was seen, if that is possible.
-fn explore(trace: &mut Trace, run: Run<'_>) -> (Shape, bool) {
+fn explore(trace: &mut ProbeTrace, run: ProbeRun<'_>) -> (Shape, bool) {
     let mut shape = Shape::Unseen;
     for _ in 0..MAX_RUNS {
         let can_continue = match run_once(&mut shape, trace, run) {
             Ok(()) => true,
-            Err(Refused::Recursion | Refused::OtherName) => continue,
-            Err(Refused::Value | Refused::Twice(_)) => shape.try_other_value(trace.last_leaf()),
-            Err(Refused::Unsupported | Refused::NoSuchVariant) => false,
+            Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => continue,
+            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) => shape.try_other_value(trace.last_leaf()),
+            Err(ProbeAbort::Unsupported | ProbeAbort::NoSuchVariant) => false,
         };
         if shape.is_whole() {
             return (shape, true);
@@ -98,7 +98,7 @@ fn explore(trace: &mut Trace, run: Run<'_>) -> (Shape, bool) {
 }
 
 /// Runs until every variant of a known shape was part of a complete value. Returns whether that succeeded.
-fn sample(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> bool {
+fn sample(shape: &mut Shape, trace: &mut ProbeTrace, run: ProbeRun<'_>) -> bool {
     trace.begin_sampling();
     let mut has_sample = false;
     for _ in 0..MAX_RUNS {
@@ -106,8 +106,8 @@ fn sample(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> bool {
         match run_once(shape, trace, run) {
             Ok(()) => has_sample = true,
             // A variant that contains its enclosing struct has no finite sample.
-            Err(Refused::Recursion | Refused::OtherName) => {}
-            Err(Refused::Value | Refused::Twice(_)) if shape.try_other_value(trace.last_leaf()) => {
+            Err(ProbeAbort::Recursion | ProbeAbort::OtherName) => {}
+            Err(ProbeAbort::Value | ProbeAbort::Twice(_)) if shape.try_other_value(trace.last_leaf()) => {
                 trace.tried = tried;
                 continue;
             }
@@ -125,7 +125,7 @@ fn sample(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> bool {
 fn resolve_aliases(
     name: &str,
     parts: &mut [(&'static str, Shape)],
-    trace: &Trace,
+    trace: &ProbeTrace,
     written: &[VariantName],
 ) -> bool {
     let listed: Vec<&'static str> = parts.iter().map(|(variant, _)| *variant).collect();

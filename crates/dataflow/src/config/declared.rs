@@ -8,15 +8,20 @@ use crate::key_group::MAX_MAX_PARALLELISM;
 /// All settings that this module declares.
 pub(super) const ALL: &[&[Setting]] = &[JOBS, RESTARTS, ZOOKEEPER, ZOOKEEPER_CLIENT, TASKS, memory::SETTINGS];
 
-const MOST: i64 = MAX_MAX_PARALLELISM as i64;
+const MAX_PARALLELISM_VALUE: i64 = MAX_MAX_PARALLELISM as i64;
 
 /// Job execution and checkpointing settings.
 pub const JOBS: &[Setting] = &[
-    setting("parallelism.default", Kind::Integer(1, MOST), "1", "subtasks per task; `-p` for short"),
+    setting(
+        "parallelism.default",
+        Kind::Integer(1, MAX_PARALLELISM_VALUE),
+        "1",
+        "subtasks per task; `-p` for short",
+    ),
     setting("pipeline.name", Kind::Text, "", "the job's name").otherwise("`insert-into_<tables>`"),
     setting(
         "pipeline.max-parallelism",
-        Kind::Integer(1, MOST),
+        Kind::Integer(1, MAX_PARALLELISM_VALUE),
         "",
         "number of key groups; cannot change while state is retained",
     )
@@ -245,8 +250,8 @@ pub const ZOOKEEPER: &[Setting] = &[
 ];
 
 /// The formats of ZooKeeper's key stores.
-const STORES: Kind = Kind::OneOf(&["JKS", "PKCS12", "PEM"]);
-const TOLD: &str = "detected from the file";
+const KEY_STORE_TYPES: Kind = Kind::OneOf(&["JKS", "PKCS12", "PEM"]);
+const DETECTED_FROM_FILE: &str = "detected from the file";
 
 /// ZooKeeper client settings, which a Java client takes as `-D` system properties.
 pub const ZOOKEEPER_CLIENT: &[Setting] = &[
@@ -270,7 +275,8 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
         "",
         "a file with the password of the key store",
     ),
-    setting("zookeeper.ssl.keyStore.type", STORES, "", "the format of the key store").otherwise(TOLD),
+    setting("zookeeper.ssl.keyStore.type", KEY_STORE_TYPES, "", "the format of the key store")
+        .otherwise(DETECTED_FROM_FILE),
     setting(
         "zookeeper.ssl.trustStore.location",
         Kind::Text,
@@ -285,7 +291,8 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
         "",
         "a file with the password of the trust store",
     ),
-    setting("zookeeper.ssl.trustStore.type", STORES, "", "the format of the trust store").otherwise(TOLD),
+    setting("zookeeper.ssl.trustStore.type", KEY_STORE_TYPES, "", "the format of the trust store")
+        .otherwise(DETECTED_FROM_FILE),
     setting(
         "zookeeper.ssl.hostnameVerification",
         Kind::Boolean,

@@ -21,7 +21,7 @@ pub use self::declared::{JOBS, RESTARTS, TASKS, ZOOKEEPER, ZOOKEEPER_CLIENT};
 pub use self::duration::parse_duration;
 pub use self::memory::{SETTINGS as MEMORY, parse_memory_size, state_memory};
 pub use self::setting::{Kind, Setting, ignored, setting};
-use crate::executor::cancellation::Cancellation;
+use crate::executor::cancellation::CancellationConfig;
 use crate::graph::JobGraph;
 use crate::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::restart::RestartStrategy;
@@ -58,7 +58,7 @@ pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
 
 /// Minimum interval between warnings about a task that does not stop.
-const LEAST_CANCELLATION_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_CANCELLATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The checkpoint interval of a job that needs checkpoints when none is configured.
 const IMPLIED_INTERVAL: &str = "3 s";
@@ -78,7 +78,7 @@ pub fn is_of_zookeeper_client(key: &str) -> bool {
 
 /// Prefixes of Flink keys that configure the JVM and its environment. Every Flink configuration has some, and
 /// they have no effect here.
-const OF_JVM: &[&str] = &[
+const JVM_KEY_PREFIXES: &[&str] = &[
     "env.java.",
     "env.hadoop.",
     "env.hbase.",
@@ -94,7 +94,7 @@ const OF_JVM: &[&str] = &[
 
 /// Whether a key sets up a JVM: then it is not worth a warning that it changes nothing.
 pub fn is_of_jvm(key: &str) -> bool {
-    OF_JVM.iter().any(|start| key.starts_with(start))
+    JVM_KEY_PREFIXES.iter().any(|start| key.starts_with(start))
         && !declared::ALL.iter().copied().flatten().any(|known| known.is(key))
 }
 
@@ -248,9 +248,9 @@ impl Config {
             restart: self.restart_strategy(),
             buffer_timeout: self.duration("execution.buffer-timeout.interval"),
             client_timeout: self.duration("client.heartbeat.timeout"),
-            cancellation: Cancellation {
+            cancellation: CancellationConfig {
                 timeout: Some(self.duration("task.cancellation.timeout")).filter(|limit| !limit.is_zero()),
-                interval: self.duration("task.cancellation.interval").max(LEAST_CANCELLATION_INTERVAL),
+                interval: self.duration("task.cancellation.interval").max(MIN_CANCELLATION_INTERVAL),
             },
         }
     }
@@ -335,7 +335,7 @@ pub struct JobSettings {
     /// `client.heartbeat.timeout`: after so long without its client a query is cancelled.
     pub client_timeout: Duration,
     /// `task.cancellation.*`.
-    pub cancellation: Cancellation,
+    pub cancellation: CancellationConfig,
 }
 
 /// A path without the `file:` that may stand before it: `file:/a`, `file:///a` and `file://localhost/a` are `/a`. As in Flink, nothing in it

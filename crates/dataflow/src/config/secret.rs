@@ -131,17 +131,20 @@ fn text_within(text: &str, quote: char) -> usize {
 
 /// Secret options that cannot be recognized by their names. They are declared by the custom connectors of
 /// programs.
-static DECLARED: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
+static DECLARED_SECRET_OPTIONS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// Lets an option count as a secret wherever it is quoted.
 pub fn declare(option: &str) {
-    DECLARED.write().unwrap_or_else(PoisonError::into_inner).insert(option.to_ascii_lowercase());
+    DECLARED_SECRET_OPTIONS
+        .write()
+        .unwrap_or_else(PoisonError::into_inner)
+        .insert(option.to_ascii_lowercase());
 }
 
 /// Whether the value of a table's or job's option is not for everybody. ZooKeeper's logins are named after their schemes.
 pub fn names_secret(option: &str) -> bool {
     let is_declared = || {
-        let declared = DECLARED.read().unwrap_or_else(PoisonError::into_inner);
+        let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
         !declared.is_empty() && declared.contains(&option.to_ascii_lowercase())
     };
     is_secret(option) || option.ends_with("digest") || option.ends_with("zookeeper.sasl") || is_declared()
@@ -186,7 +189,7 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// Whether the value of a key is not to be shown: its name tells, as in Flink.
 pub fn is_secret(key: &str) -> bool {
-    const PARTS: [&str; 11] = [
+    const SENSITIVE_KEY_PARTS: [&str; 11] = [
         "password",
         "secret",
         "fs.azure.account.key",
@@ -200,7 +203,7 @@ pub fn is_secret(key: &str) -> bool {
         "header.authorization",
     ];
     let key = key.to_ascii_lowercase();
-    PARTS.iter().any(|part| key.contains(part))
+    SENSITIVE_KEY_PARTS.iter().any(|part| key.contains(part))
 }
 
 #[cfg(test)]

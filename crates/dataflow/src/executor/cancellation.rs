@@ -12,27 +12,27 @@ use crate::channel::lock;
 
 /// Maximum number of abandoned threads per process. Beyond that, a stuck task is waited for and keeps its
 /// slot.
-const MAX_LEFT_BEHIND: usize = 256;
+const MAX_ABANDONED_TASKS: usize = 256;
 
 /// Intervals at which a stopping thread is polled.
-const PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(10)];
+const EXIT_POLL_INTERVALS: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(10)];
 
 /// Timeout settings for task cancellation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cancellation {
+pub struct CancellationConfig {
     /// `task.cancellation.timeout`; `None`: as long as they like.
     pub timeout: Option<Duration>,
     /// `task.cancellation.interval`: how often it is said of those that have not stopped.
     pub interval: Duration,
 }
 
-impl Default for Cancellation {
+impl Default for CancellationConfig {
     fn default() -> Self {
         Self { timeout: Some(Duration::from_secs(180)), interval: Duration::from_secs(30) }
     }
 }
 
-impl Cancellation {
+impl CancellationConfig {
     /// As this one, and nobody waits for longer than `most`.
     pub fn at_most(self, most: Duration) -> Self {
         Self { timeout: Some(self.timeout.map_or(most, |timeout| timeout.min(most))), ..self }
@@ -41,7 +41,7 @@ impl Cancellation {
 
 /// A stuck task whose thread was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeftBehind {
+pub struct AbandonedTask {
     /// Its job's id; empty: the process has one job.
     pub job: String,
     /// Its name, with the subtask.
@@ -51,20 +51,20 @@ pub struct LeftBehind {
 }
 
 /// The abandoned tasks of this process, oldest first.
-static LEFT_BEHIND: Mutex<Vec<(LeftBehind, JoinHandle<()>)>> = Mutex::new(Vec::new());
+static ABANDONED_TASKS: Mutex<Vec<(AbandonedTask, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
 /// The tasks of this process that were left behind and have not ended since.
-pub fn left_behind() -> Vec<LeftBehind> {
-    let mut all = lock(&LEFT_BEHIND);
+pub fn left_behind() -> Vec<AbandonedTask> {
+    let mut all = lock(&ABANDONED_TASKS);
     all.retain(|(_, thread)| !thread.is_finished());
     all.iter().map(|(task, _)| task.clone()).collect()
 }
 
 /// Leaves a thread behind; gives it back if there are too many.
-pub(super) fn leave_behind(task: LeftBehind, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
-    let mut all = lock(&LEFT_BEHIND);
+pub(super) fn leave_behind(task: AbandonedTask, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
+    let mut all = lock(&ABANDONED_TASKS);
     all.retain(|(_, thread)| !thread.is_finished());
-    if all.len() >= MAX_LEFT_BEHIND {
+    if all.len() >= MAX_ABANDONED_TASKS {
         return Err(thread);
     }
     all.push((task, thread));
@@ -73,7 +73,7 @@ pub(super) fn leave_behind(task: LeftBehind, thread: JoinHandle<()>) -> Result<(
 
 /// Waits for a thread, but not beyond `until`; whether it has ended.
 pub(super) fn has_ended(thread: &JoinHandle<()>, until: Option<Instant>) -> bool {
-    let [mut pause, longest] = PAUSES;
+    let [mut pause, longest] = EXIT_POLL_INTERVALS;
     while !thread.is_finished() {
         if until.is_some_and(|until| Instant::now() >= until) {
             return false;
@@ -83,3 +83,10 @@ pub(super) fn has_ended(thread: &JoinHandle<()>, until: Option<Instant>) -> bool
     }
     true
 }
+
+#[deprecated(note = "renamed to `AbandonedTask`")]
+#[doc(hidden)]
+pub use self::AbandonedTask as LeftBehind;
+#[deprecated(note = "renamed to `CancellationConfig`")]
+#[doc(hidden)]
+pub use self::CancellationConfig as Cancellation;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use super::hosted::Hosted;
+use super::hosted::HostedTask;
 use super::order::{Deployment, Report};
-use super::reassign::{Side, choose};
-use super::{Event, Runner};
+use super::reassign::{MatchCandidate, choose};
+use super::{Event, ExecutorLoop};
 use crate::checkpoint::coordinator::Subtask;
 use crate::element::CheckpointId;
 use crate::error::{Error, OperatorError};
@@ -30,25 +30,25 @@ use crate::task::{Reassignment, TaskEvent, TaskId, TaskSetup};
 
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
-struct Ends {
+struct ChannelEnds {
     /// Of each port, its edges.
     outputs: Vec<Vec<Box<dyn Any + Send>>>,
     /// By gate.
     inputs: BTreeMap<usize, Box<dyn Any + Send>>,
 }
 
-impl Runner {
+impl ExecutorLoop {
     pub(super) fn deploy(&mut self, deployment: Deployment) {
         let here: Vec<TaskId> = self.local(&deployment);
         if let Some(complete) = deployment.restore {
             self.complete(complete);
         }
         // Earlier attempts are over, those of subtasks that run elsewhere now as well: the master does not order it otherwise.
-        let is_earlier = |task: &Hosted| {
+        let is_earlier = |task: &HostedTask| {
             deployment.vertices.get(&task.id.vertex).is_some_and(|attempt| task.id.attempt < *attempt)
         };
         let earlier = self.tasks.extract_if(|_, task| is_earlier(task)).map(|(_, task)| task);
-        let mut earlier: Vec<Hosted> = earlier.chain(self.parked.drain(..)).collect();
+        let mut earlier: Vec<HostedTask> = earlier.chain(self.parked.drain(..)).collect();
         earlier.sort_by_key(|task| task.id);
         let kept = self.choose_kept(earlier, &here, deployment.restore);
         if let Err(error) = self.try_deploy(&deployment, &here, kept) {
@@ -80,29 +80,30 @@ impl Runner {
     /// Those of `earlier` that become one of `here`, since they have part of its state; all others are stopped.
     fn choose_kept(
         &self,
-        earlier: Vec<Hosted>,
+        earlier: Vec<HostedTask>,
         here: &[TaskId],
         restore: Option<CheckpointId>,
-    ) -> HashMap<Subtask, Hosted> {
-        let keeps_state = |task: &Hosted| {
+    ) -> HashMap<Subtask, HostedTask> {
+        let keeps_state = |task: &HostedTask| {
             let standing = task.standing.as_ref().filter(|standing| Some(standing.checkpoint) == restore);
             standing.is_some_and(|standing| !standing.keeps.is_empty())
         };
-        let (standing, others): (Vec<Hosted>, Vec<Hosted>) = earlier.into_iter().partition(keeps_state);
+        let (standing, others): (Vec<HostedTask>, Vec<HostedTask>) =
+            earlier.into_iter().partition(keeps_state);
         self.stop(others);
-        let from: Vec<Side<'_>> = standing
+        let from: Vec<MatchCandidate<'_>> = standing
             .iter()
-            .map(|task| Side { operators: &task.operators, key_groups: task.key_groups.clone() })
+            .map(|task| MatchCandidate { operators: &task.operators, key_groups: task.key_groups.clone() })
             .collect();
-        let to: Vec<Side<'_>> = here
+        let to: Vec<MatchCandidate<'_>> = here
             .iter()
             .map(|task| {
                 let operators = &self.setup.graph.vertices[task.vertex].operators;
-                Side { operators, key_groups: self.key_groups(*task) }
+                MatchCandidate { operators, key_groups: self.key_groups(*task) }
             })
             .collect();
         let chosen = choose(&from, &to);
-        let mut standing: Vec<Option<Hosted>> = standing.into_iter().map(Some).collect();
+        let mut standing: Vec<Option<HostedTask>> = standing.into_iter().map(Some).collect();
         let mut kept = HashMap::new();
         for (task, from) in here.iter().zip(chosen) {
             let from = from.and_then(|from| standing[from].take());
@@ -121,7 +122,7 @@ impl Runner {
         &mut self,
         deployment: &Deployment,
         here: &[TaskId],
-        mut kept: HashMap<Subtask, Hosted>,
+        mut kept: HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
         let result = self.deploy_all(deployment, here, &mut kept);
         self.stop(kept.into_values().collect());
@@ -132,7 +133,7 @@ impl Runner {
         &mut self,
         deployment: &Deployment,
         here: &[TaskId],
-        kept: &mut HashMap<Subtask, Hosted>,
+        kept: &mut HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
         let graph = self.setup.graph.clone();
         let (segments, finished) = self.restored(deployment, here, kept)?;
@@ -166,7 +167,7 @@ impl Runner {
                 kept: from.as_ref().map(|from| from.kept(&key_groups)).unwrap_or_default(),
             };
             let restored = deployment.restore.unwrap_or(0);
-            let mut hosted = Hosted::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
+            let mut hosted = HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
             if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }
@@ -193,7 +194,7 @@ impl Runner {
         &self,
         deployment: &Deployment,
         here: &[TaskId],
-        kept: &HashMap<Subtask, Hosted>,
+        kept: &HashMap<Subtask, HostedTask>,
     ) -> Result<(Vec<StateSegment>, Vec<String>), Error> {
         let Some(checkpoint) = deployment.restore else { return Ok((Vec::new(), Vec::new())) };
         let graph = &self.setup.graph;
@@ -222,7 +223,7 @@ impl Runner {
         &self,
         deployment: &Deployment,
         mailboxes: &HashMap<Subtask, Arc<Mailbox>>,
-    ) -> Result<HashMap<Subtask, Ends>, Error> {
+    ) -> Result<HashMap<Subtask, ChannelEnds>, Error> {
         let graph = &self.setup.graph;
         let peers = |v: VertexId| -> Vec<Peer> {
             let subtasks = (0..graph.vertices[v].parallelism).zip(&deployment.slots);
@@ -233,7 +234,7 @@ impl Runner {
                 })
                 .collect()
         };
-        let mut ends: HashMap<Subtask, Ends> = HashMap::new();
+        let mut ends: HashMap<Subtask, ChannelEnds> = HashMap::new();
         for (v, vertex) in graph.vertices.iter().enumerate() {
             let attempt = deployment.vertices.get(&v);
             for s in (0..vertex.parallelism).filter(|s| mailboxes.contains_key(&(v, *s))) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::cancellation::{Cancellation, LeftBehind, has_ended, leave_behind};
+use super::cancellation::{AbandonedTask, CancellationConfig, has_ended, leave_behind};
 use super::order::{TaskInventory, TaskState};
 use super::reassign::common;
 use crate::element::{Barrier, CheckpointId};
@@ -20,13 +20,13 @@ use crate::task::{Reassignment, TaskId};
 use crate::time::Timestamp;
 
 /// Records that a task is paused after the barrier of a checkpoint.
-pub(super) struct Standing {
+pub(super) struct BarrierPause {
     pub(super) checkpoint: CheckpointId,
     /// Operators that can go on as another subtask with the state that they have.
     pub(super) keeps: BTreeSet<String>,
 }
 
-pub(super) struct Hosted {
+pub(super) struct HostedTask {
     pub(super) id: TaskId,
     pub(super) state: TaskState,
     pub(super) wants_split: bool,
@@ -34,7 +34,7 @@ pub(super) struct Hosted {
     /// Uids of its operators.
     pub(super) operators: Vec<String>,
     pub(super) key_groups: Range<u16>,
-    pub(super) standing: Option<Standing>,
+    pub(super) standing: Option<BarrierPause>,
     /// The task that its thread was before, until it says that it runs.
     pub(super) was: Option<TaskId>,
     mailbox: Arc<Mailbox>,
@@ -50,14 +50,14 @@ pub(super) struct Hosted {
 
 /// The outcome for a cancelled task's thread when its cancellation timeout expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Parted {
+pub(super) enum CancellationOutcome {
     Ended,
     LeftBehind,
     /// There are too many that were left behind.
     Stays,
 }
 
-impl Hosted {
+impl HostedTask {
     /// Of operators with these uids, and these key groups.
     pub(super) fn new(
         id: TaskId,
@@ -123,7 +123,7 @@ impl Hosted {
     }
 
     /// When it is to be said again that it was told to stop and has not, or to be left behind.
-    pub(super) fn next_due(&self, limits: &Cancellation) -> Option<Instant> {
+    pub(super) fn next_due(&self, limits: &CancellationConfig) -> Option<Instant> {
         let at = self.cancelled.filter(|_| self.thread.is_some())?;
         let looked = self.looked.unwrap_or(at);
         let again = looked + limits.interval;
@@ -132,7 +132,7 @@ impl Hosted {
     }
 
     /// How long it has not stopped by now, if that is due to be said.
-    pub(super) fn overdue(&mut self, limits: &Cancellation, now: Instant) -> Option<Duration> {
+    pub(super) fn overdue(&mut self, limits: &CancellationConfig, now: Instant) -> Option<Duration> {
         self.next_due(limits).filter(|due| *due <= now)?;
         self.looked = Some(now);
         self.cancelled.map(|at| now.duration_since(at))
@@ -169,21 +169,21 @@ impl Hosted {
     /// Waits for its thread, which was cancelled, as long as it may take. `called` are the job and the task, should it be left behind.
     pub(super) fn part(
         &mut self,
-        limits: &Cancellation,
+        limits: &CancellationConfig,
         called: impl FnOnce() -> (String, String),
-    ) -> Parted {
-        let Some(thread) = self.thread.take() else { return Parted::Ended };
+    ) -> CancellationOutcome {
+        let Some(thread) = self.thread.take() else { return CancellationOutcome::Ended };
         let began = self.cancelled.unwrap_or_else(Instant::now);
         if has_ended(&thread, limits.timeout.map(|timeout| began + timeout)) {
-            return Parted::Ended;
+            return CancellationOutcome::Ended;
         }
         let (job, task) = called();
         let since = SystemTime::now().checked_sub(began.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
-        match leave_behind(LeftBehind { job, task, since }, thread) {
-            Ok(()) => Parted::LeftBehind,
+        match leave_behind(AbandonedTask { job, task, since }, thread) {
+            Ok(()) => CancellationOutcome::LeftBehind,
             Err(back) => {
                 self.thread = Some(back);
-                Parted::Stays
+                CancellationOutcome::Stays
             }
         }
     }
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn splits_are_remembered_until_a_checkpoint_that_holds_them_completes() {
         let id = TaskId { vertex: 0, subtask: 0, attempt: 0 };
-        let mut task = Hosted::new(id, Vec::new(), 0..128, Arc::default(), 0);
+        let mut task = HostedTask::new(id, Vec::new(), 0..128, Arc::default(), 0);
         let split = |id: &str| Assignment::Split(Split { id: id.into(), payload: Vec::new(), watermark: 0 });
         let barrier = |checkpoint| Barrier {
             checkpoint,

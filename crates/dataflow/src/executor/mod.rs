@@ -41,8 +41,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use self::cancellation::Cancellation;
-use self::hosted::{Hosted, Parted, Standing};
+use self::cancellation::CancellationConfig;
+use self::hosted::{BarrierPause, CancellationOutcome, HostedTask};
 use self::order::{Inventory, Order, Report, TaskState, Worker};
 use self::snapshots::Snapshots;
 use self::stall_reports::StallReports;
@@ -91,7 +91,7 @@ pub struct ExecutorSetup {
     /// How long a small batch may wait for others before it is sent.
     pub buffer_timeout: Duration,
     /// How long tasks may take to stop.
-    pub cancellation: Cancellation,
+    pub cancellation: CancellationConfig,
     /// Where tasks count.
     pub metrics: GraphMetrics,
     /// The clock of processing time.
@@ -103,7 +103,7 @@ pub struct ExecutorSetup {
 }
 
 /// A job graph with its runtime parameters.
-pub struct Plan {
+pub struct ExecutionPlan {
     /// As in [`ExecutorSetup`].
     pub graph: Arc<JobGraph>,
     /// As in [`ExecutorSetup`].
@@ -121,7 +121,7 @@ enum Event {
     Written(CheckpointId, Result<Vec<StateEntry>, String>),
     Inventory(Box<dyn FnOnce(Inventory) + Send>),
     LeaderLost,
-    Replan(Plan),
+    Replan(ExecutionPlan),
     Pause(bool),
     Notice(Notice),
     ReportStalls(StallReports),
@@ -130,10 +130,10 @@ enum Event {
 }
 
 /// How long an exiting process waits for tasks that do not stop.
-const LAST_PATIENCE: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum interval between reports of restore progress to the master.
-const RESTORING_PAUSE: Duration = Duration::from_millis(100);
+const RESTORE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tasks of one job in this process. Dropping it stops them.
 pub struct TaskExecutor {
@@ -148,7 +148,7 @@ impl TaskExecutor {
     /// When its thread cannot be started.
     pub fn start(setup: ExecutorSetup) -> Result<Self, Error> {
         let (events, inbox) = mpsc::channel();
-        let runner = Runner::new(setup, events.clone());
+        let runner = ExecutorLoop::new(setup, events.clone());
         let thread = std::thread::Builder::new()
             .name("executor".into())
             .spawn(move || runner.run(&inbox))
@@ -184,7 +184,7 @@ impl TaskExecutor {
     }
 
     /// The same job is planned otherwise. Tasks that stand still wait for the next deployment, all others are stopped.
-    pub fn replan(&self, plan: Plan) {
+    pub fn replan(&self, plan: ExecutionPlan) {
         self.tell(Event::Replan(plan));
     }
 
@@ -210,7 +210,7 @@ impl TaskExecutor {
 /// As [`TaskExecutor::close`], and with little patience: its process ends.
 impl Drop for TaskExecutor {
     fn drop(&mut self) {
-        self.stop(Some(LAST_PATIENCE));
+        self.stop(Some(SHUTDOWN_TIMEOUT));
     }
 }
 
@@ -219,13 +219,13 @@ fn label(job: [u8; 16]) -> Option<String> {
     (job != [0; 16]).then(|| job.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-struct Runner {
+struct ExecutorLoop {
     setup: ExecutorSetup,
     notices: Notices,
     events: mpsc::Sender<Event>,
-    tasks: HashMap<Subtask, Hosted>,
+    tasks: HashMap<Subtask, HostedTask>,
     /// Of the plan before this one, standing still.
-    parked: Vec<Hosted>,
+    parked: Vec<HostedTask>,
     snapshots: Snapshots,
     highest_checkpoint: CheckpointId,
     /// When the master was last told [`Report::Restoring`].
@@ -237,7 +237,7 @@ struct Runner {
     stepped: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
 }
 
-impl Runner {
+impl ExecutorLoop {
     fn new(setup: ExecutorSetup, events: mpsc::Sender<Event>) -> Self {
         let told = events.clone();
         // An executor that is gone has no master either.
@@ -344,7 +344,7 @@ impl Runner {
             Order::Aborted(checkpoint) => self.abort(checkpoint),
             Order::Resume(vertices) => {
                 let tasks = self.tasks.values_mut().filter(|task| vertices.contains(&task.id.vertex));
-                tasks.for_each(Hosted::resume);
+                tasks.for_each(HostedTask::resume);
             }
             Order::Exit => self.tasks.values().for_each(|task| task.send(Mail::Exit)),
         }
@@ -391,15 +391,15 @@ impl Runner {
                 task.send(Mail::Aborted(self.highest_checkpoint));
             }
         }
-        self.tasks.values_mut().for_each(Hosted::resume);
+        self.tasks.values_mut().for_each(HostedTask::resume);
     }
 
-    fn replan(&mut self, plan: Plan) {
+    fn replan(&mut self, plan: ExecutionPlan) {
         let tasks = self.tasks.drain().map(|(_, task)| task);
         let (standing, others): (Vec<_>, Vec<_>) = tasks.partition(|task| task.standing.is_some());
         self.stop(others);
         self.parked.extend(standing);
-        let Plan { graph, channel_capacity_bytes, buffer_timeout, metrics } = plan;
+        let ExecutionPlan { graph, channel_capacity_bytes, buffer_timeout, metrics } = plan;
         self.setup.graph = graph;
         self.setup.channel_capacity_bytes = channel_capacity_bytes;
         self.setup.buffer_timeout = buffer_timeout;
@@ -415,7 +415,7 @@ impl Runner {
         }
     }
 
-    fn current(&mut self, task: TaskId) -> Option<&mut Hosted> {
+    fn current(&mut self, task: TaskId) -> Option<&mut HostedTask> {
         self.tasks.get_mut(&(task.vertex, task.subtask)).filter(|hosted| hosted.id == task)
     }
 
@@ -432,7 +432,7 @@ impl Runner {
                 }
             }
             TaskEvent::Restoring => {
-                if self.told_restoring.is_none_or(|told| told.elapsed() >= RESTORING_PAUSE) {
+                if self.told_restoring.is_none_or(|told| told.elapsed() >= RESTORE_REPORT_INTERVAL) {
                     self.told_restoring = Some(Instant::now());
                     self.report(Report::Restoring);
                 }
@@ -460,7 +460,7 @@ impl Runner {
                 }
                 let Some(hosted) = self.current(task) else { return };
                 if let Some(keeps) = stands {
-                    hosted.standing = Some(Standing { checkpoint, keeps });
+                    hosted.standing = Some(BarrierPause { checkpoint, keeps });
                     if checkpoint <= closed {
                         // It was given up meanwhile.
                         hosted.resume();
@@ -468,7 +468,7 @@ impl Runner {
                 }
                 self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
                 self.snapshots.add(checkpoint, task, state, savepoint);
-                let missing = |hosted: &Hosted| {
+                let missing = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))
                         && !self.snapshots.has(checkpoint, hosted.id)
                 };
@@ -478,7 +478,7 @@ impl Runner {
             }
             TaskEvent::Exited { task, failure } => {
                 self.parked.retain(|parked| parked.id != task);
-                let is_of_thread = |hosted: &&mut Hosted| hosted.id == task || hosted.was == Some(task);
+                let is_of_thread = |hosted: &&mut HostedTask| hosted.id == task || hosted.was == Some(task);
                 let Some(hosted) = self.tasks.values_mut().find(is_of_thread) else { return };
                 hosted.join();
                 if matches!(hosted.state, TaskState::Exited(_)) {
@@ -494,14 +494,14 @@ impl Runner {
     }
 
     /// Stops tasks, and waits for them.
-    fn stop(&self, mut tasks: Vec<Hosted>) {
-        tasks.iter_mut().for_each(Hosted::cancel);
+    fn stop(&self, mut tasks: Vec<HostedTask>) {
+        tasks.iter_mut().for_each(HostedTask::cancel);
         for task in &mut tasks {
             let id = task.id;
             match task.part(&self.setup.cancellation, || self.called(id)) {
-                Parted::Ended => {}
-                Parted::LeftBehind => drop(self.left_behind(id)),
-                Parted::Stays => task.join(),
+                CancellationOutcome::Ended => {}
+                CancellationOutcome::LeftBehind => drop(self.left_behind(id)),
+                CancellationOutcome::Stays => task.join(),
             }
         }
     }
@@ -531,12 +531,13 @@ impl Runner {
     /// Says of tasks that they have not stopped, and leaves those behind whose time is over.
     fn look_at_cancelled(&mut self) {
         let (now, limits) = (Instant::now(), self.setup.cancellation);
-        let late = |task: &mut Hosted| Some(((task.id.vertex, task.id.subtask), task.overdue(&limits, now)?));
+        let late =
+            |task: &mut HostedTask| Some(((task.id.vertex, task.id.subtask), task.overdue(&limits, now)?));
         let late: Vec<(Subtask, Duration)> = self.tasks.values_mut().filter_map(late).collect();
         for (subtask, since) in late {
             let Some(mut task) = self.tasks.remove(&subtask) else { continue };
             let (id, is_over) = (task.id, limits.timeout.is_some_and(|timeout| since >= timeout));
-            if is_over && task.part(&limits, || self.called(id)) == Parted::LeftBehind {
+            if is_over && task.part(&limits, || self.called(id)) == CancellationOutcome::LeftBehind {
                 let error = self.left_behind(id);
                 task.state = TaskState::Exited(Some(error.clone()));
                 task.standing = None;
@@ -550,7 +551,7 @@ impl Runner {
     }
 
     fn inventory(&self) -> Inventory {
-        let mut tasks: Vec<_> = self.tasks.values().map(Hosted::inventory).collect();
+        let mut tasks: Vec<_> = self.tasks.values().map(HostedTask::inventory).collect();
         tasks.sort_by_key(|task| task.task);
         Inventory {
             fingerprint: self.setup.graph.fingerprint(),
@@ -561,3 +562,7 @@ impl Runner {
         }
     }
 }
+
+#[deprecated(note = "renamed to `ExecutionPlan`")]
+#[doc(hidden)]
+pub use self::ExecutionPlan as Plan;

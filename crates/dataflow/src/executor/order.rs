@@ -18,7 +18,7 @@ use crate::graph::VertexId;
 use crate::live_config::ConfigSnapshot;
 use crate::notice::Notice;
 use crate::source::Assignment;
-use crate::task::{Passage, TaskId};
+use crate::task::{BarrierTimings, TaskId};
 use crate::time::Timestamp;
 
 /// Identifies one incarnation of a process that runs tasks.
@@ -92,7 +92,7 @@ pub enum Report {
     /// The thread has ended, of itself or as ordered.
     Exited(TaskId, Option<OperatorError>),
     /// It has passed the barrier of this checkpoint. Its state is written once all tasks here have.
-    Passed(TaskId, CheckpointId, Passage),
+    Passed(TaskId, CheckpointId, BarrierTimings),
     /// All tasks here have passed the barrier, and their state is written.
     Snapshot {
         /// The checkpoint.

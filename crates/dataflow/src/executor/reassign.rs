@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 /// A paused task or a new subtask, as an input of the matching.
-pub(super) struct Side<'a> {
+pub(super) struct MatchCandidate<'a> {
     /// Uids of its operators.
     pub(super) operators: &'a [String],
     pub(super) key_groups: Range<u16>,
@@ -20,7 +20,7 @@ pub(super) fn common(a: &Range<u16>, b: &Range<u16>) -> Range<u16> {
 }
 
 /// For each of `new`, the index of the one of `standing` that becomes it: those with the most key groups in common first.
-pub(super) fn choose(standing: &[Side<'_>], new: &[Side<'_>]) -> Vec<Option<usize>> {
+pub(super) fn choose(standing: &[MatchCandidate<'_>], new: &[MatchCandidate<'_>]) -> Vec<Option<usize>> {
     let mut pairs: Vec<(usize, usize, usize)> = Vec::new();
     for (n, to) in new.iter().enumerate() {
         for (s, from) in standing.iter().enumerate().filter(|(_, from)| from.operators == to.operators) {
@@ -46,8 +46,8 @@ mod tests {
     use crate::key_group::range_of;
 
     fn choice(operators: &[String], old: &[(usize, usize)], new: &[(usize, usize)]) -> Vec<Option<usize>> {
-        let sides = |tasks: &[(usize, usize)]| -> Vec<Side<'_>> {
-            let side = |(subtask, parallelism): &(usize, usize)| Side {
+        let sides = |tasks: &[(usize, usize)]| -> Vec<MatchCandidate<'_>> {
+            let side = |(subtask, parallelism): &(usize, usize)| MatchCandidate {
                 operators,
                 key_groups: range_of(*subtask, *parallelism, 128),
             };
@@ -76,8 +76,8 @@ mod tests {
     fn only_the_same_operators_go_on() {
         let (one, other) = (["a".to_owned()], ["a".to_owned(), "b".to_owned()]);
         let chosen = choose(
-            &[Side { operators: &one, key_groups: 0..128 }],
-            &[Side { operators: &other, key_groups: 0..128 }],
+            &[MatchCandidate { operators: &one, key_groups: 0..128 }],
+            &[MatchCandidate { operators: &other, key_groups: 0..128 }],
         );
         assert_eq!(chosen, [None]);
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 
 use super::order::Report;
-use super::{Event, Runner};
+use super::{Event, ExecutorLoop};
 use crate::checkpoint::manifest::StateEntry;
 use crate::checkpoint::savepoint;
 use crate::element::CheckpointId;
@@ -15,7 +15,7 @@ use crate::state::SnapshotFn;
 use crate::task::TaskId;
 
 #[derive(Default)]
-struct Pending {
+struct PendingSnapshot {
     tasks: BTreeSet<TaskId>,
     snapshots: Vec<(String, SnapshotFn)>,
     /// While its state is written.
@@ -30,7 +30,7 @@ struct Pending {
 /// The checkpoints that have not completed.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    pending: BTreeMap<CheckpointId, Pending>,
+    pending: BTreeMap<CheckpointId, PendingSnapshot>,
     /// No snapshot of this or an earlier one is taken any more.
     closed: CheckpointId,
 }
@@ -105,7 +105,7 @@ impl Snapshots {
     }
 }
 
-impl Runner {
+impl ExecutorLoop {
     /// Writes what the tasks have handed in, on a thread of its own.
     pub(super) fn write(&mut self, checkpoint: CheckpointId) {
         let Some(pending) = self.snapshots.pending.get_mut(&checkpoint).filter(|p| !p.begun) else { return };

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use super::Runner;
+use super::ExecutorLoop;
 use crate::monotonic;
 use crate::stall::{BlockedTasks, REPORT_INTERVAL, STALL_TIMEOUT};
 
@@ -20,7 +20,7 @@ impl StallReports {
     }
 }
 
-impl Runner {
+impl ExecutorLoop {
     /// Reports the blocked tasks if that is due.
     pub(super) fn report_blocked_tasks(&mut self) {
         let now = monotonic::now();

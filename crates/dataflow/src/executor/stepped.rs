@@ -4,14 +4,14 @@
 use std::sync::mpsc;
 use std::time::Instant;
 
-use super::{Event, ExecutorSetup, Runner, TaskExecutor};
+use super::{Event, ExecutorLoop, ExecutorSetup, TaskExecutor};
 use crate::monotonic;
 use crate::task::driver::{Schedule, TaskDriver};
 use crate::task::{TaskEvent, TaskId};
 
 /// The event loop behind a [`TaskExecutor`].
 pub struct SteppedExecutor {
-    runner: Runner,
+    runner: ExecutorLoop,
     inbox: mpsc::Receiver<Event>,
 }
 
@@ -19,7 +19,7 @@ impl SteppedExecutor {
     /// An executor without tasks, and the handle that sends it orders.
     pub fn new(setup: ExecutorSetup) -> (TaskExecutor, Self) {
         let (events, inbox) = mpsc::channel();
-        let mut runner = Runner::new(setup, events.clone());
+        let mut runner = ExecutorLoop::new(setup, events.clone());
         runner.stepped = Some(Vec::new());
         (TaskExecutor { events, thread: None }, Self { runner, inbox })
     }

@@ -25,11 +25,11 @@ pub(super) struct AlignmentGroups {
 }
 
 /// The maximum watermark that each subtask may reach.
-pub(super) type Limits = Vec<(Subtask, Timestamp)>;
+pub(super) type WatermarkLimits = Vec<(Subtask, Timestamp)>;
 
 impl AlignmentGroups {
     /// A source starts, or starts again. Returns the limits of its group.
-    pub(super) fn join(&mut self, subtask: Subtask, alignment: &WatermarkAlignment) -> Limits {
+    pub(super) fn join(&mut self, subtask: Subtask, alignment: &WatermarkAlignment) -> WatermarkLimits {
         let member = Member {
             group: alignment.group.clone(),
             max_drift_ms: millis(alignment.max_drift),
@@ -40,7 +40,7 @@ impl AlignmentGroups {
     }
 
     /// How far a member is; `None`: it is idle. Returns the limits that have changed.
-    pub(super) fn report(&mut self, subtask: Subtask, watermark: Option<Timestamp>) -> Limits {
+    pub(super) fn report(&mut self, subtask: Subtask, watermark: Option<Timestamp>) -> WatermarkLimits {
         let Some(group) = self.members.get(&subtask).map(|member| member.group.clone()) else {
             return Vec::new();
         };
@@ -68,7 +68,7 @@ impl AlignmentGroups {
         members.map(|member| member.watermark).min().unwrap_or(MAX_WATERMARK)
     }
 
-    fn limits(&self, group: &str) -> Limits {
+    fn limits(&self, group: &str) -> WatermarkLimits {
         let slowest = self.slowest(group);
         let members = self.members.iter().filter(|(_, member)| member.group == group);
         members.map(|(subtask, member)| (*subtask, slowest.saturating_add(member.max_drift_ms))).collect()

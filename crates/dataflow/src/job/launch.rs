@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::{JobConfig, JobHandle, new_lineage, start};
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::import::import;
-use crate::checkpoint::location::{Found, Location, find};
-use crate::checkpoint::storage::{CheckpointStorage, MANIFEST, Restored};
-use crate::checkpoint::takeover::{Resume, Takeover};
+use crate::checkpoint::location::{CheckpointLocation, RestoreSource, find};
+use crate::checkpoint::storage::{CheckpointStorage, MANIFEST, RestoredCheckpoint};
+use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::config::JobSettings;
 use crate::error::Error;
 use crate::graph::JobGraph;
@@ -23,7 +23,7 @@ const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
 const MAX_FORK_ATTEMPTS: usize = 5;
 
 /// A job's storage, its lineage, and the checkpoint that it restores.
-type StartingPoint = (CheckpointStorage, String, Option<Restored>);
+type StartingPoint = (CheckpointStorage, String, Option<RestoredCheckpoint>);
 
 /// Starts a job: afresh, or from what `from` names (see [`find`]). The newest checkpoint of a run that has ended or crashed is
 /// resumed in that run's lineage. Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job or of a live
@@ -41,10 +41,10 @@ pub fn launch(
 ) -> Result<JobHandle, Error> {
     let (storage, lineage, restore) = match from {
         Some(path) => match find(path)? {
-            Found::Checkpoint(location) if location.is_of_a_run() => {
+            RestoreSource::Checkpoint(location) if location.is_of_a_run() => {
                 resume_or_fork(path, location, settings)?
             }
-            Found::Checkpoint(location) if settings.claim => {
+            RestoreSource::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
                     "checkpoint {} cannot be claimed outside its cluster, because only the cluster \
                      knows whether its job has ended; start without --claim",
@@ -77,17 +77,25 @@ fn names_checkpoint(path: &Path) -> bool {
 }
 
 /// Resumes the run that `path` names, at `location`, or forks it.
-fn resume_or_fork(path: &Path, location: Location, settings: &JobSettings) -> Result<StartingPoint, Error> {
+fn resume_or_fork(
+    path: &Path,
+    location: CheckpointLocation,
+    settings: &JobSettings,
+) -> Result<StartingPoint, Error> {
     let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
     let resume = match names_checkpoint(path) {
-        true => Resume::Named { checkpoint: location.checkpoint, keep: !settings.claim },
-        false => Resume::Latest,
+        true => ResumePoint::Named { checkpoint: location.checkpoint, keep: !settings.claim },
+        false => ResumePoint::Latest,
     };
     let reason = match storage.take_over(resume)? {
         Takeover::Owned(manifest) => {
             let (checkpoint, lineage) = (manifest.checkpoint, location.lineage);
             tracing::info!(checkpoint, lineage, "resuming from a checkpoint");
-            return Ok((storage, lineage, Some(Restored { manifest: *manifest, segments: Arc::default() })));
+            return Ok((
+                storage,
+                lineage,
+                Some(RestoredCheckpoint { manifest: *manifest, segments: Arc::default() }),
+            ));
         }
         Takeover::Fork(reason) => reason,
     };
@@ -98,7 +106,7 @@ fn resume_or_fork(path: &Path, location: Location, settings: &JobSettings) -> Re
         )));
     }
     let mut fork = begin_with(path, settings);
-    if matches!(resume, Resume::Latest) {
+    if matches!(resume, ResumePoint::Latest) {
         // The live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
@@ -121,7 +129,7 @@ fn begin_with(path: &Path, settings: &JobSettings) -> Result<StartingPoint, Erro
     let (storage, lineage) = fresh(settings)?;
     let manifest = storage.manifest(import(&storage, &lineage, path, settings.claim)?)?;
     storage.verify(&manifest)?;
-    Ok((storage, lineage, Some(Restored { manifest, segments: Arc::default() })))
+    Ok((storage, lineage, Some(RestoredCheckpoint { manifest, segments: Arc::default() })))
 }
 
 /// A lineage of its own, and where its checkpoints are.

@@ -6,10 +6,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::master::MasterEvent;
-use super::workers::{Deposed, Workers};
-use super::{Begin, JobConfig, JobHandle, MasterSetup, running, start_on_thread};
-use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Restored};
-use crate::checkpoint::takeover::{Resume, Takeover};
+use super::workers::{LeadershipLost, Workers};
+use super::{JobConfig, JobHandle, MasterSetup, StartMode, running, start_on_thread};
+use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, RestoredCheckpoint};
+use crate::checkpoint::takeover::{ResumePoint, Takeover};
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::executor::order::{Order, Report, Worker, WorkerId};
@@ -19,20 +19,20 @@ use crate::time::SystemClock;
 
 /// Maximum time that tasks may take to stop. The caller that started the job waits for its end, and the
 /// process exits with it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MAX_LOCAL_CANCELLATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The id of the only worker. It is part of the names of its state objects.
-const ONLY: &str = "0";
+const LOCAL_WORKER_ID: &str = "0";
 
-struct Local(TaskExecutor);
+struct LocalWorkers(TaskExecutor);
 
-impl Workers for Local {
+impl Workers for LocalWorkers {
     fn place(
         &mut self,
         slots: usize,
         _: &[Option<Worker>],
         _: &BTreeMap<VertexId, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed> {
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         Ok(Some(vec![this(); slots]))
     }
 
@@ -42,7 +42,7 @@ impl Workers for Local {
 }
 
 fn this() -> Worker {
-    Worker { id: ONLY.into(), exchange_address: String::new() }
+    Worker { id: LOCAL_WORKER_ID.into(), exchange_address: String::new() }
 }
 
 /// Takes over a lineage that another run has written, unless the caller has done so.
@@ -50,7 +50,7 @@ fn own(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Erro
     if !storage.is_durable() || storage.is_owner() || storage.load() == Ok(None) {
         return Ok(());
     }
-    match storage.take_over(Resume::Named { checkpoint, keep: false })? {
+    match storage.take_over(ResumePoint::Named { checkpoint, keep: false })? {
         Takeover::Owned(_) => Ok(()),
         Takeover::Fork(reason) => Err(Error::CheckpointRead {
             location: storage.path_of(checkpoint),
@@ -68,15 +68,15 @@ pub fn start(
     graph: JobGraph,
     mut config: JobConfig,
     storage: CheckpointStorage,
-    restore: Option<Restored>,
+    restore: Option<RestoredCheckpoint>,
 ) -> Result<JobHandle, Error> {
     graph.validate()?;
     if let Some(restored) = &restore {
         own(&storage, restored.manifest.checkpoint)?;
     }
     running::prepare();
-    config.cancellation = config.cancellation.at_most(PATIENCE);
-    let begin = restore.map_or(Begin::Fresh, |restored| Begin::Restore(restored.manifest.checkpoint));
+    config.cancellation = config.cancellation.at_most(MAX_LOCAL_CANCELLATION_TIMEOUT);
+    let begin = restore.map_or(StartMode::Fresh, |restored| StartMode::Restore(restored.manifest.checkpoint));
     let (graph, storage) = (Arc::new(graph), Arc::new(storage));
     let (events, inbox) = mpsc::channel();
     let metrics = metrics_of(&graph);
@@ -101,19 +101,20 @@ pub fn start(
                 opened.fetch_add(1, Ordering::Relaxed);
             }
             // A master that is gone has cancelled the tasks.
-            let _ = reports.send(MasterEvent::Report(ONLY.into(), report));
+            let _ = reports.send(MasterEvent::Report(LOCAL_WORKER_ID.into(), report));
         }),
     })?;
     let master = events.clone();
     // As with reports.
-    executor.on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(ONLY.into(), blocked))));
+    executor
+        .on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(LOCAL_WORKER_ID.into(), blocked))));
     let setup = MasterSetup {
         graph,
         config,
         pointer: storage.clone(),
         storage,
         begin,
-        workers: Box::new(Local(executor)),
+        workers: Box::new(LocalWorkers(executor)),
         on_status: Box::new(|_| {}),
         metrics,
     };

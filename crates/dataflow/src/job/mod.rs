@@ -28,21 +28,21 @@ pub use self::launch::{job_config, launch};
 pub use self::local::start;
 #[doc(hidden)]
 pub use self::master::stepped;
-use self::master::{Master, MasterEvent, Surroundings, on_thread};
+use self::master::{Master, MasterEnvironment, MasterEvent, on_thread};
 use self::trigger::{Reply, Trigger};
 pub use self::version::{check_next_version, commit_checkpoint, fit_next_version};
 use self::workers::{Adoption, Workers};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::CoordinatorConfig;
-use crate::checkpoint::inherit::Fit;
-use crate::checkpoint::location::{Found, find};
+use crate::checkpoint::inherit::StateCompatibility;
+use crate::checkpoint::location::{RestoreSource, find};
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::executor::GraphMetrics;
-use crate::executor::cancellation::Cancellation;
+use crate::executor::cancellation::CancellationConfig;
 use crate::executor::order::{Report, WorkerId};
 use crate::graph::JobGraph;
 use crate::live_config::ConfigSnapshot;
@@ -71,7 +71,7 @@ pub struct JobConfig {
     /// How long a small batch may wait for others before it is sent.
     pub buffer_timeout: Duration,
     /// How long tasks may take to stop.
-    pub cancellation: Cancellation,
+    pub cancellation: CancellationConfig,
     /// The configuration to begin with; after a restore a change of what the checkpoint holds.
     pub config: Arc<ConfigSnapshot>,
     /// Drop the state of operators that this job does not have, instead of refusing to restore.
@@ -112,7 +112,7 @@ pub struct VertexProgress {
     pub finished: usize,
 }
 
-struct Observed {
+struct ObservedJobState {
     status: JobStatus,
     /// Its master was told to end.
     leaves: bool,
@@ -123,7 +123,7 @@ struct Observed {
 pub struct JobHandle {
     master: Option<JoinHandle<Result<JobStatus, Error>>>,
     events: mpsc::Sender<MasterEvent>,
-    observed: Arc<Mutex<Observed>>,
+    observed: Arc<Mutex<ObservedJobState>>,
     metrics: Arc<JobMetrics>,
     kept: Vec<Box<dyn Send + Sync>>,
     /// Where the checkpoints of a run without a cluster are, if they outlive the process.
@@ -277,7 +277,7 @@ pub(crate) fn random() -> u64 {
 
 /// How a master starts: without state, from a checkpoint, or by adopting running tasks.
 #[derive(Debug, Clone)]
-pub enum Begin {
+pub enum StartMode {
     /// From nothing.
     Fresh,
     /// From a checkpoint.
@@ -291,7 +291,7 @@ pub enum Begin {
     },
 }
 
-impl Begin {
+impl StartMode {
     fn retained(&self) -> &[CheckpointId] {
         match self {
             Self::Fresh => &[],
@@ -325,7 +325,7 @@ pub struct MasterSetup {
     /// Where it is said which checkpoints are complete.
     pub pointer: Arc<dyn CheckpointStore>,
     /// How it begins.
-    pub begin: Begin,
+    pub begin: StartMode,
     /// The processes that run its tasks.
     pub workers: Box<dyn Workers>,
     /// Told of each change of the status, on the master's thread.
@@ -351,7 +351,7 @@ fn start_on_thread(
 ) -> Result<JobHandle, Error> {
     let begin = setup.begin.clone();
     let surroundings =
-        Surroundings { clock: Arc::new(SystemClock), spawn: Box::new(on_thread), has_threads: true };
+        MasterEnvironment { clock: Arc::new(SystemClock), spawn: Box::new(on_thread), has_threads: true };
     let (master, mut handle) = start_with(setup, events, surroundings)?;
     let thread = std::thread::Builder::new()
         .name("job-master".into())
@@ -365,7 +365,7 @@ fn start_on_thread(
 fn start_with(
     setup: MasterSetup,
     events: mpsc::Sender<MasterEvent>,
-    surroundings: Surroundings,
+    surroundings: MasterEnvironment,
 ) -> Result<(Master, JobHandle), Error> {
     setup.graph.validate()?;
     setup.config.config.check_size().map_err(Error::InvalidJob)?;
@@ -385,7 +385,8 @@ fn start_with(
             finished: 0,
         })
         .collect();
-    let observed = Arc::new(Mutex::new(Observed { status: JobStatus::Created, leaves: false, vertices }));
+    let observed =
+        Arc::new(Mutex::new(ObservedJobState { status: JobStatus::Created, leaves: false, vertices }));
     let metrics = Arc::new(JobMetrics::default());
     let begin = setup.begin.clone();
     let (told, seen) = (events.clone(), observed.clone());
@@ -418,8 +419,8 @@ pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Resu
 ///
 /// # Errors
 /// When there is none.
-pub fn fit(graph: &JobGraph, path: &Path) -> Result<Fit, Error> {
-    Ok(Fit::of(graph, &open(path)?.1))
+pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
+    Ok(StateCompatibility::of(graph, &open(path)?.1))
 }
 
 /// The manifest of the checkpoint or savepoint that `path` names, and where its state is.
@@ -428,8 +429,10 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<Fit, Error> {
 /// When there is none, or its manifest is damaged.
 pub fn open(path: &Path) -> Result<(CheckpointStorage, Manifest), Error> {
     Ok(match find(path)? {
-        Found::Savepoint(path) => (savepoint::storage(&path.display().to_string())?, savepoint::read(&path)?),
-        Found::Checkpoint(at) => {
+        RestoreSource::Savepoint(path) => {
+            (savepoint::storage(&path.display().to_string())?, savepoint::read(&path)?)
+        }
+        RestoreSource::Checkpoint(at) => {
             let storage = CheckpointStorage::directory(&at.directory, &at.lineage)?;
             let manifest = storage.manifest(at.checkpoint)?;
             (storage, manifest)
@@ -474,7 +477,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
             manifest.max_parallelism, graph.max_parallelism
         ));
     }
-    let fit = Fit::of(graph, manifest);
+    let fit = StateCompatibility::of(graph, manifest);
     let mut reasons = Vec::new();
     if !fit.lost.is_empty() {
         reasons.push(format!(
@@ -515,3 +518,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
          --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"
     ))
 }
+
+#[deprecated(note = "renamed to `StartMode`")]
+#[doc(hidden)]
+pub use self::StartMode as Begin;

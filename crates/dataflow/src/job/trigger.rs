@@ -47,9 +47,9 @@ impl Trigger {
 /// Delivers the outcome of a request exactly once: the id of the completed checkpoint, or the reason for the
 /// failure. For a stop, the id is delivered after the job has ended. Dropping it reports that the job has
 /// ended.
-pub struct Reply(Option<Tell>);
+pub struct Reply(Option<ReplyCallback>);
 
-type Tell = Box<dyn FnOnce(Result<CheckpointId, String>) + Send>;
+type ReplyCallback = Box<dyn FnOnce(Result<CheckpointId, String>) + Send>;
 
 impl Reply {
     /// One that does this.

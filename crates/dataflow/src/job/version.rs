@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::check_fits;
 use super::master::items;
-use crate::checkpoint::inherit::Fit;
+use crate::checkpoint::inherit::StateCompatibility;
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::storage::CheckpointStorage;
 use crate::element::CheckpointId;
@@ -42,8 +42,8 @@ pub fn fit_next_version(
     directory: &Path,
     lineage: &str,
     checkpoint: CheckpointId,
-) -> Result<Fit, Error> {
-    Ok(Fit::of(graph, &without_committables(directory, lineage, checkpoint)?))
+) -> Result<StateCompatibility, Error> {
+    Ok(StateCompatibility::of(graph, &without_committables(directory, lineage, checkpoint)?))
 }
 
 /// A checkpoint as it is once what it holds back is committed.

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use crate::element::CheckpointId;
 use crate::executor::order::{Inventory, Order, Worker, WorkerId};
 use crate::graph::VertexId;
-use crate::notice::Tell;
+use crate::notice::NoticeListener;
 
 /// The error with which a master learns that it has lost leadership, and must leave its job untouched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deposed;
+pub struct LeadershipLost;
 
 /// The processes that run a job's tasks, as its master sees them.
 pub trait Workers: Send {
@@ -26,7 +26,7 @@ pub trait Workers: Send {
         slots: usize,
         current: &[Option<Worker>],
         attempts: &BTreeMap<VertexId, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed>;
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost>;
 
     /// Sends an order. One to a worker that is lost goes nowhere: the master is told of the loss.
     fn send(&mut self, worker: &WorkerId, order: Order);
@@ -42,7 +42,7 @@ pub trait Workers: Send {
     }
 
     /// Takes what the job's master says of it, beside the [reports](crate::executor::order::Report::Notice) of tasks; `None`: the log is enough.
-    fn notices(&self) -> Option<Tell> {
+    fn notices(&self) -> Option<NoticeListener> {
         None
     }
 
@@ -70,3 +70,7 @@ impl Adoption {
         self.inventories.values().map(|inventory| inventory.highest_checkpoint).max().unwrap_or(0)
     }
 }
+
+#[deprecated(note = "renamed to `LeadershipLost`")]
+#[doc(hidden)]
+pub use self::LeadershipLost as Deposed;

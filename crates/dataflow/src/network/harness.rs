@@ -11,7 +11,7 @@ use crate::error::{Error, OperatorError, OperatorResult};
 use crate::exchange::{EdgeInput, EdgeOutput, EdgeSetup, Exchange, Peer, connect};
 
 /// How long a producer waits for channel capacity.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An edge, as one of its processes sees it.
 pub struct Edge<'a, B> {
@@ -40,14 +40,14 @@ pub struct Consumer<B> {
 }
 
 /// The ends of an edge that are in this process, `None` for the others.
-pub type Ends<B> = (Vec<Option<Producer<B>>>, Vec<Option<Consumer<B>>>);
+pub type LocalEdgeEnds<B> = (Vec<Option<Producer<B>>>, Vec<Option<Consumer<B>>>);
 
 impl<B: Batch> Edge<'_, B> {
     /// Makes this process's ends.
     ///
     /// # Errors
     /// When an end is of another type.
-    pub fn connect(&self, network: &dyn Network) -> Result<Ends<B>, Error> {
+    pub fn connect(&self, network: &dyn Network) -> Result<LocalEdgeEnds<B>, Error> {
         let peers = |places: &[Option<&str>]| -> Vec<Peer> {
             let peer = |place: &Option<&str>| match place {
                 Some(address) => Peer::Remote(Arc::from(*address)),
@@ -76,7 +76,7 @@ impl<B: Batch> Edge<'_, B> {
             })
         };
         let wrong = || Error::InvalidJob("an end of an edge has an unexpected type".into());
-        let mut ends: Ends<B> = (Vec::new(), Vec::new());
+        let mut ends: LocalEdgeEnds<B> = (Vec::new(), Vec::new());
         for (output, signal) in outputs.into_iter().zip(signals(producers)) {
             let output = output.map(|end| end.downcast::<EdgeOutput<B>>().map_err(|_| wrong()));
             ends.0.push(output.transpose()?.map(|output| Producer { output: *output, signal }));
@@ -95,7 +95,7 @@ impl<B: Batch> Producer<B> {
     /// # Errors
     /// As an edge's output, and when there is no room within a minute.
     pub fn emit(&mut self, batch: B) -> OperatorResult<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SEND_TIMEOUT;
         while !self.output.has_room() {
             if Instant::now() >= deadline {
                 return Err(OperatorError::recoverable(
@@ -150,3 +150,7 @@ impl<B: Batch> Consumer<B> {
         }
     }
 }
+
+#[deprecated(note = "renamed to `LocalEdgeEnds`")]
+#[doc(hidden)]
+pub use self::LocalEdgeEnds as Ends;

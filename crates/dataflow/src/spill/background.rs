@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// The pending result of a detached thread. A joinable thread would keep its stack until it is joined, and an idle pane collects its merge late.
 #[derive(Debug)]
-pub(super) struct Background<T> {
+pub(super) struct BackgroundWork<T> {
     /// Never locked: the mutex only keeps the public types that contain this one `Sync`.
     result: Mutex<Receiver<T>>,
     running: Weak<()>,
@@ -15,7 +15,7 @@ pub(super) struct Background<T> {
 /// Starts `work` on a new thread.
 pub(super) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<Background<T>> {
+) -> io::Result<BackgroundWork<T>> {
     let ((sender, result), token) = (sync_channel(1), Arc::new(()));
     let running = Arc::downgrade(&token);
     std::thread::Builder::new().name("merge".into()).spawn(move || {
@@ -23,11 +23,11 @@ pub(super) fn spawn<T: Send + 'static>(
         // The receiver is gone if the work was abandoned.
         let _ = sender.send(work());
     })?;
-    Ok(Background { result: Mutex::new(result), running })
+    Ok(BackgroundWork { result: Mutex::new(result), running })
 }
 
-impl<T> Background<T> {
-    /// Whether [`Background::wait`] returns at once.
+impl<T> BackgroundWork<T> {
+    /// Whether [`BackgroundWork::wait`] returns at once.
     pub(super) fn is_finished(&self) -> bool {
         self.running.strong_count() == 0
     }

@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::machine::{Limit, number};
+use super::machine::{MemoryLimit, number};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
@@ -46,7 +46,7 @@ fn has_memory(controllers: &str) -> bool {
 }
 
 /// The limits of the process's own groups and of all their visible ancestors. `read` returns an empty text for a missing file.
-pub(super) fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<Limit> {
+pub(super) fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<MemoryLimit> {
     let membership = read(Path::new("/proc/self/cgroup"));
     let mut limits = Vec::new();
     for mount in mounts {
@@ -85,14 +85,14 @@ fn bytes(text: &str) -> Option<u64> {
 }
 
 /// Above `memory.high` the kernel throttles a group that it cannot reclaim from almost to a halt, so that is a limit as well.
-fn limit_v2(read: impl Fn(&str) -> String) -> Option<Limit> {
+fn limit_v2(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
     let all = ["memory.max", "memory.high"].into_iter().filter_map(|file| bytes(&read(file))).min()?;
     let reclaimable = ["inactive_file ", "active_file ", "slab_reclaimable "];
     Some(limit(all, &read("memory.current"), &read("memory.stat"), &reclaimable))
 }
 
 /// `hierarchical_memory_limit` includes ancestors that are not visible.
-fn limit_v1(read: impl Fn(&str) -> String) -> Option<Limit> {
+fn limit_v1(read: impl Fn(&str) -> String) -> Option<MemoryLimit> {
     let (own, stat) = (bytes(&read("memory.limit_in_bytes"))?, read("memory.stat"));
     let all = match number(&stat, "hierarchical_memory_limit ") {
         0 => own,
@@ -103,10 +103,10 @@ fn limit_v1(read: impl Fn(&str) -> String) -> Option<Limit> {
 
 /// Usage includes the page cache, which the kernel reclaims before it kills a process. That holds for active pages too, such as those of spilled
 /// state that was read twice. Files on tmpfs are not in these counters, and remain used.
-fn limit(all: u64, usage: &str, stat: &str, reclaimable: &[&str]) -> Limit {
+fn limit(all: u64, usage: &str, stat: &str, reclaimable: &[&str]) -> MemoryLimit {
     let used = bytes(usage).unwrap_or(0);
     let used = reclaimable.iter().fold(used, |used, name| used.saturating_sub(number(stat, name)));
-    Limit { all, free: all.saturating_sub(used) }
+    MemoryLimit { all, free: all.saturating_sub(used) }
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@
 //! memory pressure a filter is folded to half its size, which increases false positives but never causes
 //! false negatives.
 
-use crate::read_ahead::{ROWS, read_ahead_by};
+use crate::read_ahead::{PREFETCH_ROWS, read_ahead_by};
 
 /// Filter bits per row. The false-positive rate is about 1 in 100; with half as many bits it is 1 in 14, and
 /// with a quarter 1 in 3.
-const BITS_A_ROW: usize = 12;
+const BITS_PER_ROW: usize = 12;
 
 const WORDS: usize = 4;
 
@@ -19,29 +19,29 @@ const FOLDED_LINES: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(align(32))]
-struct Line([u64; WORDS]);
+struct FilterLine([u64; WORDS]);
 
 /// A blocked Bloom filter. An empty filter matches every key.
 #[derive(Debug)]
-pub(super) struct Filter(Vec<Line>);
+pub(super) struct BloomFilter(Vec<FilterLine>);
 
-impl Filter {
+impl BloomFilter {
     /// One of at most so many bytes.
     pub(super) fn new(bytes: usize) -> Self {
-        Self(vec![Line::default(); bytes / size_of::<Line>() / FOLDED_LINES * FOLDED_LINES])
+        Self(vec![FilterLine::default(); bytes / size_of::<FilterLine>() / FOLDED_LINES * FOLDED_LINES])
     }
 
     /// How much memory one for so many rows takes if there is room.
     pub(super) fn bytes_for(rows: u64) -> usize {
-        (rows as usize * BITS_A_ROW / 8).next_multiple_of(FOLDED_LINES * size_of::<Line>())
+        (rows as usize * BITS_PER_ROW / 8).next_multiple_of(FOLDED_LINES * size_of::<FilterLine>())
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0.len() * size_of::<Line>()
+        self.0.len() * size_of::<FilterLine>()
     }
 
     pub(super) fn add(&mut self, places: &[u64]) {
-        for places in places.chunks(ROWS) {
+        for places in places.chunks(PREFETCH_ROWS) {
             self.read_ahead(places);
             for place in places {
                 let (line, bits) = self.bits(*place);
@@ -52,7 +52,7 @@ impl Filter {
     }
 
     fn read_ahead(&self, places: &[u64]) {
-        let mut lines = [0; ROWS];
+        let mut lines = [0; PREFETCH_ROWS];
         lines.iter_mut().zip(places).for_each(|(line, place)| *line = self.bits(*place).0);
         read_ahead_by(&self.0, lines[..places.len()].iter().copied(), |line| line.0[0]);
     }
@@ -64,7 +64,7 @@ impl Filter {
             return kept;
         }
         let mut count = 0;
-        for places in places.chunks(ROWS) {
+        for places in places.chunks(PREFETCH_ROWS) {
             self.read_ahead(places);
             // Without a branch on what is read, which would be a guess.
             for place in places {
@@ -84,11 +84,13 @@ impl Filter {
         let (pairs, []) = self.0.as_chunks() else { return self.0 = Vec::new() };
         self.0 = pairs
             .iter()
-            .map(|[one, other]: &[Line; 2]| Line(std::array::from_fn(|at| one.0[at] | other.0[at])))
+            .map(|[one, other]: &[FilterLine; 2]| {
+                FilterLine(std::array::from_fn(|at| one.0[at] | other.0[at]))
+            })
             .collect();
     }
 
-    /// For each byte that [`Filter::fold`] gives back, how many more of the places that are not there then pass a filter of so many rows.
+    /// For each byte that [`BloomFilter::fold`] gives back, how many more of the places that are not there then pass a filter of so many rows.
     pub(super) fn cost_of_folding(&self, rows: u64) -> f64 {
         let passing = |bytes: usize| {
             (1.0 - (-(WORDS as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS as i32)
@@ -118,7 +120,7 @@ mod tests {
         let of_keys: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
         for place in [of_keys, i64::cast_unsigned] {
             let [there, others] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
-            let mut filter = Filter::new(Filter::bytes_for(10_000));
+            let mut filter = BloomFilter::new(BloomFilter::bytes_for(10_000));
             there.chunks(130).for_each(|block| filter.add(block));
             for most_wrong in [600, 4_000, 17_000, 50_000, 50_000, 50_000, 50_000] {
                 assert_eq!(filter.sift(&there), there);

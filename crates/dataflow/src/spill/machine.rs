@@ -11,7 +11,7 @@ static MOUNTS: LazyLock<Vec<Mount>> =
 
 /// A memory limit and the amount still free under it, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Limit {
+pub struct MemoryLimit {
     /// All that there is.
     pub all: u64,
     /// What can still be had.
@@ -19,7 +19,7 @@ pub struct Limit {
 }
 
 /// The lowest of all limits, and the least that is free under any of them; `None` if the system reports no limit.
-pub fn scarcest() -> Option<Limit> {
+pub fn scarcest() -> Option<MemoryLimit> {
     effective_limit(&MOUNTS, &read)
 }
 
@@ -30,7 +30,7 @@ pub fn part_of_machine(fraction: f64) -> usize {
 }
 
 /// All limits, and the size of the one on the address space (0 if there is none).
-pub(super) fn all_limits() -> (Vec<Limit>, u64) {
+pub(super) fn all_limits() -> (Vec<MemoryLimit>, u64) {
     (limits(&MOUNTS, &read), number(&read(Path::new("/proc/self/limits")), "Max address space"))
 }
 
@@ -39,19 +39,21 @@ fn read(path: &Path) -> String {
 }
 
 /// Nested limits all apply at once. An outer one is shared with other processes, so it may have less free than a lower inner one.
-fn effective_limit(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Option<Limit> {
-    let both =
-        |one: Limit, other: Limit| Limit { all: one.all.min(other.all), free: one.free.min(other.free) };
+fn effective_limit(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Option<MemoryLimit> {
+    let both = |one: MemoryLimit, other: MemoryLimit| MemoryLimit {
+        all: one.all.min(other.all),
+        free: one.free.min(other.free),
+    };
     limits(mounts, read).into_iter().reduce(both)
 }
 
-fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<Limit> {
+fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<MemoryLimit> {
     let proc = |file: &str| read(&Path::new("/proc").join(file));
     let machine = proc("meminfo");
     let addresses = number(&proc("self/limits"), "Max address space");
     let limits = [
-        Limit { all: kib(&machine, "MemTotal:"), free: kib(&machine, "MemAvailable:") },
-        Limit { all: addresses, free: addresses.saturating_sub(kib(&proc("self/status"), "VmSize:")) },
+        MemoryLimit { all: kib(&machine, "MemTotal:"), free: kib(&machine, "MemAvailable:") },
+        MemoryLimit { all: addresses, free: addresses.saturating_sub(kib(&proc("self/status"), "VmSize:")) },
     ];
     limits.into_iter().chain(cgroup::limits(mounts, read)).filter(|limit| limit.all > 0).collect()
 }
@@ -66,6 +68,10 @@ pub fn number(text: &str, name: &str) -> u64 {
 pub fn kib(text: &str, name: &str) -> u64 {
     number(text, name) << 10
 }
+
+#[deprecated(note = "renamed to `MemoryLimit`")]
+#[doc(hidden)]
+pub use self::MemoryLimit as Limit;
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
-use super::machine::{self, Limit, part_of_machine};
+use super::machine::{self, MemoryLimit, part_of_machine};
 use crate::error::{OperatorError, OperatorResult};
 
 /// The default fraction of the machine's memory that state may use, as in Flink.
@@ -16,10 +16,10 @@ pub const DEFAULT_FRACTION: f64 = 0.4;
 
 /// State leaves this fraction (1/n) of the process's memory for other uses, such as rows in flight and file
 /// buffers.
-const RESERVE_PART: u64 = 16;
+const RESERVE_DIVISOR: u64 = 16;
 
 /// The system's free memory is checked whenever a state holder has grown by this much.
-const STEP_BYTES: usize = 4 << 20;
+const CHECK_INTERVAL_BYTES: usize = 4 << 20;
 
 /// The memory budget and the spill directory for the state of operators that can spill.
 #[derive(Debug)]
@@ -28,19 +28,19 @@ pub struct StateMemory {
     directory: PathBuf,
     used: AtomicUsize,
     holders: AtomicUsize,
-    machine: fn() -> Option<Limit>,
+    machine: fn() -> Option<MemoryLimit>,
     /// While state has less, it is not why memory is gone.
     watched_from: OnceLock<usize>,
     /// Whether state has had half of its limit.
     was_scarce: Once,
 }
 
-static OF_PROCESS: OnceLock<Arc<StateMemory>> = OnceLock::new();
-static WHEN_SCARCE: OnceLock<fn()> = OnceLock::new();
+static PROCESS_STATE_MEMORY: OnceLock<Arc<StateMemory>> = OnceLock::new();
+static MEMORY_PRESSURE_HOOK: OnceLock<fn()> = OnceLock::new();
 
 /// Has `tell` called when state first takes half of its limit: from then on an allocator should not keep for long what is freed. The first one counts.
 pub fn when_scarce(tell: fn()) {
-    let _ = WHEN_SCARCE.set(tell);
+    let _ = MEMORY_PRESSURE_HOOK.set(tell);
 }
 
 impl StateMemory {
@@ -72,7 +72,7 @@ impl StateMemory {
 
     /// The same on a machine that tells this of its memory: for tests.
     #[must_use]
-    pub fn on(self, machine: fn() -> Option<Limit>) -> Self {
+    pub fn on(self, machine: fn() -> Option<MemoryLimit>) -> Self {
         Self { machine, ..self }
     }
 
@@ -82,13 +82,13 @@ impl StateMemory {
             Some(all) if self.limit > all / 2 => all / 4,
             _ => self.limit.saturating_add(self.limit / 4),
         };
-        self.used() > STEP_BYTES && self.used() > *self.watched_from.get_or_init(from)
+        self.used() > CHECK_INTERVAL_BYTES && self.used() > *self.watched_from.get_or_init(from)
     }
 
     /// That of this process: what it was [configured](Self::configure) with, else the [usual part](DEFAULT_FRACTION) of the machine's memory.
     pub fn of_process() -> Arc<Self> {
         let usual = || Arc::new(Self::checked(part_of_machine(DEFAULT_FRACTION), Self::usual_directory()));
-        OF_PROCESS.get_or_init(usual).clone()
+        PROCESS_STATE_MEMORY.get_or_init(usual).clone()
     }
 
     /// Where state goes that has no room, if nobody says. `/tmp` is in memory on many machines.
@@ -103,12 +103,12 @@ impl StateMemory {
 
     /// Whether the process has its memory already, so that no other counts.
     pub fn is_configured() -> bool {
-        OF_PROCESS.get().is_some()
+        PROCESS_STATE_MEMORY.get().is_some()
     }
 
     /// Gives the process its memory, before the first job; the first one counts.
     pub fn configure(self) {
-        let _ = OF_PROCESS.set(Arc::new(self));
+        let _ = PROCESS_STATE_MEMORY.set(Arc::new(self));
     }
 
     /// How many bytes there are for all.
@@ -132,13 +132,13 @@ impl StateMemory {
 pub struct MemoryShare {
     memory: Arc<StateMemory>,
     /// Which all parts of a holder have.
-    holder: Arc<Holder>,
+    holder: Arc<HolderUsage>,
     used: usize,
 }
 
 /// The total bytes of all parts of a state holder.
 #[derive(Debug, Default)]
-struct Holder {
+struct HolderUsage {
     used: AtomicUsize,
     /// The least that it had since the system was last asked what is left.
     checked: AtomicUsize,
@@ -169,7 +169,9 @@ impl MemoryShare {
         self.holder.used.fetch_add(more, Ordering::Relaxed);
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
         if all > self.memory.limit / 2 {
-            self.memory.was_scarce.call_once(|| WHEN_SCARCE.get().into_iter().for_each(|tell| tell()));
+            self.memory
+                .was_scarce
+                .call_once(|| MEMORY_PRESSURE_HOOK.get().into_iter().for_each(|tell| tell()));
         }
         all > self.memory.limit && bytes > self.part()
     }
@@ -180,7 +182,8 @@ impl MemoryShare {
     /// When memory is nearly gone.
     pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
         let used = self.holder.used.load(Ordering::Relaxed);
-        if used < self.holder.checked.fetch_min(used, Ordering::Relaxed).saturating_add(STEP_BYTES) {
+        if used < self.holder.checked.fetch_min(used, Ordering::Relaxed).saturating_add(CHECK_INTERVAL_BYTES)
+        {
             return Ok(());
         }
         self.holder.checked.store(used, Ordering::Relaxed);
@@ -193,10 +196,10 @@ impl MemoryShare {
     /// When memory is nearly gone, and it has more than the others; or much, when even less is left.
     pub fn check(&self, more: usize) -> OperatorResult<()> {
         let memory = &self.memory;
-        let Some(Limit { all, free }) = memory.is_watched().then(memory.machine).flatten() else {
+        let Some(MemoryLimit { all, free }) = memory.is_watched().then(memory.machine).flatten() else {
             return Ok(());
         };
-        let (used, reserve) = (self.holder.used.load(Ordering::Relaxed), all / RESERVE_PART);
+        let (used, reserve) = (self.holder.used.load(Ordering::Relaxed), all / RESERVE_DIVISOR);
         let has_most = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
         // Who has most is to fail first, and who has next to nothing is of no help.
         let needed = match has_most {
@@ -305,7 +308,7 @@ mod tests {
     fn who_takes_the_last_memory_fails_and_a_small_neighbour_goes_on() {
         const MIB: usize = 1 << 20;
         static FREE: AtomicUsize = AtomicUsize::new(500 * MIB);
-        let machine = || Some(Limit { all: 1000 << 20, free: FREE.load(Ordering::Relaxed) as u64 });
+        let machine = || Some(MemoryLimit { all: 1000 << 20, free: FREE.load(Ordering::Relaxed) as u64 });
         let memory = Arc::new(StateMemory::new(100 * MIB, "/tmp").on(machine));
         let [mut small, mut large] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
         let grow = |share: &mut MemoryShare, mib: usize, more: usize| {

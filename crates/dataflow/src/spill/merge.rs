@@ -4,14 +4,14 @@ use std::hint::select_unpredictable;
 use std::io;
 use std::ops::Range;
 
-use super::kept::Kept;
+use super::live_run::LiveRun;
 use super::run::Block;
 
 /// Number of blocks that are read at once.
-const BLOCKS: usize = 32;
+const MERGE_READ_BLOCKS: usize = 32;
 
 /// The merged rows of several runs, excluding those that had been removed when this was created.
-pub(super) struct Merged {
+pub(super) struct MergedRuns {
     /// Of the runs that have more.
     cursors: Vec<Cursor>,
     /// The place of the row that each is at.
@@ -20,7 +20,7 @@ pub(super) struct Merged {
 
 /// The read position in one run.
 struct Cursor {
-    kept: Kept,
+    kept: LiveRun,
     /// The blocks that were read, and their bytes.
     read: Range<usize>,
     bytes: Vec<u8>,
@@ -30,8 +30,8 @@ struct Cursor {
     row: usize,
 }
 
-impl Merged {
-    pub(super) fn new(runs: impl IntoIterator<Item = Kept>) -> io::Result<Self> {
+impl MergedRuns {
+    pub(super) fn new(runs: impl IntoIterator<Item = LiveRun>) -> io::Result<Self> {
         let mut merged = Self { cursors: Vec::new(), places: Vec::new() };
         for kept in runs {
             let mut cursor =
@@ -97,7 +97,7 @@ impl Cursor {
             return Ok(false);
         }
         if block == self.read.end {
-            self.read = block..run.blocks().min(block + BLOCKS);
+            self.read = block..run.blocks().min(block + MERGE_READ_BLOCKS);
             run.read(self.read.clone(), &mut self.bytes)?;
         }
         (self.span, self.next_block, self.row) = (run.span(self.read.start, block), block + 1, 0);

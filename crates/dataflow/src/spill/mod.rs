@@ -20,7 +20,7 @@ mod cgroup;
 pub(crate) mod directory;
 mod failure;
 mod filter;
-mod kept;
+mod live_run;
 pub mod machine;
 pub mod memory;
 mod merge;
@@ -38,13 +38,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use self::background::{Background, spawn};
+use self::background::{BackgroundWork, spawn};
 use self::failure::failed;
 #[doc(hidden)]
 pub use self::failure::{RETRY_INTERVAL, is_spill_failure};
-use self::filter::Filter;
-use self::kept::{Kept, page};
-use self::merge::Merged;
+use self::filter::BloomFilter;
+use self::live_run::{LiveRun, page};
+use self::merge::MergedRuns;
 pub use self::row_bytes::RowBytes;
 use self::run::{INDEX_BYTES, Run, RunWriter, end_of};
 use crate::error::{OperatorError, OperatorResult};
@@ -53,21 +53,21 @@ use crate::notice;
 use crate::time::Timestamp;
 
 /// Number of similarly sized runs that are merged together.
-const MERGED: usize = 6;
+const MERGE_FAN_IN: usize = 6;
 
 /// With this many runs, adding another one blocks until some are merged.
-const MOST_RUNS: usize = 32;
+const MAX_SPILL_RUNS: usize = 32;
 
 /// Delay before a failed merge is retried. The usual cause is a full disk.
-const MERGE_PAUSE: Duration = Duration::from_secs(60);
+const MERGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// All Bloom filters together use at most this fraction (1/n) of the memory.
-const FILTER_PART: usize = 4;
+const FILTER_MEMORY_DIVISOR: usize = 4;
 
-/// The indexes of all runs use about this fraction (1/n) of the memory, or [`LEAST_INDEX_BYTES`]. The block
+/// The indexes of all runs use about this fraction (1/n) of the memory, or [`MIN_INDEX_BYTES`]. The block
 /// size grows with the spilled data.
-const INDEX_PART: usize = 16;
-const LEAST_INDEX_BYTES: usize = 256 << 10;
+const INDEX_MEMORY_DIVISOR: usize = 16;
+const MIN_INDEX_BYTES: usize = 256 << 10;
 
 /// The range of block sizes. A lookup reads a whole block for one row, so small blocks are faster.
 const BLOCK_BYTES: RangeInclusive<usize> = 1 << 10..=16 << 10;
@@ -75,12 +75,12 @@ const BLOCK_BYTES: RangeInclusive<usize> = 1 << 10..=16 << 10;
 /// The block size for rows that are read sequentially, and therefore get no memory for lookups.
 const ORDERED_BLOCK_BYTES: usize = 4 << 10;
 
-/// Number of blocks per run that [`Spilled::take_before`] reads at a time.
-const BLOCKS_AT_ONCE: usize = 64;
+/// Number of blocks per run that [`SpilledRows::take_before`] reads at a time.
+const SCAN_BLOCKS: usize = 64;
 
 /// Maximum number of rows that are marked as removed at a time. If more were removed during a merge, they are
 /// marked in the background, so that the stream does not pause.
-const MARKED_AT_ONCE: usize = 1 << 16;
+const MAX_MARKED_ROWS: usize = 1 << 16;
 
 /// Where the rows of a key are: the upper 16 bits are its key group.
 pub fn place(hash: u64, max_parallelism: u16) -> u64 {
@@ -107,7 +107,7 @@ fn places(key_groups: &Range<u16>) -> Range<u64> {
 
 /// Rows that were spilled to local disk.
 #[derive(Debug)]
-pub struct Spilled {
+pub struct SpilledRows {
     directory: PathBuf,
     /// Each row begins with the time at which it is forgotten: an `i64`, little endian.
     has_ends: bool,
@@ -117,19 +117,19 @@ pub struct Spilled {
     saved: Option<u32>,
     /// Of which parts are for filters and indexes.
     memory: usize,
-    runs: Vec<Kept>,
+    runs: Vec<LiveRun>,
     /// How many were ever added.
     added: u64,
     /// About how much memory a merge will take that is due, and has not begun.
     planned: Option<usize>,
-    merging: Option<Merging>,
+    merging: Option<PendingMerge>,
     merges_from: Option<Instant>,
     buffer: Vec<u8>,
 }
 
 /// A merge of runs that is in progress.
 #[derive(Debug)]
-struct Merging {
+struct PendingMerge {
     from: Vec<Arc<Run>>,
     /// The memory that the thread has.
     bytes: usize,
@@ -138,11 +138,11 @@ struct Merging {
     /// Those whose rows were removed.
     removed: Vec<Range<u64>>,
     is_given_up: Arc<AtomicBool>,
-    work: Background<io::Result<Option<Kept>>>,
+    work: BackgroundWork<io::Result<Option<LiveRun>>>,
 }
 
-impl Merging {
-    fn has(&self, kept: &Kept) -> bool {
+impl PendingMerge {
+    fn has(&self, kept: &LiveRun) -> bool {
         self.from.iter().any(|run| Arc::ptr_eq(run, &kept.run))
     }
 
@@ -154,7 +154,7 @@ impl Merging {
     }
 }
 
-impl Spilled {
+impl SpilledRows {
     /// No rows yet; they will be below `directory`. `has_ends`: each begins with the time at which it is forgotten, an `i64`, little endian.
     pub fn new(directory: &Path, has_ends: bool) -> Self {
         let (directory, runs, buffer) = (directory.to_owned(), Vec::new(), Vec::new());
@@ -180,12 +180,12 @@ impl Spilled {
 
     /// How many rows there are.
     pub fn rows(&self) -> u64 {
-        self.runs.iter().map(Kept::rows).sum()
+        self.runs.iter().map(LiveRun::rows).sum()
     }
 
     /// Memory for finding them, in bytes; with that of a merge that runs or is due, and with room for a [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
-        let of_merging = |merging: &Merging| merging.bytes + merging.taken.capacity() * size_of::<u64>();
+        let of_merging = |merging: &PendingMerge| merging.bytes + merging.taken.capacity() * size_of::<u64>();
         let of_runs = self.runs.iter().map(|kept| kept.run.bytes() + 2 * kept.gone.bytes());
         self.planned.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
     }
@@ -205,32 +205,32 @@ impl Spilled {
         memory: usize,
         rows: u64,
         turn: u32,
-        write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
+        write: impl FnOnce(&mut SpillWriter<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.add_unmerged(memory, rows, turn, write)?;
         self.merge();
         Ok(())
     }
 
-    /// The same for who makes room for a merge first: [`Spilled::bytes`] tells how much, and [`Spilled::merge`] begins it.
+    /// The same for who makes room for a merge first: [`SpilledRows::bytes`] tells how much, and [`SpilledRows::merge`] begins it.
     ///
     /// # Errors
-    /// As [`Spilled::add`].
+    /// As [`SpilledRows::add`].
     pub fn add_unmerged(
         &mut self,
         memory: usize,
         rows: u64,
         turn: u32,
-        write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
+        write: impl FnOnce(&mut SpillWriter<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.memory = memory;
         let run = self.writer(rows, self.rows() + rows).map_err(|error| self.failed(&error))?;
-        let mut rows = Rows { run, directory: &self.directory };
+        let mut rows = SpillWriter { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.failed(&error))?;
-        self.keep(Kept::new(run, turn, self.added));
+        self.keep(LiveRun::new(run, turn, self.added));
         self.added += 1;
-        let settled = self.settle(self.runs.len() >= MOST_RUNS);
+        let settled = self.settle(self.runs.len() >= MAX_SPILL_RUNS);
         self.merge_later_if(settled);
         self.planned =
             self.due_runs().map(|runs| runs.iter().map(|kept| kept.run.bytes() + kept.gone.bytes()).sum());
@@ -239,17 +239,17 @@ impl Spilled {
 
     /// For a run of so many rows, of `all` that there are with it. Its filter has their part of the memory for filters; a small one costs little, and has more.
     fn writer(&self, rows: u64, all: u64) -> io::Result<RunWriter> {
-        let for_filters = self.memory / FILTER_PART;
+        let for_filters = self.memory / FILTER_MEMORY_DIVISOR;
         let part = (for_filters as f64 * rows as f64 / all.max(1) as f64) as usize;
-        let bytes = Filter::bytes_for(rows).min(part.max(for_filters / MOST_RUNS));
+        let bytes = BloomFilter::bytes_for(rows).min(part.max(for_filters / MAX_SPILL_RUNS));
         RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ends)
     }
 
     /// Keeps another run, and makes room for its filter where that costs least.
-    fn keep(&mut self, run: Kept) {
+    fn keep(&mut self, run: LiveRun) {
         self.runs.extend((run.rows() > 0).then_some(run));
         let runs = || self.runs.iter().map(|kept| &kept.run);
-        while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.memory / FILTER_PART {
+        while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.memory / FILTER_MEMORY_DIVISOR {
             let costs = runs().map(|run| (run.filter().cost_of_folding(run.rows()), run));
             let Some((_, run)) = costs.min_by(|one, other| one.0.total_cmp(&other.0)) else { return };
             run.filter().fold();
@@ -265,11 +265,11 @@ impl Spilled {
         self.take_placed(places, |_, row| each(row))
     }
 
-    /// As [`Spilled::take`], but a place is not looked for in older runs once it had rows: that saves a read for each run that its key was in before. The
+    /// As [`SpilledRows::take`], but a place is not looked for in older runs once it had rows: that saves a read for each run that its key was in before. The
     /// answer is the places that had rows, in their order. Where these were of another key, more may be here.
     ///
     /// # Errors
-    /// As [`Spilled::take`].
+    /// As [`SpilledRows::take`].
     pub fn take_latest(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<Vec<u64>> {
         let Self { runs, merging, buffer, .. } = self;
         runs.sort_by_key(|kept| Reverse(kept.number));
@@ -290,7 +290,7 @@ impl Spilled {
         Ok(found)
     }
 
-    /// As [`Spilled::take`], with the place of each row.
+    /// As [`SpilledRows::take`], with the place of each row.
     fn take_placed(&mut self, places: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
         let taken = take(&mut self.runs, &mut self.merging, places, &mut self.buffer, each);
         self.taken(taken)
@@ -299,10 +299,10 @@ impl Spilled {
     /// Takes out rows of places before `end`, the first ones of these places; true: there are no more.
     ///
     /// # Errors
-    /// As [`Spilled::take`].
+    /// As [`SpilledRows::take`].
     pub fn take_before(&mut self, end: u64, mut each: impl FnMut(&[u8])) -> OperatorResult<bool> {
         // The same for all runs: of a place all rows go or none, which is what is told of those that are being merged.
-        let near = self.runs.iter().filter_map(|kept| kept.place_behind(BLOCKS_AT_ONCE)).min();
+        let near = self.runs.iter().filter_map(|kept| kept.place_behind(SCAN_BLOCKS)).min();
         let until = near.map_or(end, |near| near.min(end));
         let Self { runs, merging, buffer, .. } = self;
         let taken = runs.iter_mut().try_for_each(|kept| {
@@ -345,7 +345,7 @@ impl Spilled {
     /// Keeps the rows of some key groups.
     ///
     /// # Errors
-    /// As [`Spilled::take`].
+    /// As [`SpilledRows::take`].
     pub fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
         self.give_up_merging();
         let places = places(key_groups);
@@ -398,66 +398,67 @@ impl Spilled {
             notice::warn(format_args!(
                 "{error}. Until then, spill files are not merged and lookups are slower"
             ));
-            self.merges_from = Some(Instant::now() + MERGE_PAUSE);
+            self.merges_from = Some(Instant::now() + MERGE_RETRY_DELAY);
         }
     }
 
     /// The runs that are to be merged now.
-    fn due_runs(&mut self) -> Option<&[Kept]> {
+    fn due_runs(&mut self) -> Option<&[LiveRun]> {
         if self.merging.is_some() || self.merges_from.is_some_and(|from| Instant::now() < from) {
             return None;
         }
-        let is_new = |kept: &Kept| self.saved.is_some_and(|saved| kept.turn > saved);
+        let is_new = |kept: &LiveRun| self.saved.is_some_and(|saved| kept.turn > saved);
         self.runs.sort_by_key(|kept| (is_new(kept), kept.rows()));
         let (saved, new) = self.runs.split_at(self.runs.partition_point(|kept| !is_new(kept)));
         [new, saved].into_iter().find_map(|runs| {
-            let sizes: Vec<u64> = runs.iter().map(Kept::rows).collect();
+            let sizes: Vec<u64> = runs.iter().map(LiveRun::rows).collect();
             worth_merging(&sizes).map(|chosen| &runs[chosen])
         })
     }
 
     fn begin_merging(&mut self) -> io::Result<()> {
-        let Some(runs) = self.due_runs().map(<[Kept]>::to_vec) else { return Ok(()) };
-        let rows = runs.iter().map(Kept::rows).sum();
+        let Some(runs) = self.due_runs().map(<[LiveRun]>::to_vec) else { return Ok(()) };
+        let rows = runs.iter().map(LiveRun::rows).sum();
         let (mut writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
         let bytes = writer.reserve(runs.iter().map(|kept| kept.run.file_bytes()).sum())
             + runs.iter().map(|kept| kept.gone.bytes()).sum::<usize>();
         let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
         let ended = self.has_ends.then_some(self.now);
         let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
-        let is_merged = |kept: &&mut Kept| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &kept.run));
+        let is_merged = |kept: &&mut LiveRun| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &kept.run));
         self.runs.iter_mut().filter(is_merged).for_each(|kept| kept.number = number);
         let work = spawn(move || merged(runs, writer, ended, &given_up))?;
         self.merging =
-            Some(Merging { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
+            Some(PendingMerge { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
         Ok(())
     }
 
     /// Takes over runs that have been merged; waits for that if asked.
     fn settle(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
-            let Merging { from, mut taken, removed, is_given_up, work, .. } = merging;
+            let PendingMerge { from, mut taken, removed, is_given_up, work, .. } = merging;
             let Some(mut merged) = work.wait()?? else { return Ok(()) };
             taken.sort_unstable();
             taken.dedup();
-            if taken.len() > MARKED_AT_ONCE && !waits {
+            if taken.len() > MAX_MARKED_ROWS && !waits {
                 let bytes = merged.run.bytes() + merged.gone.bytes() + taken.capacity() * size_of::<u64>();
                 let work = spawn(move || mark(&mut merged, &taken).map(|()| Some(merged)))?;
-                self.merging = Some(Merging { from, bytes, taken: Vec::new(), removed, is_given_up, work });
+                self.merging =
+                    Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_given_up, work });
                 return Ok(());
             }
             mark(&mut merged, &taken)?;
             removed.iter().try_for_each(|places| merged.remove(places))?;
             self.runs.retain(|kept| !from.iter().any(|run| Arc::ptr_eq(run, &kept.run)));
             // A snapshot may have them for long, and asks no filter.
-            from.iter().for_each(|run| *run.filter() = Filter::new(0));
+            from.iter().for_each(|run| *run.filter() = BloomFilter::new(0));
             self.keep(merged);
         }
         Ok(())
     }
 }
 
-impl Drop for Spilled {
+impl Drop for SpilledRows {
     fn drop(&mut self) {
         self.give_up_merging();
     }
@@ -465,8 +466,8 @@ impl Drop for Spilled {
 
 /// Takes the rows of some places out of some runs, which are none or all of those that are being merged.
 fn take(
-    runs: &mut [Kept],
-    merging: &mut Option<Merging>,
+    runs: &mut [LiveRun],
+    merging: &mut Option<PendingMerge>,
     places: &[u64],
     buffer: &mut Vec<u8>,
     mut each: impl FnMut(u64, &[u8]),
@@ -485,14 +486,14 @@ fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
     if memory == 0 {
         return ORDERED_BLOCK_BYTES;
     }
-    let blocks = (memory / INDEX_PART).max(LEAST_INDEX_BYTES) / INDEX_BYTES;
+    let blocks = (memory / INDEX_MEMORY_DIVISOR).max(MIN_INDEX_BYTES) / INDEX_BYTES;
     (disk_bytes as usize / blocks).clamp(*BLOCK_BYTES.start(), *BLOCK_BYTES.end())
 }
 
 /// Marks the rows of some places as gone, a few at a time: to look for them takes more memory than they have.
-fn mark(run: &mut Kept, places: &[u64]) -> io::Result<()> {
+fn mark(run: &mut LiveRun, places: &[u64]) -> io::Result<()> {
     let mut buffer = Vec::new();
-    places.chunks(MARKED_AT_ONCE).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
+    places.chunks(MAX_MARKED_ROWS).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
 
 /// Which of these runs, the smallest first, are worth merging: several of which none is more than twice as large as all before it. When there are too
@@ -507,20 +508,20 @@ fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
         };
         start..start + sizes[start..].iter().take_while(fits).count()
     };
-    let of_one_size = (0..sizes.len()).map(from).find(|runs| runs.len() >= MERGED);
-    of_one_size.or_else(|| (sizes.len() >= MOST_RUNS).then_some(0..MOST_RUNS / 2))
+    let of_one_size = (0..sizes.len()).map(from).find(|runs| runs.len() >= MERGE_FAN_IN);
+    of_one_size.or_else(|| (sizes.len() >= MAX_SPILL_RUNS).then_some(0..MAX_SPILL_RUNS / 2))
 }
 
 /// Leaves out rows that have `ended` by that time. `None`: nobody wants it any more.
 fn merged(
-    runs: Vec<Kept>,
+    runs: Vec<LiveRun>,
     mut writer: RunWriter,
     ended: Option<Timestamp>,
     is_given_up: &AtomicBool,
-) -> io::Result<Option<Kept>> {
+) -> io::Result<Option<LiveRun>> {
     let turn = runs.iter().map(|kept| kept.turn).max().unwrap_or_default();
     let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
-    let mut rows = Merged::new(runs)?;
+    let mut rows = MergedRuns::new(runs)?;
     let mut write = |place, row: &[u8]| {
         let has_ended = ended.is_some_and(|now| end_of(row) <= now);
         if has_ended { Ok(()) } else { writer.push(place, row) }
@@ -531,16 +532,16 @@ fn merged(
             return Ok(None);
         }
     }
-    writer.finish().map(|run| Some(Kept::new(run, turn, number)))
+    writer.finish().map(|run| Some(LiveRun::new(run, turn, number)))
 }
 
 /// Receives the rows of a new spill run.
-pub struct Rows<'a> {
+pub struct SpillWriter<'a> {
     run: RunWriter,
     directory: &'a Path,
 }
 
-impl Rows<'_> {
+impl SpillWriter<'_> {
     /// Adds a row. Its place is not before that of the last one.
     ///
     /// # Errors
@@ -552,7 +553,7 @@ impl Rows<'_> {
 
 /// A point-in-time snapshot of spilled rows.
 pub struct Snapshot {
-    runs: Vec<Kept>,
+    runs: Vec<LiveRun>,
     directory: PathBuf,
 }
 
@@ -562,7 +563,7 @@ impl Snapshot {
         self.runs.is_empty()
     }
 
-    /// As [`Spilled::page`].
+    /// As [`SpilledRows::page`].
     fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
         page(&self.runs, places, into).map_err(|error| failed(&self.directory, &error))
     }
@@ -573,13 +574,20 @@ impl Snapshot {
     /// When a file cannot be read or is damaged, and those of `each`.
     pub fn read(self, mut each: impl FnMut(u64, &[u8]) -> OperatorResult<()>) -> OperatorResult<()> {
         let failed = |error: io::Error| failed(&self.directory, &error);
-        let mut rows = Merged::new(self.runs).map_err(failed)?;
+        let mut rows = MergedRuns::new(self.runs).map_err(failed)?;
         while let Some(taken) = rows.next(&mut each).map_err(failed)? {
             taken?;
         }
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `SpillWriter`")]
+#[doc(hidden)]
+pub use self::SpillWriter as Rows;
+#[deprecated(note = "renamed to `SpilledRows`")]
+#[doc(hidden)]
+pub use self::SpilledRows as Spilled;
 
 #[cfg(test)]
 mod tests;

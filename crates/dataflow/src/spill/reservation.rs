@@ -8,17 +8,17 @@
 use std::hint::black_box;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::machine::{self, Limit};
+use super::machine::{self, MemoryLimit};
 use crate::error::{OperatorError, OperatorResult};
 
 /// Smaller reservations are granted without reading the system's limits: ordinary batches pay nothing.
 const MIN_CHECKED_BYTES: usize = 32 << 20;
 
 /// Reservations leave this fraction (1/n) of each limit free for small allocations.
-const HEADROOM_PART: u64 = 32;
+const HEADROOM_DIVISOR: u64 = 32;
 
 /// The bytes of all live reservations of the process.
-static RESERVED: AtomicUsize = AtomicUsize::new(0);
+static RESERVED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Memory that its holder may allocate. Drop it once the memory is allocated: the system counts it then.
 #[derive(Debug)]
@@ -36,11 +36,11 @@ impl Reservation {
         }
         // No machine has this much, and the sum cannot overflow.
         let reservation = Self(bytes.min(usize::MAX >> 16));
-        let total = RESERVED.fetch_add(reservation.0, Ordering::Relaxed) + reservation.0;
+        let total = RESERVED_BYTES.fetch_add(reservation.0, Ordering::Relaxed) + reservation.0;
         let (limits, address_space) = machine::all_limits();
         match exceeded(&limits, address_space, total, can_allocate) {
             None => Ok(reservation),
-            Some(Limit { all, free }) => Err(OperatorError::fatal(format!(
+            Some(MemoryLimit { all, free }) => Err(OperatorError::fatal(format!(
                 "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
                  shorter values, or give the process more memory",
                 bytes >> 20,
@@ -54,7 +54,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if self.0 > 0 {
-            RESERVED.fetch_sub(self.0, Ordering::Relaxed);
+            RESERVED_BYTES.fetch_sub(self.0, Ordering::Relaxed);
         }
     }
 }
@@ -62,12 +62,12 @@ impl Drop for Reservation {
 /// The first limit that has no room for `bytes`. The allocator does not unmap what was freed, so the address
 /// space (`ulimit -v`) can look full while the allocator has room: for that limit `can_allocate` decides.
 fn exceeded(
-    limits: &[Limit],
+    limits: &[MemoryLimit],
     address_space: u64,
     bytes: usize,
     can_allocate: impl Fn(usize) -> bool,
-) -> Option<Limit> {
-    let is_short = |limit: &Limit| limit.free < bytes as u64 + limit.all / HEADROOM_PART;
+) -> Option<MemoryLimit> {
+    let is_short = |limit: &MemoryLimit| limit.free < bytes as u64 + limit.all / HEADROOM_DIVISOR;
     let short = || limits.iter().copied().filter(is_short);
     short().find(|limit| limit.all != address_space).or_else(|| short().find(|_| !can_allocate(bytes)))
 }
@@ -86,9 +86,9 @@ mod tests {
 
     #[test]
     fn every_limit_must_have_room_and_the_allocator_decides_for_the_address_space() {
-        let machine = Limit { all: 64_000, free: 16_000 };
-        let container = Limit { all: 3_200, free: 1_600 };
-        let addresses = Limit { all: 6_400, free: 300 };
+        let machine = MemoryLimit { all: 64_000, free: 16_000 };
+        let container = MemoryLimit { all: 3_200, free: 1_600 };
+        let addresses = MemoryLimit { all: 6_400, free: 300 };
         let limits = [machine, container, addresses];
         let short_of = |bytes, pooled| exceeded(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
         assert_eq!(short_of(100, 0), None);

@@ -14,11 +14,11 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
 use super::directory::{RunFile, SLOT_BYTES};
-use super::filter::Filter;
+use super::filter::BloomFilter;
 use crate::channel::lock;
 use crate::time::Timestamp;
 
-const HEAD: usize = 16;
+const BLOCK_HEADER_BYTES: usize = 16;
 /// Size of a block's index entry.
 pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
 
@@ -33,7 +33,7 @@ pub(super) struct Run {
     end: u64,
     rows: u64,
     /// Others may read the run while it is folded.
-    filter: Mutex<Filter>,
+    filter: Mutex<BloomFilter>,
     /// When its last row is forgotten.
     last_end: Timestamp,
 }
@@ -66,7 +66,7 @@ impl Run {
         self.blocks.capacity() * INDEX_BYTES + self.filter().bytes()
     }
 
-    pub(super) fn filter(&self) -> MutexGuard<'_, Filter> {
+    pub(super) fn filter(&self) -> MutexGuard<'_, BloomFilter> {
         lock(&self.filter)
     }
 
@@ -130,7 +130,7 @@ impl Run {
         for block in blocks.clone() {
             let bytes = &into[self.span(blocks.start, block)];
             let checksum = bytes.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
-            if bytes.len() < HEAD || checksum != Some(crc32fast::hash(&bytes[4..])) {
+            if bytes.len() < BLOCK_HEADER_BYTES || checksum != Some(crc32fast::hash(&bytes[4..])) {
                 let place = self.start(block);
                 return Err(io::Error::new(
                     ErrorKind::InvalidData,
@@ -171,7 +171,7 @@ pub(super) struct Block<'a> {
 impl<'a> Block<'a> {
     #[inline]
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        let (head, rest) = bytes.split_at(HEAD);
+        let (head, rest) = bytes.split_at(BLOCK_HEADER_BYTES);
         let head = u128::from_le_bytes(std::array::from_fn(|at| head[at]));
         let (count, before) = ((head >> 32) as u32 as usize, (head >> 64) as u64);
         let (places, rest) = rest.split_at(count * 8);
@@ -232,7 +232,7 @@ impl RunWriter {
         has_ends: bool,
     ) -> io::Result<Self> {
         let file = RunFile::create(directory)?;
-        let filter = Mutex::new(Filter::new(filter_bytes));
+        let filter = Mutex::new(BloomFilter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
             run: Run { file, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end },

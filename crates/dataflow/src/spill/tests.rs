@@ -11,14 +11,14 @@ fn place_of(key: i64) -> u64 {
 
 /// Rows as they are, and as they should be.
 struct Both {
-    spilled: Spilled,
+    spilled: SpilledRows,
     expected: BTreeMap<i64, Vec<u8>>,
     memory: usize,
 }
 
 impl Both {
     fn new(memory: usize) -> Self {
-        Self { spilled: Spilled::new(&std::env::temp_dir(), false), expected: BTreeMap::new(), memory }
+        Self { spilled: SpilledRows::new(&std::env::temp_dir(), false), expected: BTreeMap::new(), memory }
     }
 
     fn add(&mut self, keys: impl IntoIterator<Item = i64>, text: &str) {
@@ -89,7 +89,7 @@ fn rows_come_back_once_whatever_was_merged_meanwhile() {
             }
         }
         both.check();
-        assert!(both.spilled.runs.len() <= MOST_RUNS + 1);
+        assert!(both.spilled.runs.len() <= MAX_SPILL_RUNS + 1);
         both.take(0..25_000);
         assert!(both.spilled.is_empty());
     }
@@ -97,21 +97,21 @@ fn rows_come_back_once_whatever_was_merged_meanwhile() {
 
 #[test]
 fn a_place_is_taken_out_of_the_latest_run_that_has_it_or_of_all_that_are_being_merged() {
-    let mut spilled = Spilled::new(&std::env::temp_dir(), false);
+    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     // Each run has a key of its own at place 5. The second is too large to be merged with the others.
-    let add = |spilled: &mut Spilled, run: u8| {
+    let add = |spilled: &mut SpilledRows, run: u8| {
         let places = if run == 1 { 5..1_000 } else { 5..6 };
-        let write = |out: &mut Rows<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
+        let write = |out: &mut SpillWriter<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
         spilled.add(1 << 20, places.end - places.start, 0, write).expect("there is room");
     };
-    let latest = |spilled: &mut Spilled| {
+    let latest = |spilled: &mut SpilledRows| {
         let mut runs = Vec::new();
         let found = spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("readable");
         assert_eq!(found.is_empty(), runs.is_empty());
         runs.sort_unstable();
         runs
     };
-    (0..=MERGED as u8).for_each(|run| add(&mut spilled, run));
+    (0..=MERGE_FAN_IN as u8).for_each(|run| add(&mut spilled, run));
     assert!(spilled.merging.is_some());
     assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
     spilled.settle(true).expect("there is room");
@@ -134,7 +134,7 @@ fn key_groups_that_go_take_their_rows_along() {
 
 #[test]
 fn what_cannot_be_kept_is_told_with_what_helps() {
-    let mut spilled = Spilled::new(Path::new("/nowhere/at/all"), false);
+    let mut spilled = SpilledRows::new(Path::new("/nowhere/at/all"), false);
     let refused = spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("there is no such directory");
     assert!(refused.is_recoverable() && refused.to_string().contains("io.tmp.dirs"), "{refused}");
     assert!(is_spill_failure(&refused.to_string()));
@@ -147,7 +147,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     both.add(1_000..2_000, "b");
     let from = both.spilled.runs.iter().map(|kept| kept.run.clone()).collect();
     let work = spawn(|| Err(io::ErrorKind::StorageFull.into())).expect("a thread");
-    both.spilled.merging = Some(Merging {
+    both.spilled.merging = Some(PendingMerge {
         from,
         bytes: 0,
         taken: Vec::new(),
@@ -171,8 +171,8 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
 
 #[test]
 fn filters_have_a_part_of_the_memory_together() {
-    let part = Filter::bytes_for(10_000) * 5 / 2;
-    let mut both = Both::new(part * FILTER_PART);
+    let part = BloomFilter::bytes_for(10_000) * 5 / 2;
+    let mut both = Both::new(part * FILTER_MEMORY_DIVISOR);
     for run in 0..5 {
         both.add(run * 10_000..(run + 1) * 10_000, "a");
         let filters: Vec<usize> = both.spilled.runs.iter().map(|kept| kept.run.filter().bytes()).collect();
@@ -190,9 +190,9 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
     let mut both = Both::new(1 << 30);
     let add =
         |both: &mut Both, run: usize| both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a");
-    (1..MERGED).for_each(|run| add(&mut both, run));
+    (1..MERGE_FAN_IN).for_each(|run| add(&mut both, run));
     let (before, snapshot) = (both.spilled.bytes(), both.spilled.snapshot(None));
-    add(&mut both, MERGED);
+    add(&mut both, MERGE_FAN_IN);
     let during = both.spilled.bytes();
     assert!(during > 2 * before, "{during} bytes, and {before} before");
     both.spilled.settle(true).expect("there is room");
@@ -204,27 +204,27 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
         Ok(())
     };
     snapshot.read(count).expect("readable");
-    assert_eq!(rows, (MERGED - 1) * 5_000);
+    assert_eq!(rows, (MERGE_FAN_IN - 1) * 5_000);
 }
 
 #[test]
 fn a_merge_counts_before_it_begins() {
-    let mut spilled = Spilled::new(&std::env::temp_dir(), false);
+    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     let mut bytes = Vec::new();
-    for run in 0..MERGED as u64 {
-        let write = |out: &mut Rows<'_>| (0..5_000).try_for_each(|row| out.push(row << 8 | run, b"a"));
+    for run in 0..MERGE_FAN_IN as u64 {
+        let write = |out: &mut SpillWriter<'_>| (0..5_000).try_for_each(|row| out.push(row << 8 | run, b"a"));
         spilled.add_unmerged(1 << 30, 5_000, 0, write).expect("there is room");
         bytes.push(spilled.bytes());
     }
-    assert!(spilled.merging.is_none() && bytes[MERGED - 1] > 2 * bytes[MERGED - 2], "{bytes:?}");
+    assert!(spilled.merging.is_none() && bytes[MERGE_FAN_IN - 1] > 2 * bytes[MERGE_FAN_IN - 2], "{bytes:?}");
     spilled.merge();
-    assert!(spilled.merging.is_some() && spilled.bytes() < bytes[MERGED - 1] * 9 / 8);
+    assert!(spilled.merging.is_some() && spilled.bytes() < bytes[MERGE_FAN_IN - 1] * 9 / 8);
 }
 
 #[test]
 fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
-    let (mut both, each) = (Both::new(1 << 30), MARKED_AT_ONCE as i64 / 4);
-    (0..MERGED as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
+    let (mut both, each) = (Both::new(1 << 30), MAX_MARKED_ROWS as i64 / 4);
+    (0..MERGE_FAN_IN as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
     both.take(0..5 * each);
     both.add(0..each, "b");
     both.take(0..each / 2);
@@ -237,7 +237,10 @@ fn blocks_grow_so_that_indexes_keep_to_their_part() {
     let memory = 512 << 20;
     assert_eq!(block_bytes(memory, 0), *BLOCK_BYTES.start());
     for disk_bytes in [1 << 30, 8 << 30, 32 << 30] {
-        assert!(disk_bytes / block_bytes(memory, disk_bytes as u64) * INDEX_BYTES <= memory / INDEX_PART);
+        assert!(
+            disk_bytes / block_bytes(memory, disk_bytes as u64) * INDEX_BYTES
+                <= memory / INDEX_MEMORY_DIVISOR
+        );
     }
     assert_eq!(block_bytes(1, 1 << 40), *BLOCK_BYTES.end());
 }
@@ -247,8 +250,8 @@ fn runs_of_about_one_size_are_merged() {
     assert_eq!(worth_merging(&[]), None);
     assert_eq!(worth_merging(&[1, 1, 2, 8, 100, 1_000]), None);
     assert_eq!(worth_merging(&[1, 3, 100, 100, 150, 200, 300, 400, 10_000]), Some(2..8));
-    let doubled: Vec<u64> = (0..MOST_RUNS as u32).map(|run| 3u64.pow(run)).collect();
-    assert_eq!(worth_merging(&doubled), Some(0..MOST_RUNS / 2));
+    let doubled: Vec<u64> = (0..MAX_SPILL_RUNS as u32).map(|run| 3u64.pow(run)).collect();
+    assert_eq!(worth_merging(&doubled), Some(0..MAX_SPILL_RUNS / 2));
 }
 
 #[test]
@@ -263,7 +266,7 @@ fn a_damaged_block_is_found_when_it_is_read() {
 
 #[test]
 fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
-    let mut spilled = Spilled::new(&std::env::temp_dir(), false);
+    let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     let mut random = 3u64;
     let (mut waits, mut taken, mut next) = (BTreeMap::<u64, Vec<u64>>::new(), Vec::new(), 0u64);
     for round in 0..60 {
@@ -275,7 +278,7 @@ fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
             next += 1;
         }
         rows.sort_unstable();
-        let write = |out: &mut Rows<'_>| {
+        let write = |out: &mut SpillWriter<'_>| {
             rows.iter().try_for_each(|(place, number)| out.push(*place, &number.to_le_bytes()))
         };
         spilled.add(0, rows.len() as u64, 0, write).expect("there is room");
@@ -298,9 +301,9 @@ fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
 #[test]
 fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors() {
     let directory = tempfile::tempdir().expect("a directory");
-    let pane = |_| Both { spilled: Spilled::new(directory.path(), false), ..Both::new(0) };
+    let pane = |_| Both { spilled: SpilledRows::new(directory.path(), false), ..Both::new(0) };
     let (mut panes, mut snapshots): (Vec<Both>, _) = ((0..300).map(pane).collect(), Vec::new());
-    for run in 0..=MERGED as i64 {
+    for run in 0..=MERGE_FAN_IN as i64 {
         for (number, pane) in panes.iter_mut().enumerate() {
             pane.add(run * 5..(run + 1) * 5, &number.to_string());
             snapshots.push(pane.spilled.snapshot(None));

@@ -12,7 +12,7 @@ use std::path::Path;
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
 
-use super::{RowBytes, Snapshot, Spilled};
+use super::{RowBytes, Snapshot, SpilledRows};
 use crate::error::{OperatorError, OperatorResult};
 use crate::renumbering::Renumbering;
 
@@ -20,19 +20,19 @@ use crate::renumbering::Renumbering;
 const HASH_BITS: u32 = 36;
 
 /// Number of entries that are encoded or returned at a time.
-const ENTRIES: usize = 1 << 16;
-const ENTRIES_BYTES: usize = 8 << 20;
+const CHUNK_ENTRIES: usize = 1 << 16;
+const CHUNK_BYTES: usize = 8 << 20;
 
 /// The spill directory and the memory budget for a state holder's wide keys.
 #[derive(Debug, Clone, Copy)]
-pub struct Room<'a> {
+pub struct WideKeyBudget<'a> {
     /// Where entries go.
     pub directory: &'a Path,
     /// Its part of the memory.
     pub bytes: usize,
 }
 
-impl Room<'_> {
+impl WideKeyBudget<'_> {
     /// A key with so many entries is wide: the memory would be full if each row of a batch brought such a key back.
     pub fn least_entries(&self) -> usize {
         (self.bytes / (8192 * 32)).clamp(2, 1024)
@@ -46,10 +46,10 @@ pub fn is_good_part(entries: usize, all: usize) -> bool {
 
 /// The spilled entries of all wide keys of a table, by key id.
 #[derive(Debug, Default)]
-pub struct Wide {
+pub struct WideKeyStore {
     /// With the memory that was last said to be there.
-    disk: Option<(Spilled, usize)>,
-    keys: HashMap<u32, Entries, RandomState>,
+    disk: Option<(SpilledRows, usize)>,
+    keys: HashMap<u32, SpilledEntries, RandomState>,
     next: u64,
     /// Of keys that are gone, until the files are told.
     dropped: Vec<u64>,
@@ -57,7 +57,7 @@ pub struct Wide {
 
 /// The number under which one key's entries are spilled, and their count.
 #[derive(Debug, Clone, Copy)]
-struct Entries {
+struct SpilledEntries {
     number: u64,
     count: u64,
 }
@@ -70,11 +70,11 @@ fn places(number: u64) -> Range<u64> {
     place(number, 0)..place(number + 1, 0)
 }
 
-/// The remaining entries that [`Wide::detach`] has detached from a key.
+/// The remaining entries that [`WideKeyStore::detach`] has detached from a key.
 #[derive(Debug)]
-pub struct Detached(Range<u64>);
+pub struct DetachedEntries(Range<u64>);
 
-impl Wide {
+impl WideKeyStore {
     /// Whether no key is wide.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
@@ -100,14 +100,14 @@ impl Wide {
         self.keys.allocation_size() + self.disk.as_ref().map_or(0, |(spilled, _)| spilled.bytes())
     }
 
-    /// The memory that [`Wide::prepare`] was last told of.
+    /// The memory that [`WideKeyStore::prepare`] was last told of.
     pub fn room(&self) -> usize {
         self.disk.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 
-    /// Says where entries go that are [put](Wide::put) here.
-    pub fn prepare(&mut self, room: &Room<'_>) {
-        self.disk.get_or_insert_with(|| (Spilled::new(room.directory, false), 0)).1 = room.bytes;
+    /// Says where entries go that are [put](WideKeyStore::put) here.
+    pub fn prepare(&mut self, room: &WideKeyBudget<'_>) {
+        self.disk.get_or_insert_with(|| (SpilledRows::new(room.directory, false), 0)).1 = room.bytes;
     }
 
     /// Takes entries, each as its key, its hash, and what `encode` knows it by. That adds the bytes of some, in their order.
@@ -124,12 +124,12 @@ impl Wide {
             .disk
             .as_mut()
             .ok_or_else(|| OperatorError::fatal("no spill storage is configured for wide keys"))?;
-        let mut added: HashMap<u32, Entries, RandomState> = HashMap::default();
+        let mut added: HashMap<u32, SpilledEntries, RandomState> = HashMap::default();
         let placed = entries.into_iter().map(|(key, hash, entry)| {
             let of_key = added.entry(key).or_insert_with(|| {
                 self.keys.get(&key).copied().unwrap_or_else(|| {
                     self.next += 1;
-                    Entries { number: self.next, count: 0 }
+                    SpilledEntries { number: self.next, count: 0 }
                 })
             });
             of_key.count += 1;
@@ -150,7 +150,7 @@ impl Wide {
                 bytes.clear();
                 encode(&these.iter().map(|(_, entry)| *entry).collect::<Vec<_>>(), &mut bytes)?;
                 these.iter().zip(bytes.iter()).try_for_each(|((place, _), entry)| out.push(*place, entry))?;
-                at_once = (ENTRIES_BYTES * these.len() / bytes.bytes().max(1)).clamp(1, ENTRIES);
+                at_once = (CHUNK_BYTES * these.len() / bytes.bytes().max(1)).clamp(1, CHUNK_ENTRIES);
                 rest = others;
             }
             Ok(())
@@ -177,8 +177,8 @@ impl Wide {
             })?;
         }
         for key in &owners {
-            self.keys.entry(*key).and_replace_entry_with(|_, Entries { number, count }| {
-                (count > 1).then(|| Entries { number, count: count - 1 })
+            self.keys.entry(*key).and_replace_entry_with(|_, SpilledEntries { number, count }| {
+                (count > 1).then(|| SpilledEntries { number, count: count - 1 })
             });
         }
         Ok((owners, found))
@@ -187,7 +187,7 @@ impl Wide {
     /// Gives the entries of a key, which stay here.
     ///
     /// # Errors
-    /// As [`Wide::take`].
+    /// As [`WideKeyStore::take`].
     pub fn read(&self, key: u32, mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
         let (Some((spilled, _)), Some(entries)) = (&self.disk, self.keys.get(&key)) else { return Ok(()) };
         let (mut rest, mut page) = (places(entries.number), RowBytes::default());
@@ -199,17 +199,20 @@ impl Wide {
         Ok(())
     }
 
-    /// Takes all entries from a key, which is not wide until it gets others. They come by [`Wide::next_page`], before any are put here for another reason than
+    /// Takes all entries from a key, which is not wide until it gets others. They come by [`WideKeyStore::next_page`], before any are put here for another reason than
     /// that they have come by it.
-    pub fn detach(&mut self, key: u32) -> Option<Detached> {
-        self.keys.remove(&key).map(|entries| Detached(places(entries.number)))
+    pub fn detach(&mut self, key: u32) -> Option<DetachedEntries> {
+        self.keys.remove(&key).map(|entries| DetachedEntries(places(entries.number)))
     }
 
     /// The next of some detached entries, in the order of their hashes; `None`: all were given, and are not here any more.
     ///
     /// # Errors
-    /// As [`Wide::take`].
-    pub fn next_page(&mut self, Detached(rest): &mut Detached) -> OperatorResult<Option<RowBytes>> {
+    /// As [`WideKeyStore::take`].
+    pub fn next_page(
+        &mut self,
+        DetachedEntries(rest): &mut DetachedEntries,
+    ) -> OperatorResult<Option<RowBytes>> {
         let Some((spilled, _)) = &self.disk else { return Ok(None) };
         let mut page = RowBytes::default();
         while page.is_empty() && !rest.is_empty() {
@@ -282,7 +285,7 @@ impl WideSnapshot {
             while !rest.is_empty() {
                 self.rows.page(&mut rest, &mut part)?;
                 owners.resize(part.len(), owner);
-                if part.len() >= ENTRIES || part.bytes() >= ENTRIES_BYTES {
+                if part.len() >= CHUNK_ENTRIES || part.bytes() >= CHUNK_BYTES {
                     each(&owners, &part)?;
                     owners.clear();
                     part.clear();
@@ -293,6 +296,16 @@ impl WideSnapshot {
     }
 }
 
+#[deprecated(note = "renamed to `DetachedEntries`")]
+#[doc(hidden)]
+pub use self::DetachedEntries as Detached;
+#[deprecated(note = "renamed to `WideKeyBudget`")]
+#[doc(hidden)]
+pub use self::WideKeyBudget as Room;
+#[deprecated(note = "renamed to `WideKeyStore`")]
+#[doc(hidden)]
+pub use self::WideKeyStore as Wide;
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -300,13 +313,13 @@ mod tests {
     use super::*;
     use crate::key_group::hash_i64;
 
-    fn wide() -> Wide {
-        let mut wide = Wide::default();
-        wide.prepare(&Room { directory: &std::env::temp_dir(), bytes: 1 << 20 });
+    fn wide() -> WideKeyStore {
+        let mut wide = WideKeyStore::default();
+        wide.prepare(&WideKeyBudget { directory: &std::env::temp_dir(), bytes: 1 << 20 });
         wide
     }
 
-    fn put(wide: &mut Wide, key: u32, values: Range<i64>, hash: impl Fn(i64) -> u64) {
+    fn put(wide: &mut WideKeyStore, key: u32, values: Range<i64>, hash: impl Fn(i64) -> u64) {
         let encode = |values: &[i64], out: &mut RowBytes| {
             values.iter().for_each(|value| out.push(&value.to_le_bytes()));
             Ok(())
@@ -318,7 +331,7 @@ mod tests {
         i64::from_le_bytes(bytes.try_into().expect("as it was put"))
     }
 
-    fn all(wide: &Wide, key: u32) -> BTreeSet<i64> {
+    fn all(wide: &WideKeyStore, key: u32) -> BTreeSet<i64> {
         let mut all = BTreeSet::new();
         wide.read(key, |entry| assert!(all.insert(value(entry)), "each is there once")).expect("readable");
         assert_eq!(all.len(), wide.count(key));

@@ -25,21 +25,21 @@ const HASHED_ROWS: usize = 1 << 16;
 
 /// A batch with a selection of its rows.
 #[derive(Debug)]
-pub struct Picked<B> {
+pub struct RowSelection<B> {
     /// The batch.
     pub batch: B,
     /// Which, in their order; `None`: all.
     pub rows: Option<Vec<u32>>,
 }
 
-impl<B> From<B> for Picked<B> {
+impl<B> From<B> for RowSelection<B> {
     fn from(batch: B) -> Self {
         Self { batch, rows: None }
     }
 }
 
 /// A batch, and the order in which its rows are written.
-struct Sorted<B> {
+struct SortedBatch<B> {
     batch: B,
     bytes: usize,
     /// By key group.
@@ -49,9 +49,13 @@ struct Sorted<B> {
     written: usize,
 }
 
-impl<B: Batch> Sorted<B> {
-    fn new(picked: Picked<B>, keys: &impl KeySelector<B>, max_parallelism: u16) -> OperatorResult<Self> {
-        let Picked { batch, rows: picked } = picked;
+impl<B: Batch> SortedBatch<B> {
+    fn new(
+        picked: RowSelection<B>,
+        keys: &impl KeySelector<B>,
+        max_parallelism: u16,
+    ) -> OperatorResult<Self> {
+        let RowSelection { batch, rows: picked } = picked;
         let (mut hashes, mut of_row) = (Vec::new(), Vec::with_capacity(batch.num_rows()));
         for start in (0..batch.num_rows()).step_by(HASHED_ROWS) {
             keys.hash(&batch.slice(start, HASHED_ROWS.min(batch.num_rows() - start)), &mut hashes)?;
@@ -85,14 +89,14 @@ impl<B: Batch> Sorted<B> {
 }
 
 /// The rows gathered for the next frame.
-struct Gathered<'a, B> {
+struct PendingFrame<'a, B> {
     sources: Vec<&'a B>,
     source_bytes: usize,
     rows: Vec<(usize, usize)>,
     bytes: usize,
 }
 
-impl<B: Batch> Gathered<'_, B> {
+impl<B: Batch> PendingFrame<'_, B> {
     fn take(&mut self) -> OperatorResult<B> {
         let frame = B::gather(&self.sources, &self.rows);
         self.sources.clear();
@@ -103,14 +107,14 @@ impl<B: Batch> Gathered<'_, B> {
 }
 
 /// Writes the frames of one state.
-pub(super) struct Frames {
+pub(super) struct FrameWriter {
     name: &'static str,
     fingerprint: String,
     /// Bytes that the writer has of it, and has not stored yet.
     held: usize,
 }
 
-impl Frames {
+impl FrameWriter {
     pub(super) fn new(name: &'static str, fingerprint: String) -> Self {
         Self { name, fingerprint, held: 0 }
     }
@@ -119,13 +123,13 @@ impl Frames {
     pub(super) fn write_sorted<B: Batch>(
         &mut self,
         writer: &mut StateWriter<'_>,
-        all: Vec<Picked<B>>,
+        all: Vec<RowSelection<B>>,
         keys: &impl KeySelector<B>,
         max_parallelism: u16,
     ) -> OperatorResult<()> {
-        let all = all.into_iter().map(|picked| Sorted::new(picked, keys, max_parallelism));
+        let all = all.into_iter().map(|picked| SortedBatch::new(picked, keys, max_parallelism));
         let mut all = all.collect::<OperatorResult<Vec<_>>>()?;
-        while let Some(group) = all.iter().filter_map(Sorted::group).min() {
+        while let Some(group) = all.iter().filter_map(SortedBatch::group).min() {
             self.write_group(writer, group, all.iter().filter(|sorted| sorted.group() == Some(group)))?;
             for sorted in all.iter_mut().filter(|sorted| sorted.group() == Some(group)) {
                 sorted.written += sorted.rows().len();
@@ -141,9 +145,9 @@ impl Frames {
         &mut self,
         writer: &mut StateWriter<'_>,
         group: u16,
-        all: impl Iterator<Item = &'a Sorted<B>>,
+        all: impl Iterator<Item = &'a SortedBatch<B>>,
     ) -> OperatorResult<()> {
-        let mut frame = Gathered { sources: Vec::new(), source_bytes: 0, rows: Vec::new(), bytes: 0 };
+        let mut frame = PendingFrame { sources: Vec::new(), source_bytes: 0, rows: Vec::new(), bytes: 0 };
         for sorted in all {
             let row_bytes = sorted.bytes.div_ceil(sorted.batch.num_rows()).max(1);
             for rows in sorted.rows().chunks((FRAME_BYTES / row_bytes).clamp(1, FRAME_ROWS)) {
@@ -211,11 +215,13 @@ mod tests {
         let all = vec![
             batch(0..100_000).into(),
             batch(0..0).into(),
-            Picked { batch: batch(100_000..100_010), rows: Some(vec![0, 8]) },
-            Picked { batch: batch(0..10), rows: Some(Vec::new()) },
+            RowSelection { batch: batch(100_000..100_010), rows: Some(vec![0, 8]) },
+            RowSelection { batch: batch(0..10), rows: Some(Vec::new()) },
         ];
         let mut writer = StateWriter::new("op");
-        Frames::new("rows", "f".into()).write_sorted(&mut writer, all, &ByKey, 16).expect("plain values");
+        FrameWriter::new("rows", "f".into())
+            .write_sorted(&mut writer, all, &ByKey, 16)
+            .expect("plain values");
         let mut found = Vec::new();
         for (group, frame) in writer.into_segments().remove(0).frames {
             let rows = Records::<(i64, u32)>::decode(&frame).expect("a frame").values;

@@ -12,10 +12,10 @@ mod frames;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-pub use self::frames::Picked;
-use self::frames::{FRAME_ROWS, Frames};
+pub use self::frames::RowSelection;
+use self::frames::{FRAME_ROWS, FrameWriter};
 use crate::batch::Batch;
-use crate::checkpoint::increment::History;
+use crate::checkpoint::increment::IncrementHistory;
 use crate::checkpoint::parts::PART_BYTES;
 use crate::error::{OperatorError, OperatorResult};
 use crate::key_group::{KeptKeyGroups, KeySelector, key_group};
@@ -51,10 +51,10 @@ pub trait KeyedStore {
     ///
     /// # Errors
     /// When a value cannot be read.
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>>;
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>>;
 
     /// What the state that was [captured](KeyedStore::capture) builds on; `None`: it was captured whole, and so will be the next.
-    fn history(&mut self) -> Option<History> {
+    fn history(&mut self) -> Option<IncrementHistory> {
         None
     }
 
@@ -66,7 +66,7 @@ pub trait KeyedStore {
 
 /// Writes one captured state to a checkpoint by key group, given the number of key groups. It runs on another
 /// thread.
-pub type Captured = Box<dyn FnOnce(&mut StateWriter, u16) -> OperatorResult<()> + Send>;
+pub type CapturedState = Box<dyn FnOnce(&mut StateWriter, u16) -> OperatorResult<()> + Send>;
 
 /// The state `name` as rows, which `keys` assigns to key groups and `rows` makes. `fingerprint` describes the types inside; restoring under another
 /// one is refused.
@@ -75,8 +75,8 @@ pub fn captured<B: Batch>(
     fingerprint: String,
     keys: impl KeySelector<B> + 'static,
     rows: impl FnOnce() -> OperatorResult<Vec<B>> + Send + 'static,
-) -> Captured {
-    captured_picked(name, fingerprint, keys, || Ok(rows()?.into_iter().map(Picked::from).collect()))
+) -> CapturedState {
+    captured_picked(name, fingerprint, keys, || Ok(rows()?.into_iter().map(RowSelection::from).collect()))
 }
 
 /// As [`captured`], of batches that have other rows too.
@@ -84,37 +84,38 @@ pub fn captured_picked<B: Batch>(
     name: &'static str,
     fingerprint: String,
     keys: impl KeySelector<B> + 'static,
-    rows: impl FnOnce() -> OperatorResult<Vec<Picked<B>>> + Send + 'static,
-) -> Captured {
+    rows: impl FnOnce() -> OperatorResult<Vec<RowSelection<B>>> + Send + 'static,
+) -> CapturedState {
     Box::new(move |writer, max_parallelism| {
         if !writer.takes_keyed() {
             return Ok(());
         }
-        Frames::new(name, fingerprint).write_sorted(writer, rows()?, &keys, max_parallelism)
+        FrameWriter::new(name, fingerprint).write_sorted(writer, rows()?, &keys, max_parallelism)
     })
 }
 
 /// Reads rows on another thread and yields them in chunks, since they may not fit into memory together.
-pub type Parts<B> = Box<dyn FnOnce(&mut dyn FnMut(B) -> OperatorResult<()>) -> OperatorResult<()> + Send>;
+pub type ChunkReader<B> =
+    Box<dyn FnOnce(&mut dyn FnMut(B) -> OperatorResult<()>) -> OperatorResult<()> + Send>;
 
 /// As [`captured`], for such rows.
 pub fn captured_parts<B: Batch>(
     name: &'static str,
     fingerprint: String,
     keys: impl KeySelector<B> + 'static,
-    parts: Parts<B>,
-) -> Captured {
+    parts: ChunkReader<B>,
+) -> CapturedState {
     Box::new(move |writer, max_parallelism| {
         if !writer.takes_keyed() {
             return Ok(());
         }
-        let mut frames = Frames::new(name, fingerprint);
+        let mut frames = FrameWriter::new(name, fingerprint);
         parts(&mut |rows| frames.write_sorted(writer, vec![rows.into()], &keys, max_parallelism))
     })
 }
 
 /// Decodes spilled rows. Several states of an operator may share the same spill storage.
-pub trait Spill: Send + Sync + 'static {
+pub trait SpillDecoder: Send + Sync + 'static {
     /// What they are made into.
     type Batch: Batch;
 
@@ -129,14 +130,18 @@ pub trait Spill: Send + Sync + 'static {
 }
 
 /// The states of these names and fingerprints as they are on disk.
-pub fn captured_spilled(states: Vec<(&'static str, String)>, rows: Snapshot, format: impl Spill) -> Captured {
+pub fn captured_spilled(
+    states: Vec<(&'static str, String)>,
+    rows: Snapshot,
+    format: impl SpillDecoder,
+) -> CapturedState {
     Box::new(move |writer, _| {
         if !writer.takes_keyed() {
             return Ok(());
         }
         let mut held: Vec<RowBytes> = states.iter().map(|_| RowBytes::default()).collect();
         let mut states: Vec<_> =
-            states.into_iter().map(|(name, fingerprint)| Frames::new(name, fingerprint)).collect();
+            states.into_iter().map(|(name, fingerprint)| FrameWriter::new(name, fingerprint)).collect();
         let mut write = |held: &mut Vec<RowBytes>, group| {
             for (at, held) in held.iter_mut().enumerate().filter(|(_, held)| !held.is_empty()) {
                 states[at].write(writer, group, &format.decode(at, held)?)?;
@@ -270,6 +275,19 @@ pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Time
     Ok(by_group)
 }
 
+#[deprecated(note = "renamed to `CapturedState`")]
+#[doc(hidden)]
+pub use self::CapturedState as Captured;
+#[deprecated(note = "renamed to `ChunkReader`")]
+#[doc(hidden)]
+pub use self::ChunkReader as Parts;
+#[deprecated(note = "renamed to `RowSelection`")]
+#[doc(hidden)]
+pub use self::RowSelection as Picked;
+#[deprecated(note = "renamed to `SpillDecoder`")]
+#[doc(hidden)]
+pub use self::SpillDecoder as Spill;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -313,7 +331,7 @@ mod tests {
             Ok(())
         }
 
-        fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+        fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
             let all = self.by_key.iter().flat_map(|(key, values)| values.iter().map(|value| (*key, *value)));
             let all: Vec<_> = all.collect();
             let rows = move || {

@@ -10,7 +10,7 @@ use crate::time::{MIN_WATERMARK, Timestamp};
 /// The watermark of a reader; `None` when it is idle.
 pub(super) type Progress = Option<Timestamp>;
 
-pub(super) struct Aligned {
+pub(super) struct SourceAlignment {
     interval: Duration,
     /// The watermark beyond which the reader waits.
     limit: Timestamp,
@@ -18,7 +18,7 @@ pub(super) struct Aligned {
     next: Instant,
 }
 
-impl Aligned {
+impl SourceAlignment {
     /// A reader that has just started, as its group knows already.
     pub(super) fn new(alignment: &WatermarkAlignment, now: Instant) -> Self {
         Self {
@@ -65,7 +65,7 @@ mod tests {
             max_drift: Duration::from_secs(9),
             update_interval: Duration::from_secs(1),
         };
-        let mut aligned = Aligned::new(&alignment, start);
+        let mut aligned = SourceAlignment::new(&alignment, start);
         assert_eq!(aligned.report(Some(MIN_WATERMARK), start), None);
         assert_eq!(aligned.report(Some(5), start), Some(Some(5)));
         let later = start + Duration::from_millis(999);

@@ -21,7 +21,7 @@ use std::time::Instant;
 
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
-use crate::chain::Link;
+use crate::chain::ChainLink;
 use crate::element::CheckpointId;
 use crate::error::{OperatorError, OperatorResult};
 use crate::graph::{JobGraph, MakeSidePort, OperatorNode, VertexId};
@@ -51,7 +51,7 @@ pub struct TaskId {
 
 /// The alignment and snapshot durations of a task for one barrier, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Passage {
+pub struct BarrierTimings {
     /// From its coming on the first channel to its coming on the last.
     pub aligned_ms: u64,
     /// For what the operators had to emit before it, and to capture of their state.
@@ -70,7 +70,7 @@ pub(crate) enum TaskEvent {
     Snapshot {
         task: TaskId,
         checkpoint: CheckpointId,
-        passage: Passage,
+        passage: BarrierTimings,
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
@@ -135,12 +135,12 @@ impl TaskSetup {
     fn begin<I, O>(
         &self,
         node: &OperatorNode<I, O>,
-        kept: Option<Link<I, O>>,
+        kept: Option<ChainLink<I, O>>,
         side_outputs: &SideOutputs,
-    ) -> OperatorResult<Link<I, O>> {
+    ) -> OperatorResult<ChainLink<I, O>> {
         let context = self.context(&node.uid, &node.name, side_outputs)?;
         if context.kept.is_empty() {
-            return Link::open(node, &context);
+            return ChainLink::open(node, &context);
         }
         let Some(kept) = kept.filter(|kept| kept.uid == node.uid) else {
             // The state that it would have is not in the context.
@@ -196,3 +196,7 @@ pub(crate) enum Step {
     /// It is another task, with the operators that it has.
     Become(Box<Reassignment>),
 }
+
+#[deprecated(note = "renamed to `BarrierTimings`")]
+#[doc(hidden)]
+pub use self::BarrierTimings as Passage;

@@ -13,11 +13,11 @@ use crate::graph::{AnyInput, OperatorNode};
 use crate::mailbox::Mail;
 use crate::side_output::SideOutputs;
 use crate::stall::Wait;
-use crate::task::shared::{Operators, Shared, WaitFor};
+use crate::task::shared::{ReusedOperators, TaskCore, WaitFor};
 use crate::task::{Step, TaskBody, TaskSetup};
 
 struct OperatorTask<I, O> {
-    shared: Shared<I, O>,
+    shared: TaskCore<I, O>,
     gate: Gate<I>,
     /// The producer of each of the gate's channels.
     producers: Vec<Subtask>,
@@ -47,13 +47,13 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
         }
     }
     let side_outputs = SideOutputs::default();
-    let kept = kept.map(|kept| kept.downcast::<Operators<I, O>>()).transpose();
+    let kept = kept.map(|kept| kept.downcast::<ReusedOperators<I, O>>()).transpose();
     // From the checkpoint it can begin anew.
     let kept = kept.map_err(|_| {
         OperatorError::recoverable("cannot reuse the task's operators: they belong to a different plan")
     })?;
     let open = |setup: &TaskSetup, kept| setup.begin(head, kept, &side_outputs);
-    let shared = Shared::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
+    let shared = TaskCore::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
     let gate = Gate::new(receivers, setup.reads_in_order);
     Ok(Box::new(OperatorTask {
         shared,

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::batch::{Batch, Rows};
-use crate::calls::Purpose;
-use crate::chain::{Chain, Link};
+use crate::calls::CallPurpose;
+use crate::chain::{Chain, ChainLink};
 use crate::element::{Barrier, BarrierKind, Control};
 use crate::error::OperatorResult;
 use crate::graph::OperatorNode;
 use crate::live_config::ConfigSnapshot;
 use crate::mailbox::Mailbox;
-use crate::metrics::{Doing, TaskMetrics};
+use crate::metrics::{TaskActivity, TaskMetrics};
 use crate::monotonic;
 use crate::operator::Output as _;
 use crate::output::TaskOutput;
@@ -21,7 +21,7 @@ use crate::side_output::SideOutputs;
 use crate::stall::{Wait, WaitReason};
 use crate::state::{SnapshotFn, of_last_checkpoint};
 use crate::task::wait_tracker::WaitTracker;
-use crate::task::{Passage, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
+use crate::task::{BarrierTimings, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
 
 /// A distant timer is checked again after this time.
@@ -40,29 +40,29 @@ pub(super) enum WaitFor {
 }
 
 /// A guard that accounts a task's time until the task ends, in whatever way.
-struct Spending(Arc<TaskMetrics>);
+struct ActivityGuard(Arc<TaskMetrics>);
 
-impl Spending {
+impl ActivityGuard {
     fn begin(metrics: &Arc<TaskMetrics>) -> Self {
-        metrics.turn_to(Some(Doing::Busy));
+        metrics.turn_to(Some(TaskActivity::Busy));
         Self(metrics.clone())
     }
 }
 
-impl Drop for Spending {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         self.0.turn_to(None);
     }
 }
 
 /// The operators of a task, handed over for reuse by another task.
-pub(super) struct Operators<I, O> {
-    head: Link<I, O>,
-    chain: Vec<Link<O, O>>,
+pub(super) struct ReusedOperators<I, O> {
+    head: ChainLink<I, O>,
+    chain: Vec<ChainLink<O, O>>,
 }
 
 /// A task's operator chain, output and runtime context.
-pub(super) struct Shared<I, O> {
+pub(super) struct TaskCore<I, O> {
     pub(super) id: TaskId,
     pub(super) mailbox: Arc<Mailbox>,
     pub(super) clock: Arc<dyn Clock>,
@@ -74,22 +74,22 @@ pub(super) struct Shared<I, O> {
     is_waiting: bool,
     events: TaskEvents,
     out: TaskOutput<O>,
-    head: Link<I, O>,
+    head: ChainLink<I, O>,
     chain: Chain<O>,
     /// The restored checkpoint was taken after this task had finished.
     restored_finished: bool,
-    _spending: Spending,
+    _spending: ActivityGuard,
     /// The configuration in force.
     config: Arc<ConfigSnapshot>,
 }
 
-impl<I: Rows, O: Batch> Shared<I, O> {
+impl<I: Rows, O: Batch> TaskCore<I, O> {
     /// Opens the operators, or goes on with those of `kept` that are to be; `head` makes the first.
     pub(super) fn open(
         setup: &mut TaskSetup,
         side_outputs: &SideOutputs,
-        kept: Option<Operators<I, O>>,
-        head: impl FnOnce(&TaskSetup, Option<Link<I, O>>) -> OperatorResult<Link<I, O>>,
+        kept: Option<ReusedOperators<I, O>>,
+        head: impl FnOnce(&TaskSetup, Option<ChainLink<I, O>>) -> OperatorResult<ChainLink<I, O>>,
         rest: &[OperatorNode<O, O>],
     ) -> OperatorResult<Self> {
         let mut outputs = std::mem::take(&mut setup.outputs).into_iter();
@@ -119,7 +119,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
             head,
             chain,
             restored_finished: setup.restored_finished,
-            _spending: Spending::begin(&setup.metrics),
+            _spending: ActivityGuard::begin(&setup.metrics),
             config: setup.config.clone(),
         })
     }
@@ -137,8 +137,8 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         keeps
     }
 
-    pub(super) fn into_operators(self) -> Operators<I, O> {
-        Operators { head: self.head, chain: self.chain.0 }
+    pub(super) fn into_operators(self) -> ReusedOperators<I, O> {
+        ReusedOperators { head: self.head, chain: self.chain.0 }
     }
 
     /// Sends small batches that wait to be coalesced.
@@ -210,11 +210,11 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         let left_ms = timers.into_iter().flatten().chain(until).min();
         let timer = left_ms.map(|left_ms| now + Duration::from_millis(left_ms.clamp(0, MAX_WAIT_MS) as u64));
         self.metrics.turn_to(Some(match reason {
-            WaitFor::Input | WaitFor::Alignment | WaitFor::Mail => Doing::Idle,
-            WaitFor::Room => Doing::BackPressured,
+            WaitFor::Input | WaitFor::Alignment | WaitFor::Mail => TaskActivity::Idle,
+            WaitFor::Room => TaskActivity::BackPressured,
             WaitFor::Answer => {
-                self.metrics.calls.stay(self.head.task.1, Purpose::Answer);
-                Doing::Busy
+                self.metrics.calls.stay(self.head.task.1, CallPurpose::Answer);
+                TaskActivity::Busy
             }
         }));
         self.is_waiting = true;
@@ -224,14 +224,14 @@ impl<I: Rows, O: Batch> Shared<I, O> {
     /// Begins a step, and so ends the wait with which the previous one may have ended.
     pub(super) fn resume(&mut self) {
         if std::mem::take(&mut self.is_waiting) {
-            self.metrics.turn_to(Some(Doing::Busy));
+            self.metrics.turn_to(Some(TaskActivity::Busy));
             self.waits.on_wake(&self.mailbox);
         }
     }
 
     /// Notes that the task reads its input, which is the work of its first operator.
     pub(super) fn reads(&self) {
-        self.metrics.calls.stay(self.head.task.1, Purpose::Rows);
+        self.metrics.calls.stay(self.head.task.1, CallPurpose::Rows);
     }
 
     /// What has to happen between two inputs: timers, small batches that have waited long enough, side outputs.
@@ -319,7 +319,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         keeps: BTreeSet<String>,
     ) -> OperatorResult<()> {
         let came = Instant::now();
-        self.head.enter(Purpose::Checkpoint);
+        self.head.enter(CallPurpose::Checkpoint);
         if barrier.kind == (BarrierKind::Stop { drain: true }) && !self.finished && !self.restored_finished {
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
             self.chain.finish(&mut self.out)?;
@@ -330,14 +330,14 @@ impl<I: Rows, O: Batch> Shared<I, O> {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);
         }
-        self.head.enter(Purpose::Checkpoint);
+        self.head.enter(CallPurpose::Checkpoint);
         self.head.operator.snapshot_parts(&self.head.uid, barrier.checkpoint, &mut state)?;
         self.chain.snapshot(barrier.checkpoint, &mut state)?;
         if barrier.kind == BarrierKind::Final {
             state = state.into_iter().map(|(uid, write)| (uid, of_last_checkpoint(write))).collect();
         }
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let passage = Passage { aligned_ms: ms(aligned), captured_ms: ms(came.elapsed()) };
+        let passage = BarrierTimings { aligned_ms: ms(aligned), captured_ms: ms(came.elapsed()) };
         let (checkpoint, config, savepoint) =
             (barrier.checkpoint, barrier.config.clone(), barrier.savepoint.clone());
         let stands = (barrier.kind == BarrierKind::Rescale).then_some(keeps);
@@ -352,14 +352,14 @@ impl<I: Rows, O: Batch> Shared<I, O> {
     }
 
     pub(super) fn on_checkpoint_complete(&mut self, checkpoint: u64) -> OperatorResult<()> {
-        self.head.enter(Purpose::Commit);
+        self.head.enter(CallPurpose::Commit);
         self.head.operator.on_checkpoint_complete(checkpoint)?;
         self.chain.on_checkpoint_complete(checkpoint)
     }
 
     pub(super) fn on_end(&mut self) -> OperatorResult<()> {
         if !self.restored_finished {
-            self.head.enter(Purpose::Time);
+            self.head.enter(CallPurpose::Time);
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
             self.chain.finish(&mut self.out)?;
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::batch::Batch;
-use crate::calls::Purpose;
-use crate::chain::Link;
+use crate::calls::CallPurpose;
+use crate::chain::ChainLink;
 use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::error::{OperatorError, OperatorResult};
 use crate::graph::{OperatorNode, SourceNode};
@@ -16,16 +16,18 @@ use crate::monotonic;
 use crate::notice;
 use crate::operator::{Operator, OperatorContext, Output};
 use crate::side_output::SideOutputs;
-use crate::source::{Assignment, Cut, Poll, SourceReader, Split, WatermarkGenerator, WatermarkStrategy};
+use crate::source::{
+    Assignment, Poll, SourceReader, Split, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
+};
 use crate::state::SnapshotFn;
-use crate::task::aligned::{Aligned, Progress};
-use crate::task::shared::{Shared, WaitFor};
-use crate::task::splits::{QUIET, SplitWatermarks};
+use crate::task::aligned::{Progress, SourceAlignment};
+use crate::task::shared::{TaskCore, WaitFor};
+use crate::task::splits::{QUIET_SPLIT_TIMEOUT, SplitWatermarks};
 use crate::task::{SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 use crate::time::Timestamp;
 
 struct SourceTask<S, B> {
-    shared: Shared<S, B>,
+    shared: TaskCore<S, B>,
     uid: String,
     name: String,
     reader: Box<dyn SourceReader<S>>,
@@ -34,10 +36,10 @@ struct SourceTask<S, B> {
     generators: Vec<(String, Box<dyn WatermarkGenerator<S>>)>,
     splits: SplitWatermarks,
     /// Kept from batch to batch.
-    cuts: Vec<Cut>,
+    cuts: Vec<WatermarkCut>,
     /// When it is looked next whether a quiet split holds others back; `None`: nobody waits for that.
     look_at: Option<Instant>,
-    aligned: Option<Aligned>,
+    aligned: Option<SourceAlignment>,
     /// Consumers know how far the splits are that the reader began with, or that there are none. They read nobody on before: else it
     /// would depend on who starts first which records are late.
     began: bool,
@@ -65,11 +67,11 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
     let side_outputs = SideOutputs::default();
     let context = setup.context(&source.uid, &source.name, &side_outputs)?;
     let reader = source.source.reader(&context)?;
-    let open = |setup: &TaskSetup, _: Option<Link<S, B>>| match head {
-        Some(head) => Link::open(head, &setup.context(&head.uid, &head.name, &side_outputs)?),
+    let open = |setup: &TaskSetup, _: Option<ChainLink<S, B>>| match head {
+        Some(head) => ChainLink::open(head, &setup.context(&head.uid, &head.name, &side_outputs)?),
         None => pass_through(),
     };
-    let shared = Shared::open(&mut setup, &side_outputs, None, open, rest)?;
+    let shared = TaskCore::open(&mut setup, &side_outputs, None, open, rest)?;
     let watermarks = source.watermarks.clone();
     let is_waited_for = watermarks.as_ref().is_some_and(|strategy| strategy.is_waited_for());
     let idle_timeout = watermarks.as_ref().and_then(|strategy| strategy.idle_timeout());
@@ -79,14 +81,14 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         uid: source.uid.clone(),
         name: source.name.clone(),
         reader,
-        aligned: alignment.map(|alignment| Aligned::new(&alignment, monotonic::now())),
+        aligned: alignment.map(|alignment| SourceAlignment::new(&alignment, monotonic::now())),
         watermarks,
         generators: Vec::new(),
         splits: SplitWatermarks::new(idle_timeout, monotonic::now()),
         cuts: Vec::new(),
         // Of bounded input the splits are read one after the other.
         look_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
-            .then(|| monotonic::now() + QUIET),
+            .then(|| monotonic::now() + QUIET_SPLIT_TIMEOUT),
         began: false,
         early: Vec::new(),
         requested: false,
@@ -111,8 +113,8 @@ impl<B> Operator<B, B> for PassThrough {
     }
 }
 
-fn pass_through<S: Batch, B: Batch>() -> OperatorResult<Link<S, B>> {
-    let link = Link {
+fn pass_through<S: Batch, B: Batch>() -> OperatorResult<ChainLink<S, B>> {
+    let link = ChainLink {
         uid: String::new(),
         parts: Vec::new(),
         operator: Box::new(PassThrough) as Box<dyn Operator<B, B>>,
@@ -121,7 +123,7 @@ fn pass_through<S: Batch, B: Batch>() -> OperatorResult<Link<S, B>> {
         alarm: Default::default(),
     };
     let link: Box<dyn std::any::Any> = Box::new(link);
-    let link = link.downcast::<Link<S, B>>();
+    let link = link.downcast::<ChainLink<S, B>>();
     link.map(|link| *link).map_err(|_| OperatorError::fatal("a source's batches need an operator"))
 }
 
@@ -242,7 +244,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             None => None,
         };
         let (mut begin, rows) = (0, batch.num_rows());
-        for Cut { row, watermark } in cuts.drain(..) {
+        for WatermarkCut { row, watermark } in cuts.drain(..) {
             self.splits.seen(split, watermark);
             // Where another split holds the reader's watermark back, the batch stays whole.
             let Some(watermark) = self.splits.advance() else { continue };
@@ -282,7 +284,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Tells of a split that sends nothing and so keeps results back: here, if others of this reader go on, else whoever knows the other readers.
     fn look_for_quiet(&mut self, now: Instant) {
         let Some(due) = self.look_at.filter(|due| *due <= now) else { return };
-        self.look_at = Some(due.max(now) + QUIET);
+        self.look_at = Some(due.max(now) + QUIET_SPLIT_TIMEOUT);
         match self.splits.held_by(now, |split| self.reader.has_unread(split)) {
             Some((split, true)) => notice::held_back(&self.name, split),
             Some((split, false)) => {
@@ -353,7 +355,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     /// Polls the reader once.
     fn read(&mut self) -> OperatorResult<Step> {
         self.shared.waits.on_progress();
-        self.shared.metrics.calls.enter(0, Purpose::Read);
+        self.shared.metrics.calls.enter(0, CallPurpose::Read);
         match self.reader.poll(self.shared.clock.now_ms())? {
             Poll::Batch { split, batch } => {
                 // Operators learn a restored watermark before the first record that follows it, but no sooner: the reader

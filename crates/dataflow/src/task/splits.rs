@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 /// A split that emits no records but has unread data is checked again after this time.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const IDLE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A split with no record for this long counts as quiet. If it holds back other splits, a warning is raised.
-pub(super) const QUIET: Duration = Duration::from_secs(30);
+pub(super) const QUIET_SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct SplitTime {
+struct SplitWatermark {
     id: String,
     watermark: Timestamp,
     /// When it last had a record, or was added.
@@ -24,7 +24,7 @@ struct SplitTime {
 
 /// The splits that have not ended.
 pub(super) struct SplitWatermarks {
-    splits: Vec<SplitTime>,
+    splits: Vec<SplitWatermark>,
     timeout: Option<Duration>,
     watermark: Timestamp,
     /// When the reader last had a record, or a split.
@@ -43,7 +43,7 @@ impl SplitWatermarks {
     pub(super) fn add(&mut self, id: &str, watermark: Timestamp, now: Instant) -> Timestamp {
         let watermark = if self.splits.is_empty() { watermark.max(self.watermark) } else { watermark };
         self.active_at = now;
-        self.splits.push(SplitTime { id: id.to_owned(), watermark, active_at: now, idle: false });
+        self.splits.push(SplitWatermark { id: id.to_owned(), watermark, active_at: now, idle: false });
         watermark
     }
 
@@ -82,7 +82,8 @@ impl SplitWatermarks {
             split.idle = !has_unread(&split.id);
             if !split.idle {
                 // It may be only for a moment that nobody knows.
-                split.active_at = now.checked_sub(timeout.saturating_sub(ASK_AGAIN)).unwrap_or(now);
+                split.active_at =
+                    now.checked_sub(timeout.saturating_sub(IDLE_RECHECK_INTERVAL)).unwrap_or(now);
             }
         }
         let idle = match self.splits.is_empty() {
@@ -136,9 +137,9 @@ impl SplitWatermarks {
     /// The split that alone decides the reader's watermark, if it is quiet, though `has_unread` knows of no records that wait; and whether
     /// others of the reader go on meanwhile.
     pub(super) fn held_by(&self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<(&str, bool)> {
-        let is_quiet = |split: &SplitTime| split.active_at + QUIET <= now;
+        let is_quiet = |split: &SplitWatermark| split.active_at + QUIET_SPLIT_TIMEOUT <= now;
         let last = self.splits.iter().min_by_key(|split| split.watermark)?;
-        let goes_on = |split: &SplitTime| split.watermark > last.watermark && !is_quiet(split);
+        let goes_on = |split: &SplitWatermark| split.watermark > last.watermark && !is_quiet(split);
         (is_quiet(last) && !last.idle && !has_unread(&last.id))
             .then(|| (last.id.as_str(), self.splits.iter().any(goes_on)))
     }

@@ -11,8 +11,8 @@ use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::executor::order::{Order, Worker, WorkerId};
 use streamkeeper_dataflow::graph::VertexId;
 use streamkeeper_dataflow::job::stepped::SteppedMaster;
-use streamkeeper_dataflow::job::workers::{Deposed, Workers};
-use streamkeeper_dataflow::job::{Begin, MasterSetup, new_lineage};
+use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
+use streamkeeper_dataflow::job::{MasterSetup, StartMode, new_lineage};
 use streamkeeper_dataflow::time::{Clock, ManualClock};
 
 use crate::exactly_once::{Committed, Setup, config, graph};
@@ -29,7 +29,7 @@ impl Workers for Asked {
         slots: usize,
         _: &[Option<Worker>],
         _: &BTreeMap<VertexId, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed> {
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         Ok(Some(vec![Worker { id: "tm".into(), exchange_address: String::new() }; slots]))
     }
 
@@ -61,7 +61,7 @@ fn checkpoints_are_taken_though_the_clock_is_set_back() {
         config: config(&lineage, RESTARTS),
         pointer: storage.clone(),
         storage,
-        begin: Begin::Fresh,
+        begin: StartMode::Fresh,
         on_status: Box::new(|_| {}),
     };
     let (_job, mut master) = SteppedMaster::start(setup, clock.clone()).expect("valid");

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use streamkeeper_dataflow::checkpoint::coordinator::{
-    CHANGE_PAUSE_MS, CHANGE_RETRY_MS, CheckpointCoordinator, CoordinatorConfig, Effect, Event, Subtask,
+    CheckpointCoordinator, CoordinatorConfig, Effect, Event, RECONFIGURE_DEBOUNCE_MS,
+    RECONFIGURE_RETRY_DELAY_MS, Subtask,
 };
 use streamkeeper_dataflow::checkpoint::requests::{MAX_REQUESTS, Request, RequestId};
 use streamkeeper_dataflow::element::{Barrier, BarrierKind, CheckpointId};
@@ -263,7 +264,7 @@ impl World {
                     },
                     "the interval, the pause and the cause are kept",
                 )?;
-                self.change_not_before = self.now + CHANGE_PAUSE_MS;
+                self.change_not_before = self.now + RECONFIGURE_DEBOUNCE_MS;
                 self.last_id = barrier.checkpoint;
                 let (started, acknowledged) = (self.now, BTreeSet::new());
                 self.open =
@@ -291,8 +292,9 @@ impl World {
                 let revision = barrier.config.revision("rules").unwrap_or(0);
                 must(revision >= self.held, "revisions never go back")?;
                 self.held = revision;
-                self.change_not_before =
-                    self.change_not_before.max(self.now + self.config.min_pause_ms.min(CHANGE_PAUSE_MS));
+                self.change_not_before = self
+                    .change_not_before
+                    .max(self.now + self.config.min_pause_ms.min(RECONFIGURE_DEBOUNCE_MS));
                 self.ended = barrier.kind.ends_job();
                 self.suspended |= barrier.kind == BarrierKind::Rescale;
                 self.completed.push(barrier);
@@ -315,7 +317,7 @@ impl World {
                     return Ok(());
                 }
                 self.failures_in_a_row += 1;
-                self.change_not_before = self.now + CHANGE_RETRY_MS;
+                self.change_not_before = self.now + RECONFIGURE_RETRY_DELAY_MS;
                 self.pause(open.started);
                 Ok(())
             }
@@ -392,7 +394,7 @@ fn settle(world: &mut World) -> Result<(), String> {
             }
         } else {
             let due = world.coordinator.next_tick().ok_or("a change waits for nothing")?;
-            if due > world.now + CHANGE_RETRY_MS {
+            if due > world.now + RECONFIGURE_RETRY_DELAY_MS {
                 return Err("a change waits too long".into());
             }
             world.wait()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
-use streamkeeper_dataflow::executor::cancellation::{Cancellation, left_behind};
+use streamkeeper_dataflow::executor::cancellation::{CancellationConfig, left_behind};
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph};
 use streamkeeper_dataflow::job::{JobConfig, JobStatus, new_lineage, start};
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -77,7 +77,8 @@ fn a_job_ends_without_a_task_that_hangs() {
     let input = Input { from: stuck, exchange: Exchange::Rebalance, index: 0 };
     graph.add_operator(1, vec![input], node("sink", "sink", sink), vec![]);
     let lineage = new_lineage();
-    let cancellation = Cancellation { timeout: Some(Duration::from_millis(20)), ..Cancellation::default() };
+    let cancellation =
+        CancellationConfig { timeout: Some(Duration::from_millis(20)), ..CancellationConfig::default() };
     let config = JobConfig { cancellation, ..config(&lineage, RestartStrategy::None) };
     let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
     let job = start(graph, config, storage, None).expect("valid");

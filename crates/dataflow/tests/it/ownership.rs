@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use streamkeeper_dataflow::checkpoint::increment::Increments;
+use streamkeeper_dataflow::checkpoint::increment::IncrementTracker;
 use streamkeeper_dataflow::checkpoint::location::locate;
 use streamkeeper_dataflow::config::{Config, JobSettings};
 use streamkeeper_dataflow::element::CheckpointId;
@@ -139,7 +139,7 @@ fn an_owner_that_was_replaced_fails_and_leaves_the_checkpoints_alone() {
 struct Ballast {
     bytes: usize,
     is_incremental: bool,
-    increments: Increments,
+    increments: IncrementTracker,
     base: Option<CheckpointId>,
 }
 

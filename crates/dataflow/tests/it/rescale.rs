@@ -10,7 +10,7 @@ use streamkeeper_dataflow::executor::TaskExecutor;
 use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report};
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
 use streamkeeper_dataflow::job::workers::Adoption;
-use streamkeeper_dataflow::job::{Begin, JobHandle, JobStatus};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, StartMode};
 
 use crate::exactly_once::{Committed, PER_SPLIT, SPLITS, Setup, check, graph};
 use crate::workers::{Cluster, RESTARTS, Random, Sent, alone};
@@ -38,7 +38,7 @@ impl Run {
         let (committed, setup) = (Committed::default(), setup(3));
         let (reports, inbox) = mpsc::channel();
         let cluster = Cluster::start(graph(&setup, &committed), reports);
-        let job = Some(cluster.lead(Begin::Fresh, &committed, &setup));
+        let job = Some(cluster.lead(StartMode::Fresh, &committed, &setup));
         let random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         Self { random, cluster, inbox, committed, setup, moves_only: false, job }
     }
@@ -69,7 +69,7 @@ impl Run {
             other => panic!("{other:?}"),
         }
         let next = self.cluster.adoption();
-        let Begin::Adopt { retained, mut adoption } = next else { unreachable!("it adopts") };
+        let StartMode::Adopt { retained, mut adoption } = next else { unreachable!("it adopts") };
         let checkpoint = retained.last().copied();
         change(self, &mut adoption);
         let fingerprint = self.cluster.graph.fingerprint();
@@ -87,7 +87,7 @@ impl Run {
             let latest = adoption.attempts.values().copied().max().unwrap_or(0);
             adoption.attempts = (0..3).map(|vertex| (vertex, latest)).collect();
         }
-        let begin = Begin::Adopt { retained, adoption };
+        let begin = StartMode::Adopt { retained, adoption };
         self.job = Some(self.cluster.lead(begin, &self.committed, &self.setup));
         true
     }

@@ -13,12 +13,12 @@ use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
 use streamkeeper_dataflow::element::{Barrier, BarrierKind};
 use streamkeeper_dataflow::executor::order::{Deployment, Inventory, Order, Report, Worker, WorkerId};
-use streamkeeper_dataflow::executor::{ExecutorSetup, Plan, TaskExecutor, metrics_of};
+use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, TaskExecutor, metrics_of};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
-use streamkeeper_dataflow::job::workers::{Adoption, Deposed, Workers};
+use streamkeeper_dataflow::job::workers::{Adoption, LeadershipLost, Workers};
 use streamkeeper_dataflow::job::{
-    Begin, JobHandle, JobStatus, MasterSetup, new_lineage, start, start_master,
+    JobHandle, JobStatus, MasterSetup, StartMode, new_lineage, start, start_master,
 };
 use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameSender, Network};
 use streamkeeper_dataflow::restart::RestartStrategy;
@@ -121,7 +121,7 @@ impl Workers for Reached {
         slots: usize,
         current: &[Option<Worker>],
         attempts: &BTreeMap<usize, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed> {
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         let executors = self.0.executors.lock().expect("no panic while held");
         let alive: Vec<Worker> = executors.values().map(|running| running.worker.clone()).collect();
         if alive.is_empty() {
@@ -178,7 +178,7 @@ impl Running {
     /// Has the job planned so.
     pub(crate) fn plan(&self, graph: &Arc<JobGraph>) {
         if self.plan.swap(graph.fingerprint(), Ordering::SeqCst) != graph.fingerprint() {
-            self.executor.replan(Plan {
+            self.executor.replan(ExecutionPlan {
                 graph: graph.clone(),
                 channel_capacity_bytes: 4096,
                 buffer_timeout: Duration::from_millis(1),
@@ -246,7 +246,7 @@ impl Cluster {
             .insert(id, Running { worker, executor, term, plan: AtomicU64::new(self.graph.fingerprint()) });
     }
 
-    pub(crate) fn lead(&self, begin: Begin, committed: &Committed, setup: &Setup) -> JobHandle {
+    pub(crate) fn lead(&self, begin: StartMode, committed: &Committed, setup: &Setup) -> JobHandle {
         let graph = Arc::new(graph(setup, committed));
         start_master(MasterSetup {
             metrics: metrics_of(&graph),
@@ -266,7 +266,7 @@ impl Cluster {
         executors.iter().map(|(id, running)| (id.clone(), running.hand_over(self.term))).collect()
     }
 
-    pub(crate) fn adoption(&mut self) -> Begin {
+    pub(crate) fn adoption(&mut self) -> StartMode {
         self.term += 1;
         let pointer = self.storage.load().expect("readable");
         let adoption = Adoption {
@@ -274,7 +274,7 @@ impl Cluster {
             attempts: self.shared.attempts.lock().expect("no panic while held").clone(),
             inventories: self.inventories(),
         };
-        Begin::Adopt { retained: pointer.map(|p| p.retained).unwrap_or_default(), adoption }
+        StartMode::Adopt { retained: pointer.map(|p| p.retained).unwrap_or_default(), adoption }
     }
 }
 
@@ -312,7 +312,7 @@ fn run(seed: u64, faults: Faults) -> (u32, bool) {
     };
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
-    let mut job = cluster.lead(Begin::Fresh, &committed, &setup);
+    let mut job = cluster.lead(StartMode::Fresh, &committed, &setup);
     // A task of another plan, which had more vertices, ends late.
     job.report(&"w0".to_owned(), Report::Exited(TaskId { vertex: 3, subtask: 0, attempt: 0 }, None));
     let savepoints = tempfile::tempdir().expect("temp dir");
@@ -510,7 +510,7 @@ fn tasks_start_anew_when_more_checkpoints_fail_than_are_tolerable() {
     let (reports, inbox) = mpsc::channel();
     let mut cluster = Cluster::start(graph(&setup, &committed), reports);
     cluster.pointer = Arc::new(Unsteady(cluster.storage.clone(), AtomicU64::new(0)));
-    let job = cluster.lead(Begin::Fresh, &committed, &setup);
+    let job = cluster.lead(StartMode::Fresh, &committed, &setup);
     let deadline = Instant::now() + Duration::from_secs(60);
     while !job.is_done() {
         assert!(Instant::now() < deadline, "the job does not end");

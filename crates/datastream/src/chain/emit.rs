@@ -9,7 +9,7 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::Cut;
+use streamkeeper_dataflow::source::WatermarkCut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -18,7 +18,7 @@ use super::{Push, Running};
 /// The last link of an operator chain, which collects the output batch.
 pub struct Emit<O> {
     batch: Records<O>,
-    cuts: Vec<Cut>,
+    cuts: Vec<WatermarkCut>,
     /// The last batch's size: the next one will have about as many.
     expected: usize,
 }
@@ -58,7 +58,7 @@ impl<O: 'static> Running for Emit<O> {
     }
 
     fn cut(&mut self, watermark: Timestamp) {
-        self.cuts.push(Cut { row: self.batch.values.len(), watermark });
+        self.cuts.push(WatermarkCut { row: self.batch.values.len(), watermark });
     }
 
     fn on_idle(&mut self, idle: bool) -> Option<bool> {
@@ -97,7 +97,7 @@ impl<O: 'static> Running for Emit<O> {
         Ok(())
     }
 
-    fn take(&mut self) -> (Records<O>, Vec<Cut>) {
+    fn take(&mut self) -> (Records<O>, Vec<WatermarkCut>) {
         self.expected = self.batch.values.len();
         let empty = Records { values: Vec::new(), timestamps: Vec::new() };
         (std::mem::replace(&mut self.batch, empty), std::mem::take(&mut self.cuts))

@@ -9,7 +9,7 @@ use streamkeeper_dataflow::batch::{Batch, Records};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
-use streamkeeper_dataflow::source::Cut;
+use streamkeeper_dataflow::source::WatermarkCut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -40,7 +40,7 @@ where
             timestamps: timestamps.by_ref().take(rows).collect(),
         };
         let mut begin = 0;
-        for Cut { row, watermark } in cuts {
+        for WatermarkCut { row, watermark } in cuts {
             if row > begin {
                 out.emit(next(row - begin))?;
                 begin = row;

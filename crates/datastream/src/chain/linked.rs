@@ -12,7 +12,7 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::Cut;
+use streamkeeper_dataflow::source::WatermarkCut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -125,7 +125,7 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
         self.next.finish()
     }
 
-    fn take(&mut self) -> (Records<N::Last>, Vec<Cut>) {
+    fn take(&mut self) -> (Records<N::Last>, Vec<WatermarkCut>) {
         self.next.take()
     }
 }

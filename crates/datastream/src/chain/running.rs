@@ -9,7 +9,7 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::Cut;
+use streamkeeper_dataflow::source::WatermarkCut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -43,7 +43,7 @@ pub trait Running: 'static {
     fn checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()>;
     fn finish(&mut self) -> OperatorResult<()>;
     /// Takes the chain's output records, and the watermarks between them.
-    fn take(&mut self) -> (Records<Self::Last>, Vec<Cut>);
+    fn take(&mut self) -> (Records<Self::Last>, Vec<WatermarkCut>);
 }
 
 /// A running operator chain that accepts records of type `I`.

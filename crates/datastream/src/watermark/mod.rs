@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::source::{self, Cut, WatermarkAlignment};
+use streamkeeper_dataflow::source::{self, WatermarkAlignment, WatermarkCut};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
 pub use generator::{BoundedOutOfOrderness, NoWatermarks, WatermarkGenerator, WatermarkOutput};
@@ -236,14 +236,14 @@ impl<T: Data, G: WatermarkGenerator<T>, A: TimestampAssigner<T>> source::Waterma
     fn on_records(
         &mut self,
         batch: &mut Records<T>,
-        cuts: &mut Vec<Cut>,
+        cuts: &mut Vec<WatermarkCut>,
     ) -> OperatorResult<Option<Timestamp>> {
         let mut told = self.output.watermark();
         for (row, (value, timestamp)) in batch.values.iter().zip(&mut batch.timestamps).enumerate() {
             *timestamp = self.assigner.extract_timestamp(value, *timestamp);
             let watermark = self.output.watermark();
             if watermark > told && is_behind(*timestamp, watermark) {
-                cuts.push(Cut { row, watermark });
+                cuts.push(WatermarkCut { row, watermark });
                 told = watermark;
             }
             self.generator.on_event(value, *timestamp, &mut self.output);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::metrics::{Doing, TaskMetrics};
+use streamkeeper_dataflow::metrics::{TaskActivity, TaskMetrics};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, SystemClock, Timestamp};
@@ -210,7 +210,7 @@ impl Idleness {
 
     fn active(&mut self) {
         self.active_at = self.clock.steady_ms();
-        self.held_up = self.metrics.time.on(Doing::BackPressured);
+        self.held_up = self.metrics.time.on(TaskActivity::BackPressured);
         if std::mem::take(&mut self.idle) {
             self.change = Some(false);
         }
@@ -218,7 +218,7 @@ impl Idleness {
 
     /// When the operator is idle if nothing comes, by the steady clock.
     fn due(&self) -> Option<i64> {
-        let held_up = self.metrics.time.on(Doing::BackPressured).saturating_sub(self.held_up);
+        let held_up = self.metrics.time.on(TaskActivity::BackPressured).saturating_sub(self.held_up);
         let held_up_ms = i64::try_from(held_up.as_millis()).unwrap_or(i64::MAX);
         let due = self.active_at.saturating_add(self.timeout_ms).saturating_add(held_up_ms);
         (!self.idle).then_some(due)

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::Captured;
+use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
@@ -301,7 +301,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     }
 
     /// Captures all panes.
-    pub(crate) fn capture(&self) -> Captured {
+    pub(crate) fn capture(&self) -> CapturedState {
         let layout = self.layout();
         let panes: Vec<PaneSnapshot<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
         let disks = self.panes.panes.iter().flat_map(|pane| &pane.disk);

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -243,7 +243,7 @@ where
         }
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         // Others may need the room though no records come here.
         let mut all = vec![match &mut self.windows {
             WindowOperator::Aligned(windows) => {

@@ -15,7 +15,7 @@ use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
-use streamkeeper_dataflow::store::Captured;
+use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
@@ -206,7 +206,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     }
 
     /// Captures everything, with what is on `disk`.
-    pub(crate) fn capture(&self, disk: &SpillStore) -> Captured {
+    pub(crate) fn capture(&self, disk: &SpillStore) -> CapturedState {
         let on_disk = disk.capture(vec![Frames::lists(CONTENTS, Self::layout().text()).into()]);
         let slots = self.slots.clone();
         let (event, processing) = (self.timers.event.clone(), self.timers.processing.clone());

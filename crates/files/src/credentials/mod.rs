@@ -18,15 +18,15 @@ use object_store::aws::AwsCredential;
 
 use self::profile::Profile;
 pub(crate) use self::profile::region;
-pub(crate) use self::temporary::Temporary;
-use self::temporary::{OF_CONTAINERS, Origin};
+pub(crate) use self::temporary::TemporaryCredentials;
+use self::temporary::{ECS_ENDPOINT, Origin};
 use crate::settings::Settings;
 
 /// Java credential providers by class name. The three lists are anonymous access, instance profiles, and the
 /// sources that are always searched.
 const ANONYMOUS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
-const OF_MACHINE: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
-const USUAL: &[&str] = &[
+const INSTANCE_PROVIDERS: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
+const DEFAULT_PROVIDERS: &[&str] = &[
     "SimpleAWSCredentialsProvider",
     "TemporaryAWSCredentialsProvider",
     "EnvironmentVariableCredentialsProvider",
@@ -43,7 +43,7 @@ pub(crate) enum Source {
     /// They are known.
     Known(AwsCredential),
     /// They end, and are had anew.
-    Temporary(Arc<Temporary>),
+    Temporary(Arc<TemporaryCredentials>),
     /// There are none: what everybody may read.
     Anonymous,
     /// The machine's, which its cloud tells.
@@ -65,24 +65,29 @@ pub(crate) fn find(
         .filter_map(|name| name.rsplit('.').next())
         .filter(|n| !n.is_empty())
         .collect();
-    if let Some(other) = providers.iter().find(|name| ![ANONYMOUS, OF_MACHINE, USUAL].concat().contains(name))
+    if let Some(other) = providers
+        .iter()
+        .find(|name| ![ANONYMOUS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().contains(name))
     {
         return Err(refused(&format!(
             "s3.aws.credentials.provider names {other}, which is not supported; supported are: {}",
-            [ANONYMOUS, OF_MACHINE, USUAL].concat().join(", ")
+            [ANONYMOUS, INSTANCE_PROVIDERS, DEFAULT_PROVIDERS].concat().join(", ")
         )));
     }
     let temporary = |origin| {
-        Source::Temporary(Arc::new(Temporary::new(origin, environment("AWS_CA_BUNDLE").map(PathBuf::from))))
+        Source::Temporary(Arc::new(TemporaryCredentials::new(
+            origin,
+            environment("AWS_CA_BUNDLE").map(PathBuf::from),
+        )))
     };
     // Java's providers of a machine's credentials look for those of a container first.
     let of_machine = || {
-        let container = Origin::of_container(environment, OF_CONTAINERS)?;
+        let container = Origin::of_container(environment, ECS_ENDPOINT)?;
         Ok(container.map_or(Source::Machine, temporary))
     };
     match providers.first() {
         Some(first) if ANONYMOUS.contains(first) => return Ok(Source::Anonymous),
-        Some(first) if OF_MACHINE.contains(first) => return of_machine(),
+        Some(first) if INSTANCE_PROVIDERS.contains(first) => return of_machine(),
         _ if settings.is(bucket, "anonymous-credentials") == Some(true) => return Ok(Source::Anonymous),
         _ => {}
     }
@@ -112,10 +117,10 @@ pub(crate) fn find(
     if profile.has_credentials()? {
         return Ok(temporary(Origin::Profile(profile)));
     }
-    if let Some(origin) = Origin::of_container(environment, OF_CONTAINERS)? {
+    if let Some(origin) = Origin::of_container(environment, ECS_ENDPOINT)? {
         return Ok(temporary(origin));
     }
-    if providers.iter().any(|name| OF_MACHINE.contains(name)) {
+    if providers.iter().any(|name| INSTANCE_PROVIDERS.contains(name)) {
         return Ok(Source::Machine);
     }
     Err(refused(&format!(

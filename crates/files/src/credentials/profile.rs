@@ -12,7 +12,7 @@ use object_store::aws::AwsCredential;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::refused;
-use super::temporary::{Found, of_json};
+use super::temporary::{ExpiringCredential, of_json};
 use crate::settings::Settings;
 
 /// Maximum size of a profile file.
@@ -20,7 +20,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The profile entry that names a credentials command. The next constant is that command's timeout.
 const PROGRAM: &str = "credential_process";
-const RUN: Duration = Duration::from_secs(60);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A profile in the AWS credentials and config files.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl Profile {
     }
 
     /// Reads the files, or runs the program that they name.
-    pub(super) async fn find(&self) -> io::Result<Found> {
+    pub(super) async fn find(&self) -> io::Result<ExpiringCredential> {
         let mut entries = self.entries()?;
         let mut take = |name: &str| entries.remove(name);
         if let Some((key_id, secret_key)) = take("aws_access_key_id").zip(take("aws_secret_access_key")) {
@@ -86,7 +86,7 @@ impl Profile {
         let failed = |reason: &dyn std::fmt::Display| {
             io::Error::other(format!("{PROGRAM} of profile '{}': {reason}", self.name))
         };
-        let output = run(&program, RUN).await.map_err(|error| failed(&error))?;
+        let output = run(&program, PROCESS_TIMEOUT).await.map_err(|error| failed(&error))?;
         if !output.status.success() {
             let said = String::from_utf8_lossy(&output.stderr);
             return Err(failed(&format_args!("{}: {}", output.status, said.trim())));

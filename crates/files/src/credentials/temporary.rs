@@ -15,31 +15,31 @@ use chrono::{DateTime, TimeDelta, Utc};
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde_json::Value;
-use streamkeeper_net::answer::{Answer, Meaning};
 use streamkeeper_net::blocking::{Body, Request, Uri, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_net::form::encoded;
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 use tokio::sync::Mutex;
 
 use super::profile::Profile;
 use super::refused;
-use crate::refusals;
+use crate::error_codes;
 
 /// How long credentials without an expiry are cached, and the minimum for any that were just fetched.
-const FRESH: Duration = Duration::from_secs(60);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Credentials are renewed this long before they expire.
-const EARLY: TimeDelta = TimeDelta::minutes(5);
+const REFRESH_MARGIN: TimeDelta = TimeDelta::minutes(5);
 
 /// Timeout of a request to a credentials endpoint.
-const PATIENCE: Duration = Duration::from_secs(5);
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The ECS base URL for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
-pub(super) const OF_CONTAINERS: &str = "http://169.254.170.2";
+pub(super) const ECS_ENDPOINT: &str = "http://169.254.170.2";
 
 /// The ECS and EKS addresses, which may be contacted without TLS, like this machine's own.
-const PLAIN: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
+const PLAIN_HTTP_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
 /// A source of temporary credentials.
 pub(crate) enum Origin {
@@ -71,7 +71,7 @@ pub(crate) enum Token {
 }
 
 /// Credentials and their expiry; `None` if it is unknown.
-pub(super) type Found = (AwsCredential, Option<DateTime<Utc>>);
+pub(super) type ExpiringCredential = (AwsCredential, Option<DateTime<Utc>>);
 
 impl Origin {
     /// What the variables of a container say. `base`: where paths without a host are.
@@ -113,7 +113,7 @@ impl Origin {
         Some(Self::WebIdentity { endpoint: endpoint.unwrap_or_else(of_amazon), file, role, session })
     }
 
-    async fn find(&self, client: &Client<Body>) -> io::Result<Found> {
+    async fn find(&self, client: &Client<Body>) -> io::Result<ExpiringCredential> {
         let (url, request) = match self {
             Self::Profile(profile) => return profile.find().await,
             Self::Container { url, token } => {
@@ -140,12 +140,12 @@ impl Origin {
         };
         let failed = |reason: &dyn std::fmt::Display| format!("no credentials from {url}: {reason}");
         let request = request.map_err(|error| refused(&failed(&error)))?;
-        let answer = client.ask(request, MAX_ANSWER_BYTES).await;
+        let answer = client.ask(request, MAX_RESPONSE_BYTES).await;
         let answer = answer.map_err(|error| io::Error::new(error.reason.kind(), failed(&error.reason)))?;
         match answer.meaning() {
-            Meaning::Done => {}
-            Meaning::Again(_) => return Err(io::Error::other(failed(&said(&answer)))),
-            Meaning::Refused | Meaning::Wrong => return Err(refused(&failed(&said(&answer)))),
+            ResponseClass::Done => {}
+            ResponseClass::Again(_) => return Err(io::Error::other(failed(&said(&answer)))),
+            ResponseClass::Refused | ResponseClass::Wrong => return Err(refused(&failed(&said(&answer)))),
         }
         let found = match self {
             Self::WebIdentity { .. } => of_xml(&answer.text()),
@@ -163,8 +163,8 @@ fn read(path: &PathBuf) -> io::Result<String> {
 }
 
 /// What a server of credentials says when it gives none.
-fn said(answer: &Answer) -> String {
-    refusals::said(&answer.text()).unwrap_or_else(|| answer.said())
+fn said(answer: &BufferedResponse) -> String {
+    error_codes::said(&answer.text()).unwrap_or_else(|| answer.said())
 }
 
 /// Whether credentials may be had there: nobody else may hear them.
@@ -172,13 +172,13 @@ fn may_be_asked(url: &str) -> bool {
     let Ok(uri) = url.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_near = host == "localhost"
-        || PLAIN.contains(&host)
+        || PLAIN_HTTP_ADDRESSES.contains(&host)
         || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
     uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_near
 }
 
 /// As containers get them, and as programs write them.
-pub(super) fn of_json(answer: &Value) -> Option<Found> {
+pub(super) fn of_json(answer: &Value) -> Option<ExpiringCredential> {
     let text = |name: &str| answer[name].as_str().map(str::to_owned);
     let credential = AwsCredential {
         key_id: text("AccessKeyId")?,
@@ -188,8 +188,8 @@ pub(super) fn of_json(answer: &Value) -> Option<Found> {
     Some((credential, text("Expiration").and_then(|time| time.parse().ok())))
 }
 
-fn of_xml(answer: &str) -> Option<Found> {
-    let text = |name: &str| refusals::text(answer, name);
+fn of_xml(answer: &str) -> Option<ExpiringCredential> {
+    let text = |name: &str| error_codes::text(answer, name);
     let credential = AwsCredential {
         key_id: text("AccessKeyId")?,
         secret_key: text("SecretAccessKey")?,
@@ -199,16 +199,16 @@ fn of_xml(answer: &str) -> Option<Found> {
 }
 
 /// Credentials that are renewed before they expire, and when they are rejected.
-pub(crate) struct Temporary {
+pub(crate) struct TemporaryCredentials {
     pub(super) origin: Arc<Origin>,
     client: Arc<Client<Body>>,
-    last: std::sync::Mutex<Option<Last>>,
+    last: std::sync::Mutex<Option<CachedCredential>>,
     /// Whoever has it gets new ones.
     renews: Mutex<()>,
 }
 
 /// Without what is secret.
-impl std::fmt::Debug for Temporary {
+impl std::fmt::Debug for TemporaryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let origin = match &*self.origin {
             Origin::Profile(profile) => &profile.name,
@@ -220,20 +220,20 @@ impl std::fmt::Debug for Temporary {
 }
 
 #[derive(Clone)]
-struct Last {
+struct CachedCredential {
     credential: Arc<AwsCredential>,
     ends: Option<DateTime<Utc>>,
     asked: Instant,
 }
 
-impl Temporary {
+impl TemporaryCredentials {
     pub(super) fn new(origin: Origin, authorities: Option<PathBuf>) -> Self {
-        let client = Arc::new(Client::new(ClientSettings::new(PATIENCE, trusting(authorities))));
+        let client = Arc::new(Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(authorities))));
         Self { origin: Arc::new(origin), client, last: std::sync::Mutex::default(), renews: Mutex::default() }
     }
 
     /// On the threads for requests: who asks may have a runtime without sockets, as checkpoints do.
-    async fn find(&self) -> io::Result<Found> {
+    async fn find(&self) -> io::Result<ExpiringCredential> {
         let (origin, client) = (self.origin.clone(), self.client.clone());
         spawn(async move { origin.find(&client).await })?.await.map_err(io::Error::other)?
     }
@@ -247,9 +247,9 @@ impl Temporary {
         let known = |early: TimeDelta| {
             let last = last().filter(|last| !refused(&last.credential))?;
             let lasts = last.ends.is_some_and(|ends| ends - early > Utc::now());
-            (lasts || last.asked.elapsed() < FRESH).then_some(last.credential)
+            (lasts || last.asked.elapsed() < MIN_REFRESH_INTERVAL).then_some(last.credential)
         };
-        if let Some(credential) = known(EARLY) {
+        if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
         let _renews = match self.renews.try_lock() {
@@ -260,17 +260,17 @@ impl Temporary {
                 None => self.renews.lock().await,
             },
         };
-        if let Some(credential) = known(EARLY) {
+        if let Some(credential) = known(REFRESH_MARGIN) {
             return Ok(credential);
         }
         let next = match (self.find().await, last()) {
             (Ok((credential, ends)), _) => {
-                Last { credential: Arc::new(credential), ends, asked: Instant::now() }
+                CachedCredential { credential: Arc::new(credential), ends, asked: Instant::now() }
             }
             // A file may just be written, and a server be away: the last ones count as long as they are taken.
             (Err(error), Some(last)) => {
                 tracing::warn!("the credentials for S3 cannot be renewed: {error}");
-                Last { asked: Instant::now(), ..last }
+                CachedCredential { asked: Instant::now(), ..last }
             }
             (Err(error), None) => return Err(error),
         };
@@ -281,7 +281,7 @@ impl Temporary {
 }
 
 #[async_trait]
-impl CredentialProvider for Temporary {
+impl CredentialProvider for TemporaryCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
@@ -301,7 +301,7 @@ mod tests {
         move |name| set.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    fn current(credentials: &Temporary, refused: bool) -> io::Result<String> {
+    fn current(credentials: &TemporaryCredentials, refused: bool) -> io::Result<String> {
         // Without sockets.
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime
@@ -346,7 +346,7 @@ mod tests {
         let set =
             [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
         let origin = Origin::of_container(&variables(&set), "").expect("valid").expect("set");
-        let credentials = Temporary::new(origin, None);
+        let credentials = TemporaryCredentials::new(origin, None);
         for _ in 0..3 {
             assert!(current(&credentials, false).expect("credentials").ends_with(" one"));
         }
@@ -373,8 +373,12 @@ mod tests {
         let (file, role) = (token.to_str().expect("text"), "arn:aws:iam::1:role/r");
         let set =
             [("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ROLE_ARN", role), ("AWS_ENDPOINT_URL_STS", &url)];
-        let credentials =
-            || Temporary::new(Origin::of_web_identity(&variables(&set), "eu-west-1").expect("set"), None);
+        let credentials = || {
+            TemporaryCredentials::new(
+                Origin::of_web_identity(&variables(&set), "eu-west-1").expect("set"),
+                None,
+            )
+        };
         assert!(current(&credentials(), false).expect("credentials").ends_with(" s"));
         let refused = current(&credentials(), false).expect_err("refused");
         assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);

@@ -5,7 +5,7 @@
 
 use std::io::{Read, Write};
 
-use super::schema::{Names, Schema, Written};
+use super::schema::{Names, Schema, WriterSchema};
 
 const MAGIC: &[u8] = b"Obj\x01";
 const SYNC_BYTES: usize = 16;
@@ -101,7 +101,7 @@ impl<'a> Input<'a> {
     /// `left`: how many more values there may be.
     fn datum<'s>(
         &mut self,
-        (written, schema): (&'s Written, &'s Schema),
+        (written, schema): (&'s WriterSchema, &'s Schema),
         depth: usize,
         left: &mut usize,
     ) -> Result<Datum<'s>, String> {
@@ -153,7 +153,7 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
         }
         Ok(())
     })?;
-    let written = Written::parse(&String::from_utf8_lossy(schema), Names::default())?;
+    let written = WriterSchema::parse(&String::from_utf8_lossy(schema), Names::default())?;
     let sync = input.take(SYNC_BYTES)?;
     while !input.0.is_empty() {
         let count = input.length()?;
@@ -201,7 +201,7 @@ pub fn write<'s>(
     metadata: &[(&str, String)],
     records: impl Iterator<Item = Datum<'s>>,
 ) -> Result<Vec<u8>, String> {
-    let written = Written::parse(schema, Names::default())?;
+    let written = WriterSchema::parse(schema, Names::default())?;
     let mut file = MAGIC.to_vec();
     put_long(metadata.len() as i64 + 2, &mut file);
     let own = [("avro.schema", schema), ("avro.codec", "deflate")];
@@ -242,7 +242,11 @@ fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-fn put(datum: &Datum<'_>, (written, schema): (&Written, &Schema), out: &mut Vec<u8>) -> Result<(), String> {
+fn put(
+    datum: &Datum<'_>,
+    (written, schema): (&WriterSchema, &Schema),
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
     match (written.resolve(schema), datum) {
         (Schema::Null, Datum::Null) => {}
         (Schema::Boolean, Datum::Boolean(value)) => out.push(u8::from(*value)),

@@ -11,8 +11,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 
 use super::AvroOptions;
-use super::schema::{Schema, Written};
-use crate::codec::{Decoder, RecordError, Unreadable, projected_schema};
+use super::schema::{Schema, WriterSchema};
+use crate::codec::{Decoder, DocumentError, RecordError, projected_schema};
 use crate::column::Column;
 use crate::units::{mismatch, push_decimal, push_integer};
 
@@ -27,7 +27,7 @@ pub(crate) struct AvroDecoder {
     projection: Vec<usize>,
     schema: SchemaRef,
     /// Schemas of messages by their numbers; that of the table's own columns is 0.
-    known: HashMap<u32, Arc<Written>>,
+    known: HashMap<u32, Arc<WriterSchema>>,
     rows: usize,
 }
 
@@ -42,7 +42,10 @@ impl AvroDecoder {
             columns: columns.iter().enumerate().map(column).collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            known: known.map(|root| (0, Arc::new(Written { root, named: Vec::new() }))).into_iter().collect(),
+            known: known
+                .map(|root| (0, Arc::new(WriterSchema { root, named: Vec::new() })))
+                .into_iter()
+                .collect(),
             rows: 0,
         }
     }
@@ -91,7 +94,7 @@ impl AvroDecoder {
 
 struct Input<'a> {
     bytes: &'a [u8],
-    written: &'a Written,
+    written: &'a WriterSchema,
     /// Of the value that is read.
     depth: usize,
 }
@@ -253,7 +256,7 @@ fn push_bytes(column: Option<&mut Column>, bytes: &[u8], scale: Option<u8>) -> R
 
 impl Decoder for AvroDecoder {
     /// Asks the registry for a schema that is new.
-    fn prepare(&mut self, document: &[u8]) -> Result<(), Unreadable> {
+    fn prepare(&mut self, document: &[u8]) -> Result<(), DocumentError> {
         let (Some(registry), Ok((id, _))) = (&self.options.registry, self.schema(document)) else {
             return Ok(());
         };
@@ -315,7 +318,7 @@ mod tests {
         let read = |bytes: &[u8]| {
             let mut items = Vec::new();
             let item = |input: &mut Input<'_>| input.long().map(|item| items.push(item));
-            let written = Written { root: Schema::Null, named: Vec::new() };
+            let written = WriterSchema { root: Schema::Null, named: Vec::new() };
             Input { bytes, written: &written, depth: 0 }.blocks(item).map(|()| items)
         };
         assert_eq!(read(&[4, 2, 6, 0]), Ok(vec![1, 3]));

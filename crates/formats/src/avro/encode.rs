@@ -6,7 +6,7 @@ use streamkeeper_types::schema::Field;
 
 use super::AvroOptions;
 use super::schema::{Schema, text_of};
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
 pub(crate) struct AvroEncoder {
@@ -88,11 +88,11 @@ fn decimal(value: i128, out: &mut Vec<u8>) {
 fn write(
     schema: &Schema,
     array: &dyn Array,
-    cells: &Cells<'_>,
+    cells: &TypedArray<'_>,
     row: usize,
     out: &mut Vec<u8>,
 ) -> OperatorResult<()> {
-    let is_null = matches!(cells, Cells::Null) || array.is_null(row);
+    let is_null = matches!(cells, TypedArray::Null) || array.is_null(row);
     match (schema, cells) {
         (Schema::Union(_), _) if is_null => long(0, out),
         (Schema::Union(branches), _) => {
@@ -102,20 +102,20 @@ fn write(
             }
         }
         _ if is_null => return Err(OperatorError::fatal("avro: a NULL is in a column that is NOT NULL")),
-        (_, Cells::Boolean(c)) => out.push(c.value(row).into()),
-        (_, Cells::TinyInt(c)) => long(c.value(row).into(), out),
-        (_, Cells::SmallInt(c)) => long(c.value(row).into(), out),
-        (_, Cells::Int(c)) => long(c.value(row).into(), out),
-        (_, Cells::BigInt(c)) => long(c.value(row), out),
-        (_, Cells::Float(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
-        (_, Cells::Double(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
-        (_, Cells::Decimal(c, _)) => decimal(c.value(row), out),
-        (_, Cells::Text(c)) => bytes(c.value(row).as_bytes(), out),
-        (_, Cells::Binary(c)) => bytes(c.value(row), out),
-        (_, Cells::Date(c)) => long(c.value(row).into(), out),
-        (_, Cells::Time(c)) => long(c.value(row).into(), out),
-        (_, Cells::Timestamp(values, ..)) => long(values[row], out),
-        (Schema::Array(schema), Cells::List(list, items)) => {
+        (_, TypedArray::Boolean(c)) => out.push(c.value(row).into()),
+        (_, TypedArray::TinyInt(c)) => long(c.value(row).into(), out),
+        (_, TypedArray::SmallInt(c)) => long(c.value(row).into(), out),
+        (_, TypedArray::Int(c)) => long(c.value(row).into(), out),
+        (_, TypedArray::BigInt(c)) => long(c.value(row), out),
+        (_, TypedArray::Float(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
+        (_, TypedArray::Double(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
+        (_, TypedArray::Decimal(c, _)) => decimal(c.value(row), out),
+        (_, TypedArray::Text(c)) => bytes(c.value(row).as_bytes(), out),
+        (_, TypedArray::Binary(c)) => bytes(c.value(row), out),
+        (_, TypedArray::Date(c)) => long(c.value(row).into(), out),
+        (_, TypedArray::Time(c)) => long(c.value(row).into(), out),
+        (_, TypedArray::Timestamp(values, ..)) => long(values[row], out),
+        (Schema::Array(schema), TypedArray::List(list, items)) => {
             let offsets = list.value_offsets();
             let range = offsets[row] as usize..offsets[row + 1] as usize;
             if !range.is_empty() {
@@ -126,14 +126,14 @@ fn write(
             }
             long(0, out);
         }
-        (Schema::Map(schema), Cells::Map(map, keys, values)) => {
+        (Schema::Map(schema), TypedArray::Map(map, keys, values)) => {
             let offsets = map.value_offsets();
             let range = offsets[row] as usize..offsets[row + 1] as usize;
             if !range.is_empty() {
                 long(range.len() as i64, out);
             }
             for at in range {
-                let Cells::Text(texts) = keys.as_ref() else {
+                let TypedArray::Text(texts) = keys.as_ref() else {
                     return Err(OperatorError::fatal("avro: the keys of a map must be strings"));
                 };
                 bytes(texts.value(at).as_bytes(), out);
@@ -141,7 +141,7 @@ fn write(
             }
             long(0, out);
         }
-        (Schema::Record(fields), Cells::Row(_, columns)) => {
+        (Schema::Record(fields), TypedArray::Row(_, columns)) => {
             for ((_, schema), column) in fields.iter().zip(columns) {
                 write(schema, column.array, &column.cells, row, out)?;
             }

@@ -16,14 +16,14 @@ use streamkeeper_types::schema::Field;
 
 use self::registry::Registry;
 use self::schema::Schema;
-use crate::declared::{Declared, needless, only, secret, text};
+use crate::declared::{OptionSpec, needless, only, secret, text};
 use crate::options::Options;
 pub(crate) use decode::AvroDecoder;
 pub(crate) use encode::AvroEncoder;
 
-pub(crate) const OPTIONS: &[Declared] =
+pub(crate) const OPTIONS: &[OptionSpec] =
     &[text("encoding", "`binary`", "the only supported encoding"), only("timestamp_mapping.legacy", "true")];
-pub(crate) const CONFLUENT_OPTIONS: &[Declared] = &[
+pub(crate) const CONFLUENT_OPTIONS: &[OptionSpec] = &[
     text("url", "required", "the schema registry's URL; separate several with `,`"),
     text("schema-registry.url", "none", "legacy name of `url`"),
     text("subject", "`TOPIC-value` or `TOPIC-key`", "the subject under which a sink registers its schema"),

@@ -9,24 +9,24 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_net::answer::Meaning;
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_net::response::ResponseClass;
 use streamkeeper_types::ConnectorError;
 
-use super::schema::{Names, Schema, Written};
-use crate::codec::{Unreadable, shorten};
+use super::schema::{Names, Schema, WriterSchema};
+use crate::codec::{DocumentError, shorten};
 use crate::options::Options;
 
 /// Delays between retries. The caller reads nothing meanwhile.
-const PAUSES_MS: [u64; 6] = [100, 200, 500, 1000, 2000, 4000];
+const RETRY_DELAYS_MS: [u64; 6] = [100, 200, 500, 1000, 2000, 4000];
 
 /// Timeout of a registry request.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+const MAX_REGISTRY_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The content type of requests.
-const KIND: &str = "application/vnd.schemaregistry.v1+json";
+const REGISTRY_CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 
 /// The registry's error code for an unknown schema, sent with status 404.
 const UNKNOWN_SCHEMA: u64 = 40403;
@@ -50,7 +50,7 @@ struct Server {
 }
 
 /// An error response from the registry.
-struct Refusal {
+struct RegistryError {
     server: String,
     status: u16,
     /// The registry's own number for the reason.
@@ -58,14 +58,14 @@ struct Refusal {
     reason: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RegistryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { server, status, reason, .. } = self;
         write!(f, "the schema registry at {server} returned {status}: {reason}")
     }
 }
 
-impl Refusal {
+impl RegistryError {
     fn new(server: &str, status: u16, answer: &str) -> Self {
         let answer: Value = serde_json::from_str(answer).unwrap_or_else(|_| answer.trim().into());
         let text = |key| answer.get(key).and_then(Value::as_str);
@@ -117,7 +117,7 @@ impl Registry {
         if options.get("basic-auth.credentials-source") == Some("SASL_INHERIT") {
             options.warn_ignored("basic-auth.credentials-source");
         }
-        let client = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_ANSWER_BYTES);
+        let client = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_REGISTRY_RESPONSE_BYTES);
         let server = |url: &str| {
             let http = blocking::Server::new(url, login, client.clone());
             let http = http.ok_or_else(|| options.invalid("url", url, "http://HOST:PORT"))?;
@@ -130,32 +130,37 @@ impl Registry {
     }
 
     /// What the first server says that can answer; `Err`: why none can.
-    fn ask_once(&self, path: &str, body: Option<&str>) -> Result<Result<Value, Refusal>, String> {
+    fn ask_once(&self, path: &str, body: Option<&str>) -> Result<Result<Value, RegistryError>, String> {
         let mut failed = "there is no schema registry".to_owned();
         let method = if body.is_some() { Method::POST } else { Method::GET };
         for Server { http, name } in &self.servers {
-            let answer = match http.ask(method.clone(), path, KIND, body.unwrap_or_default().to_owned()) {
+            let answer = match http.ask(
+                method.clone(),
+                path,
+                REGISTRY_CONTENT_TYPE,
+                body.unwrap_or_default().to_owned(),
+            ) {
                 Ok(answer) => answer,
                 Err(error) => {
                     failed = format!("no response from the schema registry at {name}: {}", error.reason);
                     continue;
                 }
             };
-            let refusal = || Refusal::new(name, answer.status.as_u16(), &answer.text());
+            let refusal = || RegistryError::new(name, answer.status.as_u16(), &answer.text());
             match answer.meaning() {
-                Meaning::Done => return Ok(serde_json::from_slice(&answer.body).map_err(|_| refusal())),
+                ResponseClass::Done => return Ok(serde_json::from_slice(&answer.body).map_err(|_| refusal())),
                 // The registry's own codes 50001 to 50003 (its store, a timeout, its leader) come with 500.
-                Meaning::Again(_) => failed = refusal().to_string(),
-                Meaning::Refused | Meaning::Wrong => return Ok(Err(refusal())),
+                ResponseClass::Again(_) => failed = refusal().to_string(),
+                ResponseClass::Refused | ResponseClass::Wrong => return Ok(Err(refusal())),
             }
         }
         Err(failed)
     }
 
     /// Asks, and waits for a registry that is away; but not for long for one that takes connections and says nothing.
-    fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, Refusal>> {
+    fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, RegistryError>> {
         let begun = Instant::now();
-        for pause in PAUSES_MS {
+        for pause in RETRY_DELAYS_MS {
             match self.ask_once(path, body) {
                 Ok(answer) => return Ok(answer),
                 Err(reason) if begun.elapsed() >= TIMEOUT => return Err(OperatorError::recoverable(reason)),
@@ -167,22 +172,24 @@ impl Registry {
     }
 
     /// The schema of this number, with those that it refers to.
-    pub(super) fn schema(&self, id: u32) -> Result<Written, Unreadable> {
-        let answer = match self.ask(&format!("/schemas/ids/{id}"), None).map_err(Unreadable::Unavailable)? {
-            Ok(answer) => answer,
-            // A record may name whatever it likes. Other answers 404 are for a URL at which there is no registry.
-            Err(Refusal { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
-                return Err(Unreadable::Malformed(format!(
-                    "the schema registry at {server} has no schema {id}, which the record refers to"
-                )));
-            }
-            Err(refusal) => return Err(Unreadable::Unavailable(refusal.failure())),
+    pub(super) fn schema(&self, id: u32) -> Result<WriterSchema, DocumentError> {
+        let answer =
+            match self.ask(&format!("/schemas/ids/{id}"), None).map_err(DocumentError::Unavailable)? {
+                Ok(answer) => answer,
+                // A record may name whatever it likes. Other answers 404 are for a URL at which there is no registry.
+                Err(RegistryError { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
+                    return Err(DocumentError::Malformed(format!(
+                        "the schema registry at {server} has no schema {id}, which the record refers to"
+                    )));
+                }
+                Err(refusal) => return Err(DocumentError::Unavailable(refusal.failure())),
+            };
+        let wrong = |reason: String| {
+            DocumentError::Malformed(format!("schema {id} of the schema registry: {reason}"))
         };
-        let wrong =
-            |reason: String| Unreadable::Malformed(format!("schema {id} of the schema registry: {reason}"));
         let mut names = Names::default();
         self.add_references(&answer, &mut names, &mut Vec::new())?;
-        Written::parse(text(&answer).map_err(wrong)?, names).map_err(wrong)
+        WriterSchema::parse(text(&answer).map_err(wrong)?, names).map_err(wrong)
     }
 
     /// Adds the types that a schema uses of others. `known`: their subjects and versions.
@@ -191,7 +198,7 @@ impl Registry {
         answer: &Value,
         names: &mut Names,
         known: &mut Vec<(String, u64)>,
-    ) -> Result<(), Unreadable> {
+    ) -> Result<(), DocumentError> {
         for reference in answer.get("references").and_then(Value::as_array).into_iter().flatten() {
             let subject = reference.get("subject").and_then(Value::as_str).unwrap_or_default();
             let version = reference.get("version").and_then(Value::as_u64).unwrap_or_default();
@@ -201,16 +208,16 @@ impl Registry {
             }
             if known.len() == MAX_REFERENCES {
                 let reason = format!("a schema refers to more than {MAX_REFERENCES} others");
-                return Err(Unreadable::Malformed(reason));
+                return Err(DocumentError::Malformed(reason));
             }
             known.push(place);
             let path = format!("/subjects/{}/versions/{version}", escaped(subject));
-            let answer = self.ask(&path, None).map_err(Unreadable::Unavailable)?;
-            let answer = answer.map_err(|refusal| Unreadable::Unavailable(refusal.failure()))?;
+            let answer = self.ask(&path, None).map_err(DocumentError::Unavailable)?;
+            let answer = answer.map_err(|refusal| DocumentError::Unavailable(refusal.failure()))?;
             self.add_references(&answer, names, known)?;
             let parsed = text(&answer).and_then(|text| Schema::parse(text, names));
             parsed.map_err(|reason| {
-                Unreadable::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
+                DocumentError::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
             })?;
         }
         Ok(())
@@ -303,9 +310,9 @@ mod tests {
         (registry(&format!("http://al:secret@{address}")), address, serve(listener, answers))
     }
 
-    fn malformed(result: Result<Written, Unreadable>) -> String {
+    fn malformed(result: Result<WriterSchema, DocumentError>) -> String {
         match result {
-            Err(Unreadable::Malformed(reason)) => reason,
+            Err(DocumentError::Malformed(reason)) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -355,7 +362,7 @@ mod tests {
         let unknown = malformed(registry.schema(7));
         assert_eq!(unknown, format!("{begin} has no schema 7, which the record refers to"));
         let failure = || match registry.schema(7) {
-            Err(Unreadable::Unavailable(error)) if !error.is_recoverable() => error.to_string(),
+            Err(DocumentError::Unavailable(error)) if !error.is_recoverable() => error.to_string(),
             other => panic!("{other:?}"),
         };
         assert_eq!(

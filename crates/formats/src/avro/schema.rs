@@ -11,7 +11,7 @@ const MAX_DEPTH: usize = 64;
 
 /// The writer schema of records, with its named types.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Written {
+pub(super) struct WriterSchema {
     pub(super) root: Schema,
     /// What [`Schema::Named`] stands for.
     pub(super) named: Vec<Schema>,
@@ -36,7 +36,7 @@ pub(super) enum Schema {
     Map(Box<Schema>),
     Union(Vec<Schema>),
     Record(Vec<(String, Schema)>),
-    /// A type that was described before, or that is around this one: that of this number in [`Written::named`].
+    /// A type that was described before, or that is around this one: that of this number in [`WriterSchema::named`].
     Named(usize),
 }
 
@@ -59,7 +59,7 @@ fn whole(name: &str, space: &str) -> String {
     if name.contains('.') || space.is_empty() { name.to_owned() } else { format!("{space}.{name}") }
 }
 
-impl Written {
+impl WriterSchema {
     /// Of a schema's text, which may use the types in `names`.
     pub(super) fn parse(text: &str, mut names: Names) -> Result<Self, String> {
         let root = Schema::parse(text, &mut names)?;
@@ -269,7 +269,7 @@ mod tests {
             Field::new("at", TypeKind::Timestamp(3).into()),
             Field::new("rows", TypeKind::Array(Box::new(row.into())).into()),
         ];
-        let parsed = |text: &str| Written::parse(text, Names::default());
+        let parsed = |text: &str| WriterSchema::parse(text, Names::default());
         assert_eq!(
             parsed(&text_of(&columns)).map(|written| written.root),
             Schema::of_columns(&columns).map_err(|e| e.to_string())
@@ -284,12 +284,12 @@ mod tests {
             {"name": "next", "type": ["null", "Node"]},
             {"name": "kind", "type": {"type": "enum", "name": "Kind", "namespace": "y", "symbols": ["A"]}},
             {"name": "other", "type": "y.Kind"}]}"#;
-        let written = Written::parse(text, Names::default()).unwrap();
+        let written = WriterSchema::parse(text, Names::default()).unwrap();
         let Schema::Record(fields) = &written.root else { panic!("{written:?}") };
         assert_eq!(fields[0].1, Schema::Union(vec![Schema::Null, Schema::Named(0)]));
         assert_eq!(written.resolve(&Schema::Named(0)), &written.root);
         assert_eq!((&fields[2].1, written.resolve(&fields[2].1)), (&Schema::Named(1), &fields[1].1));
         let unknown = text.replace("\"y.Kind\"", "\"Kind\"");
-        assert!(Written::parse(&unknown, Names::default()).unwrap_err().contains("the type 'Kind'"));
+        assert!(WriterSchema::parse(&unknown, Names::default()).unwrap_err().contains("the type 'Kind'"));
     }
 }

@@ -10,13 +10,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::Charset;
 use streamkeeper_types::schema::{DataType, Field};
 
-use super::fast::Fast;
+use super::fast::CsvFastPath;
 use super::hints::{self, advice, is_header, null_advice};
 use super::notes::{TAIL_BYTES, is_blank, notes};
 use super::scan::{Scan, scan_field};
 use super::values::{misread, push_written, type_name};
 use super::{CsvOptions, header};
-use crate::codec::{Decoder, Doubt, Doubts, RecordError, projected_schema, shorten};
+use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::late_charset::mend;
 
@@ -32,12 +32,12 @@ pub struct CsvDecoder {
     skipped: u64,
     /// The value of the field at hand, without quotes and escapes.
     scratch: Vec<u8>,
-    fast: Fast,
+    fast: CsvFastPath,
     /// A number without the marks that people put into it.
     plain: Vec<u8>,
     /// The last record decoded ended with `\n`.
     at_line_start: bool,
-    file: Place,
+    file: CsvFilePosition,
     /// How many fields a record has. Columns behind them are not in this file.
     width: usize,
     /// More of the file follows, whatever is at hand.
@@ -46,12 +46,12 @@ pub struct CsvDecoder {
     notes: Option<usize>,
     /// That of texts which are no Unicode, once there was one.
     charset: Option<Charset>,
-    doubts: Doubts,
+    doubts: ParseWarnings,
 }
 
 /// The position of the next record in its file.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum CsvFilePosition {
     /// Its first line was not looked at.
     Start,
     /// Behind nothing but comments.
@@ -61,7 +61,7 @@ enum Place {
 }
 
 /// What is found at a possible record start, in a file with comments.
-enum Lead {
+enum LineStart {
     /// A record, behind blanks.
     Record(usize),
     /// A comment or an empty line, up to here.
@@ -87,19 +87,19 @@ impl CsvDecoder {
                 .collect(),
             projection: projection.to_vec(),
             schema: projected_schema(columns, projection),
-            fast: Fast::new(&options),
+            fast: CsvFastPath::new(&options),
             options,
             rows: 0,
             skipped: 0,
             scratch: Vec::new(),
             plain: Vec::new(),
             at_line_start: true,
-            file: Place::Within,
+            file: CsvFilePosition::Within,
             width: columns.len(),
             is_within: false,
             notes: None,
             charset: None,
-            doubts: Doubts::default(),
+            doubts: ParseWarnings::default(),
         }
     }
 
@@ -177,9 +177,9 @@ impl CsvDecoder {
         }
         if self.options.allow_comments {
             match self.lead(bytes, start, eof) {
-                Lead::Record(first) => at = first,
-                Lead::Skipped(next) => return Ok(Record::Comment(next)),
-                Lead::Incomplete => return Ok(Record::Incomplete),
+                LineStart::Record(first) => at = first,
+                LineStart::Skipped(next) => return Ok(Record::Comment(next)),
+                LineStart::Incomplete => return Ok(Record::Incomplete),
             }
         }
         let delimiter = self.options.delimiter;
@@ -221,18 +221,18 @@ impl CsvDecoder {
     }
 
     /// Looks behind blanks for a comment, which reaches to the end of its line, or that line end.
-    fn lead(&mut self, bytes: &[u8], start: usize, eof: bool) -> Lead {
+    fn lead(&mut self, bytes: &[u8], start: usize, eof: bool) -> LineStart {
         let first = bytes[start..].iter().position(|byte| *byte != b' ').map(|at| start + at);
         let end = match first.map(|at| (at, bytes[at])) {
             Some((at, b'#')) => memchr::memchr2(b'\n', b'\r', &bytes[at..]).map(|end| at + end),
             Some((at, b'\n' | b'\r')) => Some(at),
-            Some((at, _)) => return Lead::Record(at),
+            Some((at, _)) => return LineStart::Record(at),
             None => None,
         };
         match end {
-            Some(end) => self.line_end(bytes, end, eof).map_or(Lead::Incomplete, Lead::Skipped),
-            None if eof => Lead::Skipped(bytes.len()),
-            None => Lead::Incomplete,
+            Some(end) => self.line_end(bytes, end, eof).map_or(LineStart::Incomplete, LineStart::Skipped),
+            None if eof => LineStart::Skipped(bytes.len()),
+            None => LineStart::Incomplete,
         }
     }
 
@@ -247,14 +247,14 @@ impl CsvDecoder {
     /// Finds the header, and returns where the rows begin.
     fn named_columns(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         match header::find(&self.options, &self.fields, bytes, eof) {
-            header::Found::Header(names, next) => {
+            header::HeaderSearch::Header(names, next) => {
                 self.arrange(names);
-                self.file = Place::Within;
+                self.file = CsvFilePosition::Within;
                 Ok(Some(next))
             }
-            header::Found::Incomplete => Ok(None),
-            header::Found::None if bytes.trim_ascii().is_empty() => Ok(Some(bytes.len())),
-            header::Found::None => {
+            header::HeaderSearch::Incomplete => Ok(None),
+            header::HeaderSearch::None if bytes.trim_ascii().is_empty() => Ok(Some(bytes.len())),
+            header::HeaderSearch::None => {
                 let end = memchr::memchr2(b'\n', b'\r', bytes).unwrap_or(bytes.len());
                 let reason = "'csv.columns-by-name' requires a header, but none of the first lines names the \
                      table's columns";
@@ -267,14 +267,14 @@ impl CsvDecoder {
         let mut start = 0;
         while self.options.allow_comments && start < bytes.len() {
             match self.lead(bytes, start, eof) {
-                Lead::Record(_) => break,
-                Lead::Skipped(next) => start = next,
-                Lead::Incomplete => return None,
+                LineStart::Record(_) => break,
+                LineStart::Skipped(next) => start = next,
+                LineStart::Incomplete => return None,
             }
         }
         if self.options.ignore_first_line {
             let next = self.skip_record(bytes, start, eof)?;
-            self.file = Place::Within;
+            self.file = CsvFilePosition::Within;
             return Some(next);
         }
         let line = &bytes[start..];
@@ -283,9 +283,9 @@ impl CsvDecoder {
             None if eof => line,
             None => return None,
         };
-        self.file = Place::First;
+        self.file = CsvFilePosition::First;
         if is_header(&self.options, &self.fields, line) {
-            self.doubts.add(Doubt::Header, start, start + line.len(), || {
+            self.doubts.add(ParseWarning::Header, start, start + line.len(), || {
                 format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER)
             });
         }
@@ -315,7 +315,12 @@ impl CsvDecoder {
     fn advice(&self, bytes: &[u8], start: usize) -> String {
         let record = bytes.get(start..).unwrap_or_default();
         let end = memchr::memchr2(b'\n', b'\r', record).unwrap_or(record.len());
-        advice(&self.options, &self.fields, &record[..end], self.file == Place::First && self.rows == 0)
+        advice(
+            &self.options,
+            &self.fields,
+            &record[..end],
+            self.file == CsvFilePosition::First && self.rows == 0,
+        )
     }
 
     /// The position after the line end at `end`, which may be the end of the input.
@@ -353,10 +358,11 @@ impl CsvDecoder {
             return Err(RecordError { offset: start, end, reason: reason() });
         }
         self.skipped += 1;
-        if !self.doubts.known.contains(&Doubt::Ignored) {
+        if !self.doubts.known.contains(&ParseWarning::Ignored) {
             let advice = self.advice(bytes, start);
-            self.doubts
-                .add(Doubt::Ignored, start, end, || format!("{}{advice}; the others are NULL", reason()));
+            self.doubts.add(ParseWarning::Ignored, start, end, || {
+                format!("{}{advice}; the others are NULL", reason())
+            });
         }
         self.columns[found..].iter_mut().flatten().for_each(Column::push_null);
         Ok(())
@@ -435,7 +441,7 @@ impl CsvDecoder {
                 let advice = if is_alone { String::new() } else { null_advice(options, value) };
                 return Err(error(end, reason() + &advice));
             }
-            doubts.add(Doubt::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
+            doubts.add(ParseWarning::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
             self.skipped += 1;
             column.truncate(self.rows);
             column.push_null();
@@ -454,7 +460,7 @@ impl Decoder for CsvDecoder {
     ) -> Result<usize, RecordError> {
         let mut at = 0;
         self.fast.restart();
-        if self.file == Place::Start {
+        if self.file == CsvFilePosition::Start {
             let Some(first) = self.first_line(bytes, eof)? else { return Ok(0) };
             at = first;
         }
@@ -481,10 +487,10 @@ impl Decoder for CsvDecoder {
                         error.reason += &self.advice(bytes, error.offset);
                         return Err(error);
                     }
-                    if !self.doubts.known.contains(&Doubt::Ignored) {
+                    if !self.doubts.known.contains(&ParseWarning::Ignored) {
                         let advice = self.advice(bytes, error.offset);
                         let reason = || format!("{}{advice}; the record is skipped", error.reason);
-                        self.doubts.add(Doubt::Ignored, error.offset, error.end, reason);
+                        self.doubts.add(ParseWarning::Ignored, error.offset, error.end, reason);
                     }
                     let rest = &bytes[error.end.min(bytes.len())..];
                     match memchr::memchr2(b'\n', b'\r', rest) {
@@ -519,7 +525,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        self.file = Place::Within;
+        self.file = CsvFilePosition::Within;
         let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
         if self.options.exact {
             let Self { columns, charset, doubts, .. } = self;
@@ -543,7 +549,7 @@ impl Decoder for CsvDecoder {
     }
 
     fn start_file(&mut self) {
-        self.file = Place::Start;
+        self.file = CsvFilePosition::Start;
     }
 
     fn stay_within(&mut self) {
@@ -558,7 +564,7 @@ impl Decoder for CsvDecoder {
         self.named_columns(start, true).map(drop)
     }
 
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         std::mem::take(&mut self.doubts.new)
     }
 }

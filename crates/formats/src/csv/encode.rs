@@ -15,7 +15,7 @@ use streamkeeper_types::text::number::{
 use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
 
 use super::CsvOptions;
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
 /// Longer strings, in UTF-16 units, are always quoted.
@@ -50,12 +50,12 @@ impl CsvEncoder {
             return;
         }
         match &column.cells {
-            Cells::Text(c) => self.write_text(c.value(row).as_bytes(), out),
+            TypedArray::Text(c) => self.write_text(c.value(row).as_bytes(), out),
             // The common cases of what is never quoted.
-            Cells::BigInt(c) => write_i64(c.value(row), out),
-            Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
-            Cells::Double(c) => write_double(c.value(row), &self.options, out),
-            Cells::Timestamp(values, per_second, zoned) => match self.options.quote {
+            TypedArray::BigInt(c) => write_i64(c.value(row), out),
+            TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+            TypedArray::Double(c) => write_double(c.value(row), &self.options, out),
+            TypedArray::Timestamp(values, per_second, zoned) => match self.options.quote {
                 Some(quote) if self.min_safe > b' ' => {
                     out.push(quote);
                     write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
@@ -115,16 +115,16 @@ fn write_double(value: f64, options: &CsvOptions, out: &mut Vec<u8>) {
 }
 
 /// Appends the text of a value that is not NULL; true when it may have to be quoted.
-fn write_value(cells: &Cells<'_>, row: usize, options: &CsvOptions, out: &mut Vec<u8>) -> bool {
+fn write_value(cells: &TypedArray<'_>, row: usize, options: &CsvOptions, out: &mut Vec<u8>) -> bool {
     match cells {
-        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
-        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::BigInt(c) => write_i64(c.value(row), out),
-        Cells::Float(c) => write_f32(c.value(row), out),
-        Cells::Double(c) => write_double(c.value(row), options, out),
-        Cells::Decimal(c, scale) => {
+        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Float(c) => write_f32(c.value(row), out),
+        TypedArray::Double(c) => write_double(c.value(row), options, out),
+        TypedArray::Decimal(c, scale) => {
             let (unscaled, scale) = strip_trailing_zeros(c.value(row), *scale);
             if options.scientific {
                 write_decimal_java(unscaled, scale, out);
@@ -132,27 +132,27 @@ fn write_value(cells: &Cells<'_>, row: usize, options: &CsvOptions, out: &mut Ve
                 write_decimal_plain(unscaled, scale, out);
             }
         }
-        Cells::Text(c) => {
+        TypedArray::Text(c) => {
             out.extend_from_slice(c.value(row).as_bytes());
             return true;
         }
-        Cells::Binary(c) => {
+        TypedArray::Binary(c) => {
             base64::encode(c.value(row), out);
             return true;
         }
-        Cells::Date(c) => {
+        TypedArray::Date(c) => {
             write_date(i64::from(c.value(row)), out);
             return true;
         }
-        Cells::Time(c) => {
+        TypedArray::Time(c) => {
             write_time(i64::from(c.value(row)) * 1_000_000, out);
             return true;
         }
-        Cells::Timestamp(values, per_second, zoned) => {
+        TypedArray::Timestamp(values, per_second, zoned) => {
             write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
             return true;
         }
-        Cells::List(list, items) => {
+        TypedArray::List(list, items) => {
             let offsets = list.value_offsets();
             let range = offsets[row] as usize..offsets[row + 1] as usize;
             for (i, at) in range.enumerate() {
@@ -167,7 +167,7 @@ fn write_value(cells: &Cells<'_>, row: usize, options: &CsvOptions, out: &mut Ve
             }
             return true;
         }
-        Cells::Row(_, fields) => {
+        TypedArray::Row(_, fields) => {
             for (i, field) in fields.iter().enumerate() {
                 if i > 0 {
                     out.extend_from_slice(&options.array_delimiter);
@@ -181,7 +181,7 @@ fn write_value(cells: &Cells<'_>, row: usize, options: &CsvOptions, out: &mut Ve
             return true;
         }
         // Refused when the job was planned.
-        Cells::Map(..) | Cells::Null => {}
+        TypedArray::Map(..) | TypedArray::Null => {}
     }
     false
 }

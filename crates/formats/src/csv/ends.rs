@@ -5,7 +5,7 @@
 use memchr::memchr3;
 
 /// Finds field ends in a buffer that is scanned from front to back.
-pub(super) struct Ends {
+pub(super) struct FieldEndFinder {
     specials: [u8; 3],
     /// Where the 64 bytes begin that `bits` tells about, the first in the lowest bit.
     base: usize,
@@ -16,7 +16,7 @@ const BLOCK: usize = 64;
 /// A sentinel offset so large that no byte is within a block of it.
 const NOWHERE: usize = usize::MAX / 2;
 
-impl Ends {
+impl FieldEndFinder {
     pub(super) fn new(delimiter: u8) -> Self {
         Self { specials: [delimiter, b'\n', b'\r'], base: NOWHERE, bits: 0 }
     }
@@ -74,7 +74,7 @@ mod tests {
         for at in [0, 1, 63, 64, 65, 130, 131, 290, 299] {
             bytes[at] = [b',', b'\n', b'\r'][at % 3];
         }
-        let mut ends = Ends::new(b',');
+        let mut ends = FieldEndFinder::new(b',');
         for at in (0..bytes.len()).chain([10, 0, 290]) {
             let expected = memchr3(b',', b'\n', b'\r', &bytes[at..]).map(|found| at + found);
             assert_eq!(ends.next(&bytes, at), expected, "from {at}");

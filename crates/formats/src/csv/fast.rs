@@ -6,11 +6,11 @@
 use streamkeeper_types::text::time::parse_date;
 
 use super::CsvOptions;
-use super::ends::Ends;
+use super::ends::FieldEndFinder;
 use crate::column::Column;
 
 /// The fast path's state, and what the table's options allow it to parse.
-pub(super) struct Fast {
+pub(super) struct CsvFastPath {
     delimiter: u8,
     /// A field that begins with it is quoted.
     quote: Option<u8>,
@@ -19,7 +19,7 @@ pub(super) struct Fast {
     /// No escape character can change what a text is.
     texts: bool,
     dates: DateCache,
-    ends: Ends,
+    ends: FieldEndFinder,
 }
 
 /// The last date seen: rows close to each other mostly share it.
@@ -32,7 +32,7 @@ fn is_of_numbers(byte: u8) -> bool {
     byte.is_ascii_digit() || matches!(byte, b'-' | b'+' | b'.' | b':' | b' ')
 }
 
-impl Fast {
+impl CsvFastPath {
     pub(super) fn new(options: &CsvOptions) -> Self {
         let null = options.null_literal.as_ref().and_then(|text| text.first().copied());
         let special = [Some(options.delimiter), options.quote, options.escape, null];
@@ -42,7 +42,7 @@ impl Fast {
             numbers: !special.into_iter().flatten().any(is_of_numbers),
             texts: options.escape.is_none() && !options.trims,
             dates: DateCache { text: *b"1970-01-01", days: 0 },
-            ends: Ends::new(options.delimiter),
+            ends: FieldEndFinder::new(options.delimiter),
         }
     }
 
@@ -52,7 +52,7 @@ impl Fast {
     }
 
     /// Parses the fields from `at` on into these columns, up to the last column, a field that no delimiter follows, or one that needs the slow path. Returns
-    /// how many fields come before that one, where it begins, and what [`Fast::field`] says of it.
+    /// how many fields come before that one, where it begins, and what [`CsvFastPath::field`] says of it.
     // By itself the loop has the registers, which it would otherwise share with all that is rare in a record.
     #[inline(never)]
     pub(super) fn fields(

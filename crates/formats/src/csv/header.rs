@@ -10,10 +10,10 @@ use super::scan::{Scan, scan_field};
 use super::units::is_row_of_units;
 
 /// The header must be among this many leading records.
-const RECORDS: usize = 100;
+const MAX_HEADER_SEARCH_RECORDS: usize = 100;
 
 /// Maximum number of single-value lines that may be a title.
-const TITLES: usize = 3;
+const MAX_TITLE_LINES: usize = 3;
 
 /// What the columns of a header are called, of which none is there twice: the second `a` becomes `a_1`. One without a name is called by its place.
 pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
@@ -56,7 +56,7 @@ pub(crate) fn count_titles<'a>(
     width: usize,
 ) -> (usize, bool) {
     let mut titles = 0;
-    for (at, record) in records.take(RECORDS).enumerate() {
+    for (at, record) in records.take(MAX_HEADER_SEARCH_RECORDS).enumerate() {
         let fields = record.len();
         let filled: Vec<&[u8]> = record.filter(|text| !trim(text).is_empty()).collect();
         match filled[..] {
@@ -69,7 +69,7 @@ pub(crate) fn count_titles<'a>(
             // It may be a row that has one value.
             [text]
                 if text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
-                    && at < titles + TITLES => {}
+                    && at < titles + MAX_TITLE_LINES => {}
             _ => return (titles, true),
         }
     }
@@ -77,7 +77,7 @@ pub(crate) fn count_titles<'a>(
 }
 
 /// The result of searching for a header.
-pub(super) enum Found {
+pub(super) enum HeaderSearch {
     /// The names of the columns, and where the first row begins.
     Header(Vec<String>, usize),
     /// It may be behind the bytes at hand.
@@ -86,23 +86,29 @@ pub(super) enum Found {
 }
 
 /// The result of reading one record.
-enum Read {
+enum HeaderRecordRead {
     /// Its fields, and where the next one begins.
     Record(Vec<Vec<u8>>, usize),
     Incomplete,
     Malformed,
 }
 
-fn read(options: &CsvOptions, bytes: &[u8], mut at: usize, eof: bool, scratch: &mut Vec<u8>) -> Read {
+fn read(
+    options: &CsvOptions,
+    bytes: &[u8],
+    mut at: usize,
+    eof: bool,
+    scratch: &mut Vec<u8>,
+) -> HeaderRecordRead {
     let mut record = Vec::new();
     loop {
         let (end, unescaped) = match scan_field(options, bytes, at, eof, scratch) {
             Ok((Scan::Field(end), unescaped)) => (end, unescaped),
-            Ok((Scan::Incomplete, _)) => return Read::Incomplete,
+            Ok((Scan::Incomplete, _)) => return HeaderRecordRead::Incomplete,
             // A line above the header may have quotes as it likes.
             Err(_) => match memchr::memchr2(b'\n', b'\r', &bytes[at..]) {
                 Some(end) => (at + end, false),
-                None => return Read::Malformed,
+                None => return HeaderRecordRead::Malformed,
             },
         };
         record.push(if unescaped { scratch.clone() } else { bytes[at..end].to_vec() });
@@ -112,50 +118,50 @@ fn read(options: &CsvOptions, bytes: &[u8], mut at: usize, eof: bool, scratch: &
         }
     }
     match bytes.get(at - 1) {
-        Some(b'\r') if at == bytes.len() && !eof => return Read::Incomplete,
+        Some(b'\r') if at == bytes.len() && !eof => return HeaderRecordRead::Incomplete,
         Some(b'\r') if bytes.get(at) == Some(&b'\n') => at += 1,
         _ => {}
     }
-    Read::Record(record, at.min(bytes.len()))
+    HeaderRecordRead::Record(record, at.min(bytes.len()))
 }
 
 /// Looks for the header of these columns.
-pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> Found {
+pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> HeaderSearch {
     let (mut at, mut scratch) = (0, Vec::new());
     let by_place = column_names(columns.iter().map(|_| &b""[..]));
     let needs_none = columns.iter().map(|column| &column.name).eq(&by_place);
     // Each with where it begins.
     let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
-    for _ in 0..RECORDS {
+    for _ in 0..MAX_HEADER_SEARCH_RECORDS {
         let (record, next) = match read(options, bytes, at, eof, &mut scratch) {
-            Read::Record(record, next) => (record, next),
-            Read::Incomplete => return Found::Incomplete,
-            Read::Malformed => return Found::None,
+            HeaderRecordRead::Record(record, next) => (record, next),
+            HeaderRecordRead::Incomplete => return HeaderSearch::Incomplete,
+            HeaderRecordRead::Malformed => return HeaderSearch::None,
         };
         let names = column_names(record.iter().map(Vec::as_slice));
         if names_columns(&names, &record, columns) {
             return match read(options, bytes, next, eof, &mut scratch) {
-                Read::Record(units, behind) if is_units(&names, &units, columns) => {
-                    Found::Header(names, behind)
+                HeaderRecordRead::Record(units, behind) if is_units(&names, &units, columns) => {
+                    HeaderSearch::Header(names, behind)
                 }
-                Read::Incomplete => Found::Incomplete,
-                _ => Found::Header(names, next),
+                HeaderRecordRead::Incomplete => HeaderSearch::Incomplete,
+                _ => HeaderSearch::Header(names, next),
             };
         }
         if needs_none {
             above.push((record, at));
             let records = above.iter().map(|(record, _)| record.iter().map(Vec::as_slice));
             let (titles, has_row) = count_titles(records, columns.len());
-            if has_row || above.len() == RECORDS || eof && next >= bytes.len() {
-                return Found::Header(by_place, above.get(titles).map_or(next, |(_, begin)| *begin));
+            if has_row || above.len() == MAX_HEADER_SEARCH_RECORDS || eof && next >= bytes.len() {
+                return HeaderSearch::Header(by_place, above.get(titles).map_or(next, |(_, begin)| *begin));
             }
         }
         at = next;
         if at >= bytes.len() {
-            return if eof { Found::None } else { Found::Incomplete };
+            return if eof { HeaderSearch::None } else { HeaderSearch::Incomplete };
         }
     }
-    Found::None
+    HeaderSearch::None
 }
 
 fn is_units(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {

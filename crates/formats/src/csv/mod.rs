@@ -18,11 +18,11 @@ mod values;
 use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
-use streamkeeper_types::text::written::{DateOrder, Written};
+use streamkeeper_types::text::notation::{DateOrder, Notation};
 
-use crate::declared::{Declared, flag, text};
+use crate::declared::{OptionSpec, flag, text};
 use crate::file::workbook::SheetName;
-use crate::infinity::Infinity;
+use crate::infinity::InfinityMode;
 use crate::options::Options;
 pub use decode::CsvDecoder;
 pub use encode::CsvEncoder;
@@ -33,7 +33,7 @@ pub use scan::end_of_records;
 pub(crate) use units::is_row_of_units;
 pub(crate) use values::type_name;
 
-pub(crate) const OPTIONS: &[Declared] = &[
+pub(crate) const OPTIONS: &[OptionSpec] = &[
     text("field-delimiter", "`,`", ""),
     text("quote-character", "`\"`", ""),
     flag("disable-quote-character", "false", "treats quotes as ordinary characters"),
@@ -109,7 +109,7 @@ pub struct CsvOptions {
     /// Blanks around values are no part of them.
     pub trims: bool,
     /// How numbers and dates are written.
-    pub written: Written,
+    pub written: Notation,
     /// The columns that have the other decimal separator.
     pub other_decimal: Vec<String>,
     pub charset: Charset,
@@ -120,7 +120,7 @@ pub struct CsvOptions {
     /// But a time may have more digits than its column.
     pub cuts_times: bool,
     /// The rows are a database's: what becomes of times that a column does not hold.
-    pub infinity: Option<Infinity>,
+    pub infinity: Option<InfinityMode>,
 }
 
 impl Default for CsvOptions {
@@ -138,7 +138,7 @@ impl Default for CsvOptions {
             plain_doubles: false,
             by_name: false,
             trims: false,
-            written: Written::default(),
+            written: Notation::default(),
             other_decimal: Vec::new(),
             charset: Charset::UTF_8,
             sheet: None,
@@ -151,7 +151,7 @@ impl Default for CsvOptions {
 
 impl CsvOptions {
     /// How the numbers and dates of a column are written.
-    pub(crate) fn written_in(&self, column: &str) -> Written {
+    pub(crate) fn written_in(&self, column: &str) -> Notation {
         if self.other_decimal.iter().any(|name| name == column) {
             self.written.with_other_decimal()
         } else {
@@ -215,7 +215,7 @@ impl CsvOptions {
 }
 
 /// How numbers and dates are written, if the options say so.
-fn written(options: &Options<'_>) -> Result<Written, ConnectorError> {
+fn written(options: &Options<'_>) -> Result<Notation, ConnectorError> {
     let decimal = match options.get("csv.decimal-separator") {
         None => None,
         Some(text @ ("," | ".")) => text.bytes().next(),
@@ -227,7 +227,7 @@ fn written(options: &Options<'_>) -> Result<Written, ConnectorError> {
             .map(|(_, order)| *order)
             .ok_or_else(|| options.invalid("csv.date-order", text, "one of YMD, DMY, MDY"))
     });
-    Ok(Written { decimal, dates: dates.transpose()? })
+    Ok(Notation { decimal, dates: dates.transpose()? })
 }
 
 /// Refuses columns that a CSV field cannot hold.

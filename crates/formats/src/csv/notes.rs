@@ -53,7 +53,7 @@ pub(crate) fn is_blank(bytes: &[u8], delimiter: u8) -> Option<usize> {
 }
 
 /// A record near the end of a file.
-struct Last {
+struct TrailingRecord {
     start: usize,
     end: usize,
     fields: usize,
@@ -85,7 +85,7 @@ fn is_marked(text: &[u8]) -> bool {
 pub(crate) fn notes(options: &CsvOptions, tail: &[u8], width: usize) -> Option<usize> {
     let (mut records, mut at, mut scratch) = (Vec::new(), 0, Vec::new());
     while at < tail.len() {
-        let mut record = Last {
+        let mut record = TrailingRecord {
             start: at,
             end: at,
             fields: 0,

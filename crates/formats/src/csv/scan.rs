@@ -13,7 +13,7 @@ pub(super) enum Scan {
 }
 
 /// Where scanning stopped, and why.
-pub(super) type Malformed = (usize, String);
+pub(super) type ScanError = (usize, String);
 
 /// Finds the end of the field at `at`. True: its value is in `scratch`, without quotes and escapes.
 pub(super) fn scan_field(
@@ -22,7 +22,7 @@ pub(super) fn scan_field(
     at: usize,
     eof: bool,
     scratch: &mut Vec<u8>,
-) -> Result<(Scan, bool), Malformed> {
+) -> Result<(Scan, bool), ScanError> {
     let mut at = at;
     if options.trims {
         // A quote behind blanks begins a value, too.
@@ -108,7 +108,7 @@ fn quoted_field(
     at: usize,
     eof: bool,
     scratch: &mut Vec<u8>,
-) -> Result<Scan, Malformed> {
+) -> Result<Scan, ScanError> {
     let quote = bytes[at];
     let escape = options.escape.unwrap_or(quote);
     scratch.clear();

@@ -1,8 +1,8 @@
 //! Detects an unlabelled totals row at the end of a CSV file: it is empty where the rows above have their
 //! labels.
 
+use streamkeeper_types::text::notation::number;
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::written::number;
 
 use super::{CsvOptions, Records};
 

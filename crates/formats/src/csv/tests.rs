@@ -171,7 +171,7 @@ fn numbers_and_times() {
 /// What Flink misreads without a word is told once for each kind, with its place.
 #[test]
 fn doubts_are_kept_once() {
-    use crate::codec::Doubt;
+    use crate::codec::ParseWarning;
 
     let types = columns(&[TypeKind::Boolean, TypeKind::Decimal { precision: 3, scale: 1 }]);
     let doubts = |options: CsvOptions, projection: &[usize], text: &str| {
@@ -187,12 +187,12 @@ fn doubts_are_kept_once() {
         doubts(plain(), &[0, 1], "true,1\nyes,123\nno,456\n"),
         [
             (
-                Doubt::Boolean,
+                ParseWarning::Boolean,
                 7,
                 "column `a`: 'yes' is not a valid BOOLEAN and becomes FALSE, as in Flink".into()
             ),
             (
-                Doubt::Overflow,
+                ParseWarning::Overflow,
                 7,
                 "column `b`: '123' is not a valid DECIMAL(3, 1) and becomes NULL, as in Flink".into()
             ),
@@ -201,16 +201,16 @@ fn doubts_are_kept_once() {
     let dates = columns(&[TypeKind::Date]);
     let mut decoder = CsvDecoder::new(plain(), &dates, &[0]);
     decoder.decode(b"2024-02-29\n2024-01-31\n2023-02-29\n", true, usize::MAX, 99).unwrap();
-    assert!(matches!(&decoder.take_doubts()[..], [(Doubt::Day, about)] if about.offset == 22));
+    assert!(matches!(&decoder.take_doubts()[..], [(ParseWarning::Day, about)] if about.offset == 22));
     let header = doubts(plain(), &[], "is it,how much\ntrue,1\n");
     assert!(
-        matches!(&header[..], [(Doubt::Header, 0, reason)] if reason.contains("'csv.ignore-first-line'")),
+        matches!(&header[..], [(ParseWarning::Header, 0, reason)] if reason.contains("'csv.ignore-first-line'")),
         "{header:?}"
     );
     let ignore = CsvOptions { ignore_parse_errors: true, ..plain() };
     let ignored = doubts(ignore, &[1], "true;1\ntrue,x\n");
     assert!(
-        matches!(&ignored[..], [(Doubt::Ignored, 0, reason)] if reason.contains("separated by ';'")),
+        matches!(&ignored[..], [(ParseWarning::Ignored, 0, reason)] if reason.contains("separated by ';'")),
         "{ignored:?}"
     );
 }

@@ -1,12 +1,12 @@
 //! Parses a CSV field and appends the value to its column.
 
 use streamkeeper_text::base64;
+use streamkeeper_types::text::notation::{Notation, is_dash, number};
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_lenient_date};
-use streamkeeper_types::text::written::{Written, is_dash, number};
 
 use super::CsvOptions;
-use crate::codec::Doubt;
+use crate::codec::ParseWarning;
 use crate::column::Column;
 use crate::value_types::keeps;
 
@@ -19,10 +19,10 @@ pub(super) fn push_written(
     plain: &mut Vec<u8>,
 ) -> bool {
     let value = match (&*column, options.written_in(name)) {
-        (Column::Date(_) | Column::Timestamp { .. }, Written { dates: Some(order), .. }) => {
+        (Column::Date(_) | Column::Timestamp { .. }, Notation { dates: Some(order), .. }) => {
             return column.push_written_time(value, order, options.cuts_times || !options.exact);
         }
-        (_, Written { decimal: Some(decimal), .. }) if column.is_number() && !is_word(value) => {
+        (_, Notation { decimal: Some(decimal), .. }) if column.is_number() && !is_word(value) => {
             if is_dash(value) {
                 column.push_null();
                 return true;
@@ -39,19 +39,19 @@ pub(super) fn push_written(
     (may_lose || keeps(column, value)) && push_value(column, value, options)
 }
 
-/// `NaN` and `Infinity` are numbers, too.
+/// `NaN` and `InfinityMode` are numbers, too.
 fn is_word(value: &[u8]) -> bool {
     matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
 }
 
 /// What became of a value that Flink takes, though it is none of the column's type.
-pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(Doubt, &'static str)> {
+pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(ParseWarning, &'static str)> {
     match column {
-        Column::Decimal { values, .. } if values.ends_with_null() => Some((Doubt::Overflow, "NULL")),
+        Column::Decimal { values, .. } if values.ends_with_null() => Some((ParseWarning::Overflow, "NULL")),
         Column::Boolean(_) => {
             let value = trim(value);
             let is_boolean = value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false");
-            (!is_boolean).then_some((Doubt::Boolean, "FALSE"))
+            (!is_boolean).then_some((ParseWarning::Boolean, "FALSE"))
         }
         // With an order of its parts a date is one of the calendar.
         Column::Date(days)
@@ -60,7 +60,7 @@ pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(Doubt, &'static 
                 && [b"29", b"30", b"31"].iter().any(|day| value.ends_with(*day)) =>
         {
             let (_, _, day) = civil_from_days(i64::from(*days.values.last()?));
-            (day < 29).then_some((Doubt::Day, "a day of the next month"))
+            (day < 29).then_some((ParseWarning::Day, "a day of the next month"))
         }
         _ => None,
     }

@@ -9,12 +9,12 @@ use std::path::Path;
 use flate2::bufread::GzDecoder;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::object::{self, Reading};
+use streamkeeper_files::object::{self, SeekableRead};
 use streamkeeper_text::{Charset, CharsetReader, Encoding, START_BYTES, Utf16Reader, encoding};
 
 use super::files::InputFile;
 use super::line_ends::{self, LineFeeds};
-use super::ranges::Ranges;
+use super::ranges::RandomAccessFile;
 use super::workbook::is_workbook;
 use super::{pipe, workbook, zip};
 use crate::file::content::Content;
@@ -107,7 +107,7 @@ pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult
 pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
     let begins = match disk::about(path).ok()? {
         about if about.kind != Kind::File => pipe::begin(path, PIPE_BYTES).ok()?.0,
-        about if about.length >= 4 => Ranges::open(path).ok()?.read(0, 4).ok()?,
+        about if about.length >= 4 => RandomAccessFile::open(path).ok()?.read(0, 4).ok()?,
         _ => return None,
     };
     begins.first_chunk().copied()
@@ -120,7 +120,7 @@ pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec
         && matches!(Compression::of(&file.path), Ok(Compression::None))
         && !is_workbook(&file.path);
     let length = most.min(usize::try_from(file.length).unwrap_or(usize::MAX));
-    let read = || Ranges::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
+    let read = || RandomAccessFile::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
     let mut bytes = is_plain.then(read).flatten().unwrap_or_default();
     bytes.drain(..memchr::memchr(b'\n', &bytes).map_or(bytes.len(), |end| end + 1));
     if charset == Charset::UTF_8 {
@@ -133,13 +133,13 @@ pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec
 }
 
 /// A file's decompressed bytes.
-enum Stored {
+enum DecompressedInput {
     /// They can be read from any position.
-    Plain(Box<dyn Reading>),
+    Plain(Box<dyn SeekableRead>),
     Compressed(Box<dyn Read + Send>),
 }
 
-impl Read for Stored {
+impl Read for DecompressedInput {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read(into),
@@ -154,7 +154,7 @@ fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Inp
         return Ok(input);
     }
     let mut start = Vec::new();
-    open_at(path, 0, content)?.text.take(line_ends::TELLING_BYTES).read_to_end(&mut start)?;
+    open_at(path, 0, content)?.text.take(line_ends::SAMPLE_BYTES).read_to_end(&mut start)?;
     Ok(match line_ends::is_cr(&start) {
         Some(true) => Input { text: Box::new(LineFeeds { text: input.text, is_cr: Some(true) }), ..input },
         _ => input,
@@ -164,11 +164,11 @@ fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Inp
 fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
     let (file, about) = object::open(zip::stored_at(path))?;
     let mut stored = match Compression::of(path).map_err(io::Error::other)? {
-        Compression::None => Stored::Plain(file),
+        Compression::None => DecompressedInput::Plain(file),
         Compression::Gzip => {
-            Stored::Compressed(Box::new(Gunzip::new(BufReader::with_capacity(64 << 10, file))))
+            DecompressedInput::Compressed(Box::new(Gunzip::new(BufReader::with_capacity(64 << 10, file))))
         }
-        Compression::Zip => Stored::Compressed(zip::open(file, path)?),
+        Compression::Zip => DecompressedInput::Compressed(zip::open(file, path)?),
     };
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut stored).take(START_BYTES as u64).read_to_end(&mut start)?;
@@ -185,7 +185,7 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
     let first = if is_utf8 { mark as u64 } else { 0 };
     let position = position.max(first);
     let at_start = position == first;
-    if let Stored::Plain(file) = &mut stored
+    if let DecompressedInput::Plain(file) = &mut stored
         && is_utf8
         && charset.is_none()
         && about.kind == Kind::File

@@ -6,7 +6,7 @@
 use std::io::{self, Read};
 
 /// The number of bytes sampled to detect a file's line endings.
-pub(super) const TELLING_BYTES: u64 = 64 << 10;
+pub(super) const SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Whether the lines of a text that begins so end with CR; `None`: it has no end of a line yet.
 pub(super) fn is_cr(start: &[u8]) -> Option<bool> {

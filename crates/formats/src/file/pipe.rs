@@ -20,17 +20,17 @@ use crate::file::content::Content;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// How long schema inference waits for more input before it uses the lines that it has.
-const PAUSE: Duration = Duration::from_millis(300);
+const SAMPLE_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The prefixes read so far, by pipe path.
-static BEGUN: Mutex<BTreeMap<PathBuf, Begun>> = Mutex::new(BTreeMap::new());
+static PIPE_PREFIXES: Mutex<BTreeMap<PathBuf, PipePrefix>> = Mutex::new(BTreeMap::new());
 
-struct Begun {
+struct PipePrefix {
     first: Vec<u8>,
-    rest: Rest,
+    rest: PipeRemainder,
 }
 
-enum Rest {
+enum PipeRemainder {
     /// There is none.
     Ended,
     Follows(Receiver<io::Result<Vec<u8>>>),
@@ -43,11 +43,11 @@ enum Rest {
 /// # Errors
 /// When it cannot be read, or was read before.
 pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
-    let mut begun = BEGUN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(Begun { first, rest }) = begun.get(path) {
+    let mut begun = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(PipePrefix { first, rest }) = begun.get(path) {
         return match rest {
-            Rest::Taken => Err(read_before()),
-            rest => Ok((first.clone(), matches!(rest, Rest::Ended))),
+            PipeRemainder::Taken => Err(read_before()),
+            rest => Ok((first.clone(), matches!(rest, PipeRemainder::Ended))),
         };
     }
     let (send, chunks) = sync_channel(4);
@@ -70,12 +70,12 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
         }
     };
     std::thread::Builder::new().name("pipe".into()).spawn(read)?;
-    let (mut first, mut rest) = (Vec::new(), Rest::Ended);
+    let (mut first, mut rest) = (Vec::new(), PipeRemainder::Ended);
     loop {
         // Something has to come before anything can be said of it.
         let next = match first.len() {
             0 => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            read if read < most => chunks.recv_timeout(PAUSE),
+            read if read < most => chunks.recv_timeout(SAMPLE_IDLE_TIMEOUT),
             _ => Err(RecvTimeoutError::Timeout),
         };
         match next {
@@ -85,13 +85,13 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
             },
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {
-                rest = Rest::Follows(chunks);
+                rest = PipeRemainder::Follows(chunks);
                 break;
             }
         }
     }
-    let is_all = matches!(rest, Rest::Ended);
-    begun.insert(path.to_owned(), Begun { first: first.clone(), rest });
+    let is_all = matches!(rest, PipeRemainder::Ended);
+    begun.insert(path.to_owned(), PipePrefix { first: first.clone(), rest });
     Ok((first, is_all))
 }
 
@@ -101,17 +101,19 @@ fn read_before() -> io::Error {
 
 /// All of a pipe, with what was read of it already.
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
-    let mut begun = BEGUN.lock().unwrap_or_else(PoisonError::into_inner);
-    let Some(Begun { first, rest }) = begun.get_mut(path) else { return Ok(Box::new(File::open(path)?)) };
-    match std::mem::replace(rest, Rest::Taken) {
-        Rest::Ended => {
-            *rest = Rest::Ended;
+    let mut begun = PIPE_PREFIXES.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(PipePrefix { first, rest }) = begun.get_mut(path) else {
+        return Ok(Box::new(File::open(path)?));
+    };
+    match std::mem::replace(rest, PipeRemainder::Taken) {
+        PipeRemainder::Ended => {
+            *rest = PipeRemainder::Ended;
             Ok(Box::new(Cursor::new(first.clone())))
         }
-        Rest::Follows(chunks) => Ok(Box::new(
-            Cursor::new(std::mem::take(first)).chain(Following { chunks, chunk: Cursor::default() }),
+        PipeRemainder::Follows(chunks) => Ok(Box::new(
+            Cursor::new(std::mem::take(first)).chain(PipeChunkReader { chunks, chunk: Cursor::default() }),
         )),
-        Rest::Taken => Err(read_before()),
+        PipeRemainder::Taken => Err(read_before()),
     }
 }
 
@@ -136,12 +138,12 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
 }
 
 /// Reads the chunks that a background thread receives.
-struct Following {
+struct PipeChunkReader {
     chunks: Receiver<io::Result<Vec<u8>>>,
     chunk: Cursor<Vec<u8>>,
 }
 
-impl Read for Following {
+impl Read for PipeChunkReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.chunk.read(into)?;

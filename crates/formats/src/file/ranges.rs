@@ -4,19 +4,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::object::Parts;
+use streamkeeper_files::object::RangeReader;
 
 use super::pipe;
 
 /// A file that is open for range reads.
 #[derive(Debug)]
-pub(crate) struct Ranges {
+pub(crate) struct RandomAccessFile {
     pub(crate) path: PathBuf,
     pub(crate) length: u64,
-    parts: Parts,
+    parts: RangeReader,
 }
 
-impl Ranges {
+impl RandomAccessFile {
     /// A pipe is read to its end first.
     ///
     /// # Errors
@@ -25,9 +25,9 @@ impl Ranges {
         if disk::about(path)?.kind != Kind::File {
             let file = pipe::spooled(path)?;
             let length = file.metadata()?.len();
-            return Ok(Self { path: path.to_owned(), length, parts: Parts::Local(file) });
+            return Ok(Self { path: path.to_owned(), length, parts: RangeReader::Local(file) });
         }
-        let (parts, about) = Parts::open(path)?;
+        let (parts, about) = RangeReader::open(path)?;
         Ok(Self { path: path.to_owned(), length: about.length, parts })
     }
 

@@ -8,14 +8,14 @@ use std::io::{self, BufReader, ErrorKind, Read, SeekFrom};
 use std::path::{Component, Path, PathBuf};
 
 use flate2::read::DeflateDecoder;
-use streamkeeper_files::object::{self, Reading};
+use streamkeeper_files::object::{self, SeekableRead};
 
 /// The record that ends an archive has 22 bytes and a comment of up to 64 KiB.
 const MAX_END_BYTES: u64 = 22 + (64 << 10);
 /// Maximum size of the central directory. A larger one has too many files.
 const MAX_DIRECTORY_BYTES: u64 = 1 << 20;
 /// The placeholder in a 32-bit field whose value is in the ZIP64 record.
-const ELSEWHERE: u64 = 0xffff_ffff;
+const ZIP64_PLACEHOLDER: u64 = 0xffff_ffff;
 
 struct Member {
     name: String,
@@ -35,7 +35,7 @@ fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
     Ok(bytes.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
 }
 
-fn read_at(file: &mut dyn Reading, at: u64, length: u64) -> io::Result<Vec<u8>> {
+fn read_at(file: &mut dyn SeekableRead, at: u64, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(at))?;
     file.take(length).read_to_end(&mut bytes)?;
@@ -83,7 +83,7 @@ pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 ///
 /// # Errors
 /// When there is no such file, or it is stored in a way that cannot be read.
-pub(super) fn open(mut file: Box<dyn Reading>, path: &Path) -> io::Result<Box<dyn Read + Send>> {
+pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<Box<dyn Read + Send>> {
     let mut members = members(&mut *file)?;
     if let Some((_, name)) = within(path) {
         members.retain(|member| Path::new(&member.name) == name);
@@ -116,11 +116,11 @@ pub(super) fn open(mut file: Box<dyn Reading>, path: &Path) -> io::Result<Box<dy
             )));
         }
     };
-    Ok(Box::new(Checked { bytes, sum: crc32fast::Hasher::new(), expected: member.crc }))
+    Ok(Box::new(CrcReader { bytes, sum: crc32fast::Hasher::new(), expected: member.crc }))
 }
 
 /// The files of an archive, but for hidden ones.
-fn members(file: &mut dyn Reading) -> io::Result<Vec<Member>> {
+fn members(file: &mut dyn SeekableRead) -> io::Result<Vec<Member>> {
     let length = file.seek(SeekFrom::End(0))?;
     let tail_start = length.saturating_sub(MAX_END_BYTES);
     let tail = read_at(file, tail_start, MAX_END_BYTES)?;
@@ -167,7 +167,7 @@ fn sizes(entry: &[u8], mut extra: &[u8]) -> io::Result<(u64, u64)> {
     while extra.len() >= 4 {
         let length = number(extra, 2, 2)? as usize;
         if number(extra, 0, 2)? == 1 {
-            for (at, value) in values.iter_mut().filter(|value| **value == ELSEWHERE).enumerate() {
+            for (at, value) in values.iter_mut().filter(|value| **value == ZIP64_PLACEHOLDER).enumerate() {
                 *value = number(extra, 4 + at * 8, 8)?;
             }
         }
@@ -177,13 +177,13 @@ fn sizes(entry: &[u8], mut extra: &[u8]) -> io::Result<(u64, u64)> {
 }
 
 /// A reader that verifies the checksum at the end of the file.
-struct Checked {
+struct CrcReader {
     bytes: Box<dyn Read + Send>,
     sum: crc32fast::Hasher,
     expected: u32,
 }
 
-impl Read for Checked {
+impl Read for CrcReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.bytes.read(into)?;
         self.sum.update(&into[..read]);

@@ -2,12 +2,12 @@
 
 use streamkeeper_types::text::time::TimestampFormat;
 
-use super::{Inferred, Sample};
+use super::{InferredFormat, Sample};
 use crate::json::Shape;
 use crate::value_types::Times;
 
 /// What the records say.
-pub(super) fn infer(samples: &[Sample]) -> Result<Inferred, String> {
+pub(super) fn infer(samples: &[Sample]) -> Result<InferredFormat, String> {
     let (mut records, mut multi_line) = (Shape::default(), false);
     if let Err(reason) = lines(samples, &mut records) {
         (records, multi_line) = (Shape::default(), true);
@@ -36,7 +36,7 @@ pub(super) fn infer(samples: &[Sample]) -> Result<Inferred, String> {
         options.push(("json.multi-line", "true".to_owned()));
     }
     let format = if multi_line { "json over several lines" } else { "json" };
-    Ok(Inferred { options, columns, format: format.to_owned(), remarks: Vec::new() })
+    Ok(InferredFormat { options, columns, format: format.to_owned(), remarks: Vec::new() })
 }
 
 /// Takes in the records of files that have them on their lines.

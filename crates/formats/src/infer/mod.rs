@@ -31,9 +31,9 @@ use crate::options::Options;
 const FIRST_BYTES: usize = PIPE_BYTES;
 const FURTHER_BYTES: usize = 64 << 10;
 /// The number of files sampled. The others are assumed to match.
-const FILES: usize = 64;
+const MAX_SAMPLED_FILES: usize = 64;
 /// Maximum number of columns listed in the human-readable summary.
-const TOLD_COLUMNS: usize = 12;
+const MAX_SUMMARY_COLUMNS: usize = 12;
 
 /// The result of schema inference.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,13 +60,13 @@ struct Sample {
 
 /// The table options that the user has already specified.
 #[derive(Default)]
-struct Given {
+struct UserOptions {
     options: BTreeMap<String, String>,
     /// Those of the format, if one of them is there.
     csv: Option<CsvOptions>,
 }
 
-impl Given {
+impl UserOptions {
     fn new(options: &BTreeMap<String, String>) -> Result<Self, ConnectorError> {
         let is_csv = options.keys().any(|name| name.starts_with("csv."));
         let read = || CsvOptions::from_options(&Options::new("files", "filesystem", options));
@@ -89,7 +89,7 @@ impl Given {
 }
 
 /// The format, options and columns inferred from text.
-struct Inferred {
+struct InferredFormat {
     /// The format's name for a person.
     format: String,
     options: Vec<(&'static str, String)>,
@@ -110,7 +110,7 @@ pub fn infer_table(
 ) -> Result<InferredTable, ConnectorError> {
     // As `-` names standard input elsewhere.
     let path = if path == "-" { "/dev/stdin" } else { path };
-    let given = Given::new(given)?;
+    let given = UserOptions::new(given)?;
     let place = files::local_path(path, base_dir)?;
     let files = files::list(&place)?;
     let inferred = match self_described::Kind::of(&files) {
@@ -132,10 +132,14 @@ pub fn infer_table(
     let mut options =
         vec![("connector".to_owned(), "filesystem".to_owned()), ("path".to_owned(), path.to_owned())];
     options.extend(inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)));
-    let mut told: Vec<String> =
-        inferred.columns.iter().take(TOLD_COLUMNS).map(|c| format!("{} {}", c.name, c.data_type)).collect();
-    if inferred.columns.len() > TOLD_COLUMNS {
-        told.push(format!("and {} more", inferred.columns.len() - TOLD_COLUMNS));
+    let mut told: Vec<String> = inferred
+        .columns
+        .iter()
+        .take(MAX_SUMMARY_COLUMNS)
+        .map(|c| format!("{} {}", c.name, c.data_type))
+        .collect();
+    if inferred.columns.len() > MAX_SUMMARY_COLUMNS {
+        told.push(format!("and {} more", inferred.columns.len() - MAX_SUMMARY_COLUMNS));
     }
     let mut summary = format!("'{path}' is {}: {}", inferred.format, told.join(", "));
     for remark in &inferred.remarks {
@@ -144,7 +148,7 @@ pub fn infer_table(
     Ok(InferredTable { options, columns: inferred.columns, partitions, summary })
 }
 
-impl Inferred {
+impl InferredFormat {
     /// Adds the columns that stand in the names of directories, and says how many there are. A file's own columns come first.
     fn add_partitions(&mut self, files: &[InputFile], place: &Path) -> usize {
         let (mut partitions, null) = partitions::find(files, place);
@@ -158,7 +162,7 @@ impl Inferred {
     }
 
     /// Says which sheet of a workbook it is.
-    fn name_sheet(&mut self, path: &Path, given: &Given) {
+    fn name_sheet(&mut self, path: &Path, given: &UserOptions) {
         // What cannot be read was told already, and a text that is named so has no sheets.
         let Ok(sheet) = workbook::sheet(path, given.csv.as_ref().and_then(|csv| csv.sheet)) else { return };
         let rest = self.format.strip_prefix("csv").unwrap_or_default();
@@ -190,7 +194,7 @@ impl Inferred {
 fn samples(
     files: &[InputFile],
     base_dir: &Path,
-    given: &Given,
+    given: &UserOptions,
 ) -> Result<(Vec<Sample>, Charset), ConnectorError> {
     let mut samples = Vec::new();
     let sheet = given.csv.as_ref().and_then(|csv| csv.sheet);
@@ -213,7 +217,7 @@ fn samples(
         if !bytes.is_empty() {
             samples.push(Sample { name, bytes, whole, tail });
         }
-        if samples.len() == FILES {
+        if samples.len() == MAX_SAMPLED_FILES {
             break;
         }
     }
@@ -229,14 +233,14 @@ enum Layout {
     Lines,
 }
 
-fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
+fn infer(samples: &[Sample], given: &UserOptions) -> Result<InferredFormat, String> {
     let Some(first) = samples.first() else { return Err("it is empty".into()) };
     let layout = match given.value("format") {
         Some("csv") => Layout::Csv(None),
         Some("json") => Layout::Json,
         Some("raw") => Layout::Lines,
         Some(name @ ("nginx" | "apache" | "syslog")) => {
-            return Ok(Inferred {
+            return Ok(InferredFormat {
                 format: format!("a log of {name}"),
                 options: vec![("format", name.to_owned())],
                 columns: crate::log::columns(name),
@@ -260,14 +264,14 @@ fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
             ));
         }
     }
-    let with_blanks = |mut inferred: Inferred| {
+    let with_blanks = |mut inferred: InferredFormat| {
         inferred.remarks.extend(blanks::remark(samples));
         inferred
     };
     match layout {
         Layout::Csv(delimiter) => csv::infer(samples, delimiter, given).map(with_blanks),
         Layout::Json => json::infer(samples).map(with_blanks),
-        Layout::Lines => Ok(Inferred {
+        Layout::Lines => Ok(InferredFormat {
             format: "text, a row for each line".to_owned(),
             remarks: log::remark(first).into_iter().collect(),
             options: vec![("format", "raw".to_owned())],

@@ -7,7 +7,7 @@ use streamkeeper_types::text::time::TimestampFormat;
 
 use crate::file::files::{InputFile, is_glob};
 use crate::file::partition_path::{DEFAULT_PARTITION, unescaped};
-use crate::value_types::{Place, Seen};
+use crate::value_types::{TypeCandidates, ValueContext};
 
 /// How Hive, Spark and pandas name the partition of NULL.
 const HIVE_DEFAULT: &str = "__HIVE_DEFAULT_PARTITION__";
@@ -16,7 +16,7 @@ const HIVE_DEFAULT: &str = "__HIVE_DEFAULT_PARTITION__";
 pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'static str>) {
     let root: PathBuf = path.iter().take_while(|part| !is_glob(Path::new(part))).collect();
     let root = if path.is_file() { path.parent().unwrap_or(path) } else { root.as_path() };
-    let mut columns: Vec<(String, Seen)> = Vec::new();
+    let mut columns: Vec<(String, TypeCandidates)> = Vec::new();
     let mut null = None;
     for (at, file) in files.iter().enumerate() {
         let below = file.path.strip_prefix(root).ok().and_then(Path::parent).unwrap_or(Path::new(""));
@@ -26,7 +26,7 @@ pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'st
             .map(|(name, value)| (unescaped(name), unescaped(value)))
             .collect();
         if at == 0 {
-            columns = values.iter().map(|(name, _)| (name.clone(), Seen::default())).collect();
+            columns = values.iter().map(|(name, _)| (name.clone(), TypeCandidates::default())).collect();
         }
         columns.retain(|(name, _)| values.iter().any(|(known, _)| known == name));
         for (name, value) in &values {
@@ -34,14 +34,15 @@ pub(super) fn find(files: &[InputFile], path: &Path) -> (Vec<Field>, Option<&'st
             match (column, value.as_str()) {
                 (Some(_), HIVE_DEFAULT) => null = Some(HIVE_DEFAULT),
                 (Some(_), DEFAULT_PARTITION) | (None, _) => {}
-                (Some((_, seen)), value) => seen.add(value.as_bytes(), Place::Csv),
+                (Some((_, seen)), value) => seen.add(value.as_bytes(), ValueContext::Csv),
             }
         }
         if columns.is_empty() {
             break;
         }
     }
-    let field = |(name, seen): (String, Seen)| Field::new(name, seen.data_type(TimestampFormat::Sql));
+    let field =
+        |(name, seen): (String, TypeCandidates)| Field::new(name, seen.data_type(TimestampFormat::Sql));
     (columns.into_iter().map(field).collect(), null)
 }
 

@@ -2,7 +2,7 @@
 
 use streamkeeper_types::schema::Field;
 
-use super::{FILES, Inferred};
+use super::{InferredFormat, MAX_SAMPLED_FILES};
 use crate::file::files::InputFile;
 use crate::file::input;
 use crate::{ipc, parquet};
@@ -41,10 +41,10 @@ impl Kind {
 ///
 /// # Errors
 /// When a file is damaged, or has no column that a table can have.
-pub(super) fn infer(kind: Kind, files: &[InputFile]) -> Result<Inferred, String> {
+pub(super) fn infer(kind: Kind, files: &[InputFile]) -> Result<InferredFormat, String> {
     let (mut columns, mut left_out): (Vec<Field>, Vec<String>) = (Vec::new(), Vec::new());
     // A pipe has no length.
-    for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(FILES) {
+    for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(MAX_SAMPLED_FILES) {
         let (found, unknown) = kind.columns_of(file)?;
         for column in found {
             if !columns.iter().any(|known| known.name == column.name) {
@@ -67,5 +67,5 @@ pub(super) fn infer(kind: Kind, files: &[InputFile]) -> Result<Inferred, String>
         Kind::Arrow => ("Arrow", "arrow"),
     };
     let options = vec![("format", format.to_owned())];
-    Ok(Inferred { format: name.to_owned(), options, columns, remarks: Vec::new() })
+    Ok(InferredFormat { format: name.to_owned(), options, columns, remarks: Vec::new() })
 }

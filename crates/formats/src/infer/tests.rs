@@ -7,7 +7,7 @@ fn sample(name: &str, text: &str) -> Sample {
 /// Options, then columns.
 fn told(files: &[(&str, &str)]) -> String {
     let samples: Vec<Sample> = files.iter().map(|(name, text)| sample(name, text)).collect();
-    match infer(&samples, &Given::default()) {
+    match infer(&samples, &UserOptions::default()) {
         Ok(inferred) => {
             let options: Vec<String> = inferred
                 .options
@@ -179,9 +179,9 @@ fn csv_files_as_offices_keep_them() {
 
 /// The rows of a file, as its inferred table reads them, and what is remarked of it.
 fn read(text: &str) -> (String, String) {
-    let inferred = infer(&[sample("a.csv", text)], &Given::default()).unwrap();
+    let inferred = infer(&[sample("a.csv", text)], &UserOptions::default()).unwrap();
     let given = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-    let format = crate::format::Format::Csv(Given::new(&given).unwrap().csv.unwrap()).exact(false);
+    let format = crate::format::Format::Csv(UserOptions::new(&given).unwrap().csv.unwrap()).exact(false);
     let all: Vec<usize> = (0..inferred.columns.len()).collect();
     let mut decoder = format.decoder(&inferred.columns, &all);
     decoder.start_file();
@@ -245,7 +245,7 @@ fn files_with_other_columns_are_one_table() {
 fn what_is_given_is_not_guessed() {
     let of = |text: &str, given: &[(&str, &str)]| {
         let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let inferred = infer(&[sample("a.csv", text)], &Given::new(&given).unwrap()).unwrap();
+        let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&given).unwrap()).unwrap();
         let columns: Vec<String> =
             inferred.columns.iter().map(|c| format!("{} {}", c.name, c.data_type)).collect();
         (columns.join(", "), inferred.remarks.len())

@@ -19,7 +19,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::plain::{no_values, plain};
 use crate::codec::BATCH_ROWS;
-use crate::file::ranges::Ranges;
+use crate::file::ranges::RandomAccessFile;
 use crate::parquet::{held, sql_type};
 
 /// The magic bytes at both ends of a file. A stream has none.
@@ -36,35 +36,35 @@ const MAX_PADDING: u64 = 128;
 /// Maximum size of a record batch, which is read whole.
 const MAX_MESSAGE_BYTES: u64 = 2 << 30;
 /// LZ4's maximum compression ratio.
-const MOST_COMPRESSED: i64 = 255;
+const MAX_LZ4_RATIO: i64 = 255;
 /// Maximum rows per batch. The file size is no bound, because some types need no bytes per row.
 const MAX_ROWS: i64 = 1 << 31;
 
 /// An error while reading the next record batch.
-enum Trouble {
+enum IpcReadError {
     Read(std::io::Error),
     Damaged(String),
 }
 
-impl From<std::io::Error> for Trouble {
+impl From<std::io::Error> for IpcReadError {
     fn from(error: std::io::Error) -> Self {
         Self::Read(error)
     }
 }
 
-impl From<ArrowError> for Trouble {
+impl From<ArrowError> for IpcReadError {
     fn from(error: ArrowError) -> Self {
         Self::Damaged(error.to_string())
     }
 }
 
-fn damaged<T>(reason: &str) -> Result<T, Trouble> {
-    Err(Trouble::Damaged(reason.to_owned()))
+fn damaged<T>(reason: &str) -> Result<T, IpcReadError> {
+    Err(IpcReadError::Damaged(reason.to_owned()))
 }
 
 /// The messages of a file.
 struct Messages {
-    ranges: Ranges,
+    ranges: RandomAccessFile,
     schema: Option<SchemaRef>,
     dictionaries: HashMap<i64, ArrayRef>,
     /// The next message.
@@ -74,8 +74,8 @@ struct Messages {
 }
 
 impl Messages {
-    fn open(path: &Path) -> Result<Self, Trouble> {
-        let ranges = Ranges::open(path)?;
+    fn open(path: &Path) -> Result<Self, IpcReadError> {
+        let ranges = RandomAccessFile::open(path)?;
         let (mut at, mut end) = (0, ranges.length);
         if end >= HEAD_BYTES + TAIL_BYTES && ranges.read(0, MAGIC.len())? == MAGIC {
             let tail = ranges.read(end - TAIL_BYTES, TAIL_BYTES as usize)?;
@@ -95,12 +95,12 @@ impl Messages {
         Ok(messages)
     }
 
-    fn schema(&self) -> Result<SchemaRef, Trouble> {
+    fn schema(&self) -> Result<SchemaRef, IpcReadError> {
         self.schema.clone().map_or_else(|| damaged("it has no schema"), Ok)
     }
 
     /// The next record batch; `None`: the message was another one, or there is none.
-    fn next(&mut self) -> Result<Option<RecordBatch>, Trouble> {
+    fn next(&mut self) -> Result<Option<RecordBatch>, IpcReadError> {
         let left = self.end.saturating_sub(self.at);
         if left < PREFIX_BYTES {
             self.at = self.end;
@@ -137,7 +137,7 @@ impl Messages {
             .unwrap_or_else(|_| damaged("a column is inconsistent with its metadata"))
     }
 
-    fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, Trouble> {
+    fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, IpcReadError> {
         let version = message.version();
         if let Some(schema) = message.header_as_schema() {
             self.schema = Some(Arc::new(try_fb_to_schema(schema)?));
@@ -160,7 +160,7 @@ impl Messages {
 }
 
 /// Refuses columns that are not where they should be, or say to be larger than they can be: so much memory is taken for them.
-fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
+fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
     if header.compression().is_some_and(|compression| compression.codec() == CompressionType::ZSTD) {
         return damaged(
             "its columns are compressed with zstd; write it with compression=\"lz4\", or without",
@@ -180,7 +180,7 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
         };
         if header.compression().is_some() && !bytes.is_empty() {
             let whole = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
-            if whole.is_none_or(|whole| whole > buffer.length().saturating_mul(MOST_COMPRESSED)) {
+            if whole.is_none_or(|whole| whole > buffer.length().saturating_mul(MAX_LZ4_RATIO)) {
                 return damaged("a column has an impossible uncompressed size");
             }
         }
@@ -188,10 +188,10 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
     Ok(())
 }
 
-fn failed(path: &Path, trouble: &Trouble) -> OperatorError {
+fn failed(path: &Path, trouble: &IpcReadError) -> OperatorError {
     match trouble {
-        Trouble::Read(error) => OperatorError::io(format!("cannot read {}", path.display()), error),
-        Trouble::Damaged(reason) => {
+        IpcReadError::Read(error) => OperatorError::io(format!("cannot read {}", path.display()), error),
+        IpcReadError::Damaged(reason) => {
             OperatorError::fatal(format!("{}: not a readable Arrow file: {reason}", path.display()))
         }
     }

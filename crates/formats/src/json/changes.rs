@@ -14,14 +14,14 @@ use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::Field;
 
 use super::JsonOptions;
-use super::connect::{Form, Forms};
+use super::connect::{ConnectColumnTypes, ConnectType};
 use super::encode::{key, write_object};
-use super::origin::{Origin, keys};
+use super::origin::{ChangelogMetadataColumn, keys};
 use super::parser::Parser;
 use crate::cells;
-use crate::codec::{Decoder, Doubt, Doubts, Encoder, RecordError, projected_schema};
+use crate::codec::{Decoder, Encoder, ParseWarning, ParseWarnings, RecordError, projected_schema};
 use crate::column::Column;
-use crate::declared::{Declared, flag, text};
+use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
 
 /// The tool that produced the changelog.
@@ -43,7 +43,7 @@ pub(super) enum Dialect {
 /// The names of the changelog formats.
 pub(crate) const NAMES: [&str; 4] = ["canal-json", "debezium-json", "maxwell-json", "ogg-json"];
 
-pub(crate) const CANAL_OPTIONS: &[Declared] = &[
+pub(crate) const CANAL_OPTIONS: &[OptionSpec] = &[
     text(
         "database.include",
         "all",
@@ -51,7 +51,7 @@ pub(crate) const CANAL_OPTIONS: &[Declared] = &[
     ),
     text("table.include", "all", "the same for tables"),
 ];
-pub(crate) const DEBEZIUM_OPTIONS: &[Declared] =
+pub(crate) const DEBEZIUM_OPTIONS: &[OptionSpec] =
     &[flag("schema-include", "false", "each record includes its Kafka Connect schema")];
 
 /// Flink's options of one of the [`NAMES`].
@@ -60,7 +60,7 @@ pub struct ChangeOptions {
     dialect: Dialect,
     json: JsonOptions,
     /// Columns behind those of the rows.
-    origins: Vec<Origin>,
+    origins: Vec<ChangelogMetadataColumn>,
 }
 
 impl ChangeOptions {
@@ -85,7 +85,8 @@ impl ChangeOptions {
     /// Adds a column with what the format knows of a record, and tells how many there are behind the others before it; an error says what
     /// there is.
     pub fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
-        let origin = Origin::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
+        let origin =
+            ChangelogMetadataColumn::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
         self.origins.push(origin);
         Ok(self.origins.len() - 1)
     }
@@ -164,9 +165,9 @@ pub(crate) struct ChangeDecoder {
     /// Those of the rows, and behind them the metadata.
     columns: Vec<Column>,
     /// The metadata that is read, and where it is in the record at hand.
-    origins: Vec<Origin>,
+    origins: Vec<ChangelogMetadataColumn>,
     places: Vec<Option<usize>>,
-    forms: Forms,
+    forms: ConnectColumnTypes,
     /// For each column of the output, which of `columns` it is.
     projection: Vec<usize>,
     schema: SchemaRef,
@@ -175,7 +176,7 @@ pub(crate) struct ChangeDecoder {
     rows: Vec<(i8, Option<usize>, usize)>,
     skipped: u64,
     scratch: Vec<u8>,
-    doubts: Doubts,
+    doubts: ParseWarnings,
 }
 
 impl ChangeDecoder {
@@ -189,12 +190,12 @@ impl ChangeDecoder {
             columns.iter().chain(origins.iter().map(|origin| &origin.field)).cloned().collect();
         let mut fields = projected_schema(&all, projection).fields().to_vec();
         fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
-        let origins: Vec<Origin> =
+        let origins: Vec<ChangelogMetadataColumn> =
             kept.iter().filter_map(|i| origins.get(i.checked_sub(columns.len())?).cloned()).collect();
         let values: Vec<Column> = kept.iter().map(|i| Column::new(&all[*i].data_type)).collect();
         let rows = kept.len() - origins.len();
         let forms = match options.dialect {
-            Dialect::Debezium { .. } => values[..rows].iter().map(Form::of_column).collect(),
+            Dialect::Debezium { .. } => values[..rows].iter().map(ConnectType::of_column).collect(),
             _ => vec![None; rows],
         };
         Self {
@@ -202,7 +203,7 @@ impl ChangeDecoder {
             columns: values,
             places: vec![None; origins.len()],
             origins,
-            forms: Forms::new(forms),
+            forms: ConnectColumnTypes::new(forms),
             options,
             projection: projection.iter().filter_map(|i| kept.binary_search(i).ok()).collect(),
             schema: Arc::new(Schema::new(fields)),
@@ -210,7 +211,7 @@ impl ChangeDecoder {
             rows: Vec::new(),
             skipped: 0,
             scratch: Vec::new(),
-            doubts: Doubts::default(),
+            doubts: ParseWarnings::default(),
         }
     }
 
@@ -370,7 +371,7 @@ impl Parser<'_> {
         &mut self,
         columns: &mut [Column],
         names: &[String],
-        forms: &[Option<Form>],
+        forms: &[Option<ConnectType>],
         row: usize,
         objects: [Option<usize>; 2],
     ) -> Result<(), String> {
@@ -424,7 +425,7 @@ impl Decoder for ChangeDecoder {
                 if !self.options.json.ignore_parse_errors {
                     return Err(RecordError { offset: at, end, reason });
                 }
-                self.doubts.add(Doubt::Ignored, at, end, || reason + "; the record is skipped");
+                self.doubts.add(ParseWarning::Ignored, at, end, || reason + "; the record is skipped");
                 self.skipped += 1;
             }
             at = (end + 1).min(bytes.len());
@@ -458,7 +459,7 @@ impl Decoder for ChangeDecoder {
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
     }
 
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         std::mem::take(&mut self.doubts.new)
     }
 

@@ -5,13 +5,13 @@ use serde_json::Value;
 use streamkeeper_text::base64;
 
 use super::parser::Parser;
-use crate::codec::Doubt;
+use crate::codec::ParseWarning;
 use crate::column::Column;
 use crate::units::{push_decimal, push_integer};
 
 /// The Kafka Connect logical type of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum ConnectType {
     /// Bytes in base64, with this scale.
     Decimal(i64),
     /// The same with a scale of its own: `{"scale": 2, "value": "AfA="}`.
@@ -21,7 +21,7 @@ pub(super) enum Form {
     Ticks(i64),
 }
 
-impl Form {
+impl ConnectType {
     /// By the name of a type in a schema.
     fn named(field: &Value) -> Option<Self> {
         Some(match field.get("name")?.as_str()? {
@@ -49,15 +49,15 @@ impl Form {
 
 /// The logical types of a table's columns, from the most recently read schema.
 #[derive(Debug, Default)]
-pub(super) struct Forms {
+pub(super) struct ConnectColumnTypes {
     /// Its text: mostly the next record has the same one.
     schema: Vec<u8>,
-    pub(super) columns: Vec<Option<Form>>,
+    pub(super) columns: Vec<Option<ConnectType>>,
 }
 
-impl Forms {
+impl ConnectColumnTypes {
     /// Of records without a schema.
-    pub(super) fn new(columns: Vec<Option<Form>>) -> Self {
+    pub(super) fn new(columns: Vec<Option<ConnectType>>) -> Self {
         Self { schema: Vec::new(), columns }
     }
 
@@ -76,7 +76,7 @@ impl Forms {
         let row = row.as_ref().map(fields).unwrap_or_default();
         let form = |(name, column): (&String, &Column)| {
             let field = row.iter().find(|field| is_named(field, name));
-            field.and_then(Form::named).or_else(|| Form::of_column(column))
+            field.and_then(ConnectType::named).or_else(|| ConnectType::of_column(column))
         };
         self.columns = names.iter().zip(columns).map(form).collect();
         schema.clone_into(&mut self.schema);
@@ -97,7 +97,7 @@ impl Parser<'_> {
         column: &mut Column,
         name: &str,
         row: usize,
-        form: Form,
+        form: ConnectType,
     ) -> Result<(), String> {
         let start = self.at;
         let error = match self.formed(column, form) {
@@ -110,7 +110,7 @@ impl Parser<'_> {
         }
         self.at = start;
         self.skip(4)?;
-        self.doubt(Doubt::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
+        self.doubt(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
         *self.skipped += 1;
         column.truncate(row);
         column.push_null();
@@ -118,12 +118,12 @@ impl Parser<'_> {
     }
 
     /// Appends a value of this form. False: it or its column is not of such a kind, and it was not read.
-    fn formed(&mut self, column: &mut Column, form: Form) -> Result<bool, String> {
+    fn formed(&mut self, column: &mut Column, form: ConnectType) -> Result<bool, String> {
         let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
         let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });
         match (form, self.peek()) {
-            (Form::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
-            (Form::OwnScale, Some(b'{')) if is_number => {
+            (ConnectType::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
+            (ConnectType::OwnScale, Some(b'{')) if is_number => {
                 let (mut scale, mut value) = (None, None);
                 let mut more = self.open(b'{', 4)?;
                 while more {
@@ -146,11 +146,11 @@ impl Parser<'_> {
                 self.decimal(column, scale)?;
                 self.at = end;
             }
-            (Form::Days, Some(b'-' | b'0'..=b'9')) if matches!(column, Column::Date(_)) => {
+            (ConnectType::Days, Some(b'-' | b'0'..=b'9')) if matches!(column, Column::Date(_)) => {
                 let days = self.integer()?;
                 push_integer(column, days, None)?;
             }
-            (Form::Ticks(ticks), Some(b'-' | b'0'..=b'9')) if is_time => {
+            (ConnectType::Ticks(ticks), Some(b'-' | b'0'..=b'9')) if is_time => {
                 let value = self.integer()?;
                 push_integer(column, value, Some(ticks))?;
             }

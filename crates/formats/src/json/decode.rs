@@ -10,20 +10,20 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::base64;
 use streamkeeper_types::schema::Field;
+use streamkeeper_types::text::notation::DateOrder;
 use streamkeeper_types::text::number::{parse_f64, trim};
 use streamkeeper_types::text::time::TimestampFormat;
-use streamkeeper_types::text::written::DateOrder;
 
 use super::layout::Layout;
 use super::parser::{Parser, Text, special};
 use super::{JsonOptions, advice};
-use crate::codec::{Decoder, Doubt, Doubts, RecordError, projected_schema, shorten};
+use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::value_types::keeps;
 
 /// The position in a line at which the next record is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum JsonLinePosition {
     Start,
     Within,
     /// Within an array of records that began on this line.
@@ -32,7 +32,7 @@ pub(super) enum Place {
 
 /// What follows the buffered bytes: a line end, the end of the file, or more input.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum BufferEnd {
     Line,
     File,
     /// The line goes on behind them.
@@ -40,7 +40,7 @@ pub(super) enum End {
 }
 
 /// The next item on a line.
-pub(super) enum Found {
+pub(super) enum JsonLineItem {
     Row,
     /// A record that was not to be read.
     More,
@@ -61,8 +61,8 @@ pub(crate) struct JsonDecoder {
     rows: usize,
     skipped: u64,
     scratch: Vec<u8>,
-    place: Place,
-    doubts: Doubts,
+    place: JsonLinePosition,
+    doubts: ParseWarnings,
     layout: Layout,
 }
 
@@ -81,8 +81,8 @@ impl JsonDecoder {
             rows: 0,
             skipped: 0,
             scratch: Vec::new(),
-            place: Place::Start,
-            doubts: Doubts::default(),
+            place: JsonLinePosition::Start,
+            doubts: ParseWarnings::default(),
             layout: Layout::default(),
         }
     }
@@ -93,7 +93,7 @@ impl JsonDecoder {
         &mut self,
         line: &[u8],
         from: usize,
-        end: End,
+        end: BufferEnd,
         max_rows: usize,
     ) -> Result<(usize, bool), RecordError> {
         let mut at = 0;
@@ -111,33 +111,36 @@ impl JsonDecoder {
             };
             let mut place = self.place;
             let found = match parser.find_record(&mut place, end, self.rows < max_rows) {
-                Ok(Found::Row) => {
+                Ok(JsonLineItem::Row) => {
                     let layout = Some(&mut self.layout);
-                    parser.object(&mut self.columns, &self.names, layout, self.rows, 1).map(|()| Found::Row)
+                    parser
+                        .object(&mut self.columns, &self.names, layout, self.rows, 1)
+                        .map(|()| JsonLineItem::Row)
                 }
                 other => other,
             };
             let (behind, cut) = (parser.at, parser.cut);
             match found {
-                Ok(Found::Row) => {
+                Ok(JsonLineItem::Row) => {
                     self.rows += 1;
-                    self.place = if place == Place::Start { Place::Within } else { place };
+                    self.place =
+                        if place == JsonLinePosition::Start { JsonLinePosition::Within } else { place };
                     at = behind;
-                    if at == line.len() && end == End::Line && place != Place::Array {
+                    if at == line.len() && end == BufferEnd::Line && place != JsonLinePosition::Array {
                         return Ok((at, true));
                     }
                     continue;
                 }
-                Ok(Found::More) => return Ok((at, false)),
-                Ok(Found::End) => return Ok((line.len(), true)),
-                Ok(Found::Incomplete) | Err(_) => {}
+                Ok(JsonLineItem::More) => return Ok((at, false)),
+                Ok(JsonLineItem::End) => return Ok((line.len(), true)),
+                Ok(JsonLineItem::Incomplete) | Err(_) => {}
             }
             for column in &mut self.columns {
                 column.truncate(self.rows);
             }
             match found {
                 // Of a malformed record all of its line is left out, and so must be at hand.
-                Err(reason) if end != End::Open || !(cut || self.options.ignore_parse_errors) => {
+                Err(reason) if end != BufferEnd::Open || !(cut || self.options.ignore_parse_errors) => {
                     let (offset, length) = (from + start, from + line.len());
                     let several = if self.options.multi_line { "" } else { advice::lines(line, cut) };
                     let reason = || reason + several;
@@ -145,7 +148,7 @@ impl JsonDecoder {
                         self.doubts.new.clear();
                         return Err(RecordError { offset, end: length, reason: reason() });
                     }
-                    self.doubts.add(Doubt::Ignored, offset, length, || {
+                    self.doubts.add(ParseWarning::Ignored, offset, length, || {
                         reason() + "; the rest of the line is skipped"
                     });
                     self.skipped += 1;
@@ -165,47 +168,53 @@ impl Parser<'_> {
     /// also have one or more of them on each of its lines.
     pub(super) fn find_record(
         &mut self,
-        place: &mut Place,
-        end: End,
+        place: &mut JsonLinePosition,
+        end: BufferEnd,
         may_read: bool,
-    ) -> Result<Found, String> {
+    ) -> Result<JsonLineItem, String> {
         let (mut comma, mut opened) = (false, false);
         loop {
             let found = self.peek();
             let rest = &self.bytes[self.at..];
             match found {
-                Some(b'{') if may_read => return Ok(Found::Row),
-                Some(b'{') => return Ok(Found::More),
-                None if end == End::Open => return Ok(Found::Incomplete),
-                None if *place == Place::Array && (end == End::File || !(comma || opened)) => {
+                Some(b'{') if may_read => return Ok(JsonLineItem::Row),
+                Some(b'{') => return Ok(JsonLineItem::More),
+                None if end == BufferEnd::Open => return Ok(JsonLineItem::Incomplete),
+                None if *place == JsonLinePosition::Array
+                    && (end == BufferEnd::File || !(comma || opened)) =>
+                {
                     return Err(self.ends("an array of records"));
                 }
-                None => return Ok(Found::End),
+                None => return Ok(JsonLineItem::End),
                 Some(b',') => comma = true,
-                Some(b']') => *place = Place::Within,
-                Some(b'[') if *place != Place::Array => {
-                    *place = Place::Array;
+                Some(b']') => *place = JsonLinePosition::Within,
+                Some(b'[') if *place != JsonLinePosition::Array => {
+                    *place = JsonLinePosition::Array;
                     opened = true;
                 }
-                Some(b'n') if *place == Place::Array => {
+                Some(b'n') if *place == JsonLinePosition::Array => {
                     self.literal(b"null")?;
                     continue;
                 }
-                Some(_) if *place == Place::Array && self.options.ignore_parse_errors => {
+                Some(_) if *place == JsonLinePosition::Array && self.options.ignore_parse_errors => {
                     self.skip(1)?;
-                    self.doubt(Doubt::Ignored, || "an array element is not a record, and is skipped".into());
+                    self.doubt(ParseWarning::Ignored, || {
+                        "an array element is not a record, and is skipped".into()
+                    });
                     *self.skipped += 1;
                     continue;
                 }
                 // As Flink does, other text behind a record is passed over, but it is counted.
-                Some(_) if *place == Place::Within && !rest.contains(&b'{') => {
-                    if end == End::Open {
-                        return Ok(Found::Incomplete);
+                Some(_) if *place == JsonLinePosition::Within && !rest.contains(&b'{') => {
+                    if end == BufferEnd::Open {
+                        return Ok(JsonLineItem::Incomplete);
                     }
                     let rest = shorten(rest);
-                    self.doubt(Doubt::Rest, || format!("`{rest}` after a record is ignored, as in Flink"));
+                    self.doubt(ParseWarning::Rest, || {
+                        format!("`{rest}` after a record is ignored, as in Flink")
+                    });
                     *self.skipped += 1;
-                    return Ok(Found::End);
+                    return Ok(JsonLineItem::End);
                 }
                 _ => return Err(self.unexpected(found, "a record, which is an object {…}")),
             }
@@ -325,7 +334,7 @@ impl Parser<'_> {
         }
         self.at = start;
         self.skip(depth)?;
-        self.doubt(Doubt::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
+        self.doubt(ParseWarning::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
         *self.skipped += 1;
         column.truncate(row);
         column.push_null();
@@ -443,7 +452,8 @@ impl Parser<'_> {
             Column::Boolean(c) => {
                 let text = trim(text);
                 let value = text.eq_ignore_ascii_case(b"true");
-                doubt = (!value && !text.eq_ignore_ascii_case(b"false")).then_some((Doubt::Boolean, "FALSE"));
+                doubt = (!value && !text.eq_ignore_ascii_case(b"false"))
+                    .then_some((ParseWarning::Boolean, "FALSE"));
                 c.values.push(value);
                 true
             }
@@ -477,7 +487,7 @@ impl Parser<'_> {
                     && ok
                     && values.ends_with_null()
                 {
-                    doubt = Some((Doubt::Overflow, "NULL"));
+                    doubt = Some((ParseWarning::Overflow, "NULL"));
                 }
                 ok
             }
@@ -542,8 +552,10 @@ impl Decoder for JsonDecoder {
         let mut at = 0;
         while self.rows < max_rows {
             // A line is read to its end, and an array that the file's end cuts off is an error.
-            let at_start = self.place == Place::Start;
-            if at_start && at >= stop_at || at == bytes.len() && !(eof && self.place == Place::Array) {
+            let at_start = self.place == JsonLinePosition::Start;
+            if at_start && at >= stop_at
+                || at == bytes.len() && !(eof && self.place == JsonLinePosition::Array)
+            {
                 break;
             }
             let line_end = match self.options.multi_line {
@@ -551,23 +563,23 @@ impl Decoder for JsonDecoder {
                 false => memchr::memchr(b'\n', &bytes[at..]).map(|n| at + n),
             };
             let (line, end) = match line_end {
-                Some(line_end) => (&bytes[at..line_end], End::Line),
-                None => (&bytes[at..], if eof { End::File } else { End::Open }),
+                Some(line_end) => (&bytes[at..line_end], BufferEnd::Line),
+                None => (&bytes[at..], if eof { BufferEnd::File } else { BufferEnd::Open }),
             };
             let (used, ended) =
-                self.line(line, at, end, max_rows).inspect_err(|_| self.place = Place::Start)?;
+                self.line(line, at, end, max_rows).inspect_err(|_| self.place = JsonLinePosition::Start)?;
             at += used;
             if !ended {
                 break;
             }
-            at += usize::from(end == End::Line);
-            self.place = Place::Start;
+            at += usize::from(end == BufferEnd::Line);
+            self.place = JsonLinePosition::Start;
         }
         Ok(at)
     }
 
     fn at_line_start(&self) -> bool {
-        self.place == Place::Start
+        self.place == JsonLinePosition::Start
     }
 
     fn rows(&self) -> usize {
@@ -594,7 +606,7 @@ impl Decoder for JsonDecoder {
         Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
     }
 
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         std::mem::take(&mut self.doubts.new)
     }
 

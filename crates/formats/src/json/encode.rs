@@ -13,7 +13,7 @@ use streamkeeper_types::text::number::{
 use streamkeeper_types::text::time::{write_date, write_time, write_timestamp};
 
 use super::{JsonOptions, MapNullKey};
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
 /// Encodes rows of a fixed list of columns.
@@ -117,22 +117,24 @@ fn write_number(out: &mut Vec<u8>, finite: bool, write: impl FnOnce(&mut Vec<u8>
 
 fn write_value(
     options: &JsonOptions,
-    cells: &Cells<'_>,
+    cells: &TypedArray<'_>,
     row: usize,
     out: &mut Vec<u8>,
 ) -> OperatorResult<()> {
     match cells {
-        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
-        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::BigInt(c) => write_i64(c.value(row), out),
-        Cells::Float(c) => write_number(out, c.value(row).is_finite(), |out| write_f32(c.value(row), out)),
-        Cells::Double(c) => {
+        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Float(c) => {
+            write_number(out, c.value(row).is_finite(), |out| write_f32(c.value(row), out))
+        }
+        TypedArray::Double(c) => {
             let write = if options.plain_doubles { write_plain_f64 } else { write_f64 };
             write_number(out, c.value(row).is_finite(), |out| write(c.value(row), out));
         }
-        Cells::Decimal(c, scale) => {
+        TypedArray::Decimal(c, scale) => {
             if options.plain_decimals {
                 write_decimal_plain(c.value(row), *scale, out);
             } else {
@@ -140,14 +142,14 @@ fn write_value(
                 write_decimal_java(unscaled, scale, out);
             }
         }
-        Cells::Text(c) => write_string(c.value(row).as_bytes(), out),
-        Cells::Binary(c) => quoted(out, |out| base64::encode(c.value(row), out)),
-        Cells::Date(c) => quoted(out, |out| write_date(i64::from(c.value(row)), out)),
-        Cells::Time(c) => quoted(out, |out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
-        Cells::Timestamp(values, per_second, zoned) => quoted(out, |out| {
+        TypedArray::Text(c) => write_string(c.value(row).as_bytes(), out),
+        TypedArray::Binary(c) => quoted(out, |out| base64::encode(c.value(row), out)),
+        TypedArray::Date(c) => quoted(out, |out| write_date(i64::from(c.value(row)), out)),
+        TypedArray::Time(c) => quoted(out, |out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
+        TypedArray::Timestamp(values, per_second, zoned) => quoted(out, |out| {
             write_timestamp(values[row], *per_second, options.timestamps, *zoned, out);
         }),
-        Cells::List(list, items) => {
+        TypedArray::List(list, items) => {
             let offsets = list.value_offsets();
             out.push(b'[');
             for (i, at) in (offsets[row] as usize..offsets[row + 1] as usize).enumerate() {
@@ -158,9 +160,9 @@ fn write_value(
             }
             out.push(b']');
         }
-        Cells::Map(map, keys, values) => {
+        TypedArray::Map(map, keys, values) => {
             let offsets = map.value_offsets();
-            let Cells::Text(texts) = keys.as_ref() else {
+            let TypedArray::Text(texts) = keys.as_ref() else {
                 return Err(OperatorError::fatal("json: the keys of a map must be strings"));
             };
             out.push(b'{');
@@ -186,11 +188,11 @@ fn write_value(
             }
             out.push(b'}');
         }
-        Cells::Row(array, fields) => {
+        TypedArray::Row(array, fields) => {
             let keys: Vec<Vec<u8>> = array.fields().iter().map(|f| key(f.name())).collect();
             write_object(options, fields.iter().zip(&keys), row, out)?;
         }
-        Cells::Null => out.extend_from_slice(b"null"),
+        TypedArray::Null => out.extend_from_slice(b"null"),
     }
     Ok(())
 }
@@ -198,11 +200,11 @@ fn write_value(
 fn write_nullable(
     options: &JsonOptions,
     array: &dyn Array,
-    cells: &Cells<'_>,
+    cells: &TypedArray<'_>,
     row: usize,
     out: &mut Vec<u8>,
 ) -> OperatorResult<()> {
-    if matches!(cells, Cells::Null) || array.is_null(row) {
+    if matches!(cells, TypedArray::Null) || array.is_null(row) {
         out.extend_from_slice(b"null");
         return Ok(());
     }

@@ -2,14 +2,14 @@
 //! same order, and comparing a name is faster than parsing it.
 
 /// Maximum number of cached fields. The next constant limits the length of their names.
-const FIELDS: usize = 1024;
-const NAME: usize = 128;
+const MAX_CACHED_FIELDS: usize = 1024;
+const MAX_CACHED_NAME_BYTES: usize = 128;
 
 /// The fields of the last record that was decoded by name.
 #[derive(Default)]
-pub(super) struct Layout(Vec<Known>);
+pub(super) struct Layout(Vec<CachedField>);
 
-struct Known {
+struct CachedField {
     /// All that stands before the value: white space, the name and the colon.
     name: Vec<u8>,
     column: Option<usize>,
@@ -25,11 +25,11 @@ impl Layout {
 
     /// Notes that field `number` has this name, for the records that follow.
     pub(super) fn note(&mut self, number: usize, name: &[u8], column: Option<usize>) {
-        if name.len() > NAME || number > self.0.len() || number == FIELDS {
+        if name.len() > MAX_CACHED_NAME_BYTES || number > self.0.len() || number == MAX_CACHED_FIELDS {
             return;
         }
         if number == self.0.len() {
-            self.0.push(Known { name: Vec::new(), column });
+            self.0.push(CachedField { name: Vec::new(), column });
         }
         let known = &mut self.0[number];
         known.name.clear();

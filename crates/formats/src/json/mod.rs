@@ -16,7 +16,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
-use crate::declared::{Declared, choice, flag, text};
+use crate::declared::{OptionSpec, choice, flag, text};
 use crate::options::Options;
 pub(crate) use changes::{
     CANAL_OPTIONS, ChangeDecoder, ChangeEncoder, ChangeOptions, DEBEZIUM_OPTIONS, NAMES as CHANGE_LOGS,
@@ -35,7 +35,7 @@ pub(crate) enum MapNullKey {
     Literal(String),
 }
 
-pub const OPTIONS: &[Declared] = &[
+pub const OPTIONS: &[OptionSpec] = &[
     flag("fail-on-missing-field", "false", "otherwise a missing field is NULL"),
     flag("ignore-parse-errors", "false", ""),
     choice(

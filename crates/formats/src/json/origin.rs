@@ -10,7 +10,7 @@ use crate::units::push_integer;
 
 /// The location of a metadata value in a record.
 #[derive(Debug, Clone, Copy)]
-enum Place {
+enum MetadataLocation {
     /// A field of the record.
     Field(&'static str),
     /// A field of its object `source`.
@@ -21,8 +21,8 @@ enum Place {
 
 /// A metadata column of a changelog format.
 #[derive(Debug, Clone)]
-pub(super) struct Origin {
-    place: Place,
+pub(super) struct ChangelogMetadataColumn {
+    place: MetadataLocation,
     /// Of a time: how many a second has of what the number counts.
     ticks: Option<i64>,
     pub(super) field: Field,
@@ -59,32 +59,40 @@ pub(super) fn keys(dialect: &Dialect) -> &'static str {
     }
 }
 
-impl Origin {
+impl ChangelogMetadataColumn {
     /// The metadata `key`, as the column `name`; `None`: the format does not have it.
     pub(super) fn new(dialect: &Dialect, key: &str, name: &str) -> Option<Self> {
         let (place, ticks) = match (dialect, key) {
-            (Dialect::Debezium { .. }, "schema") => (Place::Envelope("schema"), None),
-            (Dialect::Debezium { .. }, "ingestion-timestamp") => (Place::Field("ts_ms"), Some(1_000)),
-            (Dialect::Debezium { .. }, "source.timestamp") => (Place::Source("ts_ms"), Some(1_000)),
-            (Dialect::Debezium { .. }, "source.database") => (Place::Source("db"), None),
-            (Dialect::Debezium { .. }, "source.schema") => (Place::Source("schema"), None),
-            (Dialect::Debezium { .. }, "source.table") => (Place::Source("table"), None),
-            (Dialect::Debezium { .. }, "source.properties") => (Place::Field("source"), None),
-            (Dialect::Canal { .. } | Dialect::Maxwell, "database") => (Place::Field("database"), None),
-            (Dialect::Canal { .. } | Dialect::Maxwell | Dialect::Ogg, "table") => {
-                (Place::Field("table"), None)
+            (Dialect::Debezium { .. }, "schema") => (MetadataLocation::Envelope("schema"), None),
+            (Dialect::Debezium { .. }, "ingestion-timestamp") => {
+                (MetadataLocation::Field("ts_ms"), Some(1_000))
             }
-            (Dialect::Canal { .. }, "sql-type") => (Place::Field("sqlType"), None),
-            (Dialect::Canal { .. }, "pk-names") => (Place::Field("pkNames"), None),
-            (Dialect::Canal { .. }, "ingestion-timestamp") => (Place::Field("ts"), Some(1_000)),
-            (Dialect::Canal { .. }, "event-timestamp") => (Place::Field("es"), Some(1_000)),
-            (Dialect::Maxwell, "primary-key-columns") => (Place::Field("primary_key_columns"), None),
+            (Dialect::Debezium { .. }, "source.timestamp") => {
+                (MetadataLocation::Source("ts_ms"), Some(1_000))
+            }
+            (Dialect::Debezium { .. }, "source.database") => (MetadataLocation::Source("db"), None),
+            (Dialect::Debezium { .. }, "source.schema") => (MetadataLocation::Source("schema"), None),
+            (Dialect::Debezium { .. }, "source.table") => (MetadataLocation::Source("table"), None),
+            (Dialect::Debezium { .. }, "source.properties") => (MetadataLocation::Field("source"), None),
+            (Dialect::Canal { .. } | Dialect::Maxwell, "database") => {
+                (MetadataLocation::Field("database"), None)
+            }
+            (Dialect::Canal { .. } | Dialect::Maxwell | Dialect::Ogg, "table") => {
+                (MetadataLocation::Field("table"), None)
+            }
+            (Dialect::Canal { .. }, "sql-type") => (MetadataLocation::Field("sqlType"), None),
+            (Dialect::Canal { .. }, "pk-names") => (MetadataLocation::Field("pkNames"), None),
+            (Dialect::Canal { .. }, "ingestion-timestamp") => (MetadataLocation::Field("ts"), Some(1_000)),
+            (Dialect::Canal { .. }, "event-timestamp") => (MetadataLocation::Field("es"), Some(1_000)),
+            (Dialect::Maxwell, "primary-key-columns") => {
+                (MetadataLocation::Field("primary_key_columns"), None)
+            }
             // Maxwell counts seconds.
-            (Dialect::Maxwell, "ingestion-timestamp") => (Place::Field("ts"), Some(1)),
-            (Dialect::Ogg, "primary-keys") => (Place::Field("primary_keys"), None),
+            (Dialect::Maxwell, "ingestion-timestamp") => (MetadataLocation::Field("ts"), Some(1)),
+            (Dialect::Ogg, "primary-keys") => (MetadataLocation::Field("primary_keys"), None),
             // These are texts.
-            (Dialect::Ogg, "ingestion-timestamp") => (Place::Field("current_ts"), None),
-            (Dialect::Ogg, "event-timestamp") => (Place::Field("op_ts"), None),
+            (Dialect::Ogg, "ingestion-timestamp") => (MetadataLocation::Field("current_ts"), None),
+            (Dialect::Ogg, "event-timestamp") => (MetadataLocation::Field("op_ts"), None),
             _ => return None,
         };
         Some(Self { place, ticks, field: Field::new(name, metadata_type(key)?) })
@@ -93,9 +101,9 @@ impl Origin {
     /// Whether it is in the field of this name, beside the payload or in it.
     pub(super) fn is_in(&self, name: &[u8], in_envelope: bool) -> bool {
         let (field, of_envelope) = match self.place {
-            Place::Field(field) => (field, false),
-            Place::Source(_) => ("source", false),
-            Place::Envelope(field) => (field, true),
+            MetadataLocation::Field(field) => (field, false),
+            MetadataLocation::Source(_) => ("source", false),
+            MetadataLocation::Envelope(field) => (field, true),
         };
         of_envelope == in_envelope && field.as_bytes() == name
     }
@@ -105,7 +113,7 @@ impl Parser<'_> {
     /// Appends a row's metadata, which begins at `at`, if it is there.
     pub(super) fn origin(
         &mut self,
-        origin: &Origin,
+        origin: &ChangelogMetadataColumn,
         at: Option<usize>,
         column: &mut Column,
         row: usize,
@@ -115,7 +123,7 @@ impl Parser<'_> {
             return Ok(());
         };
         self.at = at;
-        if let Place::Source(wanted) = origin.place {
+        if let MetadataLocation::Source(wanted) = origin.place {
             let mut more = self.open(b'{', 2)?;
             let mut found = None;
             while more {

@@ -4,7 +4,7 @@
 use streamkeeper_types::text::number::{parse_f64, write_f64};
 
 use super::JsonOptions;
-use crate::codec::{Doubt, Doubts};
+use crate::codec::{ParseWarning, ParseWarnings};
 
 /// How deep objects and arrays may be nested, the record itself included: as deep as in Flink.
 const MAX_DEPTH: usize = 1000;
@@ -20,7 +20,7 @@ pub(super) struct Parser<'a> {
     pub(super) skipped: &'a mut u64,
     /// An error is due to the end of the bytes: with more of them there may be none.
     pub(super) cut: bool,
-    pub(super) doubts: &'a mut Doubts,
+    pub(super) doubts: &'a mut ParseWarnings,
     /// Where the line begins in the bytes that are decoded, which doubts are told by.
     pub(super) line: usize,
 }
@@ -33,7 +33,7 @@ pub(super) enum Text {
 
 impl Parser<'_> {
     #[cold]
-    pub(super) fn doubt(&mut self, doubt: Doubt, reason: impl FnOnce() -> String) {
+    pub(super) fn doubt(&mut self, doubt: ParseWarning, reason: impl FnOnce() -> String) {
         let at = self.line + self.at.min(self.bytes.len());
         self.doubts.add(doubt, at, at, reason);
     }

@@ -3,11 +3,11 @@
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
 
-use super::decode::{End, Found, Place as At};
+use super::decode::{BufferEnd, JsonLineItem, JsonLinePosition as At};
 use super::parser::Parser;
 use super::{JsonOptions, advice};
-use crate::codec::Doubts;
-use crate::value_types::{Place, Seen, Times};
+use crate::codec::ParseWarnings;
+use crate::value_types::{Times, TypeCandidates, ValueContext};
 
 /// An object with more field names than this uses data as names, and is kept as text.
 const MAX_FIELDS: usize = 1_000;
@@ -17,7 +17,7 @@ const MAX_ROWS: usize = 16;
 /// The types seen at one path of the records.
 #[derive(Debug, Default)]
 pub(crate) struct Shape {
-    scalars: Seen,
+    scalars: TypeCandidates,
     /// Which kinds of values there were.
     text: bool,
     number: bool,
@@ -33,18 +33,18 @@ pub(crate) struct Shape {
 impl Shape {
     /// Takes in the records of a line, which the decoder finds in it as well.
     pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), String> {
-        self.add(line, End::Line)
+        self.add(line, BufferEnd::Line)
     }
 
     /// The same for a text whose records stand on any number of lines; `is_whole`: it is not cut off.
     pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<(), String> {
-        self.add(text, if is_whole { End::File } else { End::Open })
+        self.add(text, if is_whole { BufferEnd::File } else { BufferEnd::Open })
     }
 
-    fn add(&mut self, line: &[u8], end: End) -> Result<(), String> {
+    fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<(), String> {
         let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
         // Doubts are for who reads the records.
-        let mut doubts = Doubts::default();
+        let mut doubts = ParseWarnings::default();
         let mut parser = Parser {
             bytes: line,
             at: 0,
@@ -58,13 +58,13 @@ impl Shape {
         let mut place = At::Start;
         loop {
             let read = match parser.find_record(&mut place, end, true) {
-                Ok(Found::Row) => self.value(&mut parser, 1),
+                Ok(JsonLineItem::Row) => self.value(&mut parser, 1),
                 Ok(_) => return Ok(()),
                 Err(reason) => Err(reason),
             };
             match read {
-                Err(_) if end == End::Open && parser.cut => return Ok(()),
-                Err(reason) if end == End::Line => return Err(reason + advice::lines(line, parser.cut)),
+                Err(_) if end == BufferEnd::Open && parser.cut => return Ok(()),
+                Err(reason) if end == BufferEnd::Line => return Err(reason + advice::lines(line, parser.cut)),
                 read => read?,
             }
             if place == At::Start {
@@ -79,13 +79,13 @@ impl Shape {
             Some(b'"') => {
                 self.text = true;
                 let text = parser.string()?;
-                self.scalars.add(parser.text(&text), Place::JsonString);
+                self.scalars.add(parser.text(&text), ValueContext::JsonString);
                 Ok(())
             }
             Some(b'-' | b'0'..=b'9') => {
                 self.number = true;
                 let number = parser.number()?;
-                self.scalars.add(parser.text(&number), Place::JsonNumber);
+                self.scalars.add(parser.text(&number), ValueContext::JsonNumber);
                 Ok(())
             }
             Some(b't') => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parquet::errors::Result;
 use parquet::file::reader::{ChunkReader, Length};
 
-use crate::file::ranges::Ranges;
+use crate::file::ranges::RandomAccessFile;
 
 /// Maximum size of one read.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -15,14 +15,14 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// The byte range of a column chunk.
 #[derive(Clone)]
 pub(super) struct Chunk {
-    file: Arc<Ranges>,
+    file: Arc<RandomAccessFile>,
     end: u64,
     /// What was read last, and where it begins.
     piece: Arc<Mutex<(u64, Bytes)>>,
 }
 
 impl Chunk {
-    pub(super) fn new(file: Arc<Ranges>, end: u64) -> Self {
+    pub(super) fn new(file: Arc<RandomAccessFile>, end: u64) -> Self {
         let end = end.min(file.length);
         Self { file, end, piece: Arc::default() }
     }

@@ -31,8 +31,8 @@ pub struct ParquetEncoder {
 }
 
 struct OpenFile {
-    written: Written,
-    writer: SerializedFileWriter<Written>,
+    written: SharedOutputBuffer,
+    writer: SerializedFileWriter<SharedOutputBuffer>,
     /// Makes the writers of a row group's columns.
     factory: ArrowRowGroupWriterFactory,
     schema: SchemaRef,
@@ -44,15 +44,15 @@ struct OpenFile {
 
 /// Buffers the file writer's output until it is taken.
 #[derive(Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct SharedOutputBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Written {
+impl SharedOutputBuffer {
     fn take_into(&self, out: &mut Vec<u8>) {
         out.append(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }
 
-impl Write for Written {
+impl Write for SharedOutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
         Ok(bytes.len())
@@ -122,7 +122,7 @@ impl OpenFile {
             ArrowField::new(field.name(), stored_type(field.data_type(), timestamps), true)
         };
         let schema = Arc::new(Schema::new(fields.iter().map(stored).collect::<Vec<_>>()));
-        let written = Written::default();
+        let written = SharedOutputBuffer::default();
         let file_type = file_schema(columns, timestamps)?;
         let described = SchemaDescriptor::new(file_type.clone());
         let properties = Arc::new(properties(options, &described));

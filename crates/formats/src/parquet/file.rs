@@ -23,12 +23,12 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ParquetOptions;
 use super::chunk::Chunk;
-use super::fit::fitted;
+use super::coerce::fitted;
 use super::local::LocalClock;
-use super::pages::{Codec, Decompressed};
+use super::pages::{Codec, DecompressingPageReader};
 use super::skip::may_match;
 use crate::codec::BATCH_ROWS;
-use crate::file::ranges::Ranges;
+use crate::file::ranges::RandomAccessFile;
 
 /// The size of a file's trailer: the footer length and `PAR1`.
 const TAIL_BYTES: usize = 8;
@@ -37,13 +37,13 @@ const END_BYTES: u64 = 64 << 10;
 
 /// A file whose footer has been read.
 pub struct ParquetFile {
-    ranges: Arc<Ranges>,
+    ranges: Arc<RandomAccessFile>,
     metadata: Arc<ParquetMetaData>,
 }
 
 /// The columns, options and filters with which each file is read.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct ParquetScanConfig {
     pub columns: Vec<Field>,
     pub options: ParquetOptions,
     /// What rows have to fulfil, by indices into `columns`.
@@ -53,11 +53,11 @@ pub struct Wanted {
 /// Reads the rows of a file from a given position.
 pub struct ParquetRows {
     file: ParquetFile,
-    wanted: Arc<Wanted>,
+    wanted: Arc<ParquetScanConfig>,
     schema: SchemaRef,
     levels: FieldLevels,
     /// Of each wanted column, if the file has it.
-    places: Vec<Option<Place>>,
+    places: Vec<Option<ParquetColumnLocation>>,
     /// The row group to open next, and the one at which to stop.
     next: usize,
     end: usize,
@@ -69,7 +69,7 @@ pub struct ParquetRows {
 
 /// The location of a column in the file and in the decoded batch.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct ParquetColumnLocation {
     /// In the file's schema.
     root: usize,
     /// In what is read.
@@ -99,7 +99,7 @@ impl ParquetFile {
     /// # Errors
     /// When the file cannot be read, or is no Parquet file.
     pub fn open(path: &Path) -> OperatorResult<Self> {
-        let ranges = Ranges::open(path)
+        let ranges = RandomAccessFile::open(path)
             .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?;
         let metadata = guarded(|| footer(&ranges)).map_err(|e| failed(path, &e))?;
         Ok(Self { ranges: Arc::new(ranges), metadata: Arc::new(metadata) })
@@ -119,7 +119,7 @@ impl ParquetFile {
     }
 }
 
-fn footer(ranges: &Ranges) -> FileResult<ParquetMetaData> {
+fn footer(ranges: &RandomAccessFile) -> FileResult<ParquetMetaData> {
     let wrong = |reason: &str| ParquetError::General(reason.to_owned());
     let end = ranges.length.min(END_BYTES) as usize;
     let mut bytes = ranges.read(ranges.length - end as u64, end)?;
@@ -156,7 +156,7 @@ impl ParquetRows {
     /// When the file is no Parquet file, or a column is of a type that the table's does not hold.
     pub fn open(
         path: &Path,
-        wanted: Arc<Wanted>,
+        wanted: Arc<ParquetScanConfig>,
         groups: (usize, Option<usize>),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
@@ -166,7 +166,7 @@ impl ParquetRows {
     /// The same of a file that is open.
     pub fn of(
         file: ParquetFile,
-        wanted: Arc<Wanted>,
+        wanted: Arc<ParquetScanConfig>,
         (first, end): (usize, Option<usize>),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
@@ -270,7 +270,7 @@ impl ParquetRows {
 
     /// The wanted columns of what was read.
     fn fit(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
-        let column = |(column, place): (&Field, &Option<Place>)| match place {
+        let column = |(column, place): (&Field, &Option<ParquetColumnLocation>)| match place {
             None => Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows())),
             Some(place) => fitted_column(&self.file, column, *place, batch.column(place.read), &self.wanted),
         };
@@ -290,7 +290,7 @@ impl ParquetRows {
             return passing;
         }
         let chunks = Group { file: &self.file, index: group };
-        let is_damaged = |place: &Place| {
+        let is_damaged = |place: &ParquetColumnLocation| {
             let read = guarded(|| {
                 let schema = self.file.schema();
                 let mask = ProjectionMask::roots(schema, [place.root]);
@@ -312,9 +312,9 @@ impl ParquetRows {
 fn fitted_column(
     file: &ParquetFile,
     column: &Field,
-    place: Place,
+    place: ParquetColumnLocation,
     values: &ArrayRef,
-    wanted: &Wanted,
+    wanted: &ParquetScanConfig,
 ) -> OperatorResult<ArrayRef> {
     let mut clock = (place.is_int96 && !wanted.options.utc).then(LocalClock::shown);
     fitted(values, &column.data_type, &mut clock).map_err(|error| {
@@ -327,7 +327,10 @@ fn fitted_column(
 }
 
 /// Where the wanted columns are, and what to read for them.
-fn plan(file: &ParquetFile, wanted: &Wanted) -> OperatorResult<(Vec<Option<Place>>, FieldLevels)> {
+fn plan(
+    file: &ParquetFile,
+    wanted: &ParquetScanConfig,
+) -> OperatorResult<(Vec<Option<ParquetColumnLocation>>, FieldLevels)> {
     let path = &file.ranges.path;
     let schema = file.schema();
     let roots = schema.root_schema().get_fields();
@@ -340,12 +343,12 @@ fn plan(file: &ParquetFile, wanted: &Wanted) -> OperatorResult<(Vec<Option<Place
             schema.get_column_root_idx(leaf) == root && schema.column(leaf).physical_type() == Physical::INT96
         })
     };
-    let places: Vec<Option<Place>> = wanted
+    let places: Vec<Option<ParquetColumnLocation>> = wanted
         .columns
         .iter()
         .map(|column| {
             let root = root_of(column)?;
-            Some(Place { root, read: read.binary_search(&root).ok()?, is_int96: int96(root) })
+            Some(ParquetColumnLocation { root, read: read.binary_search(&root).ok()?, is_int96: int96(root) })
         })
         .collect();
     check_compression(file, &read)?;
@@ -430,7 +433,11 @@ impl RowGroups for Group<'_> {
         let pages: Box<dyn PageReader> = if let Some(codec) = codec {
             let stored = column.clone().into_builder().set_compression(Compression::UNCOMPRESSED).build()?;
             let pages = SerializedPageReader::new(chunk, &stored, self.num_rows(), None)?;
-            Box::new(Decompressed { pages, codec, most: column.uncompressed_size().unsigned_abs() })
+            Box::new(DecompressingPageReader {
+                pages,
+                codec,
+                most: column.uncompressed_size().unsigned_abs(),
+            })
         } else {
             Box::new(SerializedPageReader::new(chunk, column, self.num_rows(), None)?)
         };

@@ -3,15 +3,15 @@
 //! - [`types`]: maps SQL types to Parquet types and back
 //! - [`file`]: reads a file's footer and row groups
 //! - [`chunk`]: reads a column chunk; [`pages`]: decompresses zstd and Brotli pages
-//! - [`fit`]: converts decoded columns to the table's types
+//! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
 //! - [`skip`]: row group pruning
 //! - [`local`]: local-time INT96 timestamps
 
 mod chunk;
+mod coerce;
 mod encode;
 mod file;
-mod fit;
 mod local;
 mod pages;
 mod skip;
@@ -23,14 +23,14 @@ use parquet::basic::Compression;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use crate::declared::{Declared, choice, flag, ignored, text};
+use crate::declared::{OptionSpec, choice, flag, ignored, text};
 use crate::options::Options;
+pub use coerce::held;
 pub(crate) use encode::ParquetEncoder;
-pub use file::{ParquetFile, ParquetRows, Wanted};
-pub use fit::held;
+pub use file::{ParquetFile, ParquetRows, ParquetScanConfig};
 pub(crate) use types::{columns_of, sql_type};
 
-pub(crate) const OPTIONS: &[Declared] = &[
+pub(crate) const OPTIONS: &[OptionSpec] = &[
     choice(
         "compression",
         &["SNAPPY", "GZIP", "LZ4", "LZ4_RAW", "UNCOMPRESSED"],

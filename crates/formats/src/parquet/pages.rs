@@ -14,14 +14,14 @@ pub(super) enum Codec {
 }
 
 /// Decompresses the raw pages that `pages` returns.
-pub(super) struct Decompressed<P> {
+pub(super) struct DecompressingPageReader<P> {
     pub(super) pages: P,
     pub(super) codec: Codec,
     /// No page is longer: the whole column is so long.
     pub(super) most: u64,
 }
 
-impl<P> Decompressed<P> {
+impl<P> DecompressingPageReader<P> {
     fn decompressed(&self, stored: &[u8], plain: usize) -> Result<Vec<u8>> {
         let damaged = |e: &dyn std::fmt::Display| ParquetError::General(format!("{:?}: {e}", self.codec));
         let (levels, compressed) =
@@ -44,7 +44,7 @@ impl<P> Decompressed<P> {
     }
 }
 
-impl<P: PageReader> PageReader for Decompressed<P> {
+impl<P: PageReader> PageReader for DecompressingPageReader<P> {
     fn get_next_page(&mut self) -> Result<Option<Page>> {
         let Some(mut page) = self.pages.get_next_page()? else { return Ok(None) };
         match &mut page {
@@ -74,7 +74,7 @@ impl<P: PageReader> PageReader for Decompressed<P> {
     }
 }
 
-impl<P: PageReader> Iterator for Decompressed<P> {
+impl<P: PageReader> Iterator for DecompressingPageReader<P> {
     type Item = Result<Page>;
 
     fn next(&mut self) -> Option<Self::Item> {

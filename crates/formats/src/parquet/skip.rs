@@ -8,14 +8,14 @@ use parquet::errors::Result;
 use parquet::file::metadata::ParquetMetaData;
 use streamkeeper_types::filter::Filter;
 
-use super::file::Wanted;
-use super::fit::fitted;
+use super::coerce::fitted;
+use super::file::ParquetScanConfig;
 
 /// Whether a row of the row group may be wanted. `root_of`: where a wanted column is in the file.
 pub(super) fn may_match(
     metadata: &ParquetMetaData,
     group: usize,
-    wanted: &Wanted,
+    wanted: &ParquetScanConfig,
     root_of: impl Fn(usize) -> Option<usize>,
 ) -> bool {
     let may_hold = |filter: &Filter| {
@@ -29,7 +29,7 @@ pub(super) fn may_match(
 fn bounds(
     metadata: &ParquetMetaData,
     group: usize,
-    wanted: &Wanted,
+    wanted: &ParquetScanConfig,
     filter: &Filter,
     root: usize,
 ) -> Result<Option<bool>> {

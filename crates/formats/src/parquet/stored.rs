@@ -10,7 +10,7 @@ use arrow::buffer::Buffer;
 use arrow::datatypes::{DataType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
 
-use super::fit::{per_second, retyped};
+use super::coerce::{per_second, retyped};
 use super::local::LocalClock;
 use super::types::{INT96_BYTES, Timestamps};
 

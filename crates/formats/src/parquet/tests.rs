@@ -61,11 +61,11 @@ fn write(path: &Path, options: &ParquetOptions, columns: &[Field], batches: &[Re
     std::fs::write(path, out).unwrap();
 }
 
-fn wanted(columns: &[Field], filters: Vec<Filter>) -> Arc<Wanted> {
-    Arc::new(Wanted { columns: columns.to_vec(), options: ParquetOptions::default(), filters })
+fn wanted(columns: &[Field], filters: Vec<Filter>) -> Arc<ParquetScanConfig> {
+    Arc::new(ParquetScanConfig { columns: columns.to_vec(), options: ParquetOptions::default(), filters })
 }
 
-fn read(path: &Path, wanted: &Arc<Wanted>) -> OperatorResult<Vec<RecordBatch>> {
+fn read(path: &Path, wanted: &Arc<ParquetScanConfig>) -> OperatorResult<Vec<RecordBatch>> {
     let mut rows = ParquetRows::open(path, wanted.clone(), (0, None), None)?;
     std::iter::from_fn(|| rows.next(BATCH_ROWS).transpose()).collect()
 }
@@ -107,7 +107,7 @@ fn what_is_written_is_read_again() {
         ParquetOptions { compression: Compression::LZ4_RAW, ..ParquetOptions::default() },
     ] {
         write(&path, &options, &columns, &[batch.clone(), batch.clone()]);
-        let wanted = Wanted { columns: columns.clone(), options, filters: Vec::new() };
+        let wanted = ParquetScanConfig { columns: columns.clone(), options, filters: Vec::new() };
         let read = read(&path, &Arc::new(wanted)).unwrap();
         assert_eq!(read.len(), 1, "one row group, and one batch");
         assert_eq!((read[0].slice(0, 3), read[0].slice(3, 3)), (batch.clone(), batch.clone()));

@@ -11,9 +11,9 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ProtobufOptions;
-use super::plan::{Form, Item, Plan, Scalar, Shape, Slot};
+use super::plan::{Item, Plan, Scalar, ScalarEncoding, Shape, Slot};
 use super::wire::{Input, Raw, SIZED};
-use crate::codec::{Decoder, Doubt, Doubts, RecordError};
+use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError};
 use crate::column::Column;
 
 pub(crate) struct ProtobufDecoder {
@@ -23,14 +23,14 @@ pub(crate) struct ProtobufDecoder {
     columns: Vec<Column>,
     schema: SchemaRef,
     rows: usize,
-    found: Vec<Found>,
+    found: Vec<FieldOccurrence>,
     skipped: u64,
-    doubts: Doubts,
+    doubts: ParseWarnings,
 }
 
 /// An occurrence of a field in a message.
 #[derive(Clone)]
-struct Found {
+struct FieldOccurrence {
     /// Among the plan's members.
     member: usize,
     /// Later ones have higher numbers.
@@ -50,7 +50,7 @@ impl ProtobufDecoder {
             rows: 0,
             found: Vec::new(),
             skipped: 0,
-            doubts: Doubts::default(),
+            doubts: ParseWarnings::default(),
         }
     }
 }
@@ -58,7 +58,7 @@ impl ProtobufDecoder {
 impl Decoder for ProtobufDecoder {
     fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
         self.found.clear();
-        self.found.push(Found {
+        self.found.push(FieldOccurrence {
             member: 0,
             order: 0,
             raw: Raw { wire_type: SIZED, number: 0, bytes: 0..bytes.len() },
@@ -72,8 +72,9 @@ impl Decoder for ProtobufDecoder {
                     return Err(RecordError { offset: 0, end: bytes.len(), reason });
                 }
                 self.skipped += 1;
-                self.doubts
-                    .add(Doubt::Ignored, 0, bytes.len(), || format!("{reason}; such messages are skipped"));
+                self.doubts.add(ParseWarning::Ignored, 0, bytes.len(), || {
+                    format!("{reason}; such messages are skipped")
+                });
             }
         }
         Ok(bytes.len())
@@ -102,7 +103,7 @@ impl Decoder for ProtobufDecoder {
         std::mem::take(&mut self.skipped)
     }
 
-    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+    fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {
         std::mem::take(&mut self.doubts.new)
     }
 }
@@ -110,7 +111,7 @@ impl Decoder for ProtobufDecoder {
 struct Reader<'a> {
     bytes: &'a [u8],
     /// The fields of the messages that are being read, the innermost last. Ranges of numbers below are of these.
-    found: &'a mut Vec<Found>,
+    found: &'a mut Vec<FieldOccurrence>,
     reads_defaults: bool,
 }
 
@@ -126,7 +127,7 @@ impl Reader<'_> {
             let mut input = Input::new(self.bytes, &self.found[part].raw.bytes);
             while let Some((number, raw)) = input.field()? {
                 let order = self.found.len();
-                self.found.extend(member(number).map(|member| Found { member, order, raw }));
+                self.found.extend(member(number).map(|member| FieldOccurrence { member, order, raw }));
             }
         }
         self.found[begin..].sort_unstable_by_key(|found| (found.member, found.order));
@@ -155,7 +156,7 @@ impl Reader<'_> {
             let (member, mut own) = (&plan.members[slot.member], self.of(&fields, slot.member));
             if member.choice.is_some() {
                 // What comes of another field of its `oneof` takes its place.
-                let is_rival = |found: &&Found| {
+                let is_rival = |found: &&FieldOccurrence| {
                     found.member != slot.member && plan.members[found.member].choice == member.choice
                 };
                 let last = self.found[fields.clone()].iter().filter(is_rival).map(|found| found.order).max();
@@ -205,7 +206,9 @@ impl Reader<'_> {
     ) -> Result<(), String> {
         match (item, &mut *column) {
             (Item::Scalar(scalar), _) => match self.found[own].iter().rfind(|found| scalar.has(&found.raw)) {
-                Some(Found { raw, .. }) => scalar.push(raw.number, &self.bytes[raw.bytes.clone()], column)?,
+                Some(FieldOccurrence { raw, .. }) => {
+                    scalar.push(raw.number, &self.bytes[raw.bytes.clone()], column)?
+                }
                 None if reads_default => scalar.push(scalar.default.0, &scalar.default.1, column)?,
                 None => column.push_null(),
             },
@@ -266,7 +269,7 @@ impl Scalar {
     /// Whether it is one of its values. Others are passed over, as fields that are not known.
     fn has(&self, raw: &Raw) -> bool {
         let is_known = match &self.form {
-            Form::Enum { names, is_closed: true } => {
+            ScalarEncoding::Enum { names, is_closed: true } => {
                 names.iter().any(|(number, _)| *number == raw.number as i32)
             }
             _ => true,
@@ -276,7 +279,7 @@ impl Scalar {
 
     fn push(&self, number: u64, bytes: &[u8], column: &mut Column) -> Result<(), String> {
         let whole = match (&self.form, &mut *column) {
-            (Form::Text { is_checked }, Column::Text(texts)) => {
+            (ScalarEncoding::Text { is_checked }, Column::Text(texts)) => {
                 match std::str::from_utf8(bytes) {
                     Ok(_) => texts.push(bytes),
                     Err(_) if *is_checked => return Err("it is not UTF-8".into()),
@@ -284,12 +287,15 @@ impl Scalar {
                 }
                 return Ok(());
             }
-            (Form::Enum { names, .. }, Column::Text(texts)) => {
+            (ScalarEncoding::Enum { names, .. }, Column::Text(texts)) => {
                 let name = names.iter().find(|(known, _)| *known == number as i32);
                 texts.push(name.map_or("UNRECOGNIZED", |(_, name)| name).as_bytes());
                 return Ok(());
             }
-            (Form::Bytes | Form::Bool | Form::Float | Form::Double, column) => {
+            (
+                ScalarEncoding::Bytes | ScalarEncoding::Bool | ScalarEncoding::Float | ScalarEncoding::Double,
+                column,
+            ) => {
                 match column {
                     Column::Binary(column) => column.push(bytes),
                     Column::Boolean(column) => column.values.push(number != 0),
@@ -299,9 +305,9 @@ impl Scalar {
                 }
                 return Ok(());
             }
-            (Form::Long, _) => number as i64,
-            (Form::Unsigned, Column::BigInt(_)) => (number as u32).into(),
-            (Form::ZigZag, _) => (number >> 1) as i64 ^ -((number & 1) as i64),
+            (ScalarEncoding::Long, _) => number as i64,
+            (ScalarEncoding::Unsigned, Column::BigInt(_)) => (number as u32).into(),
+            (ScalarEncoding::ZigZag, _) => (number >> 1) as i64 ^ -((number & 1) as i64),
             // As in Java, an INT has the bits of a number without a sign.
             _ => (number as i32).into(),
         };

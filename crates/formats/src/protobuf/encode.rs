@@ -6,9 +6,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::Field;
 
 use super::ProtobufOptions;
-use super::plan::{Form, Item, Plan, Scalar, Shape, Slot};
+use super::plan::{Item, Plan, Scalar, ScalarEncoding, Shape, Slot};
 use super::wire::{write_sized, write_tag, write_value, zigzag};
-use crate::cells::{Cells, Column};
+use crate::cells::{Column, TypedArray};
 use crate::codec::Encoder;
 
 pub(crate) struct ProtobufEncoder {
@@ -79,7 +79,7 @@ impl ProtobufEncoder {
         &self,
         slot: &Slot,
         number: u32,
-        cells: &Cells<'_>,
+        cells: &TypedArray<'_>,
         row: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
@@ -95,7 +95,7 @@ impl ProtobufEncoder {
                 Ok(())
             }
             (Shape::One(item), _) => self.item(item, number, cells, Some(row), out),
-            (Shape::List { item, is_packed }, Cells::List(list, items)) => {
+            (Shape::List { item, is_packed }, TypedArray::List(list, items)) => {
                 let mut places = of_row(list.value_offsets()).map(|at| place(list.values(), at));
                 match item {
                     Item::Scalar(scalar) if *is_packed && places.len() > 0 => {
@@ -109,7 +109,7 @@ impl ProtobufEncoder {
                     item => places.try_for_each(|at| self.item(item, number, items, at, out)),
                 }
             }
-            (Shape::Map(key, value), Cells::Map(map, keys, values)) => of_row(map.value_offsets())
+            (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => of_row(map.value_offsets())
                 .try_for_each(|at| {
                     write_sized(number, out, |out| {
                         self.item(key, 1, keys, place(map.keys(), at), out)?;
@@ -125,7 +125,7 @@ impl ProtobufEncoder {
         &self,
         item: &Item,
         number: u32,
-        cells: &Cells<'_>,
+        cells: &TypedArray<'_>,
         at: Option<usize>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
@@ -134,7 +134,7 @@ impl ProtobufEncoder {
                 write_tag(number, scalar.wire_type, out);
                 self.value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
             }
-            (Item::Message(plan), Cells::Row(_, fields)) => {
+            (Item::Message(plan), TypedArray::Row(_, fields)) => {
                 write_sized(number, out, |out| at.map_or(Ok(()), |at| self.message(plan, fields, at, out)))
             }
             _ => Err(no_form()),
@@ -145,36 +145,38 @@ impl ProtobufEncoder {
     fn value<'a>(
         &'a self,
         scalar: &'a Scalar,
-        cells: &'a Cells<'_>,
+        cells: &'a TypedArray<'_>,
         at: Option<usize>,
     ) -> Result<(u64, &'a [u8]), String> {
         let Some(at) = at else {
-            let is_text = matches!(scalar.form, Form::Text { .. });
+            let is_text = matches!(scalar.form, ScalarEncoding::Text { .. });
             return Ok((scalar.default.0, if is_text { self.null_text.as_bytes() } else { &[] }));
         };
         let whole: i64 = match (cells, &scalar.form) {
-            (Cells::Text(c), Form::Enum { names, .. }) => {
+            (TypedArray::Text(c), ScalarEncoding::Enum { names, .. }) => {
                 return Ok((of_enum(names, names.iter().find(|(_, name)| name == c.value(at))), &[]));
             }
-            (Cells::Text(c), _) => return Ok((0, c.value(at).as_bytes())),
-            (Cells::Binary(c), _) => return Ok((0, c.value(at))),
-            (Cells::Float(c), _) => return Ok((c.value(at).to_bits().into(), &[])),
-            (Cells::Double(c), _) => return Ok((c.value(at).to_bits(), &[])),
-            (Cells::Boolean(c), _) => c.value(at).into(),
-            (Cells::TinyInt(c), _) => c.value(at).into(),
-            (Cells::SmallInt(c), _) => c.value(at).into(),
-            (Cells::Int(c), Form::Unsigned) => (c.value(at) as u32).into(),
-            (Cells::Int(c), _) => c.value(at).into(),
-            (Cells::BigInt(c), _) => c.value(at),
+            (TypedArray::Text(c), _) => return Ok((0, c.value(at).as_bytes())),
+            (TypedArray::Binary(c), _) => return Ok((0, c.value(at))),
+            (TypedArray::Float(c), _) => return Ok((c.value(at).to_bits().into(), &[])),
+            (TypedArray::Double(c), _) => return Ok((c.value(at).to_bits(), &[])),
+            (TypedArray::Boolean(c), _) => c.value(at).into(),
+            (TypedArray::TinyInt(c), _) => c.value(at).into(),
+            (TypedArray::SmallInt(c), _) => c.value(at).into(),
+            (TypedArray::Int(c), ScalarEncoding::Unsigned) => (c.value(at) as u32).into(),
+            (TypedArray::Int(c), _) => c.value(at).into(),
+            (TypedArray::BigInt(c), _) => c.value(at),
             _ => return Err(no_form()),
         };
         let number = match &scalar.form {
-            Form::Enum { names, .. } => {
+            ScalarEncoding::Enum { names, .. } => {
                 of_enum(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
             }
-            Form::ZigZag => zigzag(whole),
-            Form::Int if i32::try_from(whole).is_err() => return Err(format!("{whole} is out of range")),
-            Form::Unsigned if u32::try_from(whole).is_err() => {
+            ScalarEncoding::ZigZag => zigzag(whole),
+            ScalarEncoding::Int if i32::try_from(whole).is_err() => {
+                return Err(format!("{whole} is out of range"));
+            }
+            ScalarEncoding::Unsigned if u32::try_from(whole).is_err() => {
                 return Err(format!("{whole} is out of range"));
             }
             _ => whole as u64,

@@ -14,12 +14,12 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use self::plan::Plan;
-use crate::declared::{Declared, flag, text};
+use crate::declared::{OptionSpec, flag, text};
 use crate::options::Options;
 pub(crate) use decode::ProtobufDecoder;
 pub(crate) use encode::ProtobufEncoder;
 
-pub(crate) const OPTIONS: &[Declared] = &[
+pub(crate) const OPTIONS: &[OptionSpec] = &[
     text(
         "message-class-name",
         "the only message",

@@ -52,14 +52,14 @@ pub(super) enum Item {
 
 #[derive(Debug)]
 pub(super) struct Scalar {
-    pub(super) form: Form,
+    pub(super) form: ScalarEncoding,
     pub(super) wire_type: u8,
     /// As it is written: a number, or else bytes.
     pub(super) default: (u64, Vec<u8>),
 }
 
 #[derive(Debug)]
-pub(super) enum Form {
+pub(super) enum ScalarEncoding {
     Bool,
     /// Of 32 bits with and without a sign, and of 64.
     Int,
@@ -149,23 +149,25 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     let (form, wire_type, (fits, expected)) = match field.kind() {
         Kind::Message(message) => match kind {
             TypeKind::Row(fields) => return Plan::new(&message, fields).map(Item::Message),
-            _ => (Form::Bytes, SIZED, (false, "ROW")),
+            _ => (ScalarEncoding::Bytes, SIZED, (false, "ROW")),
         },
-        Kind::Bool => (Form::Bool, VARINT, (*kind == TypeKind::Boolean, "BOOLEAN")),
-        Kind::Int32 => (Form::Int, VARINT, int),
-        Kind::Sfixed32 => (Form::Int, FIXED32, int),
-        Kind::Uint32 => (Form::Unsigned, VARINT, int),
-        Kind::Fixed32 => (Form::Unsigned, FIXED32, int),
-        Kind::Sint32 => (Form::ZigZag, VARINT, (*kind == TypeKind::Int, "INT")),
-        Kind::Sint64 => (Form::ZigZag, VARINT, long),
-        Kind::Int64 | Kind::Uint64 => (Form::Long, VARINT, long),
-        Kind::Fixed64 | Kind::Sfixed64 => (Form::Long, FIXED64, long),
-        Kind::Float => (Form::Float, FIXED32, (*kind == TypeKind::Float, "FLOAT")),
-        Kind::Double => (Form::Double, FIXED64, (*kind == TypeKind::Double, "DOUBLE")),
-        Kind::String => (Form::Text { is_checked }, SIZED, (is_text, "STRING")),
-        Kind::Bytes => {
-            (Form::Bytes, SIZED, (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"))
-        }
+        Kind::Bool => (ScalarEncoding::Bool, VARINT, (*kind == TypeKind::Boolean, "BOOLEAN")),
+        Kind::Int32 => (ScalarEncoding::Int, VARINT, int),
+        Kind::Sfixed32 => (ScalarEncoding::Int, FIXED32, int),
+        Kind::Uint32 => (ScalarEncoding::Unsigned, VARINT, int),
+        Kind::Fixed32 => (ScalarEncoding::Unsigned, FIXED32, int),
+        Kind::Sint32 => (ScalarEncoding::ZigZag, VARINT, (*kind == TypeKind::Int, "INT")),
+        Kind::Sint64 => (ScalarEncoding::ZigZag, VARINT, long),
+        Kind::Int64 | Kind::Uint64 => (ScalarEncoding::Long, VARINT, long),
+        Kind::Fixed64 | Kind::Sfixed64 => (ScalarEncoding::Long, FIXED64, long),
+        Kind::Float => (ScalarEncoding::Float, FIXED32, (*kind == TypeKind::Float, "FLOAT")),
+        Kind::Double => (ScalarEncoding::Double, FIXED64, (*kind == TypeKind::Double, "DOUBLE")),
+        Kind::String => (ScalarEncoding::Text { is_checked }, SIZED, (is_text, "STRING")),
+        Kind::Bytes => (
+            ScalarEncoding::Bytes,
+            SIZED,
+            (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"),
+        ),
         Kind::Enum(of) => (enumeration(&of), VARINT, (is_text || is_whole, "STRING or INT")),
     };
     if !fits {
@@ -176,8 +178,9 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     } else {
         Value::default_value_for_field(field)
     };
-    let signed =
-        |number: i64| if matches!(form, Form::ZigZag) { wire::zigzag(number) } else { number as u64 };
+    let signed = |number: i64| {
+        if matches!(form, ScalarEncoding::ZigZag) { wire::zigzag(number) } else { number as u64 }
+    };
     let default = match default {
         Value::Bool(value) => (value.into(), Vec::new()),
         Value::I32(number) | Value::EnumNumber(number) => (signed(number.into()), Vec::new()),
@@ -193,8 +196,8 @@ fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
     Ok(Item::Scalar(Scalar { form, wire_type, default }))
 }
 
-fn enumeration(of: &EnumDescriptor) -> Form {
+fn enumeration(of: &EnumDescriptor) -> ScalarEncoding {
     let names =
         of.enum_descriptor_proto().value.iter().map(|value| (value.number(), value.name().to_owned()));
-    Form::Enum { names: names.collect(), is_closed: of.parent_file().syntax() == Syntax::Proto2 }
+    ScalarEncoding::Enum { names: names.collect(), is_closed: of.parent_file().syntax() == Syntax::Proto2 }
 }

@@ -16,7 +16,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 const MAX_FILES: usize = 200;
 const MAX_DEPTH: usize = 32;
 /// The file name used for an inline definition.
-const GIVEN: &str = "schema.proto";
+const INLINE_FILE_NAME: &str = "schema.proto";
 
 pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, ConnectorError> {
     let (prefix, name) = (options.prefix(), options.get("message-class-name"));
@@ -25,10 +25,10 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
             ConnectorError::invalid(format!("'{prefix}schema-file' {}: {why}", path.display()))
         })?,
         (None, Some(text)) => {
-            let pool = compile(GIVEN, text.to_owned(), Vec::new());
+            let pool = compile(INLINE_FILE_NAME, text.to_owned(), Vec::new());
             (
                 pool.map_err(|why| ConnectorError::invalid(format!("'{prefix}schema': {why}")))?,
-                Some(GIVEN.to_owned()),
+                Some(INLINE_FILE_NAME.to_owned()),
             )
         }
         (Some(_), Some(_)) => {

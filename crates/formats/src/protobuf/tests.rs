@@ -1,4 +1,4 @@
-//! Tests unusual and malformed protobuf input that no library produces. `protobuf_tables.py` compares all
+//! Tests unusual and malformed protobuf input that no library produces. `tests/connectors/test_kafka_protobuf.py` compares all
 //! types with Google's library.
 
 use std::collections::BTreeMap;

@@ -4,9 +4,9 @@
 //! per-partition limit only if it comes first. So the partitions that have waited longest are requested
 //! first, which keeps reading fair.
 
-use super::{Event, Fetched, Position, Shared, State};
+use super::{Event, FetchedBatches, Position, Shared, State};
 use crate::connection::Connection;
-use crate::messages::{self, Api, FetchLimits, FetchedPartition, Wanted};
+use crate::messages::{self, Api, FetchLimits, FetchPartition, FetchedPartition};
 use crate::records::next_offset;
 use crate::{Code, Error};
 
@@ -14,7 +14,7 @@ pub(super) fn fetch_all(shared: &Shared, broker: i32) {
     let address = shared.state().addresses.get(&broker).cloned().unwrap_or_default();
     match fetch_from(shared, broker, &address) {
         Ok(()) => {}
-        Err(error) if error.may_pass() => {
+        Err(error) if error.is_transient() => {
             tracing::debug!("{error}; refreshing the partition leaders");
             shared.release(broker, error);
         }
@@ -39,11 +39,11 @@ impl Shared {
 
 impl State {
     /// What to ask a broker for: first of those partitions that have had no records for the longest.
-    fn wanted(&self, broker: i32) -> Vec<Wanted> {
+    fn wanted(&self, broker: i32) -> Vec<FetchPartition> {
         let led = self.partitions.iter().filter(|(_, position)| position.leader == Some(broker));
         let mut led: Vec<_> = led.collect();
         led.sort_by_key(|(_, position)| position.fetch);
-        let wanted = led.into_iter().map(|(place, position)| Wanted {
+        let wanted = led.into_iter().map(|(place, position)| FetchPartition {
             place: place.clone(),
             topic_id: position.topic_id,
             offset: position.next,
@@ -77,11 +77,11 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
         let answer = connection.call(messages::fetch(&wanted, &limits, by_id))?;
         let mut is_released = false;
         for (at, fetched) in messages::fetch_answer(answer, &wanted, &limits, by_id)? {
-            let Wanted { place, offset, .. } = &wanted[at];
+            let FetchPartition { place, offset, .. } = &wanted[at];
             if fetched.code != Code::NONE {
                 let error = Error::refused(format!("read {place}"), fetched.code);
                 let is_skipped = fetched.code == Code::OFFSET_OUT_OF_RANGE;
-                if !is_skipped && !error.may_pass() {
+                if !is_skipped && !error.is_transient() {
                     return Err(error);
                 }
                 let mut state = shared.state();
@@ -105,7 +105,7 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
                 continue;
             }
             let FetchedPartition { records, aborted, .. } = fetched;
-            let event = Fetched { partition: place.clone(), offset: *offset, records, aborted };
+            let event = FetchedBatches { partition: place.clone(), offset: *offset, records, aborted };
             if !shared.tell(Event::Fetched(event)) {
                 return Ok(());
             }
@@ -118,7 +118,12 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
 
 impl State {
     /// Takes note of an answer, which has records up to `next` if it has any. Whether somebody has to be told.
-    fn take_answer(&mut self, wanted: &Wanted, next: Option<i64>, fetched: &FetchedPartition) -> bool {
+    fn take_answer(
+        &mut self,
+        wanted: &FetchPartition,
+        next: Option<i64>,
+        fetched: &FetchedPartition,
+    ) -> bool {
         self.fetches += 1;
         let Some(position) = self.partitions.get_mut(&wanted.place) else { return false };
         position.waits_since = None;
@@ -154,11 +159,11 @@ mod tests {
 
     /// The answer of a broker in which all partitions have records up to 1000: `batch` bytes each in as many as fit, and more if they come
     /// first.
-    fn answer(wanted: &[Wanted], batch: impl Fn(&Wanted) -> i32) -> Vec<u8> {
+    fn answer(wanted: &[FetchPartition], batch: impl Fn(&FetchPartition) -> i32) -> Vec<u8> {
         let mut room = LIMITS.max_bytes;
         let mut is_first = true;
         let out = Writer::default().i32(0).i16(0).i32(0);
-        let runs: Vec<&[Wanted]> = wanted.chunk_by(|a, b| a.place.topic == b.place.topic).collect();
+        let runs: Vec<&[FetchPartition]> = wanted.chunk_by(|a, b| a.place.topic == b.place.topic).collect();
         out.list(runs.into_iter(), |out, run| {
             out.text(&run[0].place.topic).list(run.iter(), |out, wanted| {
                 let size = batch(wanted);
@@ -173,7 +178,7 @@ mod tests {
     }
 
     /// Fetches once; the partitions that had records.
-    fn fetch(state: &mut State, batch: impl Fn(&Wanted) -> i32) -> Vec<i32> {
+    fn fetch(state: &mut State, batch: impl Fn(&FetchPartition) -> i32) -> Vec<i32> {
         let wanted = state.wanted(1);
         let mut had = Vec::new();
         for (at, fetched) in fetch_answer(answer(&wanted, batch), &wanted, &LIMITS, false).unwrap() {
@@ -197,7 +202,7 @@ mod tests {
     #[test]
     fn what_is_larger_than_the_limit_arrives_and_from_then_on_beside_others() {
         let mut state = partitions(4);
-        let size = |wanted: &Wanted| if wanted.place.partition == 0 { 5 } else { 30 };
+        let size = |wanted: &FetchPartition| if wanted.place.partition == 0 { 5 } else { 30 };
         // Larger batches come one at a time, until it is known how large they are.
         assert_eq!(fetch(&mut state, size), [0]);
         assert_eq!(fetch(&mut state, size), [1, 0]);

@@ -8,8 +8,8 @@
 //! An unavailable partition does not block the others. All threads exit soon after the [`Consumer`] is
 //! dropped.
 
+mod control;
 mod fetch;
-mod steer;
 #[cfg(test)]
 mod tests;
 
@@ -18,20 +18,20 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::client::{Client, Committed};
+use crate::client::{Client, CommittedOffset};
 pub use crate::client::{EARLIEST, LATEST};
-pub use crate::messages::Part;
+pub use crate::messages::ResponseSlice;
 use crate::settings::Settings;
 use crate::{Error, TopicId, TopicPartition};
 
 /// Maximum number of prefetched responses.
-const WAITING: usize = 8;
+const EVENT_QUEUE_CAPACITY: usize = 8;
 
 /// An event from the consumer's background threads.
 #[derive(Debug)]
 pub enum Event {
     /// There are records.
-    Fetched(Fetched),
+    Fetched(FetchedBatches),
     /// The partitions that there are now, each with an offset to begin at.
     Partitions(Vec<(TopicPartition, i64)>),
     /// The topic of a partition whose topic was not known.
@@ -66,14 +66,14 @@ pub enum Event {
 
 /// Record batches of one partition.
 #[derive(Debug)]
-pub struct Fetched {
+pub struct FetchedBatches {
     /// Which one.
     pub partition: TopicPartition,
     /// Of the first record that was asked for: those before it were read, or are deleted.
     pub offset: i64,
     /// For [`batches`](crate::records::batches). The first may begin before that.
-    pub records: Part,
-    /// For [`Committed`](crate::records::Committed).
+    pub records: ResponseSlice,
+    /// For [`CommittedOffset`](crate::records::ReadCommittedFilter).
     pub aborted: Vec<(i64, i64)>,
 }
 
@@ -101,7 +101,7 @@ struct State {
     addresses: BTreeMap<i32, String>,
     /// Brokers that have a thread.
     fetching: BTreeSet<i32>,
-    commit: Vec<(TopicPartition, Committed)>,
+    commit: Vec<(TopicPartition, CommittedOffset)>,
     /// How often records have come.
     fetches: u64,
     /// What was last in the way of reading something.
@@ -113,7 +113,7 @@ struct State {
 
 /// Whether a topic or only a partition no longer exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Missing {
+enum MissingResource {
     Topic,
     /// The topic has fewer partitions.
     Partition,
@@ -128,7 +128,7 @@ struct Position {
     leader: Option<i32>,
     /// The leader does not have the next record any more, or not yet.
     is_skipped: bool,
-    missing: Option<Missing>,
+    missing: Option<MissingResource>,
     /// Since when no broker answers for it.
     waits_since: Option<Instant>,
     /// When to look for its leader, if it has none.
@@ -189,7 +189,7 @@ impl Consumer {
         discover: Option<(Duration, Discover)>,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> std::io::Result<Self> {
-        let (events, received) = sync_channel(WAITING);
+        let (events, received) = sync_channel(EVENT_QUEUE_CAPACITY);
         let shared = Arc::new(Shared {
             settings,
             state: Mutex::default(),
@@ -200,7 +200,7 @@ impl Consumer {
         let of_thread = shared.clone();
         std::thread::Builder::new()
             .name("kafka".into())
-            .spawn(move || steer::steer(&of_thread, discover.as_ref()))?;
+            .spawn(move || control::steer(&of_thread, discover.as_ref()))?;
         Ok(Self { shared, events: received })
     }
 
@@ -239,7 +239,7 @@ impl Consumer {
 
     /// Commits offsets for the group of the settings, soon, if they allow it; but for those of topics that are gone. A failure is logged:
     /// nothing depends on them.
-    pub fn commit(&self, mut offsets: Vec<(TopicPartition, Committed)>) {
+    pub fn commit(&self, mut offsets: Vec<(TopicPartition, CommittedOffset)>) {
         let settings = &self.shared.settings;
         if settings.group.is_some() && settings.commits_offsets {
             let mut state = self.shared.state();
@@ -278,3 +278,10 @@ impl Shared {
         told
     }
 }
+
+#[deprecated(note = "renamed to `FetchedBatches`")]
+#[doc(hidden)]
+pub use self::FetchedBatches as Fetched;
+#[deprecated(note = "renamed to `ResponseSlice`")]
+#[doc(hidden)]
+pub use self::ResponseSlice as Part;

@@ -184,7 +184,7 @@ fn next(consumer: &Consumer) -> String {
         match consumer.event() {
             None => std::thread::sleep(Duration::from_millis(1)),
             Some(Event::Waits(_)) => {}
-            Some(Event::Fetched(Fetched { partition, records, .. })) => {
+            Some(Event::Fetched(FetchedBatches { partition, records, .. })) => {
                 let batch = batches(&records).next().unwrap().unwrap();
                 let payload = batch.payload().unwrap();
                 let record = batch.records(&payload).next().unwrap().unwrap();

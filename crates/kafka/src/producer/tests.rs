@@ -102,10 +102,10 @@ fn what_does_not_pass_is_told_with_what_was_refused() {
         producer.flush().unwrap_err()
     };
     let error = refused(87, 1);
-    assert!(!error.may_pass() && error.to_string().contains("begins with '{\"id\": 1}'"), "{error}");
+    assert!(!error.is_transient() && error.to_string().contains("begins with '{\"id\": 1}'"), "{error}");
     let mut producer = Producer::open(mock.settings(&[("delivery.timeout.ms", "200")]), "t").unwrap();
     mock.with(|state| state.codes.entry(0).or_default().extend([19; 100]));
     push(&mut producer, 0, "row");
     let error = producer.flush().unwrap_err();
-    assert!(error.may_pass() && error.to_string().contains("min.insync.replicas"), "{error}");
+    assert!(error.is_transient() && error.to_string().contains("min.insync.replicas"), "{error}");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use streamkeeper_zk_client::client::{Answer, Client, Options};
+use streamkeeper_zk_client::client::{Client, Options, ResponseBody};
 use streamkeeper_zk_client::proto::{Request, Stat};
 
 use super::visitor::BACK_WITHIN;
@@ -23,7 +23,7 @@ fn znodes(member: &str) -> Result<Znodes, Stop> {
         client.send(&Request::GetData { path: path.as_str().into(), watch: false })?;
         client.send(&list)?;
         let (data, children) = (client.receive()?.answer, client.receive()?.answer);
-        let (Answer::Data(data, stat), Answer::Children(children)) = (data, children) else {
+        let (ResponseBody::Data(data, stat), ResponseBody::Children(children)) = (data, children) else {
             return wrong(format!("{path} goes away at {member}, and nobody is at work"));
         };
         found.insert(path.clone(), (data, stat));

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamkeeper_zk_client::client::Answer;
+use streamkeeper_zk_client::client::ResponseBody;
 use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::visitor::Visitor;
@@ -12,8 +12,8 @@ use super::world::{Stop, wrong};
 pub(crate) const PATH: &str = "/counter";
 
 /// The number and version that a `getData` told of.
-pub(crate) fn number(answer: &Answer) -> Result<(i32, i32), Stop> {
-    let Answer::Data(Some(data), stat) = answer else {
+pub(crate) fn number(answer: &ResponseBody) -> Result<(i32, i32), Stop> {
+    let ResponseBody::Data(Some(data), stat) = answer else {
         return wrong(format!("there is no number: {answer:?}"));
     };
     match std::str::from_utf8(data).map(str::parse) {

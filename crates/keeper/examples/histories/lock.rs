@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, check_request, create_request};
+use streamkeeper_zk_client::client::{Create, ResponseBody, check_request, create_request};
 use streamkeeper_zk_client::proto::Request;
 
 use super::counter::number;
@@ -41,7 +41,7 @@ fn mine(visitor: &Visitor) -> String {
 /// The names in the line, by their turn.
 fn line(visitor: &mut Visitor) -> Result<Vec<String>, Stop> {
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
-    let Answer::Children(mut names) = visitor.read(&list)?.answer else {
+    let ResponseBody::Children(mut names) = visitor.read(&list)?.answer else {
         return wrong(format!("{BASE} is not there"));
     };
     names.sort_by(|one, other| {
@@ -68,7 +68,9 @@ fn try_hold(visitor: &mut Visitor) -> Result<(), Stop> {
     let prefix = format!("{BASE}/{}", mine(visitor));
     let acl = OPEN_ACL_UNSAFE.clone();
     let reply = visitor.write(&create_request(&prefix, None, acl, Create::EphemeralSequential, false))?;
-    let Answer::Path(own) = reply.answer else { return wrong(format!("{prefix} was answered {reply:?}")) };
+    let ResponseBody::Path(own) = reply.answer else {
+        return wrong(format!("{prefix} was answered {reply:?}"));
+    };
     for _ in 0..LOOKS {
         let line = line(visitor)?;
         if !line.iter().any(|name| own.ends_with(name.as_str())) {
@@ -89,15 +91,15 @@ fn add(visitor: &mut Visitor, own: &str) -> Result<(), Stop> {
     let data = (number(&reply.answer)?.0 + 1).to_string();
     let set = Request::SetData { path: GUARDED.into(), data: Some(data.as_bytes()), version: -1 };
     let reply = visitor.write(&Request::Multi(vec![check_request(own, 0), set]))?;
-    let Answer::Parts(parts) = &reply.answer else {
+    let ResponseBody::Parts(parts) = &reply.answer else {
         return wrong(format!("{GUARDED} was answered {reply:?}"));
     };
     match parts.get(1).map(|part| &part.answer) {
-        Some(Answer::Stat(stat)) if stat.version.to_string() == data => {
+        Some(ResponseBody::Stat(stat)) if stat.version.to_string() == data => {
             visitor.world.counts.lock_holders.fetch_add(1, Relaxed);
             Ok(())
         }
-        Some(Answer::Stat(stat)) => {
+        Some(ResponseBody::Stat(stat)) => {
             wrong(format!("{GUARDED} is {data} at version {}: two had the lock at once", stat.version))
         }
         _ => wrong(format!("{own} holds the lock, and may not write: {reply:?}")),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, create_request};
+use streamkeeper_zk_client::client::{Create, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::Request;
 
 use super::set::is_missing;
@@ -44,7 +44,7 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
     let request = create_request(&prefix, Some(data.as_bytes()), acl, Create::PersistentSequential, false);
     let reply = visitor.write(&request)?;
     let number = match &reply.answer {
-        Answer::Path(path) => path.strip_prefix(&prefix).and_then(|number| number.parse().ok()),
+        ResponseBody::Path(path) => path.strip_prefix(&prefix).and_then(|number| number.parse().ok()),
         _ => None,
     };
     let Some(number) = number else { return wrong(format!("{prefix} was answered {reply:?}")) };
@@ -54,13 +54,13 @@ fn put(visitor: &mut Visitor) -> Result<(), Stop> {
 
 fn first(visitor: &mut Visitor) -> Result<Option<(String, u32)>, Stop> {
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
-    let Answer::Children(names) = visitor.read(&list)?.answer else {
+    let ResponseBody::Children(names) = visitor.read(&list)?.answer else {
         return wrong(format!("{BASE} is not there"));
     };
     let Some(path) = names.iter().min().map(|name| format!("{BASE}/{name}")) else { return Ok(None) };
     let reply = visitor.read(&Request::GetData { path: path.as_str().into(), watch: false })?;
     match &reply.answer {
-        Answer::Data(Some(data), _) => match std::str::from_utf8(data).map(str::parse) {
+        ResponseBody::Data(Some(data), _) => match std::str::from_utf8(data).map(str::parse) {
             Ok(Ok(item)) => Ok(Some((path, item))),
             _ => wrong(format!("nobody put {data:?} into {path}")),
         },

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, Reply, create_request};
+use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request, Stat};
 
 use super::register::{Ask, Event, Told, check_register};
@@ -42,7 +42,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
     let choice = visitor.random.below(20);
     if choice < 12 {
         let reply = visitor.read(&get)?;
-        if let Answer::Data(_, stat) = &reply.answer {
+        if let ResponseBody::Data(_, stat) = &reply.answer {
             records.read.push((number, stat.mzxid, reply.zxid));
             version = if visitor.random.one_in(4) { -1 } else { stat.version };
         }
@@ -75,7 +75,7 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
         Ok((reply, newest)) => {
             let told = told(ask, &reply)?;
             match (&told, &reply.answer) {
-                (Told::Saw(_), Answer::Data(_, Stat { mzxid, .. })) => {
+                (Told::Saw(_), ResponseBody::Data(_, Stat { mzxid, .. })) => {
                     records.read.push((number, *mzxid, reply.zxid));
                 }
                 (Told::Done(_), _) => records.written.entry(number).or_default().push(reply.zxid),
@@ -100,10 +100,10 @@ pub(crate) fn race(visitor: &mut Visitor, records: &mut Records) -> Result<(), S
 
 fn told(ask: Ask, reply: &Reply) -> Result<Told, Stop> {
     Ok(match (Code::from_int(reply.err), &reply.answer, ask) {
-        (Some(Code::Ok), Answer::Stat(stat), Ask::Set(..)) => Told::Done(stat.version),
-        (Some(Code::Ok), Answer::Path(_), Ask::Create(_))
-        | (Some(Code::Ok), Answer::None, Ask::Delete(_)) => Told::Done(0),
-        (Some(Code::Ok), Answer::Data(data, stat), Ask::Get) => {
+        (Some(Code::Ok), ResponseBody::Stat(stat), Ask::Set(..)) => Told::Done(stat.version),
+        (Some(Code::Ok), ResponseBody::Path(_), Ask::Create(_))
+        | (Some(Code::Ok), ResponseBody::None, Ask::Delete(_)) => Told::Done(0),
+        (Some(Code::Ok), ResponseBody::Data(data, stat), Ask::Get) => {
             let text = std::str::from_utf8(data.as_deref().unwrap_or_default());
             match text.map(str::parse) {
                 Ok(Ok(number)) => Told::Saw(Some((number, stat.version))),

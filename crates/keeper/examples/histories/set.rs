@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, create_request};
+use streamkeeper_zk_client::client::{Create, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::visitor::Visitor;
@@ -64,7 +64,7 @@ fn look(visitor: &mut Visitor) -> Result<(), Stop> {
     let before = lock(elements).clone();
     let list = Request::GetChildren { path: BASE.into(), watch: false, with_stat: false };
     let (reply, newest) = visitor.read_newest(&list)?;
-    let Answer::Children(names) = reply.answer else {
+    let ResponseBody::Children(names) = reply.answer else {
         return wrong(format!("{BASE} has no children: {reply:?}"));
     };
     if !newest {

@@ -8,7 +8,7 @@ use super::ensemble;
 use crate::core::{Connection, Core};
 use crate::ensemble::State;
 use crate::four_letter::{self, ServerInfo, full_version};
-use crate::metrics::figures::ResponseSizes;
+use crate::metrics::measurements::ResponseSizes;
 use crate::metrics::{self, Number};
 
 /// A command's names, the first one its primary name.
@@ -45,7 +45,7 @@ pub const COMMANDS: [&[&str]; 28] = [
 ];
 
 /// Commands that an ensemble member answers even while it is not serving clients.
-const NEEDS_NOTHING: [&str; 6] =
+const ALWAYS_AVAILABLE_COMMANDS: [&str; 6] =
     ["environment", "get_trace_mask", "monitor", "set_trace_mask", "system_properties", "zabstate"];
 
 /// The primary name of a command that is called by any of its names.
@@ -60,7 +60,7 @@ pub fn run(
     command: &str,
     arguments: &BTreeMap<String, String>,
 ) -> Map<String, Value> {
-    if !core.is_serving() && !NEEDS_NOTHING.contains(&command) {
+    if !core.is_serving() && !ALWAYS_AVAILABLE_COMMANDS.contains(&command) {
         return failure(command, four_letter::NOT_SERVING);
     }
     let mut fields = Map::new();

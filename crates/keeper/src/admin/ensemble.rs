@@ -4,14 +4,14 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Map, Value, json};
 
-use crate::core::{Core, Learner, Standing};
+use crate::core::{Core, Learner, MemberStatus};
 use crate::ensemble::{Address, Member, State, zxid};
 use crate::four_letter::ServerInfo;
 
 type Fields = Map<String, Value>;
 
 /// How this member stands, if it serves clients.
-fn serving(core: &Core) -> Option<&Standing> {
+fn serving(core: &Core) -> Option<&MemberStatus> {
     core.standing().filter(|standing| standing.leader.is_some())
 }
 

@@ -20,25 +20,25 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::TryStreamExt;
 use serde_json::{Map, Value, json};
-use streamkeeper_net::http::{self, Secured};
-use streamkeeper_net::pages::Pages;
+use streamkeeper_net::cross_origin::OriginPolicy;
+use streamkeeper_net::http::{self, ListenerTls};
 use tokio::sync::oneshot;
 use tokio_util::io::{ReaderStream, StreamReader, SyncIoBridge};
 
-use super::login::{self, Client, Refusal};
+use super::login::{self, AuthFailure, Client};
 use super::{commands, json};
 use crate::four_letter::ServerInfo;
-use crate::metrics::{self, figures::StorageFigures};
+use crate::metrics::{self, measurements::StorageMetrics};
 use crate::server::{CoreHandle, ServerError};
 use crate::storage::{self, Compression, RealDisk};
 
 /// Snapshots are allowed this many times as often as restores, because ZooKeeper 3.9 reads the same rate
 /// limit setting in different units for each.
-const SNAPSHOTS_FASTER: u32 = 1000;
+const SNAPSHOT_RATE_FACTOR: u32 = 1000;
 
 /// The error for a restore on an ensemble member. The other members would keep their data, and the replicas
 /// would diverge.
-const IS_MEMBER: &str = "this server is a member of an ensemble, and the other members would keep their data: stop all \
+const RESTORE_ON_MEMBER_ERROR: &str = "this server is a member of an ensemble, and the other members would keep their data: stop all \
  members, restore the same backup to the data directory of each one (streamkeeper zk restore BACKUP \
  --data-dir DIR), and start them again";
 
@@ -63,7 +63,7 @@ pub struct AdminOptions {
     /// How snapshots are compressed.
     pub compression: Compression,
     /// HTTPS; `None`: there is none.
-    pub secured: Option<Secured>,
+    pub secured: Option<ListenerTls>,
 }
 
 impl AdminOptions {
@@ -77,7 +77,7 @@ pub struct MetricsOptions {
     /// Where to listen: the first of these that can be.
     pub addresses: Vec<SocketAddr>,
     /// HTTPS; `None`: plain HTTP.
-    pub secured: Option<Secured>,
+    pub secured: Option<ListenerTls>,
 }
 
 /// A running HTTP server. Dropping it stops it.
@@ -98,7 +98,7 @@ impl HttpServer {
         name: &str,
         key: &'static str,
         addresses: &[SocketAddr],
-        secured: Option<Secured>,
+        secured: Option<ListenerTls>,
         router: Router,
     ) -> Result<HttpServer, ServerError> {
         let listener = std::net::TcpListener::bind(addresses).map_err(|source| {
@@ -108,7 +108,7 @@ impl HttpServer {
         let system = |doing| move |source| ServerError::System { doing, source };
         listener.set_nonblocking(true).map_err(system("listen for HTTP"))?;
         let address = listener.local_addr().map_err(system("listen for HTTP"))?;
-        let pages = Arc::new(Pages::new(None, address.port()));
+        let pages = Arc::new(OriginPolicy::new(None, address.port()));
         let router = router.layer(from_fn_with_state(pages, refuse_others));
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -146,7 +146,7 @@ impl Drop for HttpServer {
 }
 
 /// Answers requests but those of other servers' web pages: some commands change something.
-async fn refuse_others(State(pages): State<Arc<Pages>>, request: Request, next: Next) -> Response {
+async fn refuse_others(State(pages): State<Arc<OriginPolicy>>, request: Request, next: Next) -> Response {
     match pages.refusal(request.method(), request.headers(), request.extensions()) {
         None => next.run(request).await,
         Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
@@ -202,17 +202,17 @@ struct Admin {
     options: AdminOptions,
     core: CoreHandle,
     info: ServerInfo,
-    limits: Mutex<Limits>,
+    limits: Mutex<RateLimits>,
 }
 
 /// When each rate-limited command last ran.
 #[derive(Default)]
-struct Limits {
+struct RateLimits {
     snapshot: Option<Instant>,
     restore: Option<Instant>,
 }
 
-type Answer = (StatusCode, Map<String, Value>);
+type CommandResponse = (StatusCode, Map<String, Value>);
 
 async fn list(State(admin): State<Arc<Admin>>) -> Response {
     let root = format!("/{}", admin.options.command_url.trim_matches('/'));
@@ -285,7 +285,7 @@ impl Admin {
         command: &'static str,
         client: Client,
         headers: &HeaderMap,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), CommandResponse> {
         let refused = |status, why: &str| Err((status, commands::failure(command, why)));
         let Some(authorization) = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok())
         else {
@@ -294,8 +294,8 @@ impl Admin {
         let (core, authorization) = (self.core.clone(), authorization.to_owned());
         match ask(move || core.ask(move |core| login::judge(core, &client, &authorization))).await {
             Some(Ok(())) => Ok(()),
-            Some(Err(Refusal::Unknown(why))) => refused(StatusCode::FORBIDDEN, &why),
-            Some(Err(Refusal::Unproved)) | None => refused(StatusCode::UNAUTHORIZED, "Not authenticated"),
+            Some(Err(AuthFailure::Unknown(why))) => refused(StatusCode::FORBIDDEN, &why),
+            Some(Err(AuthFailure::Unproved)) | None => refused(StatusCode::UNAUTHORIZED, "Not authenticated"),
         }
     }
 
@@ -307,7 +307,8 @@ impl Admin {
                 commands::failure("snapshot", "snapshot is disabled"),
             ));
         }
-        if !self.may_run(|limits| &mut limits.snapshot, self.options.restore_interval / SNAPSHOTS_FASTER) {
+        if !self.may_run(|limits| &mut limits.snapshot, self.options.restore_interval / SNAPSHOT_RATE_FACTOR)
+        {
             self.count(|figures| figures.snapshots_rate_limited += 1).await;
             return json_answer((
                 StatusCode::TOO_MANY_REQUESTS,
@@ -360,13 +361,13 @@ impl Admin {
     }
 
     /// Replaces everything by the snapshot that the client sends.
-    async fn restore(&self, body: Body) -> Answer {
+    async fn restore(&self, body: Body) -> CommandResponse {
         if !self.options.restore {
             return (StatusCode::SERVICE_UNAVAILABLE, commands::failure("restore", "restore is disabled"));
         }
         let core = self.core.clone();
         if ask(move || core.ask(|core| core.standing().is_some())).await == Some(true) {
-            return (StatusCode::CONFLICT, commands::failure("restore", IS_MEMBER));
+            return (StatusCode::CONFLICT, commands::failure("restore", RESTORE_ON_MEMBER_ERROR));
         }
         if !self.may_run(|limits| &mut limits.restore, self.options.restore_interval) {
             self.count(|figures| figures.restores_rate_limited += 1).await;
@@ -387,7 +388,7 @@ impl Admin {
                 Err(_) if reader.limit() == 0 => Err("the snapshot is too large".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
-            let mut figures = metrics::figures::lock(&figures);
+            let mut figures = metrics::measurements::lock(&figures);
             match &restored {
                 Ok(_) => figures.restore.add(begin.elapsed().as_millis() as u64),
                 Err(_) => figures.restore_errors += 1,
@@ -406,13 +407,17 @@ impl Admin {
         }
     }
 
-    async fn count(&self, count: fn(&mut StorageFigures)) {
+    async fn count(&self, count: fn(&mut StorageMetrics)) {
         let core = self.core.clone();
         ask(move || core.ask(move |core| count(&mut core.counters().figures.storage()))).await;
     }
 
     /// Whether a command that ran last at `which` may run again.
-    fn may_run(&self, which: impl FnOnce(&mut Limits) -> &mut Option<Instant>, interval: Duration) -> bool {
+    fn may_run(
+        &self,
+        which: impl FnOnce(&mut RateLimits) -> &mut Option<Instant>,
+        interval: Duration,
+    ) -> bool {
         let mut limits = self.limits.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let last = which(&mut limits);
         let now = Instant::now();
@@ -436,7 +441,7 @@ fn take_snapshot(
         .ok_or("the server has stopped")?;
     let begin = Instant::now();
     let written = storage::snapshot::write(&RealDisk, directory, &frozen, &sessions, compression);
-    let mut figures = metrics::figures::lock(&figures);
+    let mut figures = metrics::measurements::lock(&figures);
     figures.snapshot.add(begin.elapsed().as_millis() as u64);
     figures.snapshot_errors += u64::from(written.is_err());
     Ok((frozen.zxid(), written.map_err(|error| error.to_string())?))
@@ -447,7 +452,7 @@ async fn ask<T: Send + 'static>(question: impl FnOnce() -> Option<T> + Send + 's
     tokio::task::spawn_blocking(question).await.ok().flatten()
 }
 
-fn json_answer((status, fields): Answer) -> Response {
+fn json_answer((status, fields): CommandResponse) -> Response {
     let text = json::to_text(&Value::Object(fields));
     (status, [(header::CONTENT_TYPE, "application/json")], text).into_response()
 }

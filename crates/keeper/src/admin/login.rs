@@ -20,11 +20,11 @@ use crate::core::Core;
 use crate::proto::Code;
 
 /// The remedy that is shown to a rejected client.
-const WHO: &str = "authenticate as the super user (DigestAuthenticationProvider.superDigest), as a SASL user \
+const AUTHENTICATION_HINT: &str = "authenticate as the super user (DigestAuthenticationProvider.superDigest), as a SASL user \
  (Authorization: sasl USER:PASSWORD), with a client certificate (admin.needClientAuth), or as a user \
  that the ACL of / lists";
 
-const ALL: [i32; 5] = [perms::READ, perms::WRITE, perms::CREATE, perms::DELETE, perms::ADMIN];
+const ALL_PERMISSIONS: [i32; 5] = [perms::READ, perms::WRITE, perms::CREATE, perms::DELETE, perms::ADMIN];
 
 /// The identities that a client has through its connection.
 pub(super) struct Client {
@@ -64,7 +64,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
 
 /// Why a request was not authenticated or authorized.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum AuthFailure {
     /// The login is wrong, or there is no such way to log in.
     Unproved,
     /// What he has proved to be does not do.
@@ -72,15 +72,16 @@ pub(super) enum Refusal {
 }
 
 /// Judges whoever sent `Authorization: <authorization>`.
-pub(super) fn judge(core: &Core, client: &Client, authorization: &str) -> Result<(), Refusal> {
+pub(super) fn judge(core: &Core, client: &Client, authorization: &str) -> Result<(), AuthFailure> {
     let Access { skip_acl, .. } = core.options().access;
     let mut words = authorization.split(' ');
     let (scheme, proof) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let ids = authenticate(&core.options().authentication, scheme, proof, &client.ids)?;
-    let root = core.tree().get("/").ok_or(Refusal::Unproved)?;
+    let root = core.tree().get("/").ok_or(AuthFailure::Unproved)?;
     let access = &core.options().access;
-    let may_all = |acls: &Acls| ALL.into_iter().all(|perm| access.check(acls, perm, &ids).is_ok());
-    let refused = |why: &str| Err(Refusal::Unknown(format!("Not authorized{why}")));
+    let may_all =
+        |acls: &Acls| ALL_PERMISSIONS.into_iter().all(|perm| access.check(acls, perm, &ids).is_ok());
+    let refused = |why: &str| Err(AuthFailure::Unknown(format!("Not authorized{why}")));
     if !may_all(root.acls()) {
         return refused("");
     }
@@ -90,24 +91,29 @@ pub(super) fn judge(core: &Core, client: &Client, authorization: &str) -> Result
     let is_known = ids.iter().chain(&client.ids).any(|id| matches!(&*id.scheme, "super" | "sasl" | "x509"));
     match skip_acl || is_named || is_known {
         true => Ok(()),
-        false if !client.is_local => refused(&format!(": remote clients must {WHO}")),
+        false if !client.is_local => refused(&format!(": remote clients must {AUTHENTICATION_HINT}")),
         false if core.tree().has_private_znodes() => {
-            refused(&format!(": some znodes have restrictive ACLs; {WHO}"))
+            refused(&format!(": some znodes have restrictive ACLs; {AUTHENTICATION_HINT}"))
         }
         false => Ok(()),
     }
 }
 
 /// Who it is: as on connections of clients, and by SASL's users, whose password comes as it is.
-fn authenticate(with: &Authentication, scheme: &str, proof: &str, ids: &[Id]) -> Result<Vec<Id>, Refusal> {
+fn authenticate(
+    with: &Authentication,
+    scheme: &str,
+    proof: &str,
+    ids: &[Id],
+) -> Result<Vec<Id>, AuthFailure> {
     if scheme != "sasl" {
-        return with.authenticate(scheme, proof.as_bytes(), ids).map_err(|_: Code| Refusal::Unproved);
+        return with.authenticate(scheme, proof.as_bytes(), ids).map_err(|_: Code| AuthFailure::Unproved);
     }
-    let (user, given) = proof.split_once(':').ok_or(Refusal::Unproved)?;
-    let sasl = with.sasl.as_ref().ok_or(Refusal::Unproved)?;
-    let known = sasl.users.get(user).ok_or(Refusal::Unproved)?;
+    let (user, given) = proof.split_once(':').ok_or(AuthFailure::Unproved)?;
+    let sasl = with.sasl.as_ref().ok_or(AuthFailure::Unproved)?;
+    let known = sasl.users.get(user).ok_or(AuthFailure::Unproved)?;
     if !crate::sasl::equal(known.0.as_bytes(), given.as_bytes()) {
-        return Err(Refusal::Unproved);
+        return Err(AuthFailure::Unproved);
     }
     let above = sasl.super_users.iter().any(|above| above == user).then(|| Id::new("super", ""));
     Ok(above.into_iter().chain([Id::new("sasl", user)]).collect())

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::connections::Connections;
-use super::drive::{Clock, Load, Measured, drive};
+use super::drive::{Clock, Load, Measurements, drive};
 use super::{Failure, Result, connect};
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::{Client, Create, Options, create_request};
@@ -107,13 +107,13 @@ pub(super) fn measure(
     depth: usize,
     seconds: f64,
     mark: &mut dyn FnMut(),
-) -> Result<Measured> {
+) -> Result<Measurements> {
     match case {
         Case::Connect => return connect::measure(server, connections, seconds, mark),
         Case::Watch => return watch(server, connections, seconds, mark),
         _ => {}
     }
-    let mut load = Cases { case, random: 0x9e37_79b9_7f4a_7c15, created: vec![0; connections] };
+    let mut load = CaseRequests { case, random: 0x9e37_79b9_7f4a_7c15, created: vec![0; connections] };
     if case == Case::Create {
         let mut client = Client::connect_with(server, Options { keep_alive: false, ..Options::default() })?;
         for connection in 0..connections {
@@ -153,14 +153,14 @@ fn clean_up(server: &str, created: &[u64]) -> Result<()> {
 }
 
 /// Generates the requests of the closed-loop cases.
-struct Cases {
+struct CaseRequests {
     case: Case,
     random: u64,
     /// Znodes created, per connection.
     created: Vec<u64>,
 }
 
-impl Cases {
+impl CaseRequests {
     fn random_key(&mut self) -> String {
         // xorshift64
         self.random ^= self.random << 13;
@@ -176,7 +176,7 @@ impl Cases {
     }
 }
 
-impl Load for Cases {
+impl Load for CaseRequests {
     fn next(&mut self, connection: usize, out: &mut Vec<u8>) -> i32 {
         let acl = || OPEN_ACL_UNSAFE.clone();
         let path;
@@ -222,7 +222,7 @@ impl Load for Cases {
 }
 
 /// One znode is set again and again, each time as soon as all connections have been told of the last.
-fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measured> {
+fn watch(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measurements> {
     const PATH: &str = "/bench/watch";
     let mut connections = Connections::open(server, count)?;
     let mut writer = Connections::open(server, 1)?;

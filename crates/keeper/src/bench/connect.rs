@@ -7,7 +7,7 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use super::connections::{Inbox, Outbox};
-use super::drive::{Clock, Measured};
+use super::drive::{Clock, Measurements};
 use super::{Failure, Result};
 use crate::proto::op;
 
@@ -54,7 +54,12 @@ impl Slot {
     }
 }
 
-pub(super) fn measure(server: &str, count: usize, seconds: f64, mark: &mut dyn FnMut()) -> Result<Measured> {
+pub(super) fn measure(
+    server: &str,
+    count: usize,
+    seconds: f64,
+    mark: &mut dyn FnMut(),
+) -> Result<Measurements> {
     let address = server.to_socket_addrs()?.next().ok_or(Failure::Closed)?;
     let mut poll = Poll::new()?;
     let mut events = Events::with_capacity(1024);

@@ -9,9 +9,9 @@ use crate::jute::Reader;
 use crate::proto::ReplyHeader;
 
 /// Time before measuring, for caches and compilers to warm up.
-const RAMP: Duration = Duration::from_millis(500);
+const WARMUP_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for the last responses.
-const DRAIN: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Requests of a case.
 pub(super) trait Load {
@@ -31,7 +31,7 @@ pub(super) trait Load {
 
 /// The measurements of one case.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Measured {
+pub(super) struct Measurements {
     /// Operations done.
     pub(super) operations: u64,
     /// Time measured.
@@ -50,19 +50,19 @@ pub(super) struct Clock<'a> {
     ended: bool,
     /// Called when measuring begins and when it ends.
     mark: &'a mut dyn FnMut(),
-    pub(super) measured: Measured,
+    pub(super) measured: Measurements,
 }
 
 impl<'a> Clock<'a> {
     pub(super) fn new(seconds: f64, mark: &'a mut dyn FnMut()) -> Self {
-        let start = Instant::now() + RAMP.min(Duration::from_secs_f64(seconds / 2.0));
+        let start = Instant::now() + WARMUP_TIME.min(Duration::from_secs_f64(seconds / 2.0));
         Clock {
             start,
             end: start + Duration::from_secs_f64(seconds),
             started: false,
             ended: false,
             mark,
-            measured: Measured::default(),
+            measured: Measurements::default(),
         }
     }
 
@@ -110,7 +110,7 @@ pub(super) fn drive(
     seconds: f64,
     load: &mut dyn Load,
     mark: &mut dyn FnMut(),
-) -> Result<Measured> {
+) -> Result<Measurements> {
     let mut pending: Vec<VecDeque<Pending>> = (0..connections.len()).map(|_| VecDeque::new()).collect();
     let mut clock = Clock::new(seconds, mark);
     for (index, queue) in pending.iter_mut().enumerate() {
@@ -127,7 +127,7 @@ pub(super) fn drive(
     loop {
         let running = clock.is_running();
         if !running {
-            let by = *drained_by.get_or_insert_with(|| Instant::now() + DRAIN);
+            let by = *drained_by.get_or_insert_with(|| Instant::now() + DRAIN_TIMEOUT);
             if under_way == 0 {
                 return Ok(clock.measured);
             }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 pub use cases::Case;
-use drive::Measured;
+use drive::Measurements;
 use server::Server;
 
 /// What to measure.
@@ -93,12 +93,12 @@ pub enum Failure {
 type Result<T> = std::result::Result<T, Failure>;
 
 /// Number of server starts from which the median time from exec to the first create is computed.
-const STARTS: usize = 3;
+const STARTUP_SAMPLES: usize = 3;
 
 /// One case, measured on one server.
 #[derive(Debug, Clone)]
 struct Row {
-    measured: Measured,
+    measured: Measurements,
     /// CPU time of the server.
     cpu: Duration,
     /// CPU time of the load generator.
@@ -136,7 +136,7 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
     for (server, started) in &mut servers {
         started.after_mib = server.rss_mib();
     }
-    let started: Vec<&Started> = servers.iter().map(|(_, started)| started).collect();
+    let started: Vec<&StartupStats> = servers.iter().map(|(_, started)| started).collect();
     report::footing(out, &started)?;
     if let Some(znodes) = options.znodes {
         let mut filled = Vec::new();
@@ -160,7 +160,7 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
 
 /// A server's startup time and memory use.
 #[derive(Debug, Clone, Default)]
-struct Started {
+struct StartupStats {
     first_create: Duration,
     idle_mib: f64,
     after_mib: f64,
@@ -172,17 +172,17 @@ fn start(
     options: &Options,
     name: &str,
     out: &mut dyn Write,
-) -> Result<(Server, Started)> {
+) -> Result<(Server, StartupStats)> {
     writeln!(out, "starting {command}")?;
     let data = options.data.join(name);
     let mut times = Vec::new();
-    for _ in 1..STARTS {
+    for _ in 1..STARTUP_SAMPLES {
         times.push(Server::start(command, port, &data)?.first_create);
     }
     let server = Server::start(command, port, &data)?;
     times.push(server.first_create);
     times.sort();
-    Ok((server, Started { first_create: times[times.len() / 2], ..Started::default() }))
+    Ok((server, StartupStats { first_create: times[times.len() / 2], ..StartupStats::default() }))
 }
 
 fn measure(case: Case, server: &Server, connections: usize, depth: usize, seconds: f64) -> Result<Row> {

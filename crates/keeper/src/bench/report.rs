@@ -4,7 +4,7 @@ use std::io::{Result, Write};
 use std::time::Duration;
 
 use super::cases::DATA_BYTES;
-use super::{Case, Options, Row, Started};
+use super::{Case, Options, Row, StartupStats};
 use crate::proto::Code;
 
 /// What was measured, on what.
@@ -62,11 +62,11 @@ pub(super) fn row(
     depth: usize,
     rows: &[Row],
 ) -> Result<()> {
-    let other = rows.get(1).map(Figures::of);
+    let other = rows.get(1).map(CaseStats::of);
     for (index, row) in rows.iter().enumerate() {
-        let own = Figures::of(row);
+        let own = CaseStats::of(row);
         // The ratios stand in A's line.
-        let ratio = |value: fn(&Figures, &Figures) -> f64| match (&other, index) {
+        let ratio = |value: fn(&CaseStats, &CaseStats) -> f64| match (&other, index) {
             (Some(other), 0) => format!("{:.2}", value(&own, other)),
             _ => String::new(),
         };
@@ -99,9 +99,9 @@ pub(super) fn row(
 }
 
 /// What is not of one case.
-pub(super) fn footing(out: &mut dyn Write, servers: &[&Started]) -> Result<()> {
+pub(super) fn footing(out: &mut dyn Write, servers: &[&StartupStats]) -> Result<()> {
     writeln!(out)?;
-    let line = |out: &mut dyn Write, what: &str, unit: &str, value: fn(&Started) -> f64| -> Result<()> {
+    let line = |out: &mut dyn Write, what: &str, unit: &str, value: fn(&StartupStats) -> f64| -> Result<()> {
         let values: Vec<f64> = servers.iter().map(|server| value(server)).collect();
         compared(out, what, unit, &values)
     };
@@ -127,7 +127,7 @@ fn compared(out: &mut dyn Write, what: &str, unit: &str, values: &[f64]) -> Resu
     }
 }
 
-struct Figures {
+struct CaseStats {
     per_second: f64,
     cpu_us: f64,
     p50_ms: f64,
@@ -136,11 +136,11 @@ struct Figures {
     load_percent: f64,
 }
 
-impl Figures {
-    fn of(row: &Row) -> Figures {
+impl CaseStats {
+    fn of(row: &Row) -> CaseStats {
         let measured = &row.measured;
         let seconds = measured.elapsed.as_secs_f64();
-        Figures {
+        CaseStats {
             per_second: measured.operations as f64 / seconds,
             cpu_us: row.cpu.as_secs_f64() * 1e6 / measured.operations as f64,
             p50_ms: percentile_ms(&measured.latencies, 50),

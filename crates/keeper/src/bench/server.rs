@@ -10,7 +10,7 @@ use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::{Client, Create, Options, Wire};
 
 /// How long a server may take to start responding.
-const START_WITHIN: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The unit of CPU time in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -82,7 +82,7 @@ impl Server {
                     client.close()?;
                     return Ok(());
                 }
-                Err(error) if start.elapsed() > START_WITHIN => return Err(error.into()),
+                Err(error) if start.elapsed() > STARTUP_TIMEOUT => return Err(error.into()),
                 Err(_) => std::thread::sleep(Duration::from_millis(1)),
             }
         }

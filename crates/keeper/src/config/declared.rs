@@ -5,7 +5,7 @@
 
 /// The declaration of a `zoo.cfg` key.
 #[derive(Debug, Clone, Copy)]
-pub struct Declared {
+pub struct KeyDeclaration {
     /// Its name. An `N` or a `*` at its end stands for anything.
     pub name: &'static str,
     /// What its value has to be, and its default.
@@ -35,16 +35,16 @@ const NONE: Kind = Other("none");
 const INT: i64 = i32::MAX as i64;
 const LONG: i64 = i64::MAX;
 
-const fn key(name: &'static str, kind: Kind, help: &'static str) -> Declared {
-    Declared { name, kind, help }
+const fn key(name: &'static str, kind: Kind, help: &'static str) -> KeyDeclaration {
+    KeyDeclaration { name, kind, help }
 }
 
 /// A port.
-const fn port(name: &'static str, default: &'static str, help: &'static str) -> Declared {
+const fn port(name: &'static str, default: &'static str, help: &'static str) -> KeyDeclaration {
     key(name, Other(default), help)
 }
 
-impl Declared {
+impl KeyDeclaration {
     /// Whether a key is this one.
     pub(super) fn is(&self, key: &str) -> bool {
         match self.name.strip_suffix(['*', 'N']) {
@@ -65,7 +65,7 @@ impl Declared {
 }
 
 /// All keys that have an effect, grouped under their headings in the manual.
-pub const DECLARED: &[(&str, &[Declared])] = &[
+pub const DECLARED: &[(&str, &[KeyDeclaration])] = &[
     ("a server", SERVER),
     ("limits", LIMITS),
     ("files", FILES),
@@ -76,7 +76,7 @@ pub const DECLARED: &[(&str, &[Declared])] = &[
 ];
 
 /// Directories, ports, and session settings.
-const SERVER: &[Declared] = &[
+const SERVER: &[KeyDeclaration] = &[
     key("dataDir", Other("must be set"), "directory for snapshots and the file `myid`"),
     key("dataLogDir", Other("`dataDir`"), "directory for the transaction log"),
     port("clientPort", "none", "port for client connections. This or `secureClientPort` must be set"),
@@ -127,7 +127,7 @@ const SERVER: &[Declared] = &[
 ];
 
 /// Resource limits, per client and in total.
-const LIMITS: &[Declared] = &[
+const LIMITS: &[KeyDeclaration] = &[
     key("maxClientCnxns", Limit(60), "connections from one address; 0: no limit"),
     key("maxCnxns", Limit(0), "connections to each port; 0: no limit"),
     key("jute.maxbuffer", Number(0xf_ffff, 1, INT), "maximum size of a request in bytes"),
@@ -183,7 +183,7 @@ const LIMITS: &[Declared] = &[
 ];
 
 /// Log and snapshots.
-const FILES: &[Declared] = &[
+const FILES: &[KeyDeclaration] = &[
     key(
         "snapCount",
         Number(100_000, i32::MIN as i64, INT),
@@ -222,7 +222,7 @@ const FILES: &[Declared] = &[
 ];
 
 /// Keys that apply only to members of an ensemble.
-pub(super) const ENSEMBLES: &[Declared] = &[
+pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     key(
         "server.N",
         NONE,
@@ -353,7 +353,7 @@ pub(super) const ENSEMBLES: &[Declared] = &[
 ];
 
 /// Encryption, authentication and authorization.
-const SECURITY: &[Declared] = &[
+const SECURITY: &[KeyDeclaration] = &[
     key("skipACL", Other("no"), "only `yes` disables ACL checks"),
     key("DigestAuthenticationProvider.enabled", Flag(true), "enable the `digest` scheme in ACLs"),
     key("DigestAuthenticationProvider.superDigest", NONE, "`super:HASH`: the [super user](#security)"),
@@ -426,7 +426,7 @@ const SECURITY: &[Declared] = &[
 ];
 
 /// The AdminServer.
-const ADMIN: &[Declared] = &[
+const ADMIN: &[KeyDeclaration] = &[
     key("admin.enableServer", Flag(true), "enable the [AdminServer](#adminserver)"),
     key("admin.serverAddress", Other("0.0.0.0"), "the address of the AdminServer"),
     port("admin.serverPort", "8080", "the port of the AdminServer"),
@@ -449,7 +449,7 @@ const ADMIN: &[Declared] = &[
 ];
 
 /// The Prometheus endpoint.
-pub(super) const PROMETHEUS: &[Declared] = &[
+pub(super) const PROMETHEUS: &[KeyDeclaration] = &[
     key(
         "metricsProvider.className",
         NONE,
@@ -474,6 +474,6 @@ pub(super) const PROMETHEUS: &[Declared] = &[
 ];
 
 /// What is declared of a key.
-pub(super) fn declared(name: &str) -> Option<&'static Declared> {
+pub(super) fn declared(name: &str) -> Option<&'static KeyDeclaration> {
     DECLARED.iter().flat_map(|(_, list)| *list).find(|declared| declared.name == name)
 }

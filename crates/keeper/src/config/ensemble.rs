@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::listen::Server;
-use super::security::Login;
+use super::security::JaasConfig;
 use super::settings::{Setting, Settings};
 use super::{ConfigError, DynamicFiles, QuorumSasl, QuorumTls, Result};
 use crate::ensemble::{Members, ServerId};
@@ -82,7 +82,7 @@ impl Ensemble {
         lines: &[(String, Setting)],
         id: Option<ServerId>,
         data_dir: &Path,
-        login: Option<&Login>,
+        login: Option<&JaasConfig>,
     ) -> Result<Ensemble> {
         let Some((_, first)) = lines.first() else {
             return Err(ConfigError::Refused("an ensemble needs `server.` lines".to_owned()));

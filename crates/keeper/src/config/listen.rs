@@ -8,14 +8,14 @@ use super::settings::{Setting, Settings};
 
 /// A host and port to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listen {
+pub struct ListenAddress {
     /// A name or an address; `None`: all of the machine's addresses.
     pub host: Option<String>,
     /// The port; 0: any that is free.
     pub port: u16,
 }
 
-impl Listen {
+impl ListenAddress {
     /// The addresses to try, in this order: for all of the machine's, IPv6 (which takes IPv4 as well on most systems) before IPv4.
     pub fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match &self.host {
@@ -27,17 +27,23 @@ impl Listen {
     }
 
     /// Reads `[host:]port`, as a `server.N` line has it that was checked before.
-    pub(crate) fn parse(text: &str) -> Listen {
+    pub(crate) fn parse(text: &str) -> ListenAddress {
         let (host, port) = text.rsplit_once(':').map_or((None, text), |(host, port)| (Some(host), port));
         // Apache's servers write it so when no host is named.
         let host = host.filter(|host| *host != "0.0.0.0").map(strip_brackets);
-        Listen { host, port: port.parse().unwrap_or_default() }
+        ListenAddress { host, port: port.parse().unwrap_or_default() }
     }
 
-    pub(super) fn take(settings: &mut Settings, port_key: &str, host_key: &str) -> Result<Option<Listen>> {
+    pub(super) fn take(
+        settings: &mut Settings,
+        port_key: &str,
+        host_key: &str,
+    ) -> Result<Option<ListenAddress>> {
         let host = settings.take(host_key).filter(|host| !host.value.is_empty());
         match settings.port(port_key)? {
-            Some(port) => Ok(Some(Listen { host: host.map(|host| strip_brackets(&host.value)), port })),
+            Some(port) => {
+                Ok(Some(ListenAddress { host: host.map(|host| strip_brackets(&host.value)), port }))
+            }
             None => match host {
                 Some(host) => {
                     Err(host.wrong(&format!("set, but {port_key} is not"), format!("set {port_key} as well")))
@@ -63,13 +69,13 @@ pub struct Server {
     /// Whether it is an observer, without a vote.
     pub observer: bool,
     /// Where it serves clients, when the line says so (`…;2181`).
-    pub client: Option<Listen>,
+    pub client: Option<ListenAddress>,
 }
 
 impl Server {
     pub(super) fn parse(id: &str, setting: &Setting) -> Result<Server> {
-        const ALLOWED: &str = "server.N=host:port:port[:participant|observer][;[host:]port]";
-        let wrong = |problem: &str| setting.wrong(problem, ALLOWED);
+        const SERVER_LINE_SYNTAX: &str = "server.N=host:port:port[:participant|observer][;[host:]port]";
+        let wrong = |problem: &str| setting.wrong(problem, SERVER_LINE_SYNTAX);
         let id = id.parse().map_err(|_| wrong("the id after `server.` is not a number"))?;
         let mut parts = setting.value.split(';');
         let addresses = parts.next().unwrap_or_default();
@@ -79,7 +85,7 @@ impl Server {
             Some(client) => {
                 let (host, port) = client.rsplit_once(':').map_or((None, client), |(h, p)| (Some(h), p));
                 let port = port.parse().map_err(|_| wrong("the client port is not a valid port number"))?;
-                Some(Listen { host: host.map(strip_brackets), port })
+                Some(ListenAddress { host: host.map(strip_brackets), port })
             }
         };
         let mut observer = false;

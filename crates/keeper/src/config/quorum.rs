@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::security::{self, Login};
+use super::security::{self, JaasConfig};
 use super::settings::Settings;
 use super::{ConfigError, Result, Secret, TlsSettings};
 
@@ -68,7 +68,7 @@ const LEARNER: &str = "quorum.auth.learnerRequireSasl";
 
 impl QuorumSasl {
     /// `None`: it is off.
-    pub(super) fn take(s: &mut Settings, login: Option<&Login>) -> Result<Option<QuorumSasl>> {
+    pub(super) fn take(s: &mut Settings, login: Option<&JaasConfig>) -> Result<Option<QuorumSasl>> {
         let (enabled, required, proves) = (s.flag(ENABLE)?, s.flag(SERVER)?, s.flag(LEARNER)?);
         let section = |setting: Option<String>, default: &str| setting.unwrap_or_else(|| default.to_owned());
         let server = section(s.text("quorum.auth.server.saslLoginContext"), "QuorumServer");

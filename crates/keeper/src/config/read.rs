@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::dynamic::version_of;
 use super::ensemble::Ensemble;
-use super::idle::{FIXED, SILENT, effect_elsewhere};
-use super::listen::{Listen, Server};
-use super::security::Login;
+use super::ignored_keys::{FIXED_FLAGS, SILENTLY_IGNORED_KEYS, effect_elsewhere};
+use super::listen::{ListenAddress, Server};
+use super::security::JaasConfig;
 use super::settings::{Setting, Settings};
 use super::*;
 
@@ -23,7 +23,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     })?;
     let data_log_dir = s.path("dataLogDir").unwrap_or_else(|| data_dir.clone());
     let my_id = my_id(&data_dir)?;
-    let login = Login::take(s)?;
+    let login = JaasConfig::take(s)?;
     // Before the ensemble takes its keys, which are the same.
     let admin = admin(s)?;
     let (servers, ensemble) = servers(s, my_id, &data_dir, login.as_ref())?;
@@ -32,7 +32,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         ensemble.files = path.map(DynamicFiles::of);
         ensemble
     });
-    let mut client = Listen::take(s, "clientPort", "clientPortAddress")?;
+    let mut client = ListenAddress::take(s, "clientPort", "clientPortAddress")?;
     let own = |server: &&Server| my_id.is_none_or(|id| id == server.id);
     let of_line = servers.iter().find(own).and_then(|server| server.client.clone());
     if let (Some(client), Some(of_line), true) = (&client, &of_line, ensemble.is_some())
@@ -45,7 +45,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         )));
     }
     client = client.or(of_line);
-    let secure_client = Listen::take(s, "secureClientPort", "secureClientPortAddress")?;
+    let secure_client = ListenAddress::take(s, "secureClientPort", "secureClientPortAddress")?;
     if let Some(ensemble) = &ensemble {
         ports_twice(ensemble, [("clientPort", &client), ("secureClientPort", &secure_client)])?;
     }
@@ -108,7 +108,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     }
     for (key, setting) in s.rest() {
         match effect_elsewhere(&key, config.ensemble.is_some()) {
-            _ if SILENT.contains(&key.as_str()) => {}
+            _ if SILENTLY_IGNORED_KEYS.contains(&key.as_str()) => {}
             Some(effect) => s.warn(&setting, format!("has no effect here: it {effect}")),
             None => s.warn(&setting, "unknown key; it has no effect"),
         }
@@ -127,7 +127,7 @@ fn add_dynamic(s: &mut Settings) -> Result<i64> {
 
 /// Takes out the switches that are as they must be here, and warns of others.
 fn flags_without_effect(s: &mut Settings) -> Result<()> {
-    for (key, here, effect) in FIXED {
+    for (key, here, effect) in FIXED_FLAGS {
         if let Some(setting) = s.take(key)
             && setting.flag()? != *here
         {
@@ -142,7 +142,7 @@ fn servers(
     s: &mut Settings,
     my_id: Option<i64>,
     data_dir: &Path,
-    login: Option<&Login>,
+    login: Option<&JaasConfig>,
 ) -> Result<(Vec<Server>, Option<Ensemble>)> {
     let standalone = s.flag("standaloneEnabled")?;
     let mut lines = s.take_all("server.");
@@ -181,7 +181,10 @@ fn servers(
 }
 
 /// Refuses ports for clients that this server has for the others already.
-fn ports_twice<const N: usize>(ensemble: &Ensemble, clients: [(&str, &Option<Listen>); N]) -> Result<()> {
+fn ports_twice<const N: usize>(
+    ensemble: &Ensemble,
+    clients: [(&str, &Option<ListenAddress>); N],
+) -> Result<()> {
     let own = ensemble.members.get(ensemble.id).into_iter().flat_map(|member| &member.addresses);
     for address in own {
         let of_members = [address.quorum_port, address.election_port];
@@ -193,7 +196,7 @@ fn ports_twice<const N: usize>(ensemble: &Ensemble, clients: [(&str, &Option<Lis
             )));
         }
         for (key, listen) in &clients {
-            let Some(Listen { host, port }) = listen else { continue };
+            let Some(ListenAddress { host, port }) = listen else { continue };
             let is_same = host.as_ref().is_none_or(|host| *host == address.host);
             if is_same && ensemble.observer_port == Some(*port) {
                 return Err(ConfigError::Refused(format!(
@@ -406,7 +409,7 @@ fn four_letter_words(s: &mut Settings) -> FourLetterWords {
 fn admin(s: &mut Settings) -> Result<Option<Admin>> {
     let on = s.flag("admin.enableServer")?;
     let admin = Admin {
-        listen: Listen {
+        listen: ListenAddress {
             host: Some(s.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned())),
             port: s.port("admin.serverPort")?.unwrap_or(8080),
         },
@@ -481,7 +484,7 @@ fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
         });
     }
     let plain = plain.or_else(|| secure.is_none().then_some(7000));
-    let listen = |port| Listen { host: host.clone(), port };
+    let listen = |port| ListenAddress { host: host.clone(), port };
     Ok(Some(Metrics { listen: plain.map(listen), https: secure.map(|port| (listen(port), tls)) }))
 }
 

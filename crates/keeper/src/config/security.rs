@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_tls::Settings as TlsSettings;
-pub(super) use streamkeeper_zk_client::config::security::Login;
+pub(super) use streamkeeper_zk_client::config::security::JaasConfig;
 
 use super::settings::Settings;
 use super::{ConfigError, Result, Secret, jaas};
@@ -45,7 +45,7 @@ impl Security {
     pub(super) fn take(
         s: &mut Settings,
         secure: bool,
-        login: Option<&Login>,
+        login: Option<&JaasConfig>,
         quorum_sasl: bool,
     ) -> Result<Security> {
         let (mut x509, mut sasl_acls, mut ensemble) = (secure, false, false);
@@ -156,7 +156,7 @@ fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Resul
 
 fn sasl_users(
     s: &mut Settings,
-    login: Option<&Login>,
+    login: Option<&JaasConfig>,
     quorum_sasl: bool,
 ) -> Result<Option<BTreeMap<String, Secret>>> {
     let section = s.take("sasl.serverconfig");

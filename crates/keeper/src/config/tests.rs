@@ -25,7 +25,7 @@ fn the_defaults_are_zookeepers() {
     assert_eq!(warnings, []);
     let ms = Duration::from_millis;
     assert_eq!(config.data_log_dir, Path::new("/nowhere/zk"));
-    assert_eq!(config.client, Some(Listen { host: None, port: 2181 }));
+    assert_eq!(config.client, Some(ListenAddress { host: None, port: 2181 }));
     assert_eq!(config.secure_client, None);
     let times = (config.tick, config.min_session_timeout, config.max_session_timeout);
     assert_eq!(times, (ms(3000), ms(6000), ms(60_000)));
@@ -42,7 +42,7 @@ fn the_defaults_are_zookeepers() {
     assert!(config.storage.force_sync && config.storage.digest && !config.storage.trust_empty);
     assert_eq!(config.tls.client_auth, ClientAuth::Need);
     let admin = config.admin.clone().unwrap();
-    assert_eq!(admin.listen, Listen { host: Some("0.0.0.0".to_owned()), port: 8080 });
+    assert_eq!(admin.listen, ListenAddress { host: Some("0.0.0.0".to_owned()), port: 8080 });
     assert_eq!((&*admin.command_url, admin.rate_limit_interval), ("/commands", ms(300_000)));
     assert!(config.metrics.is_none());
     // What differs from Apache.
@@ -317,7 +317,7 @@ fn a_file_and_what_it_names() {
     let (config, warnings) = Config::from_file(&path).unwrap();
     assert_eq!(config.my_id, Some(3));
     assert_eq!(config.tick, Duration::from_secs(1));
-    assert_eq!(config.client, Some(Listen { host: Some("127.0.0.1".to_owned()), port: 2183 }));
+    assert_eq!(config.client, Some(ListenAddress { host: Some("127.0.0.1".to_owned()), port: 2183 }));
     assert_eq!(config.servers[0].id, 3);
     let users = config.security.sasl_users.clone().unwrap();
     assert_eq!((&*users["super"].0, &*users["bob"].0), ("c", "b"));

@@ -1,8 +1,8 @@
 //! Carries a transaction from its proposal to its response. Once it is durable, it is applied, watchers are
 //! notified, and the client gets the response, followed by those of the reads that waited for it.
 
-use super::answers::write_event;
 use super::requests::read_request;
+use super::responses::write_event;
 use super::*;
 
 impl Core {
@@ -33,7 +33,7 @@ impl Core {
         received_ms: i64,
     ) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.queue.push_back(Queued::Write { xid, op, received_ms });
+            connection.queue.push_back(QueuedRequest::Write { xid, op, received_ms });
         }
         self.log(header, txn, true);
     }
@@ -51,13 +51,13 @@ impl Core {
         let digest = digest.map(|digest| digest.tree_digest);
         let mut audited = self.auditing.take();
         if self.options.audit && !asked {
-            audited = Audited::of_server(&logged.txn).map(Box::new);
+            audited = AuditRecord::of_server(&logged.txn).map(Box::new);
         }
-        self.proposed.push_back(Proposed { header, txn: logged.txn, asked, bytes, digest, audited });
+        self.proposed.push_back(ProposedTxn { header, txn: logged.txn, asked, bytes, digest, audited });
     }
 
-    pub(super) fn apply(&mut self, proposed: Proposed) {
-        let Proposed { header, txn, asked, bytes, digest, audited } = proposed;
+    pub(super) fn apply(&mut self, proposed: ProposedTxn) {
+        let ProposedTxn { header, txn, asked, bytes, digest, audited } = proposed;
         debug_assert!(header.zxid > self.tree.last_zxid(), "0x{:x} is applied late", header.zxid);
         let owner = self.sessions.get(header.client_id).and_then(|session| session.owner);
         let connection = owner.filter(|_| asked);
@@ -148,16 +148,16 @@ impl Core {
     }
 
     /// Answers the write whose transaction was applied, and the reads that waited for it.
-    pub(super) fn answer_write(&mut self, id: ConnectionId, cxid: i32, applied: &Applied) {
+    pub(super) fn answer_write(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if connection.phase == Phase::Closing {
             return;
         }
         match connection.queue.front() {
-            Some(Queued::Write { xid, .. }) if *xid == cxid => {}
+            Some(QueuedRequest::Write { xid, .. }) if *xid == cxid => {}
             _ => return self.answer_write_later(id, cxid, applied),
         }
-        if let Some(Queued::Write { xid, op, received_ms }) = connection.queue.pop_front() {
+        if let Some(QueuedRequest::Write { xid, op, received_ms }) = connection.queue.pop_front() {
             self.answer_applied(id, xid, op, applied, received_ms);
         }
         self.resume(id);
@@ -168,7 +168,7 @@ impl Core {
         id: ConnectionId,
         xid: i32,
         op: i32,
-        applied: &Applied,
+        applied: &TxnResult,
         received_ms: i64,
     ) {
         if applied.err == Code::SessionMoved as i32 {
@@ -227,7 +227,7 @@ impl Core {
 }
 
 /// The answer's body to a write of type `op`.
-pub(super) fn write_result(applied: &Applied, op: i32, body: &mut Vec<u8>) {
+pub(super) fn write_result(applied: &TxnResult, op: i32, body: &mut Vec<u8>) {
     let path = applied.path.as_deref().unwrap_or_default();
     let stat = applied.stat.unwrap_or_default();
     match op {

@@ -5,13 +5,13 @@ use super::Connection;
 use crate::access::user_of;
 use crate::acl::{Acl, perms};
 use crate::proto::{Code, CreateMode, Request, op};
-use crate::tree::Applied;
+use crate::tree::TxnResult;
 use crate::txn::Txn;
 
 /// The subject of an audit line. It is captured when the request arrives, so that a rejected write is also
 /// logged with its znode.
 #[derive(Debug)]
-pub(super) enum Audited {
+pub(super) enum AuditRecord {
     /// A write.
     One(Entry),
     /// The parts of a multi; `None`: a part that changes nothing.
@@ -80,30 +80,30 @@ impl Entry {
     }
 }
 
-impl Audited {
+impl AuditRecord {
     /// A request of a client's; `None` for what is not audited.
-    pub(super) fn of(request: &Request) -> Option<Audited> {
+    pub(super) fn of(request: &Request) -> Option<AuditRecord> {
         match request {
-            Request::Multi(parts) => Some(Audited::Multi(parts.iter().map(Entry::of).collect())),
-            request => Entry::of(request).map(Audited::One),
+            Request::Multi(parts) => Some(AuditRecord::Multi(parts.iter().map(Entry::of).collect())),
+            request => Entry::of(request).map(AuditRecord::One),
         }
     }
 
     /// What the server does by itself.
-    pub(super) fn of_server(txn: &Txn) -> Option<Audited> {
+    pub(super) fn of_server(txn: &Txn) -> Option<AuditRecord> {
         match txn {
-            Txn::Delete { path, .. } => Some(Audited::One(Entry::new("delete", path))),
+            Txn::Delete { path, .. } => Some(AuditRecord::One(Entry::new("delete", path))),
             _ => None,
         }
     }
 
     /// Writes the lines: of a multi one for each change, or one that it failed.
-    pub(super) fn write(&self, session_id: i64, connection: Option<&Connection>, applied: &Applied) {
+    pub(super) fn write(&self, session_id: i64, connection: Option<&Connection>, applied: &TxnResult) {
         match self {
-            Audited::One(entry) => {
+            AuditRecord::One(entry) => {
                 entry.write(session_id, connection, applied.path.as_deref(), applied.err);
             }
-            Audited::Multi(entries) => match failure_of(applied) {
+            AuditRecord::Multi(entries) => match failure_of(applied) {
                 Some(err) => {
                     let entry =
                         Entry { operation: "multiOperation", znode: None, znode_type: None, acl: None };
@@ -122,7 +122,7 @@ impl Audited {
 }
 
 /// Why a multi failed: the error of the part that did, rather than that of the others, which are not done because of it.
-fn failure_of(applied: &Applied) -> Option<i32> {
+fn failure_of(applied: &TxnResult) -> Option<i32> {
     if applied.op != op::MULTI {
         return Some(applied.err).filter(|err| *err != 0);
     }

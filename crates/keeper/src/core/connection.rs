@@ -11,7 +11,7 @@ use crate::sasl::SaslServer;
 
 /// A request that is waiting for its response. Requests are queued in arrival order.
 #[derive(Debug)]
-pub(super) enum Queued {
+pub(super) enum QueuedRequest {
     /// A write, which is answered when its transaction is applied: the session's next one with this number. A session that comes back waits
     /// in the same way for the leader's word.
     Write { xid: i32, op: i32, received_ms: i64 },
@@ -93,7 +93,7 @@ pub struct Connection {
     pub(super) knows_read_only: bool,
     /// How far its SASL exchange is, if it has begun one.
     pub(super) sasl: Option<SaslServer>,
-    pub(super) queue: VecDeque<Queued>,
+    pub(super) queue: VecDeque<QueuedRequest>,
     pub(super) queued_bytes: usize,
     /// Bytes of notifications since `out` was empty.
     pub(super) notification_bytes: usize,

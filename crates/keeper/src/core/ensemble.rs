@@ -9,16 +9,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use super::audit::Audited;
+use super::audit::AuditRecord;
 use super::requests::is_write;
 use super::*;
-use crate::ensemble::{Forwarded, LinkId, Members, Packet, ServerId, Settings, State, zxid};
+use crate::ensemble::{ForwardedRequest, LinkId, Members, Packet, ServerId, Settings, State, zxid};
 use crate::jute::JuteError;
 use crate::txns::Txns;
 
 /// How this server handles writes: it proposes them, forwards them to the leader, or has no leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum WriteRole {
     /// It makes a transaction of it: it stands alone, or leads.
     Makes,
     /// It passes it on to the leader.
@@ -29,7 +29,7 @@ pub enum Part {
 
 /// The status that an ensemble member reports. It is at most half a tick old.
 #[derive(Debug, Clone)]
-pub struct Standing {
+pub struct MemberStatus {
     /// The server's number.
     pub id: ServerId,
     /// What it does.
@@ -103,7 +103,7 @@ impl LinkTraffic {
 
 /// A learner's packets to forward to the leader, and its requests that wait for the leader's response.
 #[derive(Debug, Default)]
-pub(super) struct ToLeader {
+pub(super) struct LeaderForwarding {
     packets: Vec<Packet>,
     /// Connections whose `sync` the leader will answer, in this order. Observers stand there as their speakers.
     syncs: VecDeque<ConnectionId>,
@@ -112,19 +112,19 @@ pub(super) struct ToLeader {
     /// Sessions of which observers have heard, with their timeouts in ms.
     touched: BTreeMap<i64, i32>,
     /// What the audit log will say of writes on their way, by session and number.
-    audited: HashMap<(i64, i32), Box<Audited>>,
+    audited: HashMap<(i64, i32), Box<AuditRecord>>,
 }
 
-const SPEAKS: ConnectionId = 1 << 63;
+const LEARNER_CONNECTION_BIT: ConnectionId = 1 << 63;
 
 /// Under this id a learner speaks for the sessions of its clients.
 fn speaker(link: LinkId) -> ConnectionId {
-    link | SPEAKS
+    link | LEARNER_CONNECTION_BIT
 }
 
 impl Core {
     /// What this server does with a write.
-    pub fn part(&self) -> Part {
+    pub fn part(&self) -> WriteRole {
         self.part
     }
 
@@ -135,9 +135,9 @@ impl Core {
         for proposed in self.proposed.drain(self.proposed.len() - unlogged..).collect::<Vec<_>>() {
             self.count_applied(proposed.bytes);
         }
-        self.part = Part::Waits;
+        self.part = WriteRole::Waits;
         self.await_readers();
-        self.to_leader = ToLeader::default();
+        self.to_leader = LeaderForwarding::default();
         self.close_all();
         self.sessions.clear();
     }
@@ -145,7 +145,7 @@ impl Core {
     /// The server leads, and makes the transactions of this epoch. All sessions have a whole timeout to come back.
     pub fn lead(&mut self, epoch: i64) {
         self.close_all();
-        self.part = Part::Makes;
+        self.part = WriteRole::Makes;
         self.renew_prep();
         self.prep.skip_to(zxid::first_of(epoch));
         self.sessions.clear();
@@ -157,12 +157,12 @@ impl Core {
     /// The server has a leader.
     pub fn follow(&mut self) {
         self.close_all();
-        self.part = Part::Learns;
+        self.part = WriteRole::Learns;
         self.sessions.clear();
     }
 
     /// How this server stands in its ensemble; `None`: it belongs to none.
-    pub fn standing(&self) -> Option<&Standing> {
+    pub fn standing(&self) -> Option<&MemberStatus> {
         self.standing.as_ref()
     }
 
@@ -182,7 +182,7 @@ impl Core {
     }
 
     /// The server stands otherwise in its ensemble.
-    pub fn set_standing(&mut self, standing: Standing) {
+    pub fn set_standing(&mut self, standing: MemberStatus) {
         self.standing = Some(standing);
     }
 
@@ -223,14 +223,14 @@ impl Core {
         {
             self.count_proposed(bytes);
             // Before a learner serves, it may have a snapshot with parts of these transactions: Apache's leaders go on while they send one.
-            let comparable = self.options.prep.digest && self.part == Part::Learns;
+            let comparable = self.options.prep.digest && self.part == WriteRole::Learns;
             let digest = digest.filter(|digest| comparable && digest.version == crate::digest::VERSION);
             let digest = digest.map(|digest| digest.tree_digest);
             let audited = match self.options.audit {
                 true => self.to_leader.audited.remove(&(header.client_id, header.cxid)),
                 false => None,
             };
-            self.proposed.push_back(Proposed { header, txn, asked: true, bytes, digest, audited });
+            self.proposed.push_back(ProposedTxn { header, txn, asked: true, bytes, digest, audited });
         }
         Ok(())
     }
@@ -249,19 +249,25 @@ impl Core {
         match op {
             op::SYNC => {
                 connection.queued_bytes += frame.len();
-                connection.queue.push_back(Queued::Sync { frame: frame.into(), received_ms });
+                connection.queue.push_back(QueuedRequest::Sync { frame: frame.into(), received_ms });
                 self.to_leader.syncs.push_back(id);
             }
-            _ => connection.queue.push_back(Queued::Write { xid, op, received_ms }),
+            _ => connection.queue.push_back(QueuedRequest::Write { xid, op, received_ms }),
         }
         let request = frame.get(RequestHeader::BYTES..).unwrap_or_default().into();
         let ids = connection.ids.clone();
-        self.to_leader.packets.push(Packet::Request(Forwarded { session_id, cxid: xid, op, request, ids }));
+        self.to_leader.packets.push(Packet::Request(ForwardedRequest {
+            session_id,
+            cxid: xid,
+            op,
+            request,
+            ids,
+        }));
     }
 
     /// Notes what the audit log is to say of a write that was passed on.
     pub(super) fn audit_forwarded(&mut self, session_id: i64, cxid: i32, request: &Request) {
-        if let Some(audited) = Audited::of(request).filter(|_| self.options.audit) {
+        if let Some(audited) = AuditRecord::of(request).filter(|_| self.options.audit) {
             self.to_leader.audited.insert((session_id, cxid), Box::new(audited));
         }
     }
@@ -276,7 +282,7 @@ impl Core {
             self.sessions.attach(session_id, Some(id), timeout_ms);
         }
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.queue.push_back(Queued::Write { xid: 0, op: op::CREATE_SESSION, received_ms });
+            connection.queue.push_back(QueuedRequest::Write { xid: 0, op: op::CREATE_SESSION, received_ms });
         }
         match new {
             true => self.request_session(session_id, timeout_ms),
@@ -287,7 +293,7 @@ impl Core {
     /// Has the leader make a session known to all.
     pub(super) fn request_session(&mut self, session_id: i64, timeout_ms: i32) {
         let (op, request) = (op::CREATE_SESSION, timeout_ms.to_be_bytes().into());
-        self.to_leader.packets.push(Packet::Request(Forwarded {
+        self.to_leader.packets.push(Packet::Request(ForwardedRequest {
             session_id,
             cxid: 0,
             op,
@@ -311,7 +317,7 @@ impl Core {
         }
         let id = self.sessions.get(session_id)?.owner?;
         let connection = self.connections.get_mut(&id)?;
-        if matches!(connection.queue.front(), Some(Queued::Write { op: op::CREATE_SESSION, .. })) {
+        if matches!(connection.queue.front(), Some(QueuedRequest::Write { op: op::CREATE_SESSION, .. })) {
             connection.queue.pop_front();
             self.answer_connect(id, valid);
             self.resume(id);
@@ -322,33 +328,34 @@ impl Core {
     /// All that the leader had committed before the oldest `sync` is applied here. The link of the observer whose it was, if it was one's.
     pub fn synced(&mut self) -> Option<LinkId> {
         let id = self.to_leader.syncs.pop_front()?;
-        if id & SPEAKS != 0 {
-            return Some(id & !SPEAKS);
+        if id & LEARNER_CONNECTION_BIT != 0 {
+            return Some(id & !LEARNER_CONNECTION_BIT);
         }
         let connection = self.connections.get_mut(&id)?;
-        if let Some(queued) = connection.queue.iter_mut().find(|queued| matches!(queued, Queued::Sync { .. }))
-            && let Queued::Sync { frame, received_ms } = queued
+        if let Some(queued) =
+            connection.queue.iter_mut().find(|queued| matches!(queued, QueuedRequest::Sync { .. }))
+            && let QueuedRequest::Sync { frame, received_ms } = queued
         {
             let (frame, received_ms) = (std::mem::take(frame), *received_ms);
-            *queued = Queued::Read { frame, received_ms };
+            *queued = QueuedRequest::Read { frame, received_ms };
             self.resume(id);
         }
         None
     }
 
     /// A learner's client has a request. It is answered by its transaction. One of an observer that learns from this learner goes on to the leader.
-    pub fn requested(&mut self, link: LinkId, forwarded: &Forwarded) {
-        let Forwarded { session_id, cxid, op, request, ids } = forwarded;
+    pub fn requested(&mut self, link: LinkId, forwarded: &ForwardedRequest) {
+        let ForwardedRequest { session_id, cxid, op, request, ids } = forwarded;
         let (session_id, learner) = (*session_id, speaker(link));
         match self.part {
-            Part::Makes => {}
-            Part::Learns => {
+            WriteRole::Makes => {}
+            WriteRole::Learns => {
                 if *op == op::SYNC {
                     self.to_leader.syncs.push_back(learner);
                 }
                 return self.to_leader.packets.push(Packet::Request(forwarded.clone()));
             }
-            Part::Waits => return,
+            WriteRole::Waits => return,
         }
         let mut reader = Reader::new(request);
         match *op {
@@ -385,7 +392,7 @@ impl Core {
     /// Whether a session is there that has come to a learner, which speaks for it from now on. `None`: the leader is asked, and
     /// [`Core::revalidated`] will tell.
     pub fn revalidate(&mut self, link: LinkId, session_id: i64, timeout_ms: i32) -> Option<bool> {
-        if self.part == Part::Learns {
+        if self.part == WriteRole::Learns {
             self.to_leader.revalidations.push_back((session_id, link));
             self.to_leader.packets.push(Packet::Revalidate { session_id, timeout_ms });
             return None;
@@ -399,7 +406,7 @@ impl Core {
 
     /// Learners have heard of these sessions.
     pub fn touch_all(&mut self, sessions: &[(i64, i32)]) {
-        if self.part == Part::Learns {
+        if self.part == WriteRole::Learns {
             return self.to_leader.touched.extend(sessions.iter().copied());
         }
         for (session_id, _) in sessions {

@@ -5,10 +5,10 @@
 //! connection is closed.
 
 use super::Core;
-use super::connection::{Connection, Phase, Queued};
+use super::connection::{Connection, Phase, QueuedRequest};
 use crate::jute::Reader;
 use crate::proto::{Code, RequestHeader, op};
-use crate::tree::Applied;
+use crate::tree::TxnResult;
 use crate::watch::ConnectionId;
 
 /// The server's memory limits.
@@ -106,7 +106,7 @@ impl Core {
         match self.connections.get_mut(&id) {
             Some(connection) if !connection.queue.is_empty() => {
                 let received_ms = self.now.monotonic_ms;
-                connection.queue.push_back(Queued::Refused { xid, op, code, received_ms });
+                connection.queue.push_back(QueuedRequest::Refused { xid, op, code, received_ms });
             }
             _ => self.fail(id, header, code),
         }
@@ -117,9 +117,9 @@ impl Core {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         for queued in &mut connection.queue {
             match *queued {
-                Queued::Write { op: op::CREATE_SESSION, .. } => return self.close(id),
-                Queued::Write { xid, op, received_ms } => {
-                    *queued = Queued::Refused { xid, op, code: Code::NotReadOnly, received_ms };
+                QueuedRequest::Write { op: op::CREATE_SESSION, .. } => return self.close(id),
+                QueuedRequest::Write { xid, op, received_ms } => {
+                    *queued = QueuedRequest::Refused { xid, op, code: Code::NotReadOnly, received_ms };
                 }
                 _ => {}
             }
@@ -128,12 +128,12 @@ impl Core {
     }
 
     /// A write is done, but reads before it wait until the client takes their answers: keeps its answer behind them.
-    pub(super) fn answer_write_later(&mut self, id: ConnectionId, cxid: i32, applied: &Applied) {
+    pub(super) fn answer_write_later(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let is_write = |queued: &Queued| matches!(queued, Queued::Write { .. });
+        let is_write = |queued: &QueuedRequest| matches!(queued, QueuedRequest::Write { .. });
         // The session may have come from another server or connection, with writes on their way that nobody waits for any more.
         let Some(at) = connection.queue.iter().position(is_write) else { return };
-        let Queued::Write { xid, op, received_ms } = connection.queue[at] else { return };
+        let QueuedRequest::Write { xid, op, received_ms } = connection.queue[at] else { return };
         if xid != cxid {
             return;
         }
@@ -143,7 +143,7 @@ impl Core {
         if let Some(connection) = self.connections.get_mut(&id) {
             let frames = std::mem::replace(&mut connection.out, out).into_boxed_slice();
             connection.queued_bytes += frames.len();
-            connection.queue[at] = Queued::Answer { frames };
+            connection.queue[at] = QueuedRequest::Answer { frames };
         }
     }
 
@@ -220,23 +220,23 @@ impl Core {
                 return;
             }
             match connection.queue.front() {
-                None | Some(Queued::Write { .. } | Queued::Sync { .. }) => return,
+                None | Some(QueuedRequest::Write { .. } | QueuedRequest::Sync { .. }) => return,
                 Some(_) => {}
             }
             match connection.queue.pop_front() {
-                Some(Queued::Read { frame, received_ms }) => {
+                Some(QueuedRequest::Read { frame, received_ms }) => {
                     connection.queued_bytes -= frame.len();
                     self.answer_queued(id, &frame, received_ms);
                 }
-                Some(Queued::Refused { xid, op, code, received_ms }) => {
+                Some(QueuedRequest::Refused { xid, op, code, received_ms }) => {
                     self.answer(id, xid, op, code as i32, &[], received_ms);
                 }
-                Some(Queued::Answer { frames }) => {
+                Some(QueuedRequest::Answer { frames }) => {
                     connection.queued_bytes -= frames.len();
                     connection.out.extend_from_slice(&frames);
                     self.mark_dirty(id);
                 }
-                None | Some(Queued::Write { .. } | Queued::Sync { .. }) => return,
+                None | Some(QueuedRequest::Write { .. } | QueuedRequest::Sync { .. }) => return,
             }
         }
     }

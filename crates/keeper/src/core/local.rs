@@ -9,24 +9,24 @@ use crate::proto::CreateMode;
 
 /// How long a server looks for a leader before it accepts read-only clients, in ms, unless a tick is longer.
 /// The value is Apache's.
-const PARTED_MS: i64 = 2000;
+const READ_ONLY_DELAY_MS: i64 = 2000;
 
 impl Core {
     /// Whether this server has no leader and serves those who only want to read.
     pub fn serves_readers(&self) -> bool {
-        self.part == Part::Waits
+        self.part == WriteRole::Waits
             && self.readers_from_ms.is_some_and(|from_ms| from_ms <= self.now.monotonic_ms)
     }
 
     /// The server has no leader: readers may come if it stays so.
     pub(super) fn await_readers(&mut self) {
-        let wait_ms = PARTED_MS.max(self.options.tick_ms.into());
+        let wait_ms = READ_ONLY_DELAY_MS.max(self.options.tick_ms.into());
         self.readers_from_ms = self.options.read_only_mode.then(|| self.now.monotonic_ms + wait_ms);
     }
 
     /// Whether new sessions are this server's alone.
     pub(super) fn makes_local_sessions(&self) -> bool {
-        self.options.local_sessions || self.part == Part::Waits
+        self.options.local_sessions || self.part == WriteRole::Waits
     }
 
     pub(super) fn is_local(&self, session_id: i64) -> bool {
@@ -68,7 +68,7 @@ impl Core {
         }
         let Some(timeout_ms) = self.sessions.make_global(session_id) else { return Ok(()) };
         match self.part {
-            Part::Makes => {
+            WriteRole::Makes => {
                 let header = self.prep.next_header(session_id, 0, self.now.wall_ms);
                 self.log(header, Txn::CreateSession { timeout_ms }, false);
             }

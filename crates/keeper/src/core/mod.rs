@@ -17,7 +17,6 @@
 //! - the end of a session is one transaction, whether the client closed it, it expired, or a server command
 //!   ended it.
 
-mod answers;
 mod apply;
 mod audit;
 mod connection;
@@ -30,12 +29,13 @@ mod prep;
 mod reads;
 mod reconfig;
 mod requests;
+mod responses;
 mod sasl;
 mod throttle;
 
 pub(crate) use audit::server as audit_server;
 pub use connection::{Connection, Phase, Traffic};
-pub use ensemble::{Learner, LinkTraffic, Part, Standing};
+pub use ensemble::{Learner, LinkTraffic, MemberStatus, WriteRole};
 pub use limits::Limits;
 pub use options::CoreOptions;
 pub use prep::PrepOptions;
@@ -47,18 +47,18 @@ use std::net::IpAddr;
 use crate::access::Access;
 use crate::acl::Id;
 use crate::jute::{Reader, Write, length_as_int};
-use crate::metrics::figures::{DigestLog, Figures};
+use crate::metrics::measurements::{CoreMetrics, DigestLog};
 use crate::proto::{
     Code, ConnectRequest, ConnectResponse, EventType, MultiHeader, ReplyHeader, Request, RequestHeader,
     STATE_SYNC_CONNECTED, op, xid,
 };
 use crate::session::Sessions;
-use crate::tree::{Applied, Frozen, Tree};
+use crate::tree::{FrozenTree, Tree, TxnResult};
 use crate::txn::{LoggedTxn, Txn, TxnHeader};
 pub use crate::txns::Proposals;
 use crate::watch::{ConnectionId, Watches};
-use audit::{Audited, Entry};
-use connection::Queued;
+use audit::{AuditRecord, Entry};
+use connection::QueuedRequest;
 use prep::{Prep, Requester};
 use throttle::Bucket;
 
@@ -76,7 +76,7 @@ pub struct Now {
 
 /// A transaction that is proposed but not applied.
 #[derive(Debug)]
-struct Proposed {
+struct ProposedTxn {
     header: TxnHeader,
     txn: Txn,
     /// Whether a client has asked for it, who waits for the answer if it is this server's.
@@ -86,7 +86,7 @@ struct Proposed {
     /// The digest that the tree must have behind it.
     digest: Option<i64>,
     /// What the audit log says of it, if there is one.
-    audited: Option<Box<Audited>>,
+    audited: Option<Box<AuditRecord>>,
 }
 
 /// Counters for monitoring. They increase monotonically, except for those that describe the current content
@@ -110,7 +110,7 @@ pub struct Counters {
     pub slow_clients_closed: u64,
     pub watches_refused: u64,
     /// What takes more than a number.
-    pub figures: Figures,
+    pub figures: CoreMetrics,
 }
 
 /// The ZooKeeper server as a pure state machine: the tree, sessions, watches and connections.
@@ -126,7 +126,7 @@ pub struct Core {
     options: CoreOptions,
     connections: HashMap<ConnectionId, Connection>,
     next_connection: ConnectionId,
-    proposed: VecDeque<Proposed>,
+    proposed: VecDeque<ProposedTxn>,
     proposed_bytes: usize,
     proposed_large_bytes: usize,
     proposals: Proposals,
@@ -135,9 +135,9 @@ pub struct Core {
     now: Now,
     started: Now,
     next_container_check_ms: i64,
-    part: Part,
-    standing: Option<Standing>,
-    to_leader: ensemble::ToLeader,
+    part: WriteRole,
+    standing: Option<MemberStatus>,
+    to_leader: ensemble::LeaderForwarding,
     read_only: bool,
     /// From when on readers are served, if there is no leader until then.
     readers_from_ms: Option<i64>,
@@ -147,7 +147,7 @@ pub struct Core {
     digests: DigestLog,
     trace_mask: i64,
     /// What the audit log says of the request that is being proposed.
-    auditing: Option<Box<Audited>>,
+    auditing: Option<Box<AuditRecord>>,
     body: Vec<u8>,
     events: Vec<u8>,
 }
@@ -182,9 +182,9 @@ impl Core {
             now,
             started: now,
             next_container_check_ms: now.monotonic_ms + options.container_check_interval_ms,
-            part: Part::Makes,
+            part: WriteRole::Makes,
             standing: None,
-            to_leader: ensemble::ToLeader::default(),
+            to_leader: ensemble::LeaderForwarding::default(),
             read_only: false,
             readers_from_ms: None,
             told_of_refused_sessions: false,
@@ -240,8 +240,10 @@ impl Core {
             Phase::Open => {
                 let session_id = connection.session_id;
                 match self.part {
-                    Part::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),
-                    Part::Learns | Part::Waits => self.sessions.hear(session_id, self.now.monotonic_ms),
+                    WriteRole::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),
+                    WriteRole::Learns | WriteRole::Waits => {
+                        self.sessions.hear(session_id, self.now.monotonic_ms)
+                    }
                 }
                 if !self.refuses_large_request(id, frame.len()) {
                     self.request(id, frame, self.now.monotonic_ms);
@@ -340,7 +342,7 @@ impl Core {
 
     /// Time has passed: sessions expire, containers and TTL nodes go.
     pub fn tick(&mut self) {
-        if self.part != Part::Makes {
+        if self.part != WriteRole::Makes {
             return self.expire_local();
         }
         if self.read_only {
@@ -360,7 +362,7 @@ impl Core {
 
     /// When [`Core::tick`] is due, on the monotonic clock in ms.
     pub fn next_tick_ms(&self) -> i64 {
-        if self.part != Part::Makes {
+        if self.part != WriteRole::Makes {
             return self.next_local_tick_ms();
         }
         let sessions = self.sessions.next_deadline_ms().unwrap_or(i64::MAX);
@@ -498,7 +500,7 @@ impl Core {
     }
 
     /// Everything that is applied, for a snapshot: the tree and the sessions.
-    pub fn freeze(&self) -> (Frozen, Vec<(i64, i32)>) {
+    pub fn freeze(&self) -> (FrozenTree, Vec<(i64, i32)>) {
         (
             self.tree.freeze(),
             self.durable_sessions.iter().map(|(id, timeout_ms)| (*id, *timeout_ms)).collect(),
@@ -529,7 +531,7 @@ impl Core {
     fn detach(&mut self, session_id: i64, id: ConnectionId) {
         self.sessions.detach(session_id, id);
         // A learner only knows of sessions that are with it.
-        if self.part == Part::Learns
+        if self.part == WriteRole::Learns
             && self.sessions.get(session_id).is_some_and(|session| session.owner.is_none() && !session.local)
         {
             self.sessions.remove(session_id);
@@ -554,6 +556,13 @@ impl Core {
         self.bucket.drop_share()
     }
 }
+
+#[deprecated(note = "renamed to `MemberStatus`")]
+#[doc(hidden)]
+pub use self::MemberStatus as Standing;
+#[deprecated(note = "renamed to `WriteRole`")]
+#[doc(hidden)]
+pub use self::WriteRole as Part;
 
 #[cfg(test)]
 mod tests;

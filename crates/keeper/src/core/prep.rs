@@ -23,7 +23,7 @@ use crate::txn::{CreateKind, CreateTxn, Txn, TxnDigest, TxnHeader};
 const MAX_TXN_BYTES: usize = 128 << 20;
 /// A `closeSession` transaction lists the session's ephemerals only if they fit into this size. Apache
 /// ZooKeeper cannot read much larger transactions.
-const MAX_NAMED_BYTES: usize = 1_000_000;
+const MAX_CLOSE_SESSION_PATH_BYTES: usize = 1_000_000;
 
 /// The state of a znode after the outstanding changes.
 #[derive(Debug, Clone)]
@@ -373,7 +373,7 @@ impl Prep {
             }
         }
         let bytes: usize = paths.iter().map(|path| path.len() + 4).sum();
-        let named = self.options.close_session_paths && bytes <= MAX_NAMED_BYTES;
+        let named = self.options.close_session_paths && bytes <= MAX_CLOSE_SESSION_PATH_BYTES;
         Txn::CloseSession { paths: named.then(|| paths.iter().map(|path| Box::from(&**path)).collect()) }
     }
 

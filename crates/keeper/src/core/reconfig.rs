@@ -121,7 +121,7 @@ mod tests {
         let text = "server.1=a:1:2;5\nserver.2=b:1:2;5\nserver.3=c:1:2;5\nversion=100000000";
         let learner =
             |id, synchronized| Learner { id, observer: false, synchronized, traffic: Default::default() };
-        core.set_standing(Standing {
+        core.set_standing(MemberStatus {
             id: 1,
             state: State::Leading,
             leader: Some(1),

@@ -1,7 +1,7 @@
 //! Handles incoming packets: the connect request, and the requests after it. Each request is served
 //! immediately, proposed, or queued after earlier writes of its session.
 
-use super::answers::frame_into;
+use super::responses::frame_into;
 use super::*;
 
 impl Core {
@@ -22,10 +22,10 @@ impl Core {
         let timeout_ms = request.timeout_ms.max(bounds.0).min(bounds.1);
         let new = request.session_id == 0;
         let served = match self.part {
-            Part::Makes => self.options.leader_serves,
-            Part::Learns => true,
+            WriteRole::Makes => self.options.leader_serves,
+            WriteRole::Learns => true,
             // A session that others know may be over for them.
-            Part::Waits => {
+            WriteRole::Waits => {
                 self.serves_readers()
                     && request.read_only == Some(true)
                     && !self.durable_sessions.contains_key(&request.session_id)
@@ -55,7 +55,7 @@ impl Core {
             self.sessions.attach(session_id, Some(id), timeout_ms);
             return self.answer_connect(id, true);
         }
-        if self.part == Part::Learns && !self.is_local(session_id) {
+        if self.part == WriteRole::Learns && !self.is_local(session_id) {
             return match new || request.passwd == passwd::of_session(session_id) {
                 true => self.ask_for_session(id, session_id, timeout_ms, new),
                 false => self.answer_connect(id, false),
@@ -91,7 +91,7 @@ impl Core {
     }
 
     pub(super) fn answer_connect(&mut self, id: ConnectionId, valid: bool) {
-        let read_only = self.part == Part::Waits;
+        let read_only = self.part == WriteRole::Waits;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let passwd = if valid { passwd::of_session(connection.session_id) } else { [0; 16] };
         let response = ConnectResponse {
@@ -140,20 +140,20 @@ impl Core {
             }
             Err(_) if matches!(header.op, op::AUTH | op::SASL) => self.close(id),
             Ok(Some(request))
-                if self.part == Part::Waits && (is_write(&request) || header.op == op::SYNC) =>
+                if self.part == WriteRole::Waits && (is_write(&request) || header.op == op::SYNC) =>
             {
                 self.refuse(id, header, Code::NotReadOnly);
             }
-            Err(_) if self.part == Part::Waits && header.op == op::MULTI => {
+            Err(_) if self.part == WriteRole::Waits && header.op == op::MULTI => {
                 self.refuse(id, header, Code::NotReadOnly);
             }
             Ok(Some(request))
-                if self.part == Part::Learns && (is_write(&request) || header.op == op::SYNC) =>
+                if self.part == WriteRole::Learns && (is_write(&request) || header.op == op::SYNC) =>
             {
                 self.audit_forwarded(self.session_of(id), header.xid, &request);
                 self.forward(id, header, frame, received_ms);
             }
-            Err(_) if self.part == Part::Learns && header.op == op::MULTI => {
+            Err(_) if self.part == WriteRole::Learns && header.op == op::MULTI => {
                 self.forward(id, header, frame, received_ms);
             }
             Ok(Some(request)) if is_write(&request) => self.write(id, header, &request, received_ms),
@@ -176,7 +176,7 @@ impl Core {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if !connection.queue.is_empty() || connection.unsent_bytes() >= self.options.max_queued_bytes {
             connection.queued_bytes += frame.len();
-            connection.queue.push_back(Queued::Read { frame: frame.into(), received_ms });
+            connection.queue.push_back(QueuedRequest::Read { frame: frame.into(), received_ms });
             return;
         }
         self.answer_read(id, header, request, received_ms);
@@ -261,7 +261,7 @@ impl Core {
             })
             .unwrap_or_else(|code| Txn::Error(code as i32));
         if self.options.audit {
-            self.auditing = Audited::of(request).map(Box::new);
+            self.auditing = AuditRecord::of(request).map(Box::new);
         }
         self.propose_for(txn_header, txn, id, header.op, header.xid, received_ms);
     }
@@ -279,7 +279,7 @@ impl Core {
         }
         let txn_header = self.prep.next_header(self.session_of(id), header.xid, self.now.wall_ms);
         if self.options.audit && header.op == op::MULTI {
-            self.auditing = Some(Box::new(Audited::Multi(Vec::new())));
+            self.auditing = Some(Box::new(AuditRecord::Multi(Vec::new())));
         }
         self.propose_for(txn_header, Txn::Error(code as i32), id, header.op, header.xid, received_ms);
     }

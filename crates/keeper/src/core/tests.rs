@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use super::*;
 use crate::acl::OPEN_ACL_UNSAFE;
-use crate::client::Answer;
+use crate::client::ResponseBody;
 use crate::proto::CreateRequest;
 
 /// A core and its clock; nothing is durable until [`Bench::commit`].
@@ -369,12 +369,13 @@ fn answers_have_their_requests_form() {
     );
     bench.commit();
     let frame = bench.frames(a).remove(0);
-    let Answer::Parts(parts) = Answer::read(op::MULTI, &mut Reader::new(&frame[16..])).unwrap() else {
+    let ResponseBody::Parts(parts) = ResponseBody::read(op::MULTI, &mut Reader::new(&frame[16..])).unwrap()
+    else {
         panic!()
     };
     let ops: Vec<i32> = parts.iter().map(|part| part.op).collect();
     assert_eq!(ops, [op::CREATE, op::SET_DATA, op::CHECK]);
-    assert_eq!(parts[0].answer, Answer::Path("/m".into()));
+    assert_eq!(parts[0].answer, ResponseBody::Path("/m".into()));
 }
 
 /// Keeps what is logged, as `target: fields`.

@@ -17,11 +17,11 @@ const SETTLE_MS: i64 = 200;
 /// to a minute, but a partitioned server rejoins only when it sends a vote.
 const RESEND_MS: (i64, i64) = (200, 1000);
 /// The placeholder id in the vote of a server that has no vote.
-const NOBODY: i64 = i64::MIN;
-const NO_VOTE: Vote = Vote { leader: NOBODY, zxid: NOBODY, epoch: NOBODY };
+const NO_SERVER: i64 = i64::MIN;
+const NO_VOTE: Vote = Vote { leader: NO_SERVER, zxid: NO_SERVER, epoch: NO_SERVER };
 /// After this many resends, a server that would become a voter only under a proposed configuration is no
 /// longer eligible, because servers that have not seen the proposal do not know that candidate.
-const PROPOSED_LEAD: u32 = 3;
+const MAX_PROPOSED_VOTER_RESENDS: u32 = 3;
 
 /// The actions that an election step requests.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -271,7 +271,7 @@ impl Election {
             self.resend_after_ms = (2 * self.resend_after_ms).min(RESEND_MS.1);
             self.resend_ms = now_ms + self.resend_after_ms;
             self.resent += 1;
-            if self.resent == PROPOSED_LEAD && !self.only_current {
+            if self.resent == MAX_PROPOSED_VOTER_RESENDS && !self.only_current {
                 self.only_current = true;
                 if !servers.current.is_voter(self.id) {
                     self.own = NO_VOTE;

@@ -14,7 +14,7 @@ const RECENT_BYTES: usize = 4 << 20;
 
 /// How a learner is synchronized: DIFF, TRUNC or SNAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum SyncPlan {
     /// All transactions behind this one, which it has.
     Diff(i64),
     /// It must forget what it has behind this one, and gets all that follow.
@@ -107,16 +107,16 @@ impl History {
 
     /// How a learner gets what it lacks whose newest transaction is `of_peer`. All up to `committed` are committed, and `epoch` is the
     /// leader's.
-    pub(super) fn plan(&self, of_peer: i64, committed: i64, epoch: i64) -> Plan {
+    pub(super) fn plan(&self, of_peer: i64, committed: i64, epoch: i64) -> SyncPlan {
         if of_peer == committed {
-            return Plan::Diff(committed);
+            return SyncPlan::Diff(committed);
         }
         if of_peer < self.since {
-            return Plan::Snap;
+            return SyncPlan::Snap;
         }
         if zxid::counter(of_peer) == 0 {
             // It has nothing at all, or all with which an epoch began: that was committed then, and is in every later leader's history.
-            return if zxid::epoch(of_peer) <= epoch { Plan::Diff(of_peer) } else { Plan::Snap };
+            return if zxid::epoch(of_peer) <= epoch { SyncPlan::Diff(of_peer) } else { SyncPlan::Snap };
         }
         let of_epoch = self.epochs.iter().find(|(_, last)| zxid::epoch(*last) == zxid::epoch(of_peer));
         let newest = match of_epoch {
@@ -125,9 +125,9 @@ impl History {
                 self.since
             }
             // What it has of this epoch was never committed. It cannot go back into another epoch: Apache's servers do not.
-            None => return Plan::Snap,
+            None => return SyncPlan::Snap,
         };
-        if of_peer <= newest { Plan::Diff(of_peer) } else { Plan::Trunc(newest) }
+        if of_peer <= newest { SyncPlan::Diff(of_peer) } else { SyncPlan::Trunc(newest) }
     }
 
     /// The transactions behind `after` up to `up_to`: the newest from memory, and before those what has to be read from the log, if anything:
@@ -175,18 +175,18 @@ mod tests {
         let history = history();
         let committed = history.last_zxid();
         for (of_peer, plan) in [
-            (zxid(3, 2), Plan::Diff(zxid(3, 2))),
-            (zxid(3, 1), Plan::Diff(zxid(3, 1))),
-            (zxid(1, 7), Plan::Diff(zxid(1, 7))),
-            (zxid(1, 5), Plan::Diff(zxid(1, 5))),
-            (zxid(1, 4), Plan::Snap),
-            (0, Plan::Snap),
-            (zxid(3, 0), Plan::Diff(zxid(3, 0))),
-            (zxid(4, 0), Plan::Diff(zxid(4, 0))),
-            (zxid(5, 0), Plan::Snap),
-            (zxid(1, 12), Plan::Trunc(zxid(1, 9))),
-            (zxid(3, 4), Plan::Trunc(zxid(3, 2))),
-            (zxid(2, 1), Plan::Snap),
+            (zxid(3, 2), SyncPlan::Diff(zxid(3, 2))),
+            (zxid(3, 1), SyncPlan::Diff(zxid(3, 1))),
+            (zxid(1, 7), SyncPlan::Diff(zxid(1, 7))),
+            (zxid(1, 5), SyncPlan::Diff(zxid(1, 5))),
+            (zxid(1, 4), SyncPlan::Snap),
+            (0, SyncPlan::Snap),
+            (zxid(3, 0), SyncPlan::Diff(zxid(3, 0))),
+            (zxid(4, 0), SyncPlan::Diff(zxid(4, 0))),
+            (zxid(5, 0), SyncPlan::Snap),
+            (zxid(1, 12), SyncPlan::Trunc(zxid(1, 9))),
+            (zxid(3, 4), SyncPlan::Trunc(zxid(3, 2))),
+            (zxid(2, 1), SyncPlan::Snap),
         ] {
             assert_eq!(history.plan(of_peer, committed, 4), plan, "0x{of_peer:x}");
         }
@@ -194,8 +194,11 @@ mod tests {
             [zxid(3, 0), zxid(3, 1), zxid(4, 0), 7].map(|of| history.last_up_to(of)),
             [zxid(1, 9), zxid(3, 1), zxid(3, 2), zxid(1, 5)]
         );
-        assert_eq!(History::new(0, vec![]).plan(0, 0, 1), Plan::Diff(0));
-        assert_eq!(History::new(zxid(1, 5), vec![]).plan(zxid(1, 7), zxid(1, 5), 2), Plan::Trunc(zxid(1, 5)));
+        assert_eq!(History::new(0, vec![]).plan(0, 0, 1), SyncPlan::Diff(0));
+        assert_eq!(
+            History::new(zxid(1, 5), vec![]).plan(zxid(1, 7), zxid(1, 5), 2),
+            SyncPlan::Trunc(zxid(1, 5))
+        );
     }
 
     #[test]
@@ -216,8 +219,8 @@ mod tests {
         history.truncate(zxid(1, 8));
         assert_eq!((history.last_zxid(), history.between(0, i64::MAX).1), (zxid(1, 8), vec![]));
         history.forget(zxid(1, 7));
-        assert_eq!(history.plan(zxid(1, 6), zxid(1, 8), 2), Plan::Snap);
-        assert_eq!(history.plan(zxid(1, 7), zxid(1, 8), 2), Plan::Diff(zxid(1, 7)));
+        assert_eq!(history.plan(zxid(1, 6), zxid(1, 8), 2), SyncPlan::Snap);
+        assert_eq!(history.plan(zxid(1, 7), zxid(1, 8), 2), SyncPlan::Diff(zxid(1, 7)));
         history.truncate(zxid(1, 3));
         assert_eq!(history.last_zxid(), zxid(1, 3));
     }

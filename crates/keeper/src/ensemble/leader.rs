@@ -6,9 +6,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::learners::{self, Learner, Learners, Step};
 use super::members::ServerId;
-use super::outstanding::Outstanding;
-use super::packet::{Forwarded, Packet};
-use super::peer::{Common, LearnerInfo};
+use super::outstanding::OutstandingTxns;
+use super::packet::{ForwardedRequest, Packet};
+use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId, Role, zxid};
 use crate::proto::op;
 
@@ -42,7 +42,7 @@ pub(super) struct Leader {
     learners: Learners,
     proposed: i64,
     committed: i64,
-    outstanding: Outstanding,
+    outstanding: OutstandingTxns,
     /// The transaction that proposes other members, while it is not committed.
     reconfig: Option<i64>,
     /// Learners that wait for all that was proposed before their `sync`.
@@ -52,13 +52,13 @@ pub(super) struct Leader {
     next_ping_ms: i64,
 }
 
-const COME: usize = 0;
-const PROMISED: usize = 1;
-const SYNCHRONIZED: usize = 2;
+const VOTERS_CONNECTED: usize = 0;
+const VOTERS_EPOCH_ACKED: usize = 1;
+const VOTERS_SYNCHRONIZED: usize = 2;
 
 impl Leader {
     /// Begins to lead. All that is in the log counts as committed: whoever follows gets it.
-    pub(super) fn new(common: &mut Common) -> Self {
+    pub(super) fn new(common: &mut CommonPeerState) -> Self {
         let last = common.history.last_zxid();
         let mut leader = Leader {
             phase: Phase::Discovery,
@@ -69,13 +69,13 @@ impl Leader {
             learners: Learners::new(),
             proposed: last,
             committed: last,
-            outstanding: Outstanding::default(),
+            outstanding: OutstandingTxns::default(),
             reconfig: None,
             syncs: VecDeque::new(),
             deadline_ms: common.now_ms + common.settings.init_limit * common.settings.tick_ms,
             next_ping_ms: common.now_ms + common.settings.tick_ms / 2,
         };
-        leader.voters[COME].insert(common.id);
+        leader.voters[VOTERS_CONNECTED].insert(common.id);
         leader.advance(common);
         leader
     }
@@ -101,7 +101,7 @@ impl Leader {
     }
 
     /// Whether a server has this one's history and acknowledges what is proposed.
-    pub(super) fn has(&self, id: ServerId, common: &Common) -> bool {
+    pub(super) fn has(&self, id: ServerId, common: &CommonPeerState) -> bool {
         let follows = |learner: &Learner| {
             learner.info.id == id && !learner.info.observer && learner.step >= Step::Synchronized
         };
@@ -109,36 +109,36 @@ impl Leader {
     }
 
     /// Whether another voter has this one's history.
-    pub(super) fn has_voter(&self, common: &Common) -> bool {
+    pub(super) fn has_voter(&self, common: &CommonPeerState) -> bool {
         common.servers.voters().into_iter().any(|id| id != common.id && self.has(id, common))
     }
 
     /// Goes on as far as the voters that are there permit.
-    fn advance(&mut self, common: &mut Common) {
-        let is_quorum = |voters: &BTreeSet<ServerId>, common: &Common| {
+    fn advance(&mut self, common: &mut CommonPeerState) {
+        let is_quorum = |voters: &BTreeSet<ServerId>, common: &CommonPeerState| {
             common.servers.is_quorum(|id| voters.contains(&id))
         };
-        if self.phase == Phase::Discovery && is_quorum(&self.voters[COME], common) {
+        if self.phase == Phase::Discovery && is_quorum(&self.voters[VOTERS_CONNECTED], common) {
             self.phase = Phase::Promises;
-            if !common.servers.is_majority(|id| self.voters[COME].contains(&id)) {
+            if !common.servers.is_majority(|id| self.voters[VOTERS_CONNECTED].contains(&id)) {
                 // The other one may have opened the next epoch alone as well: two of them must never be taken for one.
                 let is_first = common.servers.current.voters().next() == Some(common.id);
                 self.epoch += i64::from((self.epoch % 2 == 0) != is_first);
             }
             common.save_accepted(self.epoch);
-            self.voters[PROMISED].insert(common.id);
+            self.voters[VOTERS_EPOCH_ACKED].insert(common.id);
             for (link, learner) in &mut self.learners {
                 learners::ask(*link, learner, self.epoch, common);
             }
         }
         if self.phase == Phase::Promises && !self.ahead.is_empty() && self.is_first_to_change(common) {
-            self.voters[PROMISED].append(&mut self.ahead);
+            self.voters[VOTERS_EPOCH_ACKED].append(&mut self.ahead);
         }
-        if self.phase == Phase::Promises && is_quorum(&self.voters[PROMISED], common) {
+        if self.phase == Phase::Promises && is_quorum(&self.voters[VOTERS_EPOCH_ACKED], common) {
             self.phase = Phase::Synchronization;
             common.save_current(self.epoch);
             common.name_configuration(self.epoch);
-            self.voters[SYNCHRONIZED].insert(common.id);
+            self.voters[VOTERS_SYNCHRONIZED].insert(common.id);
             let promised: Vec<(LinkId, i64)> = self
                 .learners
                 .iter()
@@ -149,7 +149,7 @@ impl Leader {
                 .collect();
             promised.into_iter().for_each(|(link, last_zxid)| self.synchronize(link, last_zxid, common));
         }
-        if self.phase == Phase::Synchronization && is_quorum(&self.voters[SYNCHRONIZED], common) {
+        if self.phase == Phase::Synchronization && is_quorum(&self.voters[VOTERS_SYNCHRONIZED], common) {
             self.phase = Phase::Broadcast;
             common.activate_configuration();
             self.proposed = zxid::first_of(self.epoch);
@@ -167,7 +167,7 @@ impl Leader {
     /// Whether the proposed configuration was never in force: too many of the voters have not even heard of it. Then nothing is committed that a
     /// quorum of these voters does not have, and whoever else has more can forget it. Apache's leader gives up there, and nobody else can lead:
     /// who has most is no candidate for those who do not know the proposal.
-    fn is_first_to_change(&self, common: &Common) -> bool {
+    fn is_first_to_change(&self, common: &CommonPeerState) -> bool {
         let Some(next) = &common.servers.next else { return false };
         let lacks = |id: ServerId| {
             let has_less = |step: Step| matches!(step, Step::Promised(last_zxid) if last_zxid < next.version);
@@ -181,7 +181,7 @@ impl Leader {
         &mut self,
         link: LinkId,
         info: LearnerInfo,
-        common: &mut Common,
+        common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
         let (id, accepted) = (info.id, info.accepted_epoch);
         if !learners::admit(&mut self.learners, link, info, common) {
@@ -199,7 +199,7 @@ impl Leader {
         if self.phase == Phase::Discovery {
             self.epoch = self.epoch.max(accepted + 1);
             if voter {
-                self.voters[COME].insert(id);
+                self.voters[VOTERS_CONNECTED].insert(id);
             }
             self.advance(common);
         }
@@ -207,7 +207,12 @@ impl Leader {
     }
 
     /// A learner has sent something.
-    pub(super) fn packet(&mut self, link: LinkId, packet: Packet, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn packet(
+        &mut self,
+        link: LinkId,
+        packet: Packet,
+        common: &mut CommonPeerState,
+    ) -> Result<(), Reason> {
         let Some(learner) = self.learners.get_mut(&link) else { return Ok(()) };
         learner.heard_ms = common.now_ms;
         let (id, step) = (learner.info.id, learner.step);
@@ -224,7 +229,8 @@ impl Leader {
                     }
                     // Who is only proposed to have a vote must give way if a quorum does without it.
                     if voter {
-                        let promised = if has_more { &mut self.ahead } else { &mut self.voters[PROMISED] };
+                        let promised =
+                            if has_more { &mut self.ahead } else { &mut self.voters[VOTERS_EPOCH_ACKED] };
                         promised.insert(id);
                     }
                     self.advance(common);
@@ -232,7 +238,7 @@ impl Leader {
                     // It has promised this epoch before, and cannot do so twice. Others may; else the next epoch must do.
                     let may_promise = |id| {
                         let asked = |learner: &Learner| learner.info.id == id && learner.step == Step::Asked;
-                        self.voters[PROMISED].contains(&id) || self.learners.values().any(asked)
+                        self.voters[VOTERS_EPOCH_ACKED].contains(&id) || self.learners.values().any(asked)
                     };
                     if !common.servers.is_quorum(may_promise) {
                         return Err(format!(
@@ -252,7 +258,7 @@ impl Leader {
                         learner.step = Step::Serving;
                         common.effects.push(Effect::Send(link, Packet::UpToDate));
                     } else if common.servers.is_voter(id) {
-                        self.voters[SYNCHRONIZED].insert(id);
+                        self.voters[VOTERS_SYNCHRONIZED].insert(id);
                         self.advance(common);
                     }
                 }
@@ -261,7 +267,7 @@ impl Leader {
                 learner.acked = learner.acked.max(last.min(self.proposed));
                 self.commit(common);
             }
-            Packet::Request(Forwarded { op: op::SYNC, .. }) => match self.outstanding.is_empty() {
+            Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => match self.outstanding.is_empty() {
                 true => common.effects.push(Effect::Send(link, Packet::Sync)),
                 false => self.syncs.push_back((self.proposed, link)),
             },
@@ -274,7 +280,7 @@ impl Leader {
     }
 
     /// Sends a learner what it lacks; from now on it gets all that is proposed.
-    fn synchronize(&mut self, link: LinkId, last_zxid: i64, common: &mut Common) {
+    fn synchronize(&mut self, link: LinkId, last_zxid: i64, common: &mut CommonPeerState) {
         let Some(learner) = self.learners.get_mut(&link) else { return };
         let committed = learners::send_history(link, learner, last_zxid, self.committed, self.epoch, common);
         let effects = &mut common.effects;
@@ -298,7 +304,7 @@ impl Leader {
     }
 
     /// Twice a tick: tells the learners that it is there, and sees whether a quorum of them is.
-    pub(super) fn tick(&mut self, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn tick(&mut self, common: &mut CommonPeerState) -> Result<(), Reason> {
         if common.now_ms < self.next_ping_ms {
             return Ok(());
         }
@@ -330,7 +336,7 @@ impl Leader {
     }
 
     /// Ends its leadership.
-    pub(super) fn resign(self, common: &mut Common) {
+    pub(super) fn resign(self, common: &mut CommonPeerState) {
         common.effects.extend(self.learners.into_keys().map(Effect::HangUp));
     }
 }

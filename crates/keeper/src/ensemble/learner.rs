@@ -4,7 +4,7 @@
 use super::leader::Reason;
 use super::members::{Members, ServerId};
 use super::packet::Packet;
-use super::peer::{Common, LearnerInfo};
+use super::peer::{CommonPeerState, LearnerInfo};
 use super::relay::Relay;
 use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
 use crate::txns::Txns;
@@ -12,8 +12,8 @@ use crate::txns::Txns;
 /// Delay before reconnecting to a leader that does not respond, in ms. The leader may not know yet that it
 /// was elected, but it may also have died, so the number of attempts is limited. An observer first tries as
 /// many followers.
-const DIAL_AGAIN_MS: i64 = 100;
-const DIALS: u32 = 5;
+const RECONNECT_DELAY_MS: i64 = 100;
+const MAX_CONNECT_ATTEMPTS: u32 = 5;
 
 /// The Zab phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) struct Learner {
 
 impl Learner {
     /// Begins to follow.
-    pub(super) fn new(leader: ServerId, common: &mut Common) -> Self {
+    pub(super) fn new(leader: ServerId, common: &mut CommonPeerState) -> Self {
         let mut learner = Learner {
             leader,
             source: leader,
@@ -85,14 +85,15 @@ impl Learner {
     }
 
     /// Connects to whom it is to learn from. An observer tries one follower after the other if they serve observers, and then the leader.
-    fn dial(&mut self, common: &mut Common) {
+    fn dial(&mut self, common: &mut CommonPeerState) {
         self.phase = Phase::Dialling(None);
         self.dials += 1;
         let leader = self.leader;
-        let followers: Vec<ServerId> = match self.observer && common.settings.relays && self.dials <= DIALS {
-            true => common.servers.current.voters().filter(|id| *id != leader).collect(),
-            false => Vec::new(),
-        };
+        let followers: Vec<ServerId> =
+            match self.observer && common.settings.relays && self.dials <= MAX_CONNECT_ATTEMPTS {
+                true => common.servers.current.voters().filter(|id| *id != leader).collect(),
+                false => Vec::new(),
+            };
         // Observers begin with different ones.
         let next = common.relays_tried.wrapping_add(common.id as usize);
         let Some(follower) = next.checked_rem(followers.len()).and_then(|at| followers.get(at)) else {
@@ -120,7 +121,7 @@ impl Learner {
     }
 
     /// An observer has come, to learn from this server. Whether it can.
-    pub(super) fn greeted(&mut self, link: LinkId, info: LearnerInfo, common: &mut Common) -> bool {
+    pub(super) fn greeted(&mut self, link: LinkId, info: LearnerInfo, common: &mut CommonPeerState) -> bool {
         let can = info.observer && common.settings.relays && self.is_serving() && !self.observer;
         if can {
             self.relay.greeted(link, info, self.epoch, common);
@@ -144,7 +145,11 @@ impl Learner {
     }
 
     /// The leader answers, or does not.
-    pub(super) fn dialled(&mut self, link: Option<LinkId>, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn dialled(
+        &mut self,
+        link: Option<LinkId>,
+        common: &mut CommonPeerState,
+    ) -> Result<(), Reason> {
         match link {
             Some(link) => {
                 self.link = Some(link);
@@ -162,17 +167,22 @@ impl Learner {
         Ok(())
     }
 
-    fn dial_again(&mut self, common: &Common) -> Result<(), Reason> {
+    fn dial_again(&mut self, common: &CommonPeerState) -> Result<(), Reason> {
         let relays = u32::from(self.observer && common.settings.relays);
-        if self.dials >= DIALS * (1 + relays) {
+        if self.dials >= MAX_CONNECT_ATTEMPTS * (1 + relays) {
             return Err("it is not the leader, or is unreachable".to_owned());
         }
-        self.phase = Phase::Dialling(Some(common.now_ms + DIAL_AGAIN_MS));
+        self.phase = Phase::Dialling(Some(common.now_ms + RECONNECT_DELAY_MS));
         Ok(())
     }
 
     /// The leader has sent something.
-    pub(super) fn packet(&mut self, link: LinkId, packet: Packet, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn packet(
+        &mut self,
+        link: LinkId,
+        packet: Packet,
+        common: &mut CommonPeerState,
+    ) -> Result<(), Reason> {
         if self.link != Some(link) {
             self.relay.packet(link, packet, self.epoch, self.committed, common);
             return Ok(());
@@ -274,7 +284,7 @@ impl Learner {
     }
 
     /// The leader names the epoch that it wants to open.
-    fn promise(&mut self, link: LinkId, epoch: i64, common: &mut Common) -> Result<(), Reason> {
+    fn promise(&mut self, link: LinkId, epoch: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
         let accepted = common.epochs.accepted;
         if epoch < accepted {
             return Err(format!(
@@ -302,7 +312,7 @@ impl Learner {
         &mut self,
         link: LinkId,
         snapshot: Box<Snapshot>,
-        common: &mut Common,
+        common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
         if self.link != Some(link) || self.phase != Phase::Snapshot {
             return Err(common.breach("it sent a snapshot without announcing it".to_owned()));
@@ -320,7 +330,7 @@ impl Learner {
     }
 
     /// A configuration is in force, and who leads by it. Whoever has another leader or another part than before begins anew.
-    fn activate(&mut self, leader: ServerId, common: &mut Common) {
+    fn activate(&mut self, leader: ServerId, common: &mut CommonPeerState) {
         if common.settings.reconfig {
             common.activate_configuration();
             if leader != self.leader || common.servers.current.is_observer(common.id) != self.observer {
@@ -330,7 +340,7 @@ impl Learner {
     }
 
     /// Logs transactions, and keeps them for their commit. The last one's zxid, if there is any that was not here before.
-    fn learn(&mut self, txns: Txns, common: &mut Common) -> Result<Option<i64>, Reason> {
+    fn learn(&mut self, txns: Txns, common: &mut CommonPeerState) -> Result<Option<i64>, Reason> {
         let Some(txns) = txns.after(self.received) else { return Ok(None) };
         let first = txns.first_zxid();
         let continues = first == self.received + 1;
@@ -357,7 +367,7 @@ impl Learner {
         Ok(Some(self.received))
     }
 
-    fn commit(&mut self, zxid: i64, common: &mut Common) -> Result<(), Reason> {
+    fn commit(&mut self, zxid: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
         if zxid > self.received {
             return Err(
                 common.breach(format!("it committed transaction 0x{zxid:x}, which was never received"))
@@ -372,7 +382,7 @@ impl Learner {
     }
 
     /// More is on the disk: acknowledges it.
-    pub(super) fn logged(&mut self, common: &mut Common) {
+    pub(super) fn logged(&mut self, common: &mut CommonPeerState) {
         let Some(link) = self.link else { return };
         match self.phase {
             Phase::Storing(last) if common.durable >= last => {
@@ -397,7 +407,7 @@ impl Learner {
     }
 
     /// A link is gone.
-    pub(super) fn closed(&mut self, link: LinkId, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn closed(&mut self, link: LinkId, common: &mut CommonPeerState) -> Result<(), Reason> {
         if self.link != Some(link) {
             self.relay.learners.remove(&link);
             return Ok(());
@@ -418,7 +428,7 @@ impl Learner {
     }
 
     /// Time has passed.
-    pub(super) fn tick(&mut self, common: &mut Common) -> Result<(), Reason> {
+    pub(super) fn tick(&mut self, common: &mut CommonPeerState) -> Result<(), Reason> {
         if common.now_ms > self.deadline_ms {
             return Err("it timed out".to_owned());
         }
@@ -432,7 +442,7 @@ impl Learner {
     }
 
     /// Gives its leader up.
-    pub(super) fn leave(self, common: &mut Common) {
+    pub(super) fn leave(self, common: &mut CommonPeerState) {
         common.effects.extend(self.link.map(Effect::HangUp));
         self.relay.end(common);
     }

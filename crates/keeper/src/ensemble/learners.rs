@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use super::history::Plan;
+use super::history::SyncPlan;
 use super::packet::Packet;
-use super::peer::{Common, LearnerInfo};
+use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId};
 use crate::txns::Txns;
 
@@ -42,7 +42,12 @@ pub(super) struct Learner {
 pub(super) type Learners = BTreeMap<LinkId, Learner>;
 
 /// Takes another one, unless it knows a later configuration. Whether it does.
-pub(super) fn admit(learners: &mut Learners, link: LinkId, info: LearnerInfo, common: &mut Common) -> bool {
+pub(super) fn admit(
+    learners: &mut Learners,
+    link: LinkId,
+    info: LearnerInfo,
+    common: &mut CommonPeerState,
+) -> bool {
     if info.config_version > common.servers.current.version {
         tracing::warn!(server = info.id, "rejected a learner that has a newer configuration");
         common.effects.push(Effect::HangUp(link));
@@ -60,7 +65,7 @@ pub(super) fn admit(learners: &mut Learners, link: LinkId, info: LearnerInfo, co
 }
 
 /// Tells a learner the epoch that it is to follow.
-pub(super) fn ask(link: LinkId, learner: &mut Learner, epoch: i64, common: &mut Common) {
+pub(super) fn ask(link: LinkId, learner: &mut Learner, epoch: i64, common: &mut CommonPeerState) {
     learner.step = Step::Asked;
     common.effects.push(Effect::Send(link, Packet::LeaderInfo { epoch }));
 }
@@ -72,7 +77,7 @@ pub(super) fn send_history(
     last_zxid: i64,
     committed: i64,
     epoch: i64,
-    common: &mut Common,
+    common: &mut CommonPeerState,
 ) -> i64 {
     learner.step = Step::Synchronizing;
     learner.heard_ms = common.now_ms;
@@ -87,15 +92,15 @@ pub(super) fn send_history(
     );
     let effects = &mut common.effects;
     let after = match plan {
-        Plan::Diff(after) => {
+        SyncPlan::Diff(after) => {
             effects.push(Effect::Send(link, Packet::Diff(committed)));
             Some(after)
         }
-        Plan::Trunc(to) => {
+        SyncPlan::Trunc(to) => {
             effects.push(Effect::Send(link, Packet::Trunc(to)));
             Some(to)
         }
-        Plan::Snap => {
+        SyncPlan::Snap => {
             effects.push(Effect::SendSnapshot(link));
             None
         }
@@ -111,7 +116,7 @@ pub(super) fn send_history(
 }
 
 /// A learner has sent what any may send at any time, or what has no place.
-pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common: &mut Common) {
+pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common: &mut CommonPeerState) {
     match packet {
         Packet::Ping { touched, .. } => {
             let touched = touched.unwrap_or_default();
@@ -132,7 +137,7 @@ pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common
 }
 
 /// Hangs up on those who were silent for too long, or store nothing: they hold all writes up.
-pub(super) fn part_with_silent(learners: &mut Learners, common: &mut Common) {
+pub(super) fn part_with_silent(learners: &mut Learners, common: &mut CommonPeerState) {
     let (settings, now_ms) = (&common.settings, common.now_ms);
     let (sync_ms, init_ms) = (settings.sync_limit * settings.tick_ms, settings.init_limit * settings.tick_ms);
     let effects = &mut common.effects;
@@ -149,14 +154,14 @@ pub(super) fn part_with_silent(learners: &mut Learners, common: &mut Common) {
 }
 
 /// Tells all that this server is there.
-pub(super) fn ping(learners: &Learners, zxid: i64, common: &mut Common) {
+pub(super) fn ping(learners: &Learners, zxid: i64, common: &mut CommonPeerState) {
     let synchronized = learners.iter().filter(|(_, learner)| learner.step >= Step::Synchronized);
     let pings = synchronized.map(|(link, _)| Effect::Send(*link, Packet::Ping { zxid, touched: None }));
     common.effects.extend(pings);
 }
 
 /// Tells the observers among them what is committed.
-pub(super) fn inform(learners: &Learners, committed: &[Txns], common: &mut Common) {
+pub(super) fn inform(learners: &Learners, committed: &[Txns], common: &mut CommonPeerState) {
     let are_told = |learner: &Learner| learner.info.observer && learner.step >= Step::Synchronizing;
     for (link, _) in learners.iter().filter(|(_, learner)| are_told(learner)) {
         let informs = committed.iter().map(|txns| Effect::Send(*link, Packet::Informs(txns.clone())));

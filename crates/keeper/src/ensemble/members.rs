@@ -53,7 +53,7 @@ pub struct Members {
 /// Why a text is not a valid ensemble configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}={value}: {problem}")]
-pub struct BadMembers {
+pub struct MembersParseError {
     /// The key.
     pub key: String,
     /// Its value.
@@ -69,10 +69,10 @@ impl Members {
     /// A value that makes no sense, or groups that do not have each voter once.
     pub fn from_pairs<'a>(
         pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<Members, BadMembers> {
+    ) -> Result<Members, MembersParseError> {
         let mut members = Members::default();
         for (key, value) in pairs {
-            let bad = |problem: &str| BadMembers {
+            let bad = |problem: &str| MembersParseError {
                 key: key.to_owned(),
                 value: value.to_owned(),
                 problem: problem.to_owned(),
@@ -105,14 +105,14 @@ impl Members {
     ///
     /// # Errors
     /// See [`Members::from_pairs`].
-    pub fn parse(text: &str) -> Result<Members, BadMembers> {
+    pub fn parse(text: &str) -> Result<Members, MembersParseError> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         Members::from_pairs(
             lines.filter_map(|line| line.split_once('=')).map(|(key, value)| (key.trim(), value.trim())),
         )
     }
 
-    fn check_groups(&self) -> Result<(), BadMembers> {
+    fn check_groups(&self) -> Result<(), MembersParseError> {
         if self.groups.groups.is_empty() {
             return Ok(());
         }
@@ -125,7 +125,11 @@ impl Members {
                     "this server is in several groups"
                 };
                 let value = self.members[&id].to_string();
-                return Err(BadMembers { key: format!("server.{id}"), value, problem: problem.to_owned() });
+                return Err(MembersParseError {
+                    key: format!("server.{id}"),
+                    value,
+                    problem: problem.to_owned(),
+                });
             }
         }
         Ok(())

@@ -73,9 +73,9 @@ pub mod zxid;
 
 use std::collections::BTreeMap;
 
-pub use members::{Address, BadMembers, Configuration, Member, Members, ServerId};
+pub use members::{Address, Configuration, Member, Members, MembersParseError, ServerId};
 pub use notification::{Greeting, MAX_NOTIFICATION_BYTES, Notification, State, Vote};
-pub use packet::{Decoder, Forwarded, Packet};
+pub use packet::{Decoder, ForwardedRequest, Packet};
 pub use peer::{LearnerInfo, Peer};
 
 use crate::tree::Tree;
@@ -225,7 +225,7 @@ pub enum Effect {
     Role(Role),
     /// A learner's client has a request for this server's core. One that follows passes it on to the leader, as it does with those of its own
     /// clients.
-    Request(LinkId, Forwarded),
+    Request(LinkId, ForwardedRequest),
     /// A learner asks whether a session is there. The answer is [`Packet::Revalidated`]. One that follows asks the leader.
     Revalidate(LinkId, i64, i32),
     /// Learners have heard of these sessions, which have these timeouts in ms.
@@ -253,3 +253,10 @@ pub enum Role {
     /// The same, without a vote.
     Observing(LinkId),
 }
+
+#[deprecated(note = "renamed to `ForwardedRequest`")]
+#[doc(hidden)]
+pub use self::ForwardedRequest as Forwarded;
+#[deprecated(note = "renamed to `MembersParseError`")]
+#[doc(hidden)]
+pub use self::MembersParseError as BadMembers;

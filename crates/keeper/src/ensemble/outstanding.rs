@@ -6,9 +6,9 @@ use crate::txns::Txns;
 
 /// The transactions that are proposed but not yet committed, in zxid order.
 #[derive(Debug, Default)]
-pub(super) struct Outstanding(VecDeque<Txns>);
+pub(super) struct OutstandingTxns(VecDeque<Txns>);
 
-impl Outstanding {
+impl OutstandingTxns {
     /// More are proposed.
     pub(super) fn push(&mut self, txns: Txns) {
         self.0.push_back(txns);

@@ -19,7 +19,7 @@ const PROTOCOL_VERSION: i32 = 0x10000;
 
 /// A client request that a learner forwards to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Forwarded {
+pub struct ForwardedRequest {
     /// The client's session.
     pub session_id: i64,
     /// The client's number of the request.
@@ -115,7 +115,7 @@ pub enum Packet {
         touched: Option<Vec<(i64, i32)>>,
     },
     /// A request of a learner's client.
-    Request(Forwarded),
+    Request(ForwardedRequest),
     /// All that was committed before the learner's oldest unanswered `sync` has been sent to it.
     Sync,
     /// A learner asks whether a session is there that has come to it.
@@ -226,7 +226,7 @@ impl Packet {
                 });
                 write(out, kind::PING, *zxid, touched.as_deref());
             }
-            Packet::Request(Forwarded { session_id, cxid, op, request, ids }) => {
+            Packet::Request(ForwardedRequest { session_id, cxid, op, request, ids }) => {
                 begin(out, kind::REQUEST, -1);
                 out.int(length_as_int(16 + request.len()));
                 out.long(*session_id);
@@ -303,7 +303,7 @@ mod tests {
             Packet::Ping { zxid: 7, touched: None },
             Packet::Ping { zxid: 7, touched: Some(vec![]) },
             Packet::Ping { zxid: 7, touched: Some(vec![(1, 2), (3, 4)]) },
-            Packet::Request(Forwarded {
+            Packet::Request(ForwardedRequest {
                 session_id: 1,
                 cxid: 2,
                 op: 3,

@@ -3,7 +3,7 @@
 mod common;
 mod votes;
 
-pub(super) use common::Common;
+pub(super) use common::CommonPeerState;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub struct LearnerInfo {
 }
 
 #[derive(Debug)]
-enum Part {
+enum PeerRole {
     /// It votes once all that it has logged is on the disk, and its time has come.
     Flushing,
     /// It votes.
@@ -48,8 +48,8 @@ enum Part {
 /// An ensemble member as a pure state machine: leader election and Zab.
 #[derive(Debug)]
 pub struct Peer {
-    common: Common,
-    part: Part,
+    common: CommonPeerState,
+    part: PeerRole,
     election: Election,
     /// Servers to which there is a connection for elections.
     reachable: BTreeSet<ServerId>,
@@ -73,7 +73,7 @@ impl Peer {
     pub fn new(id: ServerId, members: Members, settings: Settings, stored: Stored) -> Self {
         let history = History::new(stored.since, stored.ranges);
         Peer {
-            common: Common {
+            common: CommonPeerState {
                 id,
                 servers: Configuration {
                     oracle: settings.oracle.then_some(false),
@@ -92,7 +92,7 @@ impl Peer {
                 #[cfg(test)]
                 breaches: Vec::new(),
             },
-            part: Part::Flushing,
+            part: PeerRole::Flushing,
             election: Election::new(id),
             reachable: BTreeSet::new(),
             waiting: Vec::new(),
@@ -129,7 +129,7 @@ impl Peer {
     /// Whether this server leads, and enough of these members follow it already to make them its ensemble: a reconfiguration to others
     /// would never be committed, and must be refused. An observer does not count, a server that is no member yet does.
     pub fn has_quorum_of(&self, members: &Members) -> bool {
-        matches!(&self.part, Part::Leading(leader) if members.is_quorum(|id| leader.has(id, &self.common)))
+        matches!(&self.part, PeerRole::Leading(leader) if members.is_quorum(|id| leader.has(id, &self.common)))
     }
 
     /// What it has promised.
@@ -146,25 +146,27 @@ impl Peer {
     /// What it does, as other servers are told.
     pub fn state(&self) -> State {
         match &self.part {
-            Part::Leading(_) => State::Leading,
-            Part::Learning(_) if self.common.servers.current.is_observer(self.common.id) => State::Observing,
-            Part::Learning(_) => State::Following,
-            Part::Flushing | Part::Looking | Part::Full => State::Looking,
+            PeerRole::Leading(_) => State::Leading,
+            PeerRole::Learning(_) if self.common.servers.current.is_observer(self.common.id) => {
+                State::Observing
+            }
+            PeerRole::Learning(_) => State::Following,
+            PeerRole::Flushing | PeerRole::Looking | PeerRole::Full => State::Looking,
         }
     }
 
     /// Who leads, if this server serves clients.
     pub fn leader(&self) -> Option<ServerId> {
         match &self.part {
-            Part::Leading(leader) if leader.is_established() => Some(self.common.id),
-            Part::Learning(learner) if learner.is_serving() => Some(learner.leader()),
+            PeerRole::Leading(leader) if leader.is_established() => Some(self.common.id),
+            PeerRole::Learning(learner) if learner.is_serving() => Some(learner.leader()),
             _ => None,
         }
     }
 
     /// From whom it learns, if it serves clients and does not lead: observers may learn from followers.
     pub fn source(&self) -> Option<ServerId> {
-        if let Part::Learning(learner) = &self.part
+        if let PeerRole::Learning(learner) = &self.part
             && learner.is_serving()
         {
             Some(learner.source())
@@ -176,8 +178,8 @@ impl Peer {
     /// Those who learn from it, over which links, and whether they have its history.
     pub fn learners(&self) -> impl Iterator<Item = (LinkId, &LearnerInfo, bool)> {
         let learners = match &self.part {
-            Part::Leading(leader) => Some(leader.learners()),
-            Part::Learning(learner) => Some(&learner.relay().learners),
+            PeerRole::Leading(leader) => Some(leader.learners()),
+            PeerRole::Learning(learner) => Some(&learner.relay().learners),
             _ => None,
         };
         let learners = learners.into_iter().flatten();
@@ -191,9 +193,9 @@ impl Peer {
         let counts =
             servers.current.heeds_oracle() || servers.next.as_ref().is_some_and(Members::heeds_oracle);
         let is_alone = match &self.part {
-            Part::Looking => true,
-            Part::Leading(leader) => !leader.has_voter(&self.common),
-            Part::Learning(_) | Part::Flushing | Part::Full => false,
+            PeerRole::Looking => true,
+            PeerRole::Leading(leader) => !leader.has_voter(&self.common),
+            PeerRole::Learning(_) | PeerRole::Flushing | PeerRole::Full => false,
         };
         servers.oracle.is_some() && counts && is_alone
     }
@@ -208,18 +210,20 @@ impl Peer {
 
     /// How many `sync` requests of learners wait for what was proposed before them.
     pub fn pending_syncs(&self) -> usize {
-        if let Part::Leading(leader) = &self.part { leader.pending_syncs() } else { 0 }
+        if let PeerRole::Leading(leader) = &self.part { leader.pending_syncs() } else { 0 }
     }
 
     /// When [`Event::Tick`] is due.
     pub fn next_tick_ms(&self) -> i64 {
         match &self.part {
-            Part::Looking => self.election.next_tick_ms().min(self.oracle_due_ms),
-            Part::Leading(leader) => leader.next_tick_ms(),
-            Part::Learning(learner) => learner.next_tick_ms(),
+            PeerRole::Looking => self.election.next_tick_ms().min(self.oracle_due_ms),
+            PeerRole::Leading(leader) => leader.next_tick_ms(),
+            PeerRole::Learning(learner) => learner.next_tick_ms(),
             // Otherwise it goes on when the disk is done.
-            Part::Flushing if self.common.durable >= self.common.history.last_zxid() => self.rests_until_ms,
-            Part::Flushing | Part::Full => i64::MAX,
+            PeerRole::Flushing if self.common.durable >= self.common.history.last_zxid() => {
+                self.rests_until_ms
+            }
+            PeerRole::Flushing | PeerRole::Full => i64::MAX,
         }
     }
 
@@ -229,7 +233,7 @@ impl Peer {
         std::mem::swap(&mut self.common.effects, effects);
         if let Err(reason) = self.take(event) {
             match &self.part {
-                Part::Learning(learner) => {
+                PeerRole::Learning(learner) => {
                     tracing::warn!(leader = learner.leader(), reason, "disconnecting from the leader");
                 }
                 _ => tracing::warn!(reason, "stepping down as leader"),
@@ -246,7 +250,7 @@ impl Peer {
     }
 
     fn has_lost_its_vote(&self) -> bool {
-        let leads = matches!(&self.part, Part::Leading(leader) if leader.is_established());
+        let leads = matches!(&self.part, PeerRole::Leading(leader) if leader.is_established());
         leads && self.common.settings.reconfig && !self.common.servers.current.is_voter(self.common.id)
     }
 
@@ -258,13 +262,13 @@ impl Peer {
             Event::Reachable(id, true) => {
                 self.reachable.insert(id);
                 self.answered.remove(&id);
-                if !matches!(self.part, Part::Flushing | Part::Full) {
+                if !matches!(self.part, PeerRole::Flushing | PeerRole::Full) {
                     self.notify(id);
                 }
             }
             Event::Reachable(id, false) => {
                 self.reachable.remove(&id);
-                if let Part::Looking = self.part {
+                if let PeerRole::Looking = self.part {
                     let is_reachable = |id| self.reachable.contains(&id);
                     let outcome =
                         self.election.reconsider(&self.common.servers, &is_reachable, self.common.now_ms);
@@ -272,7 +276,7 @@ impl Peer {
                 }
             }
             Event::Dialled(id, link) => match (&mut self.part, link) {
-                (Part::Learning(learner), link) if learner.is_dialling(id) => {
+                (PeerRole::Learning(learner), link) if learner.is_dialling(id) => {
                     return learner.dialled(link, &mut self.common);
                 }
                 // It has given up meanwhile, or wants another leader.
@@ -285,7 +289,7 @@ impl Peer {
             Event::ForRelay(link) => self.common.effects.push(Effect::HangUp(link)),
             Event::Packet(link, packet) => return self.packet(link, packet),
             Event::Snapshot(link, snapshot) => {
-                if let Part::Learning(learner) = &mut self.part {
+                if let PeerRole::Learning(learner) = &mut self.part {
                     return learner.snapshot(link, snapshot, &mut self.common);
                 }
             }
@@ -293,29 +297,29 @@ impl Peer {
                 self.waiting.retain(|(of, _)| *of != link);
                 self.for_relay.remove(&link);
                 match &mut self.part {
-                    Part::Leading(leader) => leader.closed(link),
-                    Part::Learning(learner) => return learner.closed(link, &mut self.common),
+                    PeerRole::Leading(leader) => leader.closed(link),
+                    PeerRole::Learning(learner) => return learner.closed(link, &mut self.common),
                     _ => {}
                 }
             }
             Event::Proposed(txns) => {
-                if let Part::Leading(leader) = &mut self.part {
+                if let PeerRole::Leading(leader) = &mut self.part {
                     return leader.propose(txns, &mut self.common);
                 }
             }
             Event::Logged(zxid) => {
                 self.common.durable = zxid.min(self.common.history.last_zxid());
                 match &mut self.part {
-                    Part::Leading(leader) => leader.commit(&mut self.common),
-                    Part::Learning(learner) => learner.logged(&mut self.common),
-                    Part::Flushing => self.vote(),
-                    Part::Looking | Part::Full => {}
+                    PeerRole::Leading(leader) => leader.commit(&mut self.common),
+                    PeerRole::Learning(learner) => learner.logged(&mut self.common),
+                    PeerRole::Flushing => self.vote(),
+                    PeerRole::Looking | PeerRole::Full => {}
                 }
             }
             Event::LogFailed(zxid) => {
                 // The others have what this server could not log: it is of no use to them until there is room.
                 self.leave();
-                self.part = Part::Full;
+                self.part = PeerRole::Full;
                 self.common.effects.push(Effect::Role(Role::Looking));
                 // A cut that found no room is made up for.
                 let last = zxid.min(self.common.history.last_zxid());
@@ -323,7 +327,7 @@ impl Peer {
                 self.common.truncated(last);
             }
             Event::Room => {
-                if let Part::Full = self.part {
+                if let PeerRole::Full = self.part {
                     // The promises may be what had found no room.
                     self.common.effects.push(Effect::Save(self.common.epochs));
                     self.look();
@@ -336,9 +340,9 @@ impl Peer {
 
     /// Ends what it does as leader or learner.
     fn leave(&mut self) {
-        match std::mem::replace(&mut self.part, Part::Flushing) {
-            Part::Leading(leader) => leader.resign(&mut self.common),
-            Part::Learning(learner) => learner.leave(&mut self.common),
+        match std::mem::replace(&mut self.part, PeerRole::Flushing) {
+            PeerRole::Leading(leader) => leader.resign(&mut self.common),
+            PeerRole::Learning(learner) => learner.leave(&mut self.common),
             _ => {}
         }
     }
@@ -374,12 +378,12 @@ impl Peer {
         let waiting = std::mem::take(&mut self.waiting);
         if leader != self.common.id {
             self.common.effects.extend(waiting.into_iter().map(|(link, _)| Effect::HangUp(link)));
-            self.part = Part::Learning(Learner::new(leader, &mut self.common));
+            self.part = PeerRole::Learning(Learner::new(leader, &mut self.common));
             return;
         }
-        self.part = Part::Leading(Box::new(Leader::new(&mut self.common)));
+        self.part = PeerRole::Leading(Box::new(Leader::new(&mut self.common)));
         for (link, info) in waiting {
-            if let Part::Leading(leader) = &mut self.part
+            if let PeerRole::Leading(leader) = &mut self.part
                 && let Err(reason) = leader.greeted(link, info, &mut self.common)
             {
                 tracing::warn!(reason, "stepping down as leader");
@@ -394,11 +398,11 @@ impl Peer {
             let for_relay = self.for_relay.remove(&link);
             let taken = match &mut self.part {
                 // Observers come to the port for them to spare the leader, if it has a follower who can take them.
-                Part::Leading(leader) if !for_relay || observer && !leader.has_voter(&self.common) => {
+                PeerRole::Leading(leader) if !for_relay || observer && !leader.has_voter(&self.common) => {
                     return leader.greeted(link, info, &mut self.common);
                 }
-                Part::Learning(learner) if for_relay => learner.greeted(link, info, &mut self.common),
-                Part::Flushing | Part::Looking if !for_relay && self.waiting.len() < MAX_WAITING => {
+                PeerRole::Learning(learner) if for_relay => learner.greeted(link, info, &mut self.common),
+                PeerRole::Flushing | PeerRole::Looking if !for_relay && self.waiting.len() < MAX_WAITING => {
                     self.waiting.push((link, info));
                     true
                 }
@@ -410,22 +414,22 @@ impl Peer {
             return Ok(());
         }
         match &mut self.part {
-            Part::Leading(leader) => leader.packet(link, packet, &mut self.common),
-            Part::Learning(learner) => learner.packet(link, packet, &mut self.common),
+            PeerRole::Leading(leader) => leader.packet(link, packet, &mut self.common),
+            PeerRole::Learning(learner) => learner.packet(link, packet, &mut self.common),
             _ => Ok(()),
         }
     }
 
     fn tick(&mut self) -> Result<(), Reason> {
         match &mut self.part {
-            Part::Looking => {
+            PeerRole::Looking => {
                 let now_ms = self.common.now_ms;
                 if self.common.servers.oracle.is_some() {
                     self.oracle_due_ms = now_ms + (self.common.settings.tick_ms / 2).max(1);
                     let is_reachable = |id| self.reachable.contains(&id);
                     let outcome = self.election.reconsider(&self.common.servers, &is_reachable, now_ms);
                     self.elect(outcome);
-                    if !matches!(self.part, Part::Looking) {
+                    if !matches!(self.part, PeerRole::Looking) {
                         return Ok(());
                     }
                 }
@@ -433,13 +437,13 @@ impl Peer {
                 self.elect(outcome);
                 Ok(())
             }
-            Part::Leading(leader) => leader.tick(&mut self.common),
-            Part::Learning(learner) => learner.tick(&mut self.common),
-            Part::Flushing => {
+            PeerRole::Leading(leader) => leader.tick(&mut self.common),
+            PeerRole::Learning(learner) => learner.tick(&mut self.common),
+            PeerRole::Flushing => {
                 self.vote();
                 Ok(())
             }
-            Part::Full => Ok(()),
+            PeerRole::Full => Ok(()),
         }
     }
 }

@@ -6,9 +6,9 @@
 
 use super::learners::{self, Learners, Step};
 use super::members::ServerId;
-use super::outstanding::Outstanding;
+use super::outstanding::OutstandingTxns;
 use super::packet::Packet;
-use super::peer::{Common, LearnerInfo};
+use super::peer::{CommonPeerState, LearnerInfo};
 use super::{Effect, LinkId, zxid};
 use crate::txns::Txns;
 
@@ -17,13 +17,19 @@ use crate::txns::Txns;
 pub(super) struct Relay {
     pub learners: Learners,
     /// What this server has heard of, and not that it is committed.
-    outstanding: Outstanding,
+    outstanding: OutstandingTxns,
     next_ping_ms: i64,
 }
 
 impl Relay {
     /// An observer has come.
-    pub(super) fn greeted(&mut self, link: LinkId, info: LearnerInfo, epoch: i64, common: &mut Common) {
+    pub(super) fn greeted(
+        &mut self,
+        link: LinkId,
+        info: LearnerInfo,
+        epoch: i64,
+        common: &mut CommonPeerState,
+    ) {
         if self.learners.is_empty() {
             self.next_ping_ms = common.now_ms;
         }
@@ -41,7 +47,7 @@ impl Relay {
         packet: Packet,
         epoch: i64,
         committed: i64,
-        common: &mut Common,
+        common: &mut CommonPeerState,
     ) {
         let Some(learner) = self.learners.get_mut(&link) else { return };
         learner.heard_ms = common.now_ms;
@@ -72,12 +78,12 @@ impl Relay {
     }
 
     /// This server hears that all up to this transaction are committed.
-    pub(super) fn commit(&mut self, zxid: i64, common: &mut Common) {
+    pub(super) fn commit(&mut self, zxid: i64, common: &mut CommonPeerState) {
         learners::inform(&self.learners, &self.outstanding.take(zxid), common);
     }
 
     /// The same of one that changes the members. `leader`: who leads from then on.
-    pub(super) fn activate(&mut self, zxid: i64, leader: ServerId, common: &mut Common) {
+    pub(super) fn activate(&mut self, zxid: i64, leader: ServerId, common: &mut CommonPeerState) {
         self.commit(zxid - 1, common);
         for txns in self.outstanding.take(zxid) {
             let told = self.learners.iter().filter(|(_, learner)| learner.step >= Step::Synchronizing);
@@ -92,7 +98,7 @@ impl Relay {
     }
 
     /// Twice a tick: tells the observers that this server is there, and parts with those who are not.
-    pub(super) fn tick(&mut self, committed: i64, common: &mut Common) {
+    pub(super) fn tick(&mut self, committed: i64, common: &mut CommonPeerState) {
         if self.next_tick_ms() <= common.now_ms {
             self.next_ping_ms = common.now_ms + (common.settings.tick_ms / 2).max(1);
             learners::part_with_silent(&mut self.learners, common);
@@ -101,7 +107,7 @@ impl Relay {
     }
 
     /// This server follows no longer.
-    pub(super) fn end(self, common: &mut Common) {
+    pub(super) fn end(self, common: &mut CommonPeerState) {
         common.effects.extend(self.learners.into_keys().map(Effect::HangUp));
     }
 }

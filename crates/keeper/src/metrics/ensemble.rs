@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use super::figures::ResponseSizes;
+use super::measurements::ResponseSizes;
 use super::summary::Summary;
 use super::{Metric, Number, Value};
-use crate::core::{Core, Learner, Part};
+use crate::core::{Core, Learner, WriteRole};
 use crate::ensemble::{ServerId, State};
 
 /// Ensemble metrics, recorded by the server's thread. Times are in ms.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
-pub struct EnsembleFigures {
+pub struct EnsembleMetrics {
     /// How often it has begun to look for a leader.
     pub looked: u64,
     /// From then on until it knew whom to follow, or that it leads.
@@ -42,9 +42,9 @@ pub struct EnsembleFigures {
     queues: BTreeMap<ServerId, (Summary, Summary)>,
 }
 
-impl Default for EnsembleFigures {
+impl Default for EnsembleMetrics {
     fn default() -> Self {
-        EnsembleFigures {
+        EnsembleMetrics {
             looked: 0,
             election: Summary::default(),
             unavailable: Summary::default(),
@@ -65,7 +65,7 @@ impl Default for EnsembleFigures {
     }
 }
 
-impl EnsembleFigures {
+impl EnsembleMetrics {
     /// The leader has sent transactions. `observes`: to an observer, which gets what is committed.
     pub fn learned(&mut self, txns: u64, observes: bool) {
         self.learned += txns;
@@ -92,7 +92,7 @@ impl EnsembleFigures {
 
 /// Tracks a member's role changes, and measures the duration of each election.
 #[derive(Debug, Default)]
-pub struct Roles {
+pub struct RoleTracker {
     /// What it did when it was looked at last.
     before: Option<(State, bool)>,
     looking_since_ms: i64,
@@ -101,14 +101,14 @@ pub struct Roles {
     serving_since_ms: i64,
 }
 
-impl Roles {
+impl RoleTracker {
     /// Since when the member has served clients.
     pub fn serving_since_ms(&self) -> i64 {
         self.serving_since_ms
     }
 
     /// The member may do something else than before.
-    pub fn observe(&mut self, state: State, serves: bool, now_ms: i64, figures: &mut EnsembleFigures) {
+    pub fn observe(&mut self, state: State, serves: bool, now_ms: i64, figures: &mut EnsembleMetrics) {
         let now = (state, serves);
         let (before, served) = match self.before.replace(now) {
             Some(before) if before == now => return,
@@ -222,7 +222,7 @@ pub(super) fn summaries(core: &Core) -> Vec<Metric> {
     metrics
 }
 
-impl super::figures::Figures {
+impl super::measurements::CoreMetrics {
     /// A transaction of this many bytes was proposed.
     pub(crate) fn proposed(&mut self, bytes: usize) {
         self.proposals += 1;
@@ -230,15 +230,22 @@ impl super::figures::Figures {
     }
 
     /// A transaction was applied this long after its proposal. `part`: what this server does in its ensemble, if it belongs to one.
-    pub(crate) fn applied(&mut self, latency_ms: u64, part: Option<Part>) {
+    pub(crate) fn applied(&mut self, latency_ms: u64, part: Option<WriteRole>) {
         self.propagation_latency.add(latency_ms);
         match part {
-            Some(Part::Makes) => self.ensemble.quorum_ack.add(latency_ms),
-            Some(Part::Learns) => self.ensemble.commit_propagation.add(latency_ms),
-            Some(Part::Waits) | None => {}
+            Some(WriteRole::Makes) => self.ensemble.quorum_ack.add(latency_ms),
+            Some(WriteRole::Learns) => self.ensemble.commit_propagation.add(latency_ms),
+            Some(WriteRole::Waits) | None => {}
         }
     }
 }
+
+#[deprecated(note = "renamed to `EnsembleMetrics`")]
+#[doc(hidden)]
+pub use self::EnsembleMetrics as EnsembleFigures;
+#[deprecated(note = "renamed to `RoleTracker`")]
+#[doc(hidden)]
+pub use self::RoleTracker as Roles;
 
 #[cfg(test)]
 mod tests {
@@ -246,7 +253,7 @@ mod tests {
 
     #[test]
     fn an_election_is_measured_from_the_loss_of_the_last_role() {
-        let (mut roles, mut figures) = (Roles::default(), EnsembleFigures::default());
+        let (mut roles, mut figures) = (RoleTracker::default(), EnsembleMetrics::default());
         for (now_ms, state, serves) in [
             (100, State::Looking, false),
             (130, State::Following, false),

@@ -1,18 +1,18 @@
 //! Server metrics for `mntr`, the AdminServer and Prometheus, under ZooKeeper's names where they exist.
 //!
 //! - [`summary`]: compact summaries of many measurements
-//! - [`figures`]: the measurements of the core and the storage threads
+//! - [`measurements`]: the measurements of the core and the storage threads
 //! - [`ensemble`]: a member's metrics of elections and of other members
 //! - `absent`: ZooKeeper's metrics for components that this server does not have
 
 mod absent;
 pub mod ensemble;
-pub mod figures;
+pub mod measurements;
 pub mod summary;
 
 use crate::core::Core;
 use crate::proto::op;
-use summary::{Summary, SummaryFigures};
+use summary::{Summary, SummarySnapshot};
 
 /// A metric's name and current value.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,9 +31,9 @@ pub enum Value {
     /// What only grows.
     Counter(u64),
     /// Many measurements.
-    Summary(SummaryFigures),
+    Summary(SummarySnapshot),
     /// Many measurements by a key.
-    SummarySet(Vec<(String, SummaryFigures)>),
+    SummarySet(Vec<(String, SummarySnapshot)>),
 }
 
 /// A number as ZooKeeper prints it. A fractional metric is always printed with a fraction.
@@ -232,7 +232,7 @@ pub fn lines(metrics: &[Metric]) -> Vec<(String, Number)> {
     lines
 }
 
-fn summary_lines(name: &str, figures: &SummaryFigures, lines: &mut Vec<(String, Number)>) {
+fn summary_lines(name: &str, figures: &SummarySnapshot, lines: &mut Vec<(String, Number)>) {
     let mut line = |prefix: &str, value| lines.push((format!("{prefix}_{name}"), value));
     line("avg", Number::Fraction(figures.avg()));
     line("min", Number::Whole(figures.min as i64));
@@ -273,7 +273,7 @@ pub fn prometheus(metrics: &[Metric]) -> String {
 }
 
 /// A summary's quantiles (without a number before the first measurement), count and sum.
-fn write_summary(text: &mut String, name: &str, label: &str, figures: &SummaryFigures) -> std::fmt::Result {
+fn write_summary(text: &mut String, name: &str, label: &str, figures: &SummarySnapshot) -> std::fmt::Result {
     use std::fmt::Write;
     let quantiles: &[f64] = if figures.detailed { &[0.5, 0.9, 0.99] } else { &[0.5] };
     let comma = if label.is_empty() { "" } else { "," };
@@ -296,6 +296,10 @@ fn open_files() -> (i64, i64) {
         .unwrap_or(-1);
     (open, allowed)
 }
+
+#[deprecated(note = "renamed to `measurements`")]
+#[doc(hidden)]
+pub use self::measurements as figures;
 
 #[cfg(test)]
 mod tests {

@@ -21,7 +21,7 @@ pub struct Summary {
 /// A snapshot of a summary.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[allow(missing_docs)]
-pub struct SummaryFigures {
+pub struct SummarySnapshot {
     pub count: u64,
     pub sum: u64,
     pub min: u64,
@@ -67,15 +67,15 @@ impl Summary {
     }
 
     /// As of now.
-    pub fn figures(&self) -> SummaryFigures {
+    pub fn figures(&self) -> SummarySnapshot {
         let mut samples = self.samples.clone();
         samples.sort_unstable();
         let Summary { count, sum, min, max, detailed, .. } = *self;
-        SummaryFigures { count, sum, min, max, detailed, samples }
+        SummarySnapshot { count, sum, min, max, detailed, samples }
     }
 }
 
-impl SummaryFigures {
+impl SummarySnapshot {
     /// The mean, to four places as ZooKeeper rounds it.
     pub fn avg(&self) -> f64 {
         match self.count {
@@ -101,6 +101,10 @@ impl SummaryFigures {
         }
     }
 }
+
+#[deprecated(note = "renamed to `SummarySnapshot`")]
+#[doc(hidden)]
+pub use self::SummarySnapshot as SummaryFigures;
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::TryRecvError;
 
 use super::ServerError;
-use super::durability::Durability;
+use super::durability::DurableLog;
 use super::replica::{Log, Outcome};
 use crate::ensemble::Epochs;
 use crate::storage::StorageError;
@@ -14,7 +14,7 @@ use crate::txns::Txns;
 
 /// A transaction log on disk, or its in-memory substitute.
 pub(super) enum AnyLog {
-    Disk(Box<Durability>),
+    Disk(Box<DurableLog>),
     /// The newest transaction that has not been told of.
     Memory(Option<i64>),
 }
@@ -33,7 +33,7 @@ impl AnyLog {
     }
 
     /// The log's directories and threads, if it has any.
-    pub(super) fn durability(&mut self) -> Option<&mut Durability> {
+    pub(super) fn durability(&mut self) -> Option<&mut DurableLog> {
         match self {
             AnyLog::Disk(durability) => Some(durability),
             AnyLog::Memory(_) => None,

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use crate::watch::ConnectionId;
 
 /// How long a closing connection may take to read its remaining output.
-const CLOSING_TIME: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before `accept` is retried after it failed.
-pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The deadlines of sessionless and closing connections.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Deadlines {
 
     /// A connection closes when what is on its way to it has gone.
     pub(super) fn closing(&mut self, id: ConnectionId) {
-        self.closing.push_back((Instant::now() + CLOSING_TIME, id));
+        self.closing.push_back((Instant::now() + CLOSE_TIMEOUT, id));
     }
 
     /// The next connection that should have a session by now.

@@ -3,7 +3,7 @@
 //! The event loop submits transactions in order, and is notified when they are durable. The next batch
 //! accumulates while one is being synced (group commit), so a busy server pays one sync for many
 //! transactions. If a batch cannot be written, it and all later submissions are discarded until the event
-//! loop acknowledges the failure ([`Durability::resume`]). The log therefore never has a gap.
+//! loop acknowledges the failure ([`DurableLog::resume`]). The log therefore never has a gap.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -17,12 +17,12 @@ use mio::Waker;
 use super::ServerError;
 use super::ensemble::LogFiles;
 use super::replica::{Log, Outcome};
-use crate::core::{Core, Part};
+use crate::core::{Core, WriteRole};
 use crate::ensemble::{Epochs, Stored};
-use crate::metrics::figures::{self, StorageFigures};
+use crate::metrics::measurements::{self, StorageMetrics};
 use crate::storage::{
-    Compression, DataDirs, Disk, RealDisk, RecoverOptions, Recovered, StorageError, TxnLog, epochs, install,
-    purge, recover, snapshot, truncate,
+    Compression, DataDirs, Disk, RealDisk, RecoverOptions, RecoveredState, StorageError, TxnLog, epochs,
+    install, purge, recover, snapshot, truncate,
 };
 use crate::tree::Tree;
 use crate::txns::Txns;
@@ -30,8 +30,8 @@ use crate::txns::Txns;
 /// A batch is synced when it has this many bytes, however many more wait.
 const BATCH_BYTES: usize = 4 << 20;
 /// How often a full disk is checked for free space.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const ROOM_BYTES: u64 = 1 << 20;
+const FREE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_FREE_BYTES: u64 = 1 << 20;
 
 /// The directories and options of the transaction log and snapshots.
 #[derive(Debug, Clone)]
@@ -99,7 +99,7 @@ enum Request {
 }
 
 /// The event loop's handle to the log thread and the snapshot writer.
-pub(super) struct Durability {
+pub(super) struct DurableLog {
     requests: Sender<Request>,
     pub(super) outcomes: Receiver<Outcome>,
     thread: Option<JoinHandle<()>>,
@@ -109,7 +109,7 @@ pub(super) struct Durability {
     next_room_check: Option<Instant>,
     /// Written by the thread that removes old files; 0: nothing new.
     kept_since: Arc<AtomicI64>,
-    figures: Arc<Mutex<StorageFigures>>,
+    figures: Arc<Mutex<StorageMetrics>>,
 }
 
 /// When the next snapshot is due, and the one being written.
@@ -121,12 +121,12 @@ struct Snapshots {
     next_purge: Option<Instant>,
 }
 
-impl Durability {
+impl DurableLog {
     /// Recovers what the directories hold, and starts the log's thread.
     pub(super) fn start(
         options: StorageOptions,
         waker: Arc<Waker>,
-    ) -> Result<(Self, Recovered), ServerError> {
+    ) -> Result<(Self, RecoveredState), ServerError> {
         let disk = options.disk.0.clone();
         let dirs = DataDirs::open(&options.data_dir, options.data_log_dir.as_deref(), options.create_dirs)?;
         let started = Instant::now();
@@ -158,7 +158,7 @@ impl Durability {
             writing: None,
             options,
         };
-        let durability = Durability {
+        let durability = DurableLog {
             requests,
             outcomes,
             thread: Some(thread),
@@ -173,7 +173,7 @@ impl Durability {
     }
 
     /// What a member of an ensemble finds on its disk.
-    pub(super) fn stored(&self, recovered: &Recovered) -> Result<Stored, StorageError> {
+    pub(super) fn stored(&self, recovered: &RecoveredState) -> Result<Stored, StorageError> {
         let epochs = epochs::read(&*self.disk, &self.dirs, recovered.tree.last_zxid())?;
         Ok(Stored { epochs, since: recovered.since, ranges: recovered.ranges.clone() })
     }
@@ -201,7 +201,7 @@ impl Durability {
     }
 
     /// What the threads of the storage measure.
-    pub(super) fn figures(&self) -> Arc<Mutex<StorageFigures>> {
+    pub(super) fn figures(&self) -> Arc<Mutex<StorageMetrics>> {
         self.figures.clone()
     }
 
@@ -216,14 +216,14 @@ impl Durability {
         let mut has_room = false;
         if self.next_room_check.is_some_and(|due| due <= now) {
             let room = self.disk.free_space(&self.dirs.logs).unwrap_or(0);
-            self.next_room_check = (room < ROOM_BYTES).then_some(now + ROOM_CHECK_INTERVAL);
-            if room >= ROOM_BYTES {
+            self.next_room_check = (room < MIN_FREE_BYTES).then_some(now + FREE_SPACE_CHECK_INTERVAL);
+            if room >= MIN_FREE_BYTES {
                 tracing::info!(room_bytes = room, "disk space is available again; accepting writes");
                 has_room = true;
             }
         }
         // Who has no leader may hold transactions that will have to be forgotten: no snapshot may have them.
-        if self.snapshots.is_due() && !core.read_only() && core.part() != Part::Waits {
+        if self.snapshots.is_due() && !core.read_only() && core.part() != WriteRole::Waits {
             self.take_snapshot(core);
         }
         if let Some((keep, interval)) = self.snapshots.options.purge
@@ -255,7 +255,7 @@ impl Durability {
         Some(self.kept_since.swap(0, Ordering::Relaxed)).filter(|zxid| *zxid > 0)
     }
 
-    /// When [`Durability::tick`] is due next.
+    /// When [`DurableLog::tick`] is due next.
     pub(super) fn next_tick(&self) -> Option<Instant> {
         self.next_room_check.into_iter().chain(self.snapshots.next_purge).min()
     }
@@ -272,7 +272,7 @@ impl Durability {
         let spawned = std::thread::Builder::new().name("keeper-snapshot".into()).spawn(move || {
             let (zxid, begin) = (frozen.zxid(), Instant::now());
             let written = snapshot::write(&*disk, &dirs.snapshots, &frozen, &sessions, compression);
-            figures::lock(&figures).snapshot.add(begin.elapsed().as_millis() as u64);
+            measurements::lock(&figures).snapshot.add(begin.elapsed().as_millis() as u64);
             match written {
                 Ok(path) => tracing::info!(path = %path.display(), znodes = frozen.len(), "took a snapshot"),
                 // The log since the last one is still there: nothing is lost.
@@ -295,7 +295,7 @@ impl Durability {
     }
 }
 
-impl Log for Durability {
+impl Log for DurableLog {
     fn append(&mut self, txns: Txns) {
         self.snapshots.transactions += txns.len() as u64;
         self.snapshots.log_bytes += txns.byte_len() as u64;
@@ -303,7 +303,7 @@ impl Log for Durability {
     }
 
     fn resume(&mut self) {
-        self.next_room_check = Some(Instant::now() + ROOM_CHECK_INTERVAL);
+        self.next_room_check = Some(Instant::now() + FREE_SPACE_CHECK_INTERVAL);
         self.tell(Request::Resume);
     }
 
@@ -329,7 +329,7 @@ impl Log for Durability {
     }
 }
 
-impl Drop for Durability {
+impl Drop for DurableLog {
     fn drop(&mut self) {
         self.tell(Request::Stop);
         let snapshot = self.snapshots.writing.take();
@@ -351,8 +351,8 @@ impl Snapshots {
 }
 
 /// What the start took.
-fn start_figures(recovered: &Recovered, took: Duration) -> StorageFigures {
-    let mut figures = StorageFigures::default();
+fn start_figures(recovered: &RecoveredState, took: Duration) -> StorageMetrics {
+    let mut figures = StorageMetrics::default();
     figures.start.add(took.as_millis() as u64);
     figures.start_snapshot.add(recovered.took.0.as_millis() as u64);
     figures.start_replay.add(recovered.took.1.as_millis() as u64);
@@ -367,7 +367,7 @@ fn write_log(
     outcomes: &Sender<Outcome>,
     waker: &Waker,
     slow_sync: Duration,
-    figures: &Mutex<StorageFigures>,
+    figures: &Mutex<StorageMetrics>,
 ) {
     let mut failed = false;
     while let Ok(first) = requests.recv() {
@@ -399,7 +399,7 @@ fn write_log(
         let result = result.and_then(|()| log.commit());
         let slow = log.last_sync() > slow_sync;
         if result.is_ok() && transactions > 0 {
-            let mut figures = figures::lock(figures);
+            let mut figures = measurements::lock(figures);
             figures.batch.add(transactions);
             figures.flush.add(begin.elapsed().as_millis() as u64);
             figures.sync.add(log.last_sync().as_millis() as u64);

@@ -19,13 +19,13 @@ use mio::{Interest, Poll, Token, Waker};
 
 use super::any_log::AnyLog;
 use super::deadlines::Deadlines;
-use super::durability::Durability;
-use super::ensemble::{Events, Network, Ports};
+use super::durability::DurableLog;
+use super::ensemble::{EventSender, Network, Ports};
 use super::listen::{listen, listen_elsewhere};
-use super::replica::{Log, Out, Replica};
+use super::replica::{Log, NetworkAction, Replica};
 use super::sockets::Socket;
 use super::{Command, EnsembleOptions, ServerError, ServerOptions};
-use crate::config::Listen;
+use crate::config::ListenAddress;
 use crate::core::{Core, Now, Phase};
 use crate::ensemble::{Event, Members, Peer};
 use crate::four_letter::ServerInfo;
@@ -38,15 +38,15 @@ const SECURE_LISTENER: Token = Token(1);
 const WAKER: Token = Token(2);
 /// The first token of the listeners for other servers: an election port and a quorum port for each of this
 /// server's addresses.
-const FIRST_OF_MEMBERS: usize = 3;
+const FIRST_MEMBER_TOKEN: usize = 3;
 /// The first token of the client sockets.
 const FIRST_SOCKET: usize = 256;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum time for which the loop waits before it checks the clock.
-const LONGEST_WAIT_MS: i64 = 60_000;
+const MAX_POLL_WAIT_MS: i64 = 60_000;
 /// Maximum number of events per iteration.
-const EVENTS_A_TURN: usize = 1024;
+const MAX_EVENTS_PER_ITERATION: usize = 1024;
 
 /// The event loop that owns the core, the listeners and all client sockets.
 pub(super) struct EventLoop {
@@ -107,7 +107,7 @@ impl EventLoop {
         let (log, recovered, stored) = match options.storage.clone() {
             None => (AnyLog::Memory(None), None, None),
             Some(storage) => {
-                let (durability, recovered) = Durability::start(storage, waker.clone())?;
+                let (durability, recovered) = DurableLog::start(storage, waker.clone())?;
                 let stored = options.ensemble.as_ref().map(|_| durability.stored(&recovered)).transpose()?;
                 (AnyLog::Disk(Box::new(durability)), Some(recovered), stored)
             }
@@ -143,9 +143,9 @@ impl EventLoop {
                 Some(proposed) => this.with_proposed_members(proposed),
                 None => this,
             });
-            let (events, events_in) = Events::new(waker.clone());
+            let (events, events_in) = EventSender::new(waker.clone());
             let registry = poll.registry().try_clone().map_err(system("wait for other servers"))?;
-            let started = Network::start(others, ports, registry, FIRST_OF_MEMBERS, events, files)?;
+            let started = Network::start(others, ports, registry, FIRST_MEMBER_TOKEN, events, files)?;
             network = Some((started, events_in));
         }
         Ok(EventLoop {
@@ -190,7 +190,7 @@ impl EventLoop {
     }
 
     pub(super) fn run(mut self) -> Result<(), ServerError> {
-        let mut events = mio::Events::with_capacity(EVENTS_A_TURN);
+        let mut events = mio::Events::with_capacity(MAX_EVENTS_PER_ITERATION);
         self.replica.set_now(now(self.started).monotonic_ms);
         self.replica.hear(Event::Start)?;
         self.tell_standing();
@@ -216,7 +216,7 @@ impl EventLoop {
                     }
                     Token(token) if token < FIRST_SOCKET => {
                         if let Some((network, _)) = &self.network {
-                            network.accept(token - FIRST_OF_MEMBERS);
+                            network.accept(token - FIRST_MEMBER_TOKEN);
                         }
                     }
                     Token(token) => {
@@ -267,7 +267,7 @@ impl EventLoop {
             return Duration::ZERO;
         }
         let due_ms = self.replica.next_tick_ms().saturating_sub(self.started.elapsed().as_millis() as i64);
-        let of_core = Duration::from_millis(due_ms.clamp(0, LONGEST_WAIT_MS) as u64);
+        let of_core = Duration::from_millis(due_ms.clamp(0, MAX_POLL_WAIT_MS) as u64);
         let of_storage = self.replica.log.durability().and_then(|durability| durability.next_tick());
         let of_network = self.network.as_ref().and_then(|(network, _)| network.next_tick());
         let others = [of_storage, of_network, self.deadlines.next(), self.accept_again];
@@ -362,7 +362,7 @@ impl EventLoop {
 
     fn send_to_members(&mut self) {
         for out in self.replica.take_out() {
-            if let Out::Members(members) = &out {
+            if let NetworkAction::Members(members) = &out {
                 self.serve_elsewhere(&members.current);
             }
             if let Some((network, _)) = &mut self.network {
@@ -379,7 +379,8 @@ impl EventLoop {
         for ((listener, token), (now, before)) in
             listeners.into_iter().zip(own.client.iter().zip(&mut ensemble.clients))
         {
-            let Some(now) = now.as_deref().map(Listen::parse).filter(|now| Some(now) != before.as_ref())
+            let Some(now) =
+                now.as_deref().map(ListenAddress::parse).filter(|now| Some(now) != before.as_ref())
             else {
                 continue;
             };

@@ -7,7 +7,7 @@
 /// Bytes of the header of a request: xid and type.
 const HEADER_BYTES: usize = 8;
 /// A length that no legitimate packet can have.
-const ABSURD_BYTES: usize = 1 << 30;
+const IMPLAUSIBLE_LENGTH_BYTES: usize = 1 << 30;
 /// Maximum size of the first packet. A connect request has 45 bytes; until it has arrived, a connection
 /// buffers no more than this.
 pub const MAX_FIRST_PACKET_BYTES: usize = 1024;
@@ -90,7 +90,7 @@ impl Input {
                 return bytes.len();
             }
             let length = usize::try_from(i32::from_be_bytes(*prefix)).unwrap_or(usize::MAX);
-            if length > ABSURD_BYTES {
+            if length > IMPLAUSIBLE_LENGTH_BYTES {
                 each(Item::Garbage);
                 return bytes.len();
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::ensemble::{NetworkOptions, Security};
 use super::{EnsembleOptions, Keeper, ServerError, ServerOptions, StorageOptions};
 use crate::admin::{AdminOptions, MetricsOptions};
-use crate::config::{Config, Ensemble, FourLetterWords, Listen};
+use crate::config::{Config, Ensemble, FourLetterWords, ListenAddress};
 use crate::ensemble::Settings;
 use crate::storage::{LogOptions, RecoverOptions};
 use crate::tls::ServerTls;
@@ -26,7 +26,7 @@ impl Keeper {
 fn options(config: &Config, text: &str) -> Result<ServerOptions, ServerError> {
     let mut core = config.core_options();
     core.authentication.nonce_seed = random_bytes()?;
-    let addresses = |listen: &Option<Listen>| match listen {
+    let addresses = |listen: &Option<ListenAddress>| match listen {
         Some(listen) => resolve(listen),
         None => Ok(Vec::new()),
     };
@@ -118,7 +118,7 @@ fn ensemble(config: &Config, ensemble: &Ensemble) -> Result<EnsembleOptions, Ser
             oracle: ensemble.oracle.is_some(),
         },
         oracle: ensemble.oracle.clone(),
-        clients: clients.map(|client| client.as_deref().map(Listen::parse)),
+        clients: clients.map(|client| client.as_deref().map(ListenAddress::parse)),
     })
 }
 
@@ -153,7 +153,7 @@ fn commands(words: &FourLetterWords) -> Vec<String> {
     FourLetterWords::KNOWN.iter().filter(|word| words.allows(word)).map(|word| (*word).to_owned()).collect()
 }
 
-fn resolve(listen: &Listen) -> Result<Vec<std::net::SocketAddr>, ServerError> {
+fn resolve(listen: &ListenAddress) -> Result<Vec<std::net::SocketAddr>, ServerError> {
     listen
         .resolve()
         .map_err(|source| ServerError::Resolve { host: listen.host.clone().unwrap_or_default(), source })

@@ -6,7 +6,7 @@ use mio::net::TcpListener;
 use mio::{Interest, Registry, Token};
 
 use super::ServerError;
-use crate::config::Listen;
+use crate::config::ListenAddress;
 
 /// Listens on the first of `addresses` that can be; none of them is no error.
 pub(super) fn listen(
@@ -28,7 +28,7 @@ pub(super) fn listen(
 /// Listens elsewhere from now on . Clients that are connected stay. If it cannot, it listens where it did before.
 pub(super) fn listen_elsewhere(
     listener: &mut Option<TcpListener>,
-    at: &Listen,
+    at: &ListenAddress,
     backlog: Option<u32>,
     registry: &Registry,
     token: Token,

@@ -41,7 +41,7 @@ pub struct EnsembleOptions {
     /// The file by which one of two voters may go on alone (`oraclePath`).
     oracle: Option<std::path::PathBuf>,
     /// Where this server takes clients, and where over TLS, as its `server.N` line says.
-    clients: [Option<crate::config::Listen>; 2],
+    clients: [Option<crate::config::ListenAddress>; 2],
 }
 
 /// The addresses and options of a server.
@@ -197,11 +197,11 @@ pub enum ServerError {
 }
 
 /// A query that runs on the core between two packets.
-type Question = Box<dyn FnOnce(&mut Core) + Send>;
+type CoreQuery = Box<dyn FnOnce(&mut Core) + Send>;
 
 /// A command from another thread to the event loop.
 pub(crate) enum Command {
-    Ask(Question),
+    Ask(CoreQuery),
     /// Everything is replaced by this tree and these sessions; the answer is the zxid that it has from then on.
     Restore(Box<Tree>, BTreeMap<i64, i32>, SyncSender<Result<i64, StorageError>>),
     Stop,
@@ -221,7 +221,7 @@ impl CoreHandle {
         question: impl FnOnce(&mut Core) -> T + Send + 'static,
     ) -> Option<T> {
         let (answer, answered) = mpsc::sync_channel(1);
-        let question: Question = Box::new(move |core| {
+        let question: CoreQuery = Box::new(move |core| {
             // Nobody listens any more when the asking thread is gone.
             let _ = answer.send(question(core));
         });

@@ -9,15 +9,15 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::core::{Core, Learner, LinkTraffic, Part, Standing};
+use crate::core::{Core, Learner, LinkTraffic, MemberStatus, WriteRole};
 use crate::ensemble::{
-    Configuration, Effect, Epochs, Event, Forwarded, LinkId, Notification, Packet, Peer, Role, ServerId,
-    Settings, Snapshot, State, zxid,
+    Configuration, Effect, Epochs, Event, ForwardedRequest, LinkId, Notification, Packet, Peer, Role,
+    ServerId, Settings, Snapshot, State, zxid,
 };
-use crate::metrics::ensemble::Roles;
+use crate::metrics::ensemble::RoleTracker;
 use crate::proto::op;
 use crate::storage::StorageError;
-use crate::tree::{Frozen, Tree};
+use crate::tree::{FrozenTree, Tree};
 use crate::txns::Txns;
 
 /// The storage interface for transactions.
@@ -45,7 +45,7 @@ pub(super) enum Outcome {
 
 /// An outgoing network action for other servers.
 #[derive(Debug)]
-pub(super) enum Out {
+pub(super) enum NetworkAction {
     /// Nothing, but these are the servers from now on.
     Members(Box<Configuration>),
     Notify(ServerId, Notification),
@@ -56,7 +56,7 @@ pub(super) enum Out {
     Send(LinkId, Packet),
     /// Transactions from the disk: behind the first zxid, up to the second.
     Logged(LinkId, i64, i64),
-    Snapshot(LinkId, Box<Frozen>, Vec<(i64, i32)>),
+    Snapshot(LinkId, Box<FrozenTree>, Vec<(i64, i32)>),
 }
 
 /// The core with its transaction log and, in an ensemble, its peer.
@@ -75,9 +75,9 @@ pub(super) struct Replica<L> {
     failing: bool,
     /// Whether the server may stand otherwise in its ensemble than it was last told.
     moved: bool,
-    roles: Roles,
+    roles: RoleTracker,
     effects: Vec<Effect>,
-    out: Vec<Out>,
+    out: Vec<NetworkAction>,
 }
 
 impl<L: Log> Replica<L> {
@@ -98,7 +98,7 @@ impl<L: Log> Replica<L> {
             durable,
             failing: false,
             moved: false,
-            roles: Roles::default(),
+            roles: RoleTracker::default(),
             effects: Vec::new(),
             out: Vec::new(),
         }
@@ -110,7 +110,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// What other servers are to get, in order.
-    pub(super) fn take_out(&mut self) -> Vec<Out> {
+    pub(super) fn take_out(&mut self) -> Vec<NetworkAction> {
         std::mem::take(&mut self.out)
     }
 
@@ -149,7 +149,9 @@ impl<L: Log> Replica<L> {
             }
         }
         if let Some(leader) = self.leader {
-            self.out.extend(self.core.take_packets().into_iter().map(|packet| Out::Send(leader, packet)));
+            self.out.extend(
+                self.core.take_packets().into_iter().map(|packet| NetworkAction::Send(leader, packet)),
+            );
         }
         Ok(())
     }
@@ -193,7 +195,7 @@ impl<L: Log> Replica<L> {
     /// Something has come from another server, or become of it.
     pub(super) fn hear(&mut self, event: Event) -> Result<(), StorageError> {
         // A request's transaction only has to come before what is not a request.
-        let is_write = |request: &Forwarded| request.op != op::SYNC;
+        let is_write = |request: &ForwardedRequest| request.op != op::SYNC;
         if !matches!(&event, Event::Packet(_, Packet::Request(request)) if is_write(request)) {
             self.propose()?;
         }
@@ -242,21 +244,23 @@ impl<L: Log> Replica<L> {
 
     fn carry_out(&mut self, effect: Effect) -> Result<(), StorageError> {
         match effect {
-            Effect::Notify(to, notification) => self.out.push(Out::Notify(to, notification)),
-            Effect::Dial(to) => self.out.push(Out::Dial(to)),
-            Effect::DialRelay(to) => self.out.push(Out::DialRelay(to)),
-            Effect::HangUp(link) => self.out.push(Out::HangUp(link)),
+            Effect::Notify(to, notification) => self.out.push(NetworkAction::Notify(to, notification)),
+            Effect::Dial(to) => self.out.push(NetworkAction::Dial(to)),
+            Effect::DialRelay(to) => self.out.push(NetworkAction::DialRelay(to)),
+            Effect::HangUp(link) => self.out.push(NetworkAction::HangUp(link)),
             Effect::Send(link, packet) => {
                 if let Packet::Diff(_) | Packet::Trunc(_) = packet {
                     self.core.counters_mut().figures.ensemble.diffs += 1;
                 }
-                self.out.push(Out::Send(link, packet));
+                self.out.push(NetworkAction::Send(link, packet));
             }
-            Effect::SendLogged(link, after, up_to) => self.out.push(Out::Logged(link, after, up_to)),
+            Effect::SendLogged(link, after, up_to) => {
+                self.out.push(NetworkAction::Logged(link, after, up_to))
+            }
             Effect::SendSnapshot(link) => {
                 self.core.counters_mut().figures.ensemble.snapshots += 1;
                 let (frozen, sessions) = self.core.freeze();
-                self.out.push(Out::Snapshot(link, Box::new(frozen), sessions));
+                self.out.push(NetworkAction::Snapshot(link, Box::new(frozen), sessions));
             }
             Effect::Save(epochs) => self.log.save(epochs)?,
             Effect::Log(txns) => self.log.append(txns),
@@ -275,7 +279,7 @@ impl<L: Log> Replica<L> {
                 let before = self.core.counters().transactions;
                 self.core.committed(zxid);
                 let applied = self.core.counters().transactions - before;
-                if self.core.part() == Part::Learns {
+                if self.core.part() == WriteRole::Learns {
                     self.core.counters_mut().figures.ensemble.learner_commits += applied;
                 }
             }
@@ -299,29 +303,29 @@ impl<L: Log> Replica<L> {
             Effect::Members(members) => {
                 self.core.set_members(&members.current);
                 self.moved = true;
-                self.out.push(Out::Members(members));
+                self.out.push(NetworkAction::Members(members));
             }
             Effect::Role(role) => self.play(role),
             Effect::Request(link, request) => self.core.requested(link, &request),
             Effect::Revalidate(link, session_id, timeout_ms) => {
                 self.core.counters_mut().figures.ensemble.revalidated += 1;
                 if let Some(valid) = self.core.revalidate(link, session_id, timeout_ms) {
-                    self.out.push(Out::Send(link, Packet::Revalidated { session_id, valid }));
+                    self.out.push(NetworkAction::Send(link, Packet::Revalidated { session_id, valid }));
                 }
             }
             Effect::Touch(sessions) => self.core.touch_all(&sessions),
             Effect::TellTouched(link, zxid) => {
                 let touched = Some(self.core.take_touched());
-                self.out.push(Out::Send(link, Packet::Ping { zxid, touched }));
+                self.out.push(NetworkAction::Send(link, Packet::Ping { zxid, touched }));
             }
             Effect::Synced => {
                 let observer = self.core.synced();
-                self.out.extend(observer.map(|link| Out::Send(link, Packet::Sync)));
+                self.out.extend(observer.map(|link| NetworkAction::Send(link, Packet::Sync)));
             }
             Effect::Revalidated(session_id, valid) => {
                 let observer = self.core.revalidated(session_id, valid);
                 let answer = Packet::Revalidated { session_id, valid };
-                self.out.extend(observer.map(|link| Out::Send(link, answer)));
+                self.out.extend(observer.map(|link| NetworkAction::Send(link, answer)));
             }
         }
         Ok(())
@@ -345,7 +349,7 @@ impl<L: Log> Replica<L> {
         self.moved = true;
         self.core.counters_mut().figures.ensemble.looked += u64::from(role == Role::Looking);
         match role {
-            Role::Looking if self.core.part() == Part::Waits => {}
+            Role::Looking if self.core.part() == WriteRole::Waits => {}
             Role::Looking => self.core.look(),
             Role::Leading { epoch } => self.core.lead(epoch),
             Role::Following(link) | Role::Observing(link) => {
@@ -369,12 +373,12 @@ fn standing(
     since_ms: i64,
     settings: &Settings,
     traffic: impl Fn(LinkId) -> Option<Arc<LinkTraffic>>,
-) -> Standing {
+) -> MemberStatus {
     let learners = peer.learners().map(|(link, info, synchronized)| {
         let traffic = traffic(link).unwrap_or_default();
         Learner { id: info.id, observer: info.observer, synchronized, traffic }
     });
-    Standing {
+    MemberStatus {
         id: peer.id(),
         state: peer.state(),
         leader: peer.leader(),

@@ -2,9 +2,9 @@
 
 use super::words::Arguments;
 use super::znodes::subtree;
-use super::{Context, Problem, format};
+use super::{CommandError, Context, format};
 
-pub(super) fn add_auth(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn add_auth(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let scheme = arguments.required(0, "scheme")?;
     let auth = arguments.operand(1).unwrap_or_default().as_bytes();
     context.link.client()?.auth(scheme, auth)?;
@@ -12,7 +12,7 @@ pub(super) fn add_auth(context: &mut Context, arguments: &Arguments) -> Result<(
     Ok(())
 }
 
-pub(super) fn who_am_i(context: &mut Context, _: &Arguments) -> Result<(), Problem> {
+pub(super) fn who_am_i(context: &mut Context, _: &Arguments) -> Result<(), CommandError> {
     let identities = context.link.client()?.who_am_i()?;
     writeln!(context.out, "Auth scheme: User")?;
     for identity in identities {
@@ -21,7 +21,7 @@ pub(super) fn who_am_i(context: &mut Context, _: &Arguments) -> Result<(), Probl
     Ok(())
 }
 
-pub(super) fn get_acl(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn get_acl(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let (acls, stat) = context.link.client()?.get_acl(arguments.path()?)?;
     for acl in &acls {
         write!(context.out, "{}", format::acl(acl))?;
@@ -32,9 +32,9 @@ pub(super) fn get_acl(context: &mut Context, arguments: &Arguments) -> Result<()
     Ok(())
 }
 
-pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
-    let acls = format::parse_acls(arguments.required(1, "acl")?).map_err(Problem::Usage)?;
+    let acls = format::parse_acls(arguments.required(1, "acl")?).map_err(CommandError::Usage)?;
     let version = arguments.number("v")?.unwrap_or(-1);
     let client = context.link.client()?;
     if arguments.has("R") {
@@ -42,7 +42,7 @@ pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<()
         subtree(client, path, false, &mut |client, path| {
             match client.set_acl(path, acls.clone(), version) {
                 Err(error) if error.code().is_none() => return Err(error.into()),
-                Err(error) => refused = Some(Problem::from(error)),
+                Err(error) => refused = Some(CommandError::from(error)),
                 Ok(_) => {}
             }
             Ok(())
@@ -59,7 +59,7 @@ pub(super) fn set_acl(context: &mut Context, arguments: &Arguments) -> Result<()
 /// The znode with the ensemble's configuration.
 const CONFIG: &str = "/zookeeper/config";
 
-pub(super) fn config(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn config(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let watch = arguments.has("w");
     let (data, stat) = context.link.client()?.get_data(CONFIG, watch)?;
     if watch {
@@ -97,8 +97,8 @@ fn client_addresses(config: &str) -> String {
     format!("{version} {}", servers.join(","))
 }
 
-pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
-    let usage = |text: &str| Err(Problem::Usage(text.to_owned()));
+pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
+    let usage = |text: &str| Err(CommandError::Usage(text.to_owned()));
     let (file, members) = (arguments.value("file"), arguments.value("members"));
     let (add, remove) = (arguments.value("add"), arguments.value("remove"));
     let whole = file.is_some() || members.is_some();
@@ -110,13 +110,13 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
     }
     let version = match arguments.value("v") {
         Some(text) => i64::from_str_radix(text, 16)
-            .map_err(|_| Problem::Usage(format!("-v needs a version in hexadecimal, not `{text}`")))?,
+            .map_err(|_| CommandError::Usage(format!("-v needs a version in hexadecimal, not `{text}`")))?,
         None => -1,
     };
     let members = match file {
         Some(path) => {
             let text = streamkeeper_text::read_file(path, 1 << 20)
-                .map_err(|error| Problem::Other(format!("cannot read {path}: {error}")))?;
+                .map_err(|error| CommandError::Other(format!("cannot read {path}: {error}")))?;
             let servers = text.lines().map(str::trim).filter(|line| line.starts_with("server."));
             Some(servers.collect::<Vec<_>>().join(","))
         }
@@ -134,7 +134,7 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
     Ok(())
 }
 
-pub(super) fn version(context: &mut Context, _: &Arguments) -> Result<(), Problem> {
+pub(super) fn version(context: &mut Context, _: &Arguments) -> Result<(), CommandError> {
     let version = env!("CARGO_PKG_VERSION");
     writeln!(
         context.out,

@@ -1,10 +1,10 @@
 //! The table of shell commands, with their names, usage and options.
 
 use super::words::{Arguments, OptionSpec};
-use super::{Context, Problem, access, backup, quota, watching, znodes};
+use super::{CommandError, Context, access, backup, quota, watching, znodes};
 
 /// Runs a command.
-pub(super) type Run = fn(&mut Context, &Arguments) -> Result<(), Problem>;
+pub(super) type CommandHandler = fn(&mut Context, &Arguments) -> Result<(), CommandError>;
 
 /// A command.
 pub(super) struct Command {
@@ -14,7 +14,7 @@ pub(super) struct Command {
     /// How many operands at least and at most.
     operands: (usize, usize),
     /// `None`: the shell's own.
-    pub(super) run: Option<Run>,
+    pub(super) run: Option<CommandHandler>,
     /// Whether it needs no session.
     pub(super) offline: bool,
 }
@@ -26,14 +26,14 @@ impl Command {
     }
 
     /// Takes the command's words apart.
-    pub(super) fn parse(&self, words: &[String]) -> Result<Arguments, Problem> {
+    pub(super) fn parse(&self, words: &[String]) -> Result<Arguments, CommandError> {
         let arguments = Arguments::parse(self.options, words)?;
         let (least, most) = self.operands;
         if let Some(one_too_many) = arguments.operand(most) {
-            return Err(Problem::Usage(format!("Unexpected argument: {one_too_many}")));
+            return Err(CommandError::Usage(format!("Unexpected argument: {one_too_many}")));
         }
         if arguments.operands.len() < least {
-            return Err(Problem::Usage("Arguments are missing".to_owned()));
+            return Err(CommandError::Usage("Arguments are missing".to_owned()));
         }
         Ok(arguments)
     }
@@ -44,7 +44,7 @@ const fn command(
     usage: &'static str,
     options: &'static [OptionSpec],
     operands: (usize, usize),
-    run: Run,
+    run: CommandHandler,
 ) -> Command {
     Command { name, usage, options, operands, run: Some(run), offline: false }
 }
@@ -57,7 +57,7 @@ const fn offline(
     name: &'static str,
     usage: &'static str,
     options: &'static [OptionSpec],
-    run: Run,
+    run: CommandHandler,
 ) -> Command {
     Command { name, usage, options, operands: (1, 1), run: Some(run), offline: true }
 }
@@ -118,7 +118,7 @@ mod tests {
         let words = |text: &str| super::super::words::split(text);
         assert!(get.parse(&words("-s /a")).unwrap().has("s"));
         for wrong in ["", "-q /a", "/a b c"] {
-            assert!(matches!(get.parse(&words(wrong)), Err(Problem::Usage(_))), "{wrong}");
+            assert!(matches!(get.parse(&words(wrong)), Err(CommandError::Usage(_))), "{wrong}");
         }
     }
 }

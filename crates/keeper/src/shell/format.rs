@@ -92,7 +92,7 @@ pub(super) fn event(event_type: Option<EventType>) -> &'static str {
 }
 
 /// The hint that is shown after a permission error.
-const HOW_TO_LOG_IN: &str = "Authenticate with `addauth digest USER:PASSWORD`. A Streamkeeper cluster's credentials are at the \
+const AUTHENTICATION_HINT: &str = "Authenticate with `addauth digest USER:PASSWORD`. A Streamkeeper cluster's credentials are at the \
  location in high-availability.zookeeper.client.digest, or in the file zookeeper-login in the data \
  directory of `standalone`";
 
@@ -106,7 +106,7 @@ pub(super) fn refusal(err: i32, path: &str) -> String {
         Some(Code::NotEmpty) => "Node not empty: ",
         Some(Code::NotReadOnly) => "Not a read-only call: ",
         Some(Code::InvalidAcl) => "Acl is not valid : ",
-        Some(Code::NoAuth) => return format!("Insufficient permission : {path}\n{HOW_TO_LOG_IN}"),
+        Some(Code::NoAuth) => return format!("Insufficient permission : {path}\n{AUTHENTICATION_HINT}"),
         Some(Code::BadArguments) => "Arguments are not valid : ",
         Some(Code::BadVersion) => "version No is not valid : ",
         Some(Code::QuotaExceeded) => "Quota has exceeded : ",

@@ -18,7 +18,7 @@ use super::commands::COMMANDS;
 use super::link::Link;
 
 /// A request to the input thread.
-enum Ask {
+enum InputRequest {
     /// A line, with this prompt.
     Line(String),
     /// The Enter key.
@@ -27,7 +27,7 @@ enum Ask {
 
 /// Standard input.
 pub(super) struct Input {
-    asks: Sender<Ask>,
+    asks: Sender<InputRequest>,
     lines: Receiver<Option<String>>,
     is_terminal: bool,
     /// The prompt of the line that is being edited.
@@ -59,7 +59,7 @@ impl Input {
         if !std::mem::take(&mut self.entering) {
             self.prompt = self.is_terminal.then(|| prompt.clone());
             // A thread that has ended gives no line: see `line`.
-            let _ = self.asks.send(Ask::Line(prompt));
+            let _ = self.asks.send(InputRequest::Line(prompt));
         }
     }
 
@@ -81,7 +81,7 @@ impl Input {
         }
         if !self.entering {
             self.entering = true;
-            let _ = self.asks.send(Ask::Enter);
+            let _ = self.asks.send(InputRequest::Enter);
         }
         match self.line(Duration::ZERO) {
             Some(_) => {
@@ -113,7 +113,7 @@ impl Input {
     }
 }
 
-fn read_lines(asked: &Receiver<Ask>, send: &Sender<Option<String>>) {
+fn read_lines(asked: &Receiver<InputRequest>, send: &Sender<Option<String>>) {
     let mut lines = std::io::stdin().lock().lines();
     let mut is_first = true;
     while asked.recv().is_ok() {
@@ -131,16 +131,16 @@ fn read_lines(asked: &Receiver<Ask>, send: &Sender<Option<String>>) {
 
 fn edit_lines(
     mut editor: Editor<Completion, DefaultHistory>,
-    asked: &Receiver<Ask>,
+    asked: &Receiver<InputRequest>,
     send: &Sender<Option<String>>,
 ) {
     while let Ok(ask) = asked.recv() {
         let line = match ask {
-            Ask::Enter => {
+            InputRequest::Enter => {
                 let mut line = String::new();
                 std::io::stdin().read_line(&mut line).ok().filter(|count| *count > 0).map(|_| line)
             }
-            Ask::Line(prompt) => match editor.readline(&prompt) {
+            InputRequest::Line(prompt) => match editor.readline(&prompt) {
                 Ok(line) => {
                     // The history is of this run only.
                     let _ = editor.add_history_entry(&line);

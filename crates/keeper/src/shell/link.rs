@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Problem;
+use super::CommandError;
 use crate::client::{Client, Error, Notification, Options};
 use crate::proto::{EventType, SetWatches};
 
@@ -30,7 +30,7 @@ impl Link {
     }
 
     /// Opens a session; `patient`: tries until the timeout is over.
-    pub(super) fn connect(&mut self, servers: Option<&str>, patient: bool) -> Result<(), Problem> {
+    pub(super) fn connect(&mut self, servers: Option<&str>, patient: bool) -> Result<(), CommandError> {
         self.close();
         if let Some(servers) = servers {
             self.servers = servers.to_owned();
@@ -65,14 +65,14 @@ impl Link {
     }
 
     /// The connection; one that was lost is made again.
-    pub(super) fn client(&mut self) -> Result<&mut Client, Problem> {
+    pub(super) fn client(&mut self) -> Result<&mut Client, CommandError> {
         if self.lost {
             self.restore()?;
         }
-        self.client.as_mut().ok_or(Problem::NotConnected)
+        self.client.as_mut().ok_or(CommandError::NotConnected)
     }
 
-    fn restore(&mut self) -> Result<(), Problem> {
+    fn restore(&mut self) -> Result<(), CommandError> {
         let Some(client) = &mut self.client else { return Ok(()) };
         if let Err(error) = client.reconnect() {
             if matches!(error, Error::SessionExpired) {
@@ -98,8 +98,8 @@ impl Link {
     }
 
     /// Takes note that the connection is lost, if the error says so.
-    pub(super) fn note(&mut self, problem: &Problem) {
-        if let Problem::Client(error) = problem {
+    pub(super) fn note(&mut self, problem: &CommandError) {
+        if let CommandError::Client(error) = problem {
             self.lost |= error.is_connection_loss();
         }
     }

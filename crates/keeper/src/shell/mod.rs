@@ -33,7 +33,7 @@ use words::Arguments;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-enum Problem {
+enum CommandError {
     /// The command is not used as it should be; its usage is told as well.
     #[error("{0}")]
     Usage(String),
@@ -231,9 +231,9 @@ impl Shell {
             let found = number.parse::<usize>().ok().and_then(|number| self.history.get(number)).cloned();
             match found {
                 Some(earlier) if !earlier.starts_with("redo") => line = earlier,
-                Some(_) => return self.fail(&Problem::Other("No redoing redos".to_owned()), None),
+                Some(_) => return self.fail(&CommandError::Other("No redoing redos".to_owned()), None),
                 None => {
-                    return self.fail(&Problem::Other(format!("There is no command {number}")), None);
+                    return self.fail(&CommandError::Other(format!("There is no command {number}")), None);
                 }
             }
             words = words::split(&line);
@@ -242,9 +242,9 @@ impl Shell {
         self.execute(&words, Some(input))
     }
 
-    fn fail(&mut self, problem: &Problem, command: Option<&Command>) -> Outcome {
+    fn fail(&mut self, problem: &CommandError, command: Option<&Command>) -> Outcome {
         self.complain(&problem.to_string());
-        if let (Problem::Usage(_), Some(command)) = (problem, command) {
+        if let (CommandError::Usage(_), Some(command)) = (problem, command) {
             self.complain(&format!("usage: {} {}", command.name, command.usage));
         }
         Outcome::Failed
@@ -256,7 +256,7 @@ impl Shell {
             return Outcome::Quit;
         }
         let Some(command) = Command::named(name) else {
-            return self.fail(&Problem::Unknown(name.clone()), None);
+            return self.fail(&CommandError::Unknown(name.clone()), None);
         };
         let result = command.parse(words).and_then(|arguments| match command.run {
             Some(run) => self.run_command(run, &arguments, input),
@@ -264,17 +264,17 @@ impl Shell {
         });
         match result {
             Ok(()) => Outcome::Done,
-            Err(Problem::Output(_)) => Outcome::Quit,
+            Err(CommandError::Output(_)) => Outcome::Quit,
             Err(problem) => self.fail(&problem, Some(command)),
         }
     }
 
     fn run_command(
         &mut self,
-        run: commands::Run,
+        run: commands::CommandHandler,
         arguments: &Arguments,
         input: Option<&mut Input>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), CommandError> {
         let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
         let mut input = input;
         let by_key = input.as_ref().is_some_and(|input| input.is_terminal());
@@ -296,7 +296,7 @@ impl Shell {
     }
 
     /// Commands about the shell itself.
-    fn run_own(&mut self, name: &str, arguments: &Arguments) -> Result<(), Problem> {
+    fn run_own(&mut self, name: &str, arguments: &Arguments) -> Result<(), CommandError> {
         match (name, arguments.operand(0)) {
             ("connect", servers) => return self.link().connect(servers, false),
             ("close", _) => self.link().close(),
@@ -317,8 +317,8 @@ impl Shell {
                     writeln!(self.out, "{}", format!("\t{} {}", command.name, command.usage).trim_end())?;
                 }
             }
-            ("redo", _) => return Err(Problem::Usage("`redo` has no command history here".to_owned())),
-            _ => return Err(Problem::Usage("expected on or off".to_owned())),
+            ("redo", _) => return Err(CommandError::Usage("`redo` has no command history here".to_owned())),
+            _ => return Err(CommandError::Usage("expected on or off".to_owned())),
         }
         Ok(())
     }

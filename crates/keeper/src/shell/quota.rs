@@ -2,7 +2,7 @@
 //! usage.
 
 use super::words::Arguments;
-use super::{Context, Problem};
+use super::{CommandError, Context};
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::{Client, Create};
 use crate::proto::Code;
@@ -16,25 +16,27 @@ const STATS: &str = "zookeeper_stats";
 const KEYS: [(&str, &str); 4] =
     [("n", "count"), ("b", "bytes"), ("N", "countHardLimit"), ("B", "byteHardLimit")];
 
-fn one_of(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, Problem> {
+fn one_of(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &str)>, CommandError> {
     let mut given = KEYS.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
     let first = given.next();
     match given.next() {
-        Some((option, ..)) => Err(Problem::Usage(format!("-{option} cannot be combined with another limit"))),
+        Some((option, ..)) => {
+            Err(CommandError::Usage(format!("-{option} cannot be combined with another limit")))
+        }
         None => Ok(first),
     }
 }
 
-fn read(client: &mut Client, path: &str) -> Result<StatsTrack, Problem> {
+fn read(client: &mut Client, path: &str) -> Result<StatsTrack, CommandError> {
     let (data, _) = client.get_data(path, false)?;
     Ok(StatsTrack::parse(data.as_deref().unwrap_or_default()))
 }
 
-fn is_missing(problem: &Problem) -> bool {
-    matches!(problem, Problem::Client(error) if error.code() == Some(Code::NoNode))
+fn is_missing(problem: &CommandError) -> bool {
+    matches!(problem, CommandError::Client(error) if error.code() == Some(Code::NoNode))
 }
 
-pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let limits = format!("{ROOT}{path}/{LIMITS}");
     writeln!(context.err, "absolute path is {limits}")?;
@@ -52,21 +54,21 @@ pub(super) fn list(context: &mut Context, arguments: &Arguments) -> Result<(), P
     Ok(())
 }
 
-pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     if path.starts_with(ROOT) {
-        return Err(Problem::Other(format!("cannot set a quota under the path: {ROOT}")));
+        return Err(CommandError::Other(format!("cannot set a quota under the path: {ROOT}")));
     }
     let Some((option, key, value)) = one_of(arguments)? else {
-        return Err(Problem::Usage("one of -n, -b, -N, -B is required".to_owned()));
+        return Err(CommandError::Usage("one of -n, -b, -N, -B is required".to_owned()));
     };
     let least = i64::from(key.starts_with("count"));
     let value: i64 = value.parse().ok().filter(|value| *value >= least).ok_or_else(|| {
-        Problem::Usage(format!("-{option} needs a number of at least {least}, not `{value}`"))
+        CommandError::Usage(format!("-{option} needs a number of at least {least}, not `{value}`"))
     })?;
     let client = context.link.client()?;
     if client.exists(path, false)?.is_none() {
-        return Err(Problem::Other(format!("{path} does not exist.")));
+        return Err(CommandError::Other(format!("{path} does not exist.")));
     }
     refuse_nested(client, path)?;
     client.create_all(&format!("{ROOT}{path}"))?;
@@ -98,11 +100,11 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Pr
 }
 
 /// One subtree with a quota must not lie within another.
-fn refuse_nested(client: &mut Client, path: &str) -> Result<(), Problem> {
+fn refuse_nested(client: &mut Client, path: &str) -> Result<(), CommandError> {
     let ends = path.match_indices('/').map(|(at, _)| at).filter(|at| *at > 0);
     for parent in ends.map(|end| &path[..end]) {
         if client.exists(&format!("{ROOT}{parent}/{LIMITS}"), false)?.is_some() {
-            return Err(Problem::Other(format!("{path} has a parent {parent} which has a quota")));
+            return Err(CommandError::Other(format!("{path} has a parent {parent} which has a quota")));
         }
     }
     let own = format!("{ROOT}{path}");
@@ -112,7 +114,7 @@ fn refuse_nested(client: &mut Client, path: &str) -> Result<(), Problem> {
     {
         Some(limited) if limited != own => {
             let child = limited.strip_prefix(ROOT).unwrap_or(limited);
-            Err(Problem::Other(format!("{path} has a child {child} which has a quota")))
+            Err(CommandError::Other(format!("{path} has a child {child} which has a quota")))
         }
         _ => Ok(()),
     });
@@ -122,7 +124,7 @@ fn refuse_nested(client: &mut Client, path: &str) -> Result<(), Problem> {
     }
 }
 
-pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let limit = one_of(arguments)?;
     let client = context.link.client()?;

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use super::words::Arguments;
-use super::{Context, Problem, format};
+use super::{CommandError, Context, format};
 use crate::client::{AddWatchMode, Error};
 use crate::proto::WatcherType;
 
-pub(super) fn add_watch(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn add_watch(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let mode = match arguments.value("m").map(str::to_lowercase).as_deref() {
         None | Some("persistent_recursive") => AddWatchMode::PersistentRecursive,
         Some("persistent") => AddWatchMode::Persistent,
-        Some(other) => return Err(Problem::Usage(format!("unknown mode {other}"))),
+        Some(other) => return Err(CommandError::Usage(format!("unknown mode {other}"))),
     };
     set(context, path, mode)
 }
 
-fn set(context: &mut Context, path: &str, mode: AddWatchMode) -> Result<(), Problem> {
+fn set(context: &mut Context, path: &str, mode: AddWatchMode) -> Result<(), CommandError> {
     context.link.client()?.add_watch(path, mode)?;
     let watches = &mut context.link.watches;
     let list = match mode {
@@ -30,7 +30,7 @@ fn set(context: &mut Context, path: &str, mode: AddWatchMode) -> Result<(), Prob
     Ok(())
 }
 
-pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let kinds = [
         ("c", WatcherType::Children),
@@ -42,8 +42,8 @@ pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Re
     let kind = given.map_or(WatcherType::Any, |(_, kind)| kind);
     let asked = context.link.client().and_then(|client| Ok(client.remove_watches(path, kind)?));
     if let Err(problem) = asked {
-        let lost = matches!(&problem, Problem::NotConnected)
-            || matches!(&problem, Problem::Client(error) if error.code().is_none());
+        let lost = matches!(&problem, CommandError::NotConnected)
+            || matches!(&problem, CommandError::Client(error) if error.code().is_none());
         // -l: without a connection, forgetting them is enough.
         if !(arguments.has("l") && lost) {
             return Err(problem);
@@ -66,7 +66,7 @@ pub(super) fn remove_watches(context: &mut Context, arguments: &Arguments) -> Re
 }
 
 /// Follows all changes at and below a path, one line each, until interrupted (in the interactive shell: until Enter).
-pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     set(context, path, AddWatchMode::PersistentRecursive)?;
     if context.by_key {
@@ -81,7 +81,7 @@ pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), 
         // A lost connection comes back with the watch, unless its session is gone.
         match context.link.client() {
             Ok(_) => {}
-            Err(problem @ (Problem::Client(Error::SessionExpired) | Problem::NotConnected)) => {
+            Err(problem @ (CommandError::Client(Error::SessionExpired) | CommandError::NotConnected)) => {
                 return Err(problem);
             }
             Err(_) => std::thread::sleep(Duration::from_millis(500)),

@@ -1,6 +1,6 @@
 //! Splits lines into words, and words into options and arguments, in the same way as zkCli.
 
-use super::Problem;
+use super::CommandError;
 
 /// The words of a line. `'…'` and `"…"` are one word where a word may begin; inside of a word quotes are plain characters.
 pub(super) fn split(line: &str) -> Vec<String> {
@@ -39,7 +39,7 @@ pub(super) struct Arguments {
 
 impl Arguments {
     /// Options stand anywhere: `-s -v 5`, `-v5`, `-v=5`, `-sv5`. `--` ends them; a negative number is none.
-    pub(super) fn parse(specs: &[OptionSpec], words: &[String]) -> Result<Arguments, Problem> {
+    pub(super) fn parse(specs: &[OptionSpec], words: &[String]) -> Result<Arguments, CommandError> {
         let mut arguments = Arguments::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
@@ -63,9 +63,9 @@ impl Arguments {
         word: &str,
         name: &str,
         words: &mut impl Iterator<Item = &'a String>,
-    ) -> Result<(), Problem> {
-        let unknown = || Problem::Usage(format!("Unrecognized option: {word}"));
-        let missing = |name: &str| Problem::Usage(format!("Missing argument for option: {name}"));
+    ) -> Result<(), CommandError> {
+        let unknown = || CommandError::Usage(format!("Unrecognized option: {word}"));
+        let missing = |name: &str| CommandError::Usage(format!("Missing argument for option: {name}"));
         let name = name.strip_prefix('-').unwrap_or(name);
         let (name, mut value) = match name.split_once('=') {
             Some((name, value)) => (name, Some(value)),
@@ -112,10 +112,12 @@ impl Arguments {
     }
 
     /// The value of an option as a number.
-    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
+    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, CommandError> {
         self.value(name)
             .map(|value| {
-                value.parse().map_err(|_| Problem::Usage(format!("-{name} needs a number, not `{value}`")))
+                value
+                    .parse()
+                    .map_err(|_| CommandError::Usage(format!("-{name} needs a number, not `{value}`")))
             })
             .transpose()
     }
@@ -126,12 +128,12 @@ impl Arguments {
     }
 
     /// The operand at `index`, which must be there.
-    pub(super) fn required(&self, index: usize, what: &str) -> Result<&str, Problem> {
-        self.operand(index).ok_or_else(|| Problem::Usage(format!("{what} is missing")))
+    pub(super) fn required(&self, index: usize, what: &str) -> Result<&str, CommandError> {
+        self.operand(index).ok_or_else(|| CommandError::Usage(format!("{what} is missing")))
     }
 
     /// The first operand, as a path.
-    pub(super) fn path(&self) -> Result<&str, Problem> {
+    pub(super) fn path(&self) -> Result<&str, CommandError> {
         let path = self.required(0, "path")?;
         check_path(path)?;
         Ok(path)
@@ -139,7 +141,7 @@ impl Arguments {
 }
 
 /// Refuses what names no znode, before a server does.
-pub(super) fn check_path(path: &str) -> Result<(), Problem> {
+pub(super) fn check_path(path: &str) -> Result<(), CommandError> {
     if crate::path::is_valid(path) {
         return Ok(());
     }
@@ -149,7 +151,7 @@ pub(super) fn check_path(path: &str) -> Result<(), Problem> {
         path if path.ends_with('/') => "it must not end with /",
         _ => "empty names, `.`, `..` and control characters are not allowed",
     };
-    Err(Problem::Path(format!("Invalid path string \"{path}\": {reason}")))
+    Err(CommandError::Path(format!("Invalid path string \"{path}\": {reason}")))
 }
 
 #[cfg(test)]

@@ -3,22 +3,22 @@
 use streamkeeper_text::base64;
 
 use super::words::Arguments;
-use super::{Context, Problem, format};
+use super::{CommandError, Context, format};
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::{Client, Create};
 use crate::owner::MAX_TTL_MS;
 use crate::proto::{Code, Request};
 
 /// Whether to set a watch: `-w`, or what zkCli once took, any word behind the path.
-fn wants_watch(context: &mut Context, name: &str, arguments: &Arguments) -> Result<bool, Problem> {
+fn wants_watch(context: &mut Context, name: &str, arguments: &Arguments) -> Result<bool, CommandError> {
     if arguments.operand(1).is_some() {
         writeln!(context.err, "'{name} path [watch]' is deprecated; use '{name} -w path'")?;
     }
     Ok(arguments.has("w") || arguments.operand(1).is_some())
 }
 
-pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
-    let usage = |text: &str| Err(Problem::Usage(text.to_owned()));
+pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
+    let usage = |text: &str| Err(CommandError::Usage(text.to_owned()));
     let ttl = arguments.number::<i64>("t")?;
     let create = match (arguments.has("e"), arguments.has("s"), arguments.has("c"), ttl) {
         (true, _, true, _) | (_, true, true, _) => {
@@ -29,7 +29,7 @@ pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(),
         (true, _, _, Some(_)) => return usage("-t cannot be combined with -e"),
         (_, _, true, Some(_)) => return usage("-t cannot be combined with -c"),
         (_, _, _, Some(ttl)) if !(1..=MAX_TTL_MS).contains(&ttl) => {
-            return Err(Problem::Usage(format!("-t must be between 1 and {MAX_TTL_MS} ms, not {ttl}")));
+            return Err(CommandError::Usage(format!("-t must be between 1 and {MAX_TTL_MS} ms, not {ttl}")));
         }
         (true, true, ..) => Create::EphemeralSequential,
         (true, false, ..) => Create::Ephemeral,
@@ -48,7 +48,7 @@ pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(),
     super::words::check_path(&if sequential { format!("{path}1") } else { path.to_owned() })?;
     let data = arguments.operand(1).map(str::as_bytes);
     let acl = match arguments.operand(2) {
-        Some(text) => format::parse_acls(text).map_err(Problem::Usage)?,
+        Some(text) => format::parse_acls(text).map_err(CommandError::Usage)?,
         None => OPEN_ACL_UNSAFE.clone(),
     };
     let created = context.link.client()?.create(path, data, acl, create)?;
@@ -56,14 +56,14 @@ pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(),
     Ok(())
 }
 
-pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let mut version = arguments.number("v")?;
     if let Some(text) = arguments.operand(1) {
         writeln!(context.err, "'delete path [version]' is deprecated; use 'delete -v version path'")?;
         let number = text
             .parse()
-            .map_err(|_| Problem::Usage(format!("the version must be a number, not `{text}`")))?;
+            .map_err(|_| CommandError::Usage(format!("the version must be a number, not `{text}`")))?;
         version = version.or(Some(number));
     }
     context.link.client()?.delete(path, version.unwrap_or(-1))?;
@@ -75,8 +75,8 @@ pub(super) fn subtree(
     client: &mut Client,
     root: &str,
     watch: bool,
-    visit: &mut dyn FnMut(&mut Client, &str) -> Result<(), Problem>,
-) -> Result<Vec<String>, Problem> {
+    visit: &mut dyn FnMut(&mut Client, &str) -> Result<(), CommandError>,
+) -> Result<Vec<String>, CommandError> {
     let mut watched = Vec::new();
     let mut stack = vec![root.to_owned()];
     while let Some(path) = stack.pop() {
@@ -96,11 +96,11 @@ pub(super) fn subtree(
     Ok(watched)
 }
 
-pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let batch: usize = arguments.number("b")?.unwrap_or(1000);
     if batch == 0 {
-        return Err(Problem::Usage("-b must be at least 1".to_owned()));
+        return Err(CommandError::Usage("-b must be at least 1".to_owned()));
     }
     let client = context.link.client()?;
     let mut all = Vec::new();
@@ -122,13 +122,13 @@ pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result
     }
     match refused {
         Some(reason) => {
-            Err(Problem::Other(format!("Failed to delete some node(s) in the subtree! {reason}")))
+            Err(CommandError::Other(format!("Failed to delete some node(s) in the subtree! {reason}")))
         }
         None => Ok(()),
     }
 }
 
-pub(super) fn get(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn get(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let watch = wants_watch(context, "get", arguments)?;
     let (data, stat) = context.link.client()?.get_data(path, watch)?;
@@ -151,14 +151,14 @@ pub(super) fn get(context: &mut Context, arguments: &Arguments) -> Result<(), Pr
     Ok(())
 }
 
-pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let text = arguments.required(1, "data")?;
     let data = match arguments.has("b") {
         true => {
             let mut bytes = Vec::new();
             if !base64::decode(text.as_bytes(), &mut bytes) {
-                return Err(Problem::Usage(format!("`{text}` is not base64")));
+                return Err(CommandError::Usage(format!("`{text}` is not base64")));
             }
             bytes
         }
@@ -172,7 +172,7 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Pr
     Ok(())
 }
 
-pub(super) fn ls(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn ls(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let watch = wants_watch(context, "ls", arguments)?;
     let client = context.link.client()?;
@@ -193,7 +193,7 @@ pub(super) fn ls(context: &mut Context, arguments: &Arguments) -> Result<(), Pro
     Ok(())
 }
 
-pub(super) fn stat(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn stat(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let path = arguments.path()?;
     let watch = wants_watch(context, "stat", arguments)?;
     let stat = context.link.client()?.exists(path, watch)?;
@@ -202,24 +202,24 @@ pub(super) fn stat(context: &mut Context, arguments: &Arguments) -> Result<(), P
         let list = if stat.is_some() { &mut watches.data } else { &mut watches.exist };
         list.push(path.to_owned().into());
     }
-    let stat = stat.ok_or_else(|| Problem::Other(format::refusal(Code::NoNode as i32, path)))?;
+    let stat = stat.ok_or_else(|| CommandError::Other(format::refusal(Code::NoNode as i32, path)))?;
     write!(context.out, "{}", format::stat(&stat))?;
     Ok(())
 }
 
-pub(super) fn sync(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn sync(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     context.link.client()?.sync(arguments.path()?)?;
     writeln!(context.out, "Sync is OK")?;
     Ok(())
 }
 
-pub(super) fn all_children_number(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn all_children_number(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let number = context.link.client()?.get_all_children_number(arguments.path()?)?;
     writeln!(context.out, "{number}")?;
     Ok(())
 }
 
-pub(super) fn ephemerals(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn ephemerals(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let prefix = arguments.operand(0).unwrap_or("/");
     super::words::check_path(prefix)?;
     let paths = context.link.client()?.get_ephemerals(prefix)?;

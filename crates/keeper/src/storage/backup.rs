@@ -15,7 +15,7 @@ use super::dirs::create_private;
 use super::disk::Disk;
 use super::error::Context;
 use super::log::{LogOptions, TxnLog};
-use super::recover::{RecoverOptions, Recovered, load};
+use super::recover::{RecoverOptions, RecoveredState, load};
 use super::snapshot::{self, Compression};
 use super::{DataDirs, LogRange, RealDisk, StorageError, names};
 
@@ -28,7 +28,7 @@ const TIME_AT: std::ops::Range<usize> = 20..28;
 const SYNC_BYTES: usize = 16 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 30;
 /// Maximum number of attempts to read a directory that a running server modifies concurrently.
-const ATTEMPTS: u32 = 5;
+const MAX_READ_ATTEMPTS: u32 = 5;
 
 /// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ type Result<T> = std::result::Result<T, BackupError>;
 
 /// The manifest of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Contents {
+pub struct BackupManifest {
     /// The last transaction.
     pub zxid: i64,
     /// The digest of all znodes as of then.
@@ -67,7 +67,7 @@ pub struct Contents {
 
 /// The point in a backup's history to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum RestorePoint {
     /// The last one.
     End,
     /// As of a transaction.
@@ -81,7 +81,7 @@ pub enum Moment {
 pub struct Backup {
     path: PathBuf,
     dirs: DataDirs,
-    contents: Contents,
+    contents: BackupManifest,
 }
 
 /// Makes a backup in the new directory `to` of a server's `dataDir` and, if it is another one, `dataLogDir`.
@@ -90,7 +90,7 @@ pub fn of_directory(
     data_log_dir: Option<&Path>,
     to: &Path,
     now_ms: i64,
-) -> Result<Contents> {
+) -> Result<BackupManifest> {
     let source = existing(data_dir, data_log_dir)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let snapshots = names::snapshots(&*disk, &source.snapshots)?;
@@ -126,7 +126,7 @@ pub fn of_directory(
                     if is(&copied.recovered, zxid, digest) && copied.recovered.digest_mismatches == 0 =>
                 {
                     write_state(dirs, &state)?;
-                    return Ok(Contents {
+                    return Ok(BackupManifest {
                         zxid,
                         digest,
                         made_ms: now_ms,
@@ -141,12 +141,12 @@ pub fn of_directory(
         }
         write_state(dirs, &state)?;
         let mismatches = state.digest_mismatches;
-        Ok(Contents { zxid, digest, made_ms: now_ms, since: zxid, since_ms: None, mismatches })
+        Ok(BackupManifest { zxid, digest, made_ms: now_ms, since: zxid, since_ms: None, mismatches })
     })
 }
 
 /// Makes a backup in the new directory `to` of a snapshot as of `zxid`, of which the contents come as a stream.
-pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> Result<Contents> {
+pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> Result<BackupManifest> {
     make(to, |dirs| {
         let receive = |source| StorageError::Io { action: "receive a snapshot for", path: to.into(), source };
         let mut begin = Vec::new();
@@ -162,7 +162,7 @@ pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> 
             return Err(BackupError::Damaged { path, what });
         }
         let digest = state.tree.digest();
-        Ok(Contents { zxid, digest, made_ms: now_ms, since: zxid, since_ms: None, mismatches: 0 })
+        Ok(BackupManifest { zxid, digest, made_ms: now_ms, since: zxid, since_ms: None, mismatches: 0 })
     })
 }
 
@@ -181,29 +181,29 @@ impl Backup {
                     _ => damaged(format!("cannot read {CONTENTS}: {error}")),
                 }
             })?;
-        let contents = serde_json::from_str(&text).ok().as_ref().and_then(Contents::from_json);
+        let contents = serde_json::from_str(&text).ok().as_ref().and_then(BackupManifest::from_json);
         let contents = contents.ok_or_else(|| damaged(format!("{CONTENTS} is malformed")))?;
         Ok(Backup { path: path.into(), dirs: existing(path, None)?, contents })
     }
 
     /// What is in it.
-    pub fn contents(&self) -> Contents {
+    pub fn contents(&self) -> BackupManifest {
         self.contents
     }
 
     /// Reads a state, and verifies it.
-    pub fn state(&self, moment: Moment) -> Result<Recovered> {
-        let Contents { zxid, digest, since, .. } = self.contents;
+    pub fn state(&self, moment: RestorePoint) -> Result<RecoveredState> {
+        let BackupManifest { zxid, digest, since, .. } = self.contents;
         let up_to = match moment {
-            Moment::End => zxid,
-            Moment::Zxid(wanted) if (since..=zxid).contains(&wanted) => wanted,
-            Moment::Zxid(_) => {
+            RestorePoint::End => zxid,
+            RestorePoint::Zxid(wanted) if (since..=zxid).contains(&wanted) => wanted,
+            RestorePoint::Zxid(_) => {
                 return Err(BackupError::OutOfReach(match since == zxid {
                     true => format!("it has only the state as of transaction 0x{zxid:x}"),
                     false => format!("it covers transactions 0x{since:x} to 0x{zxid:x}"),
                 }));
             }
-            Moment::TimeMs(time_ms) => self.last_before(time_ms)?,
+            RestorePoint::TimeMs(time_ms) => self.last_before(time_ms)?,
         };
         let state = load(Arc::new(RealDisk), &self.dirs, &RecoverOptions::default(), up_to)?.recovered;
         let differs = up_to == zxid && !is(&state, zxid, digest);
@@ -217,7 +217,7 @@ impl Backup {
 
     /// The transaction before the first one that is later.
     fn last_before(&self, time_ms: i64) -> Result<i64> {
-        let Contents { zxid, made_ms, since, since_ms, .. } = self.contents;
+        let BackupManifest { zxid, made_ms, since, since_ms, .. } = self.contents;
         let second = |ms: i64| crate::time::second(ms.div_euclid(1000));
         let Some(since_ms) = since_ms else {
             let what = format!("it has no log, only the state as of transaction 0x{zxid:x}");
@@ -241,7 +241,7 @@ impl Backup {
 }
 
 /// Makes a state the first one of a server, whose directories are empty or not there yet.
-pub fn install(state: &Recovered, data_dir: &Path, data_log_dir: Option<&Path>) -> Result<()> {
+pub fn install(state: &RecoveredState, data_dir: &Path, data_log_dir: Option<&Path>) -> Result<()> {
     let dirs = DataDirs::open(data_dir, data_log_dir, true)?;
     for dir in [&dirs.snapshots, &dirs.logs] {
         if !RealDisk.list(dir).context("list the directory", dir)?.is_empty() {
@@ -251,9 +251,9 @@ pub fn install(state: &Recovered, data_dir: &Path, data_log_dir: Option<&Path>) 
     write_state(&dirs, state)
 }
 
-impl Contents {
+impl BackupManifest {
     fn to_json(self) -> Value {
-        let Contents { zxid, digest, made_ms, since, since_ms, mismatches } = self;
+        let BackupManifest { zxid, digest, made_ms, since, since_ms, mismatches } = self;
         let hex = |zxid| format!("0x{zxid:x}");
         json!({
             "zxid": hex(zxid), "digest": digest, "made_ms": made_ms, "since": hex(since), "since_ms": since_ms,
@@ -264,7 +264,7 @@ impl Contents {
     fn from_json(value: &Value) -> Option<Self> {
         let number = |name: &str| value.get(name)?.as_i64();
         let zxid = |name: &str| i64::from_str_radix(value.get(name)?.as_str()?.strip_prefix("0x")?, 16).ok();
-        Some(Contents {
+        Some(BackupManifest {
             zxid: zxid("zxid")?,
             digest: number("digest")?,
             made_ms: number("made_ms")?,
@@ -287,7 +287,7 @@ fn existing(data_dir: &Path, data_log_dir: Option<&Path>) -> Result<DataDirs> {
 }
 
 /// Fills a new directory, and writes what is in it when all is there. If that fails, nothing is left.
-fn make(to: &Path, fill: impl FnOnce(&DataDirs) -> Result<Contents>) -> Result<Contents> {
+fn make(to: &Path, fill: impl FnOnce(&DataDirs) -> Result<BackupManifest>) -> Result<BackupManifest> {
     let io = |action| move |source| StorageError::Io { action, path: to.into(), source };
     create_private(to).map_err(io("create the directory"))?;
     if fs::read_dir(to).map_err(io("list the directory"))?.next().is_some() {
@@ -346,14 +346,14 @@ fn clear(dirs: &DataDirs) -> std::result::Result<(), StorageError> {
         .try_for_each(|path| fs::remove_file(&path).context("remove", &path))
 }
 
-fn write_state(dirs: &DataDirs, state: &Recovered) -> Result<()> {
+fn write_state(dirs: &DataDirs, state: &RecoveredState) -> Result<()> {
     let sessions: Vec<(i64, i32)> =
         state.sessions.iter().map(|(id, timeout_ms)| (*id, *timeout_ms)).collect();
     snapshot::write(&RealDisk, &dirs.snapshots, &state.tree.freeze(), &sessions, Compression::None)?;
     Ok(())
 }
 
-fn is(state: &Recovered, zxid: i64, digest: i64) -> bool {
+fn is(state: &RecoveredState, zxid: i64, digest: i64) -> bool {
     (state.tree.last_zxid(), state.tree.digest()) == (zxid, digest)
 }
 
@@ -365,7 +365,7 @@ fn time_of(txn: &[u8]) -> Option<i64> {
 fn read_while_written<T>(
     read: impl Fn() -> std::result::Result<T, StorageError>,
 ) -> std::result::Result<T, StorageError> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_READ_ATTEMPTS {
         match read() {
             Err(StorageError::DamagedLog { .. }) => {}
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
@@ -375,3 +375,10 @@ fn read_while_written<T>(
     }
     read()
 }
+
+#[deprecated(note = "renamed to `BackupManifest`")]
+#[doc(hidden)]
+pub use self::BackupManifest as Contents;
+#[deprecated(note = "renamed to `RestorePoint`")]
+#[doc(hidden)]
+pub use self::RestorePoint as Moment;

@@ -19,7 +19,7 @@ use super::error::{Context, Result};
 use super::log::TxnLog;
 use super::recover::RecoverOptions;
 use super::{names, snapshot};
-use crate::tree::Frozen;
+use crate::tree::FrozenTree;
 
 /// A second prefix, for a snapshot whose installation removes the other files instead of setting them aside.
 const AGAIN_PREFIX: &str = "again.";
@@ -32,7 +32,7 @@ pub fn install(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
     options: &RecoverOptions,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
 ) -> Result<TxnLog> {
     finish(&*disk, dirs)?;

@@ -58,7 +58,7 @@ pub struct TxnLog {
     options: LogOptions,
     file: Option<OpenFile>,
     /// A file that could not be cut after a failed commit; nothing may be written before it is.
-    doubtful: Option<Doubtful>,
+    doubtful: Option<FailedWrite>,
     /// Entries that are not committed.
     buffer: Vec<u8>,
     /// The first of them.
@@ -80,7 +80,7 @@ struct OpenFile {
     length: u64,
 }
 
-struct Doubtful {
+struct FailedWrite {
     path: PathBuf,
     /// Where its last good entry ends; none if it has none.
     good_end: Option<u64>,
@@ -221,7 +221,7 @@ impl TxnLog {
             }
             Err(error) => {
                 let good_end = (!new).then_some(open.end);
-                self.doubtful = Some(Doubtful { path: open.path, good_end });
+                self.doubtful = Some(FailedWrite { path: open.path, good_end });
                 Err(error)
             }
         }
@@ -238,7 +238,7 @@ impl TxnLog {
         if let Err(error) =
             file.write_at(0, &header).context("write the header of the transaction log", &path)
         {
-            self.doubtful = Some(Doubtful { path, good_end: None });
+            self.doubtful = Some(FailedWrite { path, good_end: None });
             return Err(error);
         }
         Ok(OpenFile { file, path, end: HEADER_BYTES, length: HEADER_BYTES })

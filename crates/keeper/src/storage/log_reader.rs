@@ -29,7 +29,7 @@ pub struct LogReader {
     after: i64,
     /// Nor are those behind this one.
     up_to: i64,
-    beyond: Option<Beyond>,
+    beyond: Option<RangeEnd>,
     /// The entry that was read last.
     entry: Vec<u8>,
     /// The newest that was read.
@@ -57,7 +57,7 @@ pub struct TornTail {
 
 /// The position of the first transaction after the requested range.
 #[derive(Debug)]
-pub(super) struct Beyond {
+pub(super) struct RangeEnd {
     /// The first of them.
     pub(super) zxid: i64,
     /// The file that it is in.
@@ -150,7 +150,7 @@ impl LogReader {
     }
 
     /// Where the transactions begin that were not to be read; known once [`LogReader::next`] has returned none.
-    pub(super) fn beyond(&self) -> Option<&Beyond> {
+    pub(super) fn beyond(&self) -> Option<&RangeEnd> {
         self.beyond.as_ref()
     }
 
@@ -221,7 +221,7 @@ impl LogReader {
             if good_end.is_some() {
                 self.last_file = Some(file.path.clone());
             }
-            self.beyond = Some(Beyond { zxid, path: file.path.clone(), good_end, later });
+            self.beyond = Some(RangeEnd { zxid, path: file.path.clone(), good_end, later });
             return Ok(None);
         }
         if !continues {

@@ -29,7 +29,7 @@ pub(super) enum Tail {
 const MAX_COMMIT_BYTES: u64 = 64 << 20;
 /// Maximum number of bytes that are checksummed in search of a valid entry before the file is rejected. Only
 /// a forged file needs more.
-const MAX_EFFORT_BYTES: usize = 1 << 30;
+const MAX_SCAN_BYTES: usize = 1 << 30;
 /// Pages of memory, as the system writes them out.
 const PAGE_BYTES: u64 = 4096;
 /// An entry may begin with four zeros, but not with more.
@@ -49,7 +49,7 @@ pub(super) fn inspect(
     }
     let mut bytes = Vec::new();
     disk.read(path, at)?.take(end.min(length) - at).read_to_end(&mut bytes)?;
-    let Some((offset, zxid)) = find_entry(&bytes, last_zxid, MAX_EFFORT_BYTES) else { return Ok(Tail::Torn) };
+    let Some((offset, zxid)) = find_entry(&bytes, last_zxid, MAX_SCAN_BYTES) else { return Ok(Tail::Torn) };
     if has_hole(&bytes[..offset], at) {
         return Ok(Tail::Torn);
     }

@@ -50,6 +50,10 @@ pub use log::{LogOptions, TxnLog};
 pub use log_range::LogRange;
 pub use log_reader::LogReader;
 pub use purge::purge;
-pub use recover::{RecoverOptions, Recovered, recover};
+pub use recover::{RecoverOptions, RecoveredState, recover};
 pub use snapshot::Compression;
 pub use truncate::truncate;
+
+#[deprecated(note = "renamed to `RecoveredState`")]
+#[doc(hidden)]
+pub use self::RecoveredState as Recovered;

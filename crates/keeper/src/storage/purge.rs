@@ -10,22 +10,24 @@ use super::snapshot::Compression;
 use super::{install, names};
 
 /// The minimum number of snapshots that ZooKeeper retains.
-pub const MIN_KEPT: usize = 3;
+pub const MIN_RETAINED_SNAPSHOTS: usize = 3;
 
-/// Keeps the newest `keep` snapshots (at least [`MIN_KEPT`]) and the logs since the oldest of them, with the log that begins before it.
+/// Keeps the newest `keep` snapshots (at least [`MIN_RETAINED_SNAPSHOTS`]) and the logs since the oldest of them, with the log that begins before it.
 /// Hands back what was removed.
 pub fn purge(disk: &dyn Disk, dirs: &DataDirs, keep: usize) -> Result<Vec<PathBuf>> {
     let snapshots = names::snapshots(disk, &dirs.snapshots)?;
     let mut valid = Vec::new();
     for (zxid, path) in &snapshots {
         // One that was cut short must not count.
-        if valid.len() < keep.max(MIN_KEPT) && looks_whole(disk, path).context("read the snapshot", path)? {
+        if valid.len() < keep.max(MIN_RETAINED_SNAPSHOTS)
+            && looks_whole(disk, path).context("read the snapshot", path)?
+        {
             valid.push(*zxid);
         }
     }
     let Some(&oldest) = valid.last() else { return Ok(Vec::new()) };
     let mut removed = Vec::new();
-    if valid.len() >= MIN_KEPT {
+    if valid.len() >= MIN_RETAINED_SNAPSHOTS {
         // What a leader's snapshot has replaced is older than all of these.
         for dir in [&dirs.logs, &dirs.snapshots] {
             removed.extend(remove_all(disk, dir, install::replaced(disk, dir)?)?);
@@ -74,3 +76,7 @@ fn looks_whole(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         && part(0, magic.len() as u64)? == magic
         && (compression != Compression::None || part(length - 5, 5)? == b"\0\0\0\x01/"))
 }
+
+#[deprecated(note = "renamed to `MIN_RETAINED_SNAPSHOTS`")]
+#[doc(hidden)]
+pub use self::MIN_RETAINED_SNAPSHOTS as MIN_KEPT;

@@ -48,7 +48,7 @@ impl Default for RecoverOptions {
 
 /// The result of recovery: the tree, the sessions and the open log.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// The znodes; [`Tree::last_zxid`] is the newest transaction.
     pub tree: Tree,
     /// The sessions that were open, with their timeouts in ms.
@@ -71,11 +71,11 @@ pub struct Recovered {
 
 /// Recovers from the files in `dirs`. Writes only what the next start needs: it cuts off what was never committed, removes unfinished
 /// snapshots, and makes the first snapshot of an empty database.
-pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -> Result<Recovered> {
+pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -> Result<RecoveredState> {
     dirs.tidy(&*disk)?;
     let may_be_empty = dirs.take_initialize(&*disk)? || options.autocreate;
     let started = Instant::now();
-    let Some(begin) = Begin::find(&*disk, dirs, options, i64::MAX)? else {
+    let Some(begin) = ReplayBase::find(&*disk, dirs, options, i64::MAX)? else {
         if !names::logs(&*disk, &dirs.logs)?.is_empty() {
             return without_snapshot(disk, dirs, options);
         }
@@ -84,7 +84,7 @@ pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -
         }
         let tree = Tree::new(options.extended_types);
         snapshot::write(&*disk, &dirs.snapshots, &tree.freeze(), &[], options.compression)?;
-        return Ok(Recovered {
+        return Ok(RecoveredState {
             log: TxnLog::new(disk, &dirs.logs, 0, options.log.clone()),
             tree,
             sessions: BTreeMap::new(),
@@ -103,10 +103,14 @@ pub fn recover(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -
 }
 
 /// Logs, but no snapshot: ZooKeeper 3.4 did not always write one; later it means that it was lost.
-fn without_snapshot(disk: Arc<dyn Disk>, dirs: &DataDirs, options: &RecoverOptions) -> Result<Recovered> {
+fn without_snapshot(
+    disk: Arc<dyn Disk>,
+    dirs: &DataDirs,
+    options: &RecoverOptions,
+) -> Result<RecoveredState> {
     let tree = Tree::new(options.extended_types);
     let snapshot = Snapshot { tree, sessions: BTreeMap::new(), digest: None, last_zxid: None };
-    let begin = Begin { snapshot, path: None, newer_damaged: None, above: Vec::new() };
+    let begin = ReplayBase { snapshot, path: None, newer_damaged: None, above: Vec::new() };
     if !options.trust_empty_snapshot {
         // A log into which nothing was ever committed is as good as none.
         let mut reader = LogReader::open(disk.clone(), &dirs.logs, 0)?;
@@ -130,8 +134,8 @@ pub(super) fn load(
     dirs: &DataDirs,
     options: &RecoverOptions,
     up_to: i64,
-) -> Result<Loaded> {
-    let Some(begin) = Begin::find(&*disk, dirs, options, up_to)? else {
+) -> Result<LoadedState> {
+    let Some(begin) = ReplayBase::find(&*disk, dirs, options, up_to)? else {
         return Err(StorageError::NoSnapshotBefore { zxid: up_to, snapshots: dirs.snapshots.clone() });
     };
     let loaded = replay(disk, dirs, options, begin, up_to)?;
@@ -149,17 +153,17 @@ pub(super) fn load(
 }
 
 /// The state that recovery has read, before anything is written.
-pub(super) struct Loaded {
-    pub(super) recovered: Recovered,
+pub(super) struct LoadedState {
+    pub(super) recovered: RecoveredState,
     /// At its end.
     pub(super) reader: LogReader,
     /// Snapshots that hold more than was asked for.
     pub(super) above: Vec<PathBuf>,
 }
 
-impl Loaded {
+impl LoadedState {
     /// Makes durable what was read, and cuts off what was never committed.
-    pub(super) fn settle(self, disk: &dyn Disk) -> Result<Recovered> {
+    pub(super) fn settle(self, disk: &dyn Disk) -> Result<RecoveredState> {
         self.reader.repair()?;
         // Apache ZooKeeper does not sync its snapshots, and both may die before the name is durable.
         if let Some(path) = &self.recovered.snapshot {
@@ -170,18 +174,23 @@ impl Loaded {
 }
 
 /// The snapshot from which the log replay starts.
-struct Begin {
+struct ReplayBase {
     snapshot: Snapshot,
     path: Option<PathBuf>,
     /// Newer than that, but damaged: what is wrong, and the transaction that the log must reach without a gap.
     newer_damaged: Option<(StorageError, i64)>,
-    /// See [`Loaded::above`].
+    /// See [`LoadedState::above`].
     above: Vec<PathBuf>,
 }
 
-impl Begin {
+impl ReplayBase {
     /// The newest snapshot that holds nothing of what came after `up_to`.
-    fn find(disk: &dyn Disk, dirs: &DataDirs, options: &RecoverOptions, up_to: i64) -> Result<Option<Begin>> {
+    fn find(
+        disk: &dyn Disk,
+        dirs: &DataDirs,
+        options: &RecoverOptions,
+        up_to: i64,
+    ) -> Result<Option<ReplayBase>> {
         let mut newer_damaged = None;
         let mut above = Vec::new();
         for (zxid, path) in names::snapshots(disk, &dirs.snapshots)? {
@@ -191,7 +200,9 @@ impl Begin {
             }
             match snapshot::read(disk, &path, options.extended_types) {
                 Ok(snapshot) if snapshot.newest_zxid() > up_to => above.push(path),
-                Ok(snapshot) => return Ok(Some(Begin { snapshot, path: Some(path), newer_damaged, above })),
+                Ok(snapshot) => {
+                    return Ok(Some(ReplayBase { snapshot, path: Some(path), newer_damaged, above }));
+                }
                 Err(error @ StorageError::DamagedSnapshot { .. }) => {
                     tracing::error!(%error, "cannot read a snapshot; trying an older one");
                     newer_damaged.get_or_insert((error, zxid));
@@ -207,10 +218,10 @@ fn replay(
     disk: Arc<dyn Disk>,
     dirs: &DataDirs,
     options: &RecoverOptions,
-    begin: Begin,
+    begin: ReplayBase,
     up_to: i64,
-) -> Result<Loaded> {
-    let Begin { snapshot, path, newer_damaged, above } = begin;
+) -> Result<LoadedState> {
+    let ReplayBase { snapshot, path, newer_damaged, above } = begin;
     let Snapshot { mut tree, mut sessions, digest, .. } = snapshot;
     let mut check = DigestCheck::new(options.check_digest, digest, path.is_none());
     check.snapshot(&tree);
@@ -253,7 +264,7 @@ fn replay(
         tracing::error!(older = %older.display(), "recovered from an older snapshot and the later logs, because a newer snapshot is corrupt");
     }
     let log = TxnLog::new(disk, &dirs.logs, tree.last_zxid(), options.log.clone());
-    let recovered = Recovered {
+    let recovered = RecoveredState {
         tree,
         sessions,
         log,
@@ -264,7 +275,7 @@ fn replay(
         took: Default::default(),
         digest_mismatches: check.mismatches,
     };
-    Ok(Loaded { recovered, reader, above })
+    Ok(LoadedState { recovered, reader, above })
 }
 
 /// Adds a transaction that came after `last` to the ranges of those behind `since`.
@@ -362,6 +373,10 @@ impl DigestCheck {
         }
     }
 }
+
+#[deprecated(note = "renamed to `RecoveredState`")]
+#[doc(hidden)]
+pub use self::RecoveredState as Recovered;
 
 #[cfg(test)]
 mod tests {

@@ -243,7 +243,7 @@ impl Disk for SimDisk {
     fn read(&self, path: &Path, offset: u64) -> io::Result<Box<dyn Read + Send>> {
         let mut bytes = Cursor::new(self.bytes(path).ok_or_else(not_found)?);
         bytes.set_position(offset);
-        Ok(Box::new(Counted { bytes, disk: self.clone() }))
+        Ok(Box::new(CountingReader { bytes, disk: self.clone() }))
     }
 
     fn next_data(&self, path: &Path, offset: u64) -> io::Result<Option<u64>> {
@@ -317,12 +317,12 @@ impl Disk for SimDisk {
 }
 
 /// A reader that counts the bytes read.
-struct Counted {
+struct CountingReader {
     bytes: Cursor<Vec<u8>>,
     disk: SimDisk,
 }
 
-impl Read for Counted {
+impl Read for CountingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let got = self.bytes.read(buffer)?;
         self.disk.lock().bytes_read += got as u64;

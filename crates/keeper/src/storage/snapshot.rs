@@ -24,7 +24,7 @@ use crate::acl::write_acls;
 use crate::digest;
 use crate::jute::Write;
 use crate::proto::StatPersisted;
-use crate::tree::Frozen;
+use crate::tree::FrozenTree;
 
 /// First bytes of a snapshot.
 pub(super) const MAGIC: &[u8; 4] = b"ZKSN";
@@ -39,7 +39,7 @@ pub(super) const SIGNATURE: &str = "BenWasHere";
 pub fn write(
     disk: &dyn Disk,
     dir: &Path,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
     compression: Compression,
 ) -> Result<PathBuf> {
@@ -53,7 +53,7 @@ pub fn write(
 pub(super) fn write_as(
     disk: &dyn Disk,
     path: &Path,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
     compression: Compression,
     exact: bool,
@@ -73,7 +73,7 @@ pub(super) fn write_as(
 /// Writes a snapshot to a stream, as for `snapshot` of the admin server.
 pub fn write_to(
     out: impl io::Write,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
     compression: Compression,
 ) -> io::Result<()> {
@@ -81,8 +81,8 @@ pub fn write_to(
 }
 
 /// Writes a snapshot as a leader sends it to a learner, behind [`Packet::Snap`](crate::ensemble::Packet::Snap).
-pub fn write_stream(frozen: &Frozen, sessions: &[(i64, i32)], out: impl io::Write) -> io::Result<()> {
-    let mut out = Sealed::new(Compression::None, out);
+pub fn write_stream(frozen: &FrozenTree, sessions: &[(i64, i32)], out: impl io::Write) -> io::Result<()> {
+    let mut out = ChecksumWriter::new(Compression::None, out);
     write_contents(&mut out, frozen, sessions)?;
     out.buffer.string(SIGNATURE);
     out.flush()?;
@@ -92,29 +92,29 @@ pub fn write_stream(frozen: &Frozen, sessions: &[(i64, i32)], out: impl io::Writ
 fn write_file(
     disk: &dyn Disk,
     path: &Path,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
     compression: Compression,
     exact: bool,
 ) -> io::Result<()> {
-    let file = Sequential { file: disk.create(path)?, at: 0 };
+    let file = FileAppender { file: disk.create(path)?, at: 0 };
     write_compressed(file, frozen, sessions, compression, exact)?.file.sync_data()
 }
 
 /// Writes a new file, durably but for its name.
 pub(super) fn copy(disk: &dyn Disk, from: &mut dyn io::Read, path: &Path) -> io::Result<()> {
-    let mut out = io::BufWriter::with_capacity(1 << 20, Sequential { file: disk.create(path)?, at: 0 });
+    let mut out = io::BufWriter::with_capacity(1 << 20, FileAppender { file: disk.create(path)?, at: 0 });
     io::copy(from, &mut out)?;
     out.into_inner()?.file.sync_data()
 }
 
 /// Appends to a file.
-struct Sequential {
+struct FileAppender {
     file: Box<dyn DiskFile>,
     at: u64,
 }
 
-impl io::Write for Sequential {
+impl io::Write for FileAppender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_at(self.at, bytes)?;
         self.at += bytes.len() as u64;
@@ -128,12 +128,12 @@ impl io::Write for Sequential {
 
 fn write_compressed<W: io::Write>(
     out: W,
-    frozen: &Frozen,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
     compression: Compression,
     exact: bool,
 ) -> io::Result<W> {
-    let mut out = Sealed::new(compression, out);
+    let mut out = ChecksumWriter::new(compression, out);
     out.buffer.extend_from_slice(MAGIC);
     out.buffer.int(VERSION);
     out.buffer.long(-1);
@@ -153,8 +153,8 @@ fn write_compressed<W: io::Write>(
 
 /// Writes the sessions and the tree, up to its end mark.
 fn write_contents<W: io::Write>(
-    out: &mut Sealed<W>,
-    frozen: &Frozen,
+    out: &mut ChecksumWriter<W>,
+    frozen: &FrozenTree,
     sessions: &[(i64, i32)],
 ) -> io::Result<()> {
     out.buffer.int(count(sessions.len())?);
@@ -190,15 +190,15 @@ fn count(length: usize) -> io::Result<i32> {
 }
 
 /// A writer that computes the checksum of its output.
-struct Sealed<W: io::Write> {
+struct ChecksumWriter<W: io::Write> {
     out: Compressor<W>,
     sum: Adler32,
     buffer: Vec<u8>,
 }
 
-impl<W: io::Write> Sealed<W> {
+impl<W: io::Write> ChecksumWriter<W> {
     fn new(compression: Compression, out: W) -> Self {
-        Sealed { out: Compressor::new(compression, out), sum: Adler32::new(), buffer: Vec::new() }
+        ChecksumWriter { out: Compressor::new(compression, out), sum: Adler32::new(), buffer: Vec::new() }
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -68,12 +68,14 @@ pub fn read(disk: &dyn Disk, path: &Path, extended_types: bool) -> Result<Snapsh
 
 /// Reads a snapshot as of `zxid` from a stream of its uncompressed contents; `path` is for the errors only.
 pub fn read_from(stream: impl Read, path: &Path, zxid: i64, extended_types: bool) -> Result<Snapshot> {
-    let mut input = Input { stream, sum: Adler32::new(), at: 0 };
+    let mut input = ChecksumReader { stream, sum: Adler32::new(), at: 0 };
     parse(&mut input, zxid, extended_types).map_err(|broken| {
         let path: PathBuf = path.into();
         match broken {
-            Broken::Contents(what) => StorageError::DamagedSnapshot { path, offset: input.at, what },
-            Broken::Io(source) => match source.kind() {
+            SnapshotReadError::Contents(what) => {
+                StorageError::DamagedSnapshot { path, offset: input.at, what }
+            }
+            SnapshotReadError::Io(source) => match source.kind() {
                 // Decompressors say so of contents.
                 io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
                     StorageError::DamagedSnapshot { path, offset: input.at, what: source.to_string() }
@@ -87,43 +89,43 @@ pub fn read_from(stream: impl Read, path: &Path, zxid: i64, extended_types: bool
 /// Reads a snapshot as of `zxid` that a leader sends, and nothing of what follows it. It is read in small pieces: `stream` should have a
 /// buffer.
 pub fn read_stream(stream: impl Read, zxid: i64, extended_types: bool) -> io::Result<ensemble::Snapshot> {
-    let mut input = Input { stream, sum: Adler32::new(), at: 0 };
+    let mut input = ChecksumReader { stream, sum: Adler32::new(), at: 0 };
     parse_stream(&mut input, zxid, extended_types).map_err(|broken| match broken {
-        Broken::Contents(what) => {
+        SnapshotReadError::Contents(what) => {
             let at = input.at;
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("the snapshot is corrupt at offset {at}: {what}"),
             )
         }
-        Broken::Io(error) => error,
+        SnapshotReadError::Io(error) => error,
     })
 }
 
-enum Broken {
+enum SnapshotReadError {
     Contents(String),
     Io(io::Error),
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for SnapshotReadError {
     fn from(error: io::Error) -> Self {
-        Broken::Io(error)
+        SnapshotReadError::Io(error)
     }
 }
 
-impl From<LoadError> for Broken {
+impl From<LoadError> for SnapshotReadError {
     fn from(error: LoadError) -> Self {
-        Broken::Contents(error.to_string())
+        SnapshotReadError::Contents(error.to_string())
     }
 }
 
-fn broken<T>(what: impl Into<String>) -> std::result::Result<T, Broken> {
-    Err(Broken::Contents(what.into()))
+fn broken<T>(what: impl Into<String>) -> std::result::Result<T, SnapshotReadError> {
+    Err(SnapshotReadError::Contents(what.into()))
 }
 
-type Parsed<T> = std::result::Result<T, Broken>;
+type ParseResult<T> = std::result::Result<T, SnapshotReadError>;
 
-fn parse(input: &mut Input<impl Read>, zxid: i64, extended_types: bool) -> Parsed<Snapshot> {
+fn parse(input: &mut ChecksumReader<impl Read>, zxid: i64, extended_types: bool) -> ParseResult<Snapshot> {
     if input.array()? != *MAGIC {
         return broken("it does not begin with ZKSN");
     }
@@ -138,7 +140,11 @@ fn parse(input: &mut Input<impl Read>, zxid: i64, extended_types: bool) -> Parse
     Ok(Snapshot { tree: loader.finish(zxid)?, sessions, digest, last_zxid })
 }
 
-fn parse_stream(input: &mut Input<impl Read>, zxid: i64, extended_types: bool) -> Parsed<ensemble::Snapshot> {
+fn parse_stream(
+    input: &mut ChecksumReader<impl Read>,
+    zxid: i64,
+    extended_types: bool,
+) -> ParseResult<ensemble::Snapshot> {
     let (sessions, loader) = contents(input, extended_types)?;
     match &*input.text()? {
         SIGNATURE => Ok(ensemble::Snapshot { tree: loader.finish(zxid)?, sessions }),
@@ -147,7 +153,10 @@ fn parse_stream(input: &mut Input<impl Read>, zxid: i64, extended_types: bool) -
 }
 
 /// The sessions and the tree, up to its end mark.
-fn contents(input: &mut Input<impl Read>, extended_types: bool) -> Parsed<(BTreeMap<i64, i32>, Loader)> {
+fn contents(
+    input: &mut ChecksumReader<impl Read>,
+    extended_types: bool,
+) -> ParseResult<(BTreeMap<i64, i32>, Loader)> {
     let mut sessions = BTreeMap::new();
     for _ in 0..input.count("sessions")? {
         sessions.insert(input.long()?, input.int()?);
@@ -188,13 +197,13 @@ fn contents(input: &mut Input<impl Read>, extended_types: bool) -> Parsed<(BTree
 }
 
 /// What is behind the first seal: nothing, a digest, a zxid, or both, each with its seal.
-fn trailer(input: &mut Input<impl Read>) -> Parsed<(Option<SnapshotDigest>, Option<i64>)> {
+fn trailer(input: &mut ChecksumReader<impl Read>) -> ParseResult<(Option<SnapshotDigest>, Option<i64>)> {
     let mut rest = Vec::new();
     (&mut input.stream).take(MAX_TRAILER_BYTES as u64 + 1).read_to_end(&mut rest)?;
     if rest.len() > MAX_TRAILER_BYTES {
         return broken("too much data follows its end");
     }
-    let mut input = Input { stream: &*rest, sum: input.sum, at: input.at };
+    let mut input = ChecksumReader { stream: &*rest, sum: input.sum, at: input.at };
     let mut digest = None;
     if !rest.is_empty() && rest.len() != ZXID_TRAILER_BYTES {
         let (zxid, version) = (input.long()?, input.int()?);
@@ -222,13 +231,13 @@ fn trailer(input: &mut Input<impl Read>) -> Parsed<(Option<SnapshotDigest>, Opti
 }
 
 /// A reader that computes the checksum of its input.
-struct Input<R> {
+struct ChecksumReader<R> {
     stream: R,
     sum: Adler32,
     at: u64,
 }
 
-impl<R: Read> Input<R> {
+impl<R: Read> ChecksumReader<R> {
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut array = [0; N];
         self.stream.read_exact(&mut array).map_err(|error| match error.kind() {
@@ -248,13 +257,13 @@ impl<R: Read> Input<R> {
         self.array().map(i64::from_be_bytes)
     }
 
-    fn count(&mut self, of: &str) -> Parsed<u32> {
+    fn count(&mut self, of: &str) -> ParseResult<u32> {
         let count = self.int()?;
         u32::try_from(count).or_else(|_| broken(format!("it has {count} {of}")))
     }
 
     /// Reads a buffer into `out`; false if it is null.
-    fn buffer(&mut self, out: &mut Vec<u8>) -> Parsed<bool> {
+    fn buffer(&mut self, out: &mut Vec<u8>) -> ParseResult<bool> {
         out.clear();
         let length = match self.int()? {
             -1 => return Ok(false),
@@ -272,13 +281,13 @@ impl<R: Read> Input<R> {
         Ok(true)
     }
 
-    fn text(&mut self) -> Parsed<Box<str>> {
+    fn text(&mut self) -> ParseResult<Box<str>> {
         let mut bytes = Vec::new();
         self.buffer(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into())
     }
 
-    fn acls(&mut self) -> Parsed<Acls> {
+    fn acls(&mut self) -> ParseResult<Acls> {
         let count = self.count("entries in an ACL")?;
         let mut acls = Vec::new();
         for _ in 0..count {
@@ -287,7 +296,7 @@ impl<R: Read> Input<R> {
         Ok(acls.into())
     }
 
-    fn seal(&mut self) -> Parsed<()> {
+    fn seal(&mut self) -> ParseResult<()> {
         let sum = i64::from(self.sum.checksum());
         let sealed = self.long()?;
         let mut end = Vec::new();

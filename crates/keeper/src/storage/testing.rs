@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::sim::SimDisk;
 use super::{
-    Compression, DataDirs, Disk, LogOptions, RecoverOptions, Recovered, Result, TxnLog, recover, snapshot,
+    Compression, DataDirs, Disk, LogOptions, RecoverOptions, RecoveredState, Result, TxnLog, recover,
+    snapshot,
 };
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::tree::Tree;
@@ -44,9 +45,9 @@ impl Server {
         recover(Arc::new(disk.clone()), &dirs(), &options()).map(|recovered| Server::of(disk, recovered))
     }
 
-    pub(super) fn of(disk: &SimDisk, recovered: Recovered) -> Self {
+    pub(super) fn of(disk: &SimDisk, recovered: RecoveredState) -> Self {
         assert_eq!(recovered.digest_mismatches, 0);
-        let Recovered { tree, sessions, log, since, ranges, .. } = recovered;
+        let RecoveredState { tree, sessions, log, since, ranges, .. } = recovered;
         let (sim, disk) = (disk.clone(), Arc::new(disk.clone()));
         Server { tree, sessions, since, ranges, log, sim, disk, dirs: dirs() }
     }

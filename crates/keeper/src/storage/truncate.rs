@@ -7,7 +7,7 @@ use super::dirs::DataDirs;
 use super::disk::Disk;
 use super::error::{Context, Result};
 use super::log;
-use super::recover::{Loaded, RecoverOptions, Recovered, load};
+use super::recover::{LoadedState, RecoverOptions, RecoveredState, load};
 
 /// Removes every transaction behind `zxid`, and every snapshot that may hold something of them. When this returns, they are gone for good;
 /// after a power loss in between some of them may still be there, without a gap. The log must not be written to at the same time.
@@ -18,14 +18,14 @@ pub fn truncate(
     dirs: &DataDirs,
     options: &RecoverOptions,
     zxid: i64,
-) -> Result<Recovered> {
+) -> Result<RecoveredState> {
     dirs.tidy(&*disk)?;
     let loaded = load(disk.clone(), dirs, options, zxid)?;
     cut(&*disk, dirs, &loaded)?;
     loaded.settle(&*disk)
 }
 
-fn cut(disk: &dyn Disk, dirs: &DataDirs, loaded: &Loaded) -> Result<()> {
+fn cut(disk: &dyn Disk, dirs: &DataDirs, loaded: &LoadedState) -> Result<()> {
     let remove = |path: &Path, dir: &Path| {
         disk.remove(path).context("remove", path)?;
         disk.sync_dir(dir).context("sync the directory", dir)

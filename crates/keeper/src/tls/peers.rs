@@ -10,13 +10,13 @@ use std::sync::Arc;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use streamkeeper_net::certificates::hosts::Hosts;
-use streamkeeper_tls::renewed::Renewed;
-use streamkeeper_tls::{Error, HostCheck, Names, Settings};
+use streamkeeper_tls::reload::Reloadable;
+use streamkeeper_tls::{Error, HostCheck, SettingNames, Settings};
 
 use crate::config::QuorumTls;
 
 /// The names of the TLS settings for connections between servers.
-pub(super) const SERVERS: Names = Names {
+pub(super) const SERVERS: SettingNames = SettingNames {
     key_store: "ssl.quorum.keyStore.location",
     trust_store: "ssl.quorum.trustStore.location",
     revoked: "ssl.quorum.crl.location",
@@ -27,7 +27,7 @@ pub(super) const SERVERS: Names = Names {
 };
 
 /// The client and server TLS configurations.
-type Sides = (Arc<ClientConfig>, Arc<ServerConfig>);
+type TlsConfigPair = (Arc<ClientConfig>, Arc<ServerConfig>);
 
 /// The TLS configuration for connections between ensemble members.
 #[derive(Debug)]
@@ -35,14 +35,14 @@ pub(crate) struct PeerTls {
     settings: QuorumTls,
     /// The hosts of the members.
     members: Vec<String>,
-    sides: Renewed<Sides>,
+    sides: Reloadable<TlsConfigPair>,
 }
 
 impl PeerTls {
     /// Reads keys and certificates. `members`: the hosts of the ensemble.
     pub(crate) fn new(settings: &QuorumTls, members: Vec<String>) -> Result<PeerTls, Error> {
         let (files, quorum) = (settings.settings.files(), settings.clone());
-        let sides = Renewed::new("TLS between servers", files, move || read(&quorum))?;
+        let sides = Reloadable::new("TLS between servers", files, move || read(&quorum))?;
         Ok(PeerTls { settings: settings.clone(), members, sides })
     }
 
@@ -83,7 +83,7 @@ impl PeerTls {
     }
 }
 
-fn read(quorum: &QuorumTls) -> Result<Sides, Error> {
+fn read(quorum: &QuorumTls) -> Result<TlsConfigPair, Error> {
     let host = if quorum.verify_servers { quorum.settings.host } else { HostCheck::Never };
     let client = streamkeeper_tls::client(SERVERS, &Settings { host, ..quorum.settings.clone() })?;
     Ok((client, streamkeeper_tls::server(SERVERS, &quorum.settings)?))

@@ -23,7 +23,7 @@ pub struct Change<'a> {
 
 /// The result of applying a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct TxnResult {
     /// The transaction's type, which decides the form of the answer.
     pub op: i32,
     /// A [`Code`].
@@ -33,22 +33,22 @@ pub struct Applied {
     /// The znode's stat behind it.
     pub stat: Option<Stat>,
     /// The parts of a multi.
-    pub parts: Vec<Applied>,
+    pub parts: Vec<TxnResult>,
 }
 
-impl Applied {
+impl TxnResult {
     fn new(op: i32, result: Result<(Option<Box<str>>, Option<Stat>), Code>) -> Self {
         let (err, (path, stat)) = match result {
             Ok(found) => (0, found),
             Err(code) => (code as i32, (None, None)),
         };
-        Applied { op, err, path, stat, parts: Vec::new() }
+        TxnResult { op, err, path, stat, parts: Vec::new() }
     }
 }
 
 impl Tree {
     /// Applies a transaction, and tells each change of a znode, in order.
-    pub fn apply(&mut self, header: &TxnHeader, txn: Txn, mut changes: impl FnMut(Change)) -> Applied {
+    pub fn apply(&mut self, header: &TxnHeader, txn: Txn, mut changes: impl FnMut(Change)) -> TxnResult {
         let applied = match txn {
             Txn::Multi(parts) => self.apply_multi(header, parts, &mut changes),
             txn => self.apply_one(header, txn, &mut changes),
@@ -62,9 +62,9 @@ impl Tree {
         header: &TxnHeader,
         parts: Vec<Txn>,
         changes: &mut impl FnMut(Change),
-    ) -> Applied {
+    ) -> TxnResult {
         let failed_at = parts.iter().position(|part| matches!(part, Txn::Error(_)));
-        let mut applied = Applied::new(op::MULTI, Ok((None, None)));
+        let mut applied = TxnResult::new(op::MULTI, Ok((None, None)));
         for (at, part) in parts.into_iter().enumerate() {
             let part = match failed_at {
                 Some(failed_at) if at < failed_at => Txn::Error(Code::Ok as i32),
@@ -80,7 +80,7 @@ impl Tree {
         applied
     }
 
-    fn apply_one(&mut self, header: &TxnHeader, txn: Txn, changes: &mut impl FnMut(Change)) -> Applied {
+    fn apply_one(&mut self, header: &TxnHeader, txn: Txn, changes: &mut impl FnMut(Change)) -> TxnResult {
         let op = txn.op();
         let result = match txn {
             Txn::Create(create) => self.create(header, create, changes),
@@ -97,11 +97,11 @@ impl Tree {
                 self.close_session(header, paths.unwrap_or_default(), changes);
                 Ok((None, None))
             }
-            Txn::Error(err) => return Applied { err, ..Applied::new(op, Ok((None, None))) },
+            Txn::Error(err) => return TxnResult { err, ..TxnResult::new(op, Ok((None, None))) },
             // The decoder refuses a multi within a multi.
             Txn::Multi(_) => Err(Code::MarshallingError),
         };
-        Applied::new(op, result)
+        TxnResult::new(op, result)
     }
 
     fn create(

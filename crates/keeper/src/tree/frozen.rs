@@ -11,7 +11,7 @@ use crate::proto::StatPersisted;
 
 /// All znodes as of one transaction.
 #[derive(Debug, Clone)]
-pub struct Frozen {
+pub struct FrozenTree {
     slab: Slab,
     acls: AclCache,
     digest: i64,
@@ -19,9 +19,9 @@ pub struct Frozen {
     len: usize,
 }
 
-impl Frozen {
+impl FrozenTree {
     pub(super) fn new(tree: &Tree) -> Self {
-        Frozen {
+        FrozenTree {
             slab: tree.nodes.slab().clone(),
             acls: tree.acls.clone(),
             digest: tree.digest,

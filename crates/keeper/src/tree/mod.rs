@@ -10,8 +10,8 @@ mod frozen;
 mod nodes;
 mod quota;
 
-pub use apply::{Applied, Change};
-pub use frozen::{Frozen, LoadError, Loader};
+pub use apply::{Change, TxnResult};
+pub use frozen::{FrozenTree, LoadError, Loader};
 pub use quota::StatsTrack;
 
 use std::collections::HashMap;
@@ -177,8 +177,8 @@ impl Tree {
     }
 
     /// All znodes as of now, for a snapshot. Later changes copy what they touch.
-    pub fn freeze(&self) -> Frozen {
-        Frozen::new(self)
+    pub fn freeze(&self) -> FrozenTree {
+        FrozenTree::new(self)
     }
 
     /// Writes the members of an ensemble into `/zookeeper/config`, as of the transaction that made them so. No log has this: each server
@@ -317,6 +317,13 @@ impl<'a> NodeRef<'a> {
         }
     }
 }
+
+#[deprecated(note = "renamed to `FrozenTree`")]
+#[doc(hidden)]
+pub use self::FrozenTree as Frozen;
+#[deprecated(note = "renamed to `TxnResult`")]
+#[doc(hidden)]
+pub use self::TxnResult as Applied;
 
 #[cfg(test)]
 mod tests;

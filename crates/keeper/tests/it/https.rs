@@ -7,9 +7,9 @@ use streamkeeper_keeper::config::Config;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_net::blocking::{Body, Client, Request};
 use streamkeeper_net::client::ClientSettings;
-use streamkeeper_tls::{Names, Settings, Store};
+use streamkeeper_tls::{SettingNames, Settings, Store};
 
-const NAMES: Names = Names {
+const NAMES: SettingNames = SettingNames {
     key_store: "",
     trust_store: "",
     revoked: "",

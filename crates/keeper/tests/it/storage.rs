@@ -51,7 +51,7 @@ impl Store {
         let dirs = DataDirs::unlocked(Path::new(DIR), Path::new(DIR));
         let recovered = recover(disk.clone(), &dirs, options)?;
         assert_eq!(recovered.digest_mismatches, 0);
-        let Recovered { tree, sessions, log, .. } = recovered;
+        let RecoveredState { tree, sessions, log, .. } = recovered;
         Ok(Store { tree, sessions, log, disk, dirs })
     }
 
@@ -171,7 +171,7 @@ fn real_files_are_as_the_simulated_ones() {
     let options = RecoverOptions::default();
     let open = || {
         let dirs = DataDirs::open(dir.path(), None, true).unwrap();
-        let Recovered { tree, sessions, log, .. } = recover(disk.clone(), &dirs, &options).unwrap();
+        let RecoveredState { tree, sessions, log, .. } = recover(disk.clone(), &dirs, &options).unwrap();
         Store { tree, sessions, log, disk: disk.clone(), dirs }
     };
     let mut store = open();

@@ -19,7 +19,7 @@ const IP_ADDRESS: u8 = 0x87;
 
 /// A version 1 certificate, re-encoded as version 3.
 #[derive(Debug)]
-pub(crate) struct Restated<'a> {
+pub(crate) struct ReencodedCertificate<'a> {
     /// The whole certificate.
     pub(crate) certificate: CertificateDer<'static>,
     /// The part of it that a signature covers.
@@ -35,7 +35,7 @@ pub(crate) fn readable<'a>(certificate: &CertificateDer<'a>) -> CertificateDer<'
 
 /// Puts a certificate as version 3 does; `None` if it is not of version 1. `named`: with its common name as the name of a host, as Java
 /// takes it where there is no other.
-pub(crate) fn restate(certificate: &[u8], named: bool) -> Option<Restated<'_>> {
+pub(crate) fn restate(certificate: &[u8], named: bool) -> Option<ReencodedCertificate<'_>> {
     let mut whole = Der(certificate);
     let mut parts = whole.sequence().filter(|_| whole.is_empty())?;
     let signed = parts.expect(tag::SEQUENCE)?;
@@ -59,7 +59,7 @@ pub(crate) fn restate(certificate: &[u8], named: bool) -> Option<Restated<'_>> {
     );
     let mut whole = Vec::new();
     der::write(&mut whole, tag::SEQUENCE, &[&covered, parts.0]);
-    Some(Restated { certificate: whole.into(), covered, signed: signed.whole })
+    Some(ReencodedCertificate { certificate: whole.into(), covered, signed: signed.whole })
 }
 
 /// The extension that names a host.
@@ -83,12 +83,12 @@ fn alternative_name(host: &str) -> Vec<u8> {
 /// A signature algorithm that, given the re-encoded certificate, verifies the signature over the original
 /// bytes.
 #[derive(Debug)]
-pub(crate) struct OverSigned<'a> {
+pub(crate) struct OriginalBytesVerifier<'a> {
     pub(crate) algorithm: &'static dyn SignatureVerificationAlgorithm,
-    pub(crate) restated: &'a Restated<'a>,
+    pub(crate) restated: &'a ReencodedCertificate<'a>,
 }
 
-impl SignatureVerificationAlgorithm for OverSigned<'_> {
+impl SignatureVerificationAlgorithm for OriginalBytesVerifier<'_> {
     fn verify_signature(
         &self,
         public_key: &[u8],

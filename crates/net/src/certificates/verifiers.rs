@@ -22,7 +22,7 @@ use webpki::{
     UnknownStatusPolicy,
 };
 
-use super::first_version::{OverSigned, Restated, readable, restate};
+use super::first_version::{OriginalBytesVerifier, ReencodedCertificate, readable, restate};
 use super::hosts::Hosts;
 
 /// Whether a server's certificate must match the host name that was connected to.
@@ -97,7 +97,7 @@ pub fn clients(
     if !mandatory {
         usual = usual.allow_unauthenticated();
     }
-    Ok(Arc::new(Clients { usual: usual.build()?, judge: Judge::new(trust, provider)? }))
+    Ok(Arc::new(ClientVerifier { usual: usual.build()?, judge: TrustVerifier::new(trust, provider)? }))
 }
 
 /// Judges servers.
@@ -112,23 +112,23 @@ pub fn servers(
     if !trust.revoked.is_empty() {
         usual = usual.with_crls(trust.revoked.clone()).allow_unknown_revocation_status();
     }
-    Ok(Arc::new(Servers { usual: usual.build()?, judge: Judge::new(trust, provider)? }))
+    Ok(Arc::new(ServerVerifier { usual: usual.build()?, judge: TrustVerifier::new(trust, provider)? }))
 }
 
 /// Takes any server: the connection is secret, but not who is at its other end.
 pub fn any_server(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(AnyServer(provider))
+    Arc::new(AcceptAnyServerVerifier(provider))
 }
 
 /// The verification logic that client and server certificate verifiers share.
 #[derive(Debug)]
-struct Judge {
+struct TrustVerifier {
     trust: Trust,
     revoked: Vec<CertRevocationList<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Judge {
+impl TrustVerifier {
     fn new(trust: Trust, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
         let read = |list: &CertificateRevocationListDer| {
             let read = OwnedCertRevocationList::from_der(list.as_ref());
@@ -142,14 +142,15 @@ impl Judge {
     /// Whether one of the authorities vouches for a certificate of version 1, now and for this use; and for this name, if one is asked for.
     fn vouched(
         &self,
-        restated: &Restated,
+        restated: &ReencodedCertificate,
         intermediates: &[CertificateDer],
         now: UnixTime,
         usage: KeyUsage,
         name: Option<&ServerName>,
     ) -> Result<(), Error> {
         let all = self.provider.signature_verification_algorithms.all;
-        let algorithms: Vec<_> = all.iter().map(|of| OverSigned { algorithm: *of, restated }).collect();
+        let algorithms: Vec<_> =
+            all.iter().map(|of| OriginalBytesVerifier { algorithm: *of, restated }).collect();
         let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
             algorithms.iter().map(|algorithm| algorithm as _).collect();
         let certificate = EndEntityCert::try_from(&restated.certificate).map_err(told)?;
@@ -227,12 +228,12 @@ fn told(error: webpki::Error) -> Error {
 }
 
 #[derive(Debug)]
-struct Clients {
-    judge: Judge,
+struct ClientVerifier {
+    judge: TrustVerifier,
     usual: Arc<dyn ClientCertVerifier>,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.usual.client_auth_mandatory()
     }
@@ -280,12 +281,12 @@ impl ClientCertVerifier for Clients {
 }
 
 #[derive(Debug)]
-struct Servers {
-    judge: Judge,
+struct ServerVerifier {
+    judge: TrustVerifier,
     usual: Arc<dyn ServerCertVerifier>,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer,
@@ -332,9 +333,9 @@ impl ServerCertVerifier for Servers {
 }
 
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AcceptAnyServerVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyServerVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer,

@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_cluster::journal::JobNotes;
-use streamkeeper_cluster::{Error as ClusterError, JobId, JobManagerHandle, PlanError, Planned, Planner};
+use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster::{Error as ClusterError, JobId, JobManagerHandle, JobPlan, PlanError, Planner};
 use streamkeeper_coordination::Error as CoordinationError;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
@@ -22,12 +22,12 @@ use streamkeeper_datastream::{Error, PipelineExecutor, StreamExecutionEnvironmen
 use streamkeeper_files::settings::{configure, is_setting};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{USAGE, ending, known_keys};
+use super::{USAGE, known_keys, shutdown};
 use crate::live_config::LiveConfig;
 use crate::roles::{ClusterProcess, on_signal, say};
 
 /// Delay before the job is submitted again after ZooKeeper was unavailable.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The environment of a program whose first argument says which process it is to be, and the arguments that are the program's own.
 pub(super) fn environment(
@@ -93,7 +93,7 @@ impl PipelineExecutor for Application {
         let config = job.config.clone();
         let spec = spec(&job, &self.arguments);
         let id = job_id(&spec, &config);
-        let described = Arc::new(Described {
+        let described = Arc::new(ProgramJob {
             graph: job.graph,
             arguments: self.arguments.clone(),
             documents: job.documents,
@@ -116,14 +116,14 @@ impl PipelineExecutor for Application {
         say(process.announcement());
         let submitted = process.handle().map_or(Ok(true), |handle| submit(&handle, id, &spec, &stopped));
         let ended = match submitted {
-            Ok(true) => ending::wait(&process, &config, id, &stopped, &described.refusal),
+            Ok(true) => shutdown::wait(&process, &config, id, &stopped, &described.refusal),
             Ok(false) | Err(_) => None,
         };
         process.stop().map_err(failed)?;
         if let (None, Some(refusal)) = (&ended, described.refusal.get()) {
             return Err(Error::Configuration(refusal.clone()));
         }
-        submitted.and_then(|_| ending::status(ended))
+        submitted.and_then(|_| shutdown::status(ended))
     }
 }
 
@@ -171,7 +171,7 @@ fn submit(
             Err(error @ ClusterError::InvalidJob { .. }) => return Err(Error::InvalidJob(error.to_string())),
             Err(error) => {
                 tracing::warn!("job {id} ({}) cannot be submitted yet: {error}", spec.name);
-                match stopped.recv_timeout(RETRY) {
+                match stopped.recv_timeout(RETRY_DELAY) {
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                     Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(false),
                 }
@@ -182,7 +182,7 @@ fn submit(
 }
 
 /// The job that this process's program built.
-struct Described {
+struct ProgramJob {
     graph: JobGraph,
     arguments: Vec<String>,
     documents: BTreeSet<String>,
@@ -192,7 +192,7 @@ struct Described {
 
 /// Plans the program's job.
 struct ProgramPlanner {
-    described: Arc<Described>,
+    described: Arc<ProgramJob>,
     config: Config,
     /// Whether the job's configuration documents are read here.
     leads: bool,
@@ -205,7 +205,7 @@ impl ProgramPlanner {
 }
 
 impl Planner for ProgramPlanner {
-    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         if spec.kind != JobKind::Program {
             return Err(
                 "the job is SQL, but this cluster runs a compiled program: submit it to a cluster of \
@@ -238,14 +238,14 @@ impl Planner for ProgramPlanner {
             graph.rescale(spec.parallelism as usize)?;
         }
         let (settings, _) = config.job_of(&graph);
-        Ok(Planned { name: spec.name.clone(), graph, settings, config: first })
+        Ok(JobPlan { name: spec.name.clone(), graph, settings, config: first })
     }
 
     fn follow(
         &self,
         spec: &JobSpec,
         reconfigurer: Reconfigurer,
-        notes: JobNotes,
+        notes: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
         if self.described.documents.is_empty() {
             return None;

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::tables::Order;
+use streamkeeper_cluster::tables::RefreshRequest;
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_sql::catalog::{DEFAULT_DATABASE, Database};
-use streamkeeper_sql::session::{Definition, Materializing, Session};
+use streamkeeper_sql::session::{Definition, MaterializedTableMode, Session};
 
 use super::job_spec;
 
@@ -45,7 +45,7 @@ fn object(database: &str, definition: &Definition) -> CatalogObject {
 }
 
 /// The catalog as it was when the session loaded it.
-pub struct Loaded {
+pub struct LoadedCatalog {
     database_versions: BTreeMap<String, i32>,
     object_versions: BTreeMap<ObjectName, i32>,
     databases: BTreeMap<String, Database>,
@@ -53,7 +53,7 @@ pub struct Loaded {
 }
 
 /// Replaces a session's databases, tables and views with those of `catalog`.
-pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> Loaded {
+pub(super) fn load_from(catalog: &Catalog, session: &mut Session) -> LoadedCatalog {
     let databases =
         catalog.databases().map(|(name, known)| (name.to_owned(), known.value.clone(), known.version));
     let objects = catalog.objects().map(|(database, name, known)| {
@@ -67,9 +67,9 @@ pub fn define(
     databases: impl Iterator<Item = (String, DatabaseContent, i32)>,
     objects: impl Iterator<Item = (ObjectName, CatalogObject, i32)>,
     session: &mut Session,
-) -> Loaded {
+) -> LoadedCatalog {
     session.forget_definitions();
-    session.set_materializing(Materializing::Kept);
+    session.set_materializing(MaterializedTableMode::Kept);
     let mut versions = (BTreeMap::new(), BTreeMap::new());
     for (name, content, version) in databases {
         session.define_database(&name, database(&content));
@@ -83,7 +83,7 @@ pub fn define(
     }
     let by_name = definitions.iter().map(|(name, definition)| (name.clone(), definition));
     session.declare(by_name);
-    Loaded {
+    LoadedCatalog {
         database_versions: versions.0,
         object_versions: versions.1,
         databases: session.databases(),
@@ -91,7 +91,7 @@ pub fn define(
     }
 }
 
-impl Loaded {
+impl LoadedCatalog {
     /// What the session has changed since.
     pub fn changes_in(&self, session: &Session) -> Vec<Change> {
         let order = |(name, job): (&ObjectName, _)| (name.clone(), job_spec::order(name, job));
@@ -107,7 +107,7 @@ impl Loaded {
         &self,
         databases: &BTreeMap<String, Database>,
         definitions: &BTreeMap<ObjectName, Definition>,
-        orders: &BTreeMap<ObjectName, Order>,
+        orders: &BTreeMap<ObjectName, RefreshRequest>,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, content) in databases {
@@ -126,7 +126,7 @@ impl Loaded {
             if self.definitions.get(name) != Some(definition) || orders.contains_key(name) {
                 let mut object = object(&name.0, definition);
                 if definition.is_materialized() {
-                    orders.get(name).unwrap_or(&Order::default()).attach(&mut object);
+                    orders.get(name).unwrap_or(&RefreshRequest::default()).attach(&mut object);
                 }
                 changes.push(Change::Object {
                     database: name.0.clone(),
@@ -166,7 +166,7 @@ mod tests {
     fn only_what_has_changed_is_written_at_the_version_that_was_read() {
         let name = |name: &str| ("db".to_owned(), name.to_owned());
         let database = |name: &str| (name.to_owned(), Database::default());
-        let loaded = Loaded {
+        let loaded = LoadedCatalog {
             database_versions: BTreeMap::from([("db".into(), 0), ("old".into(), 4)]),
             object_versions: BTreeMap::from([(name("same"), 1), (name("altered"), 2), (name("gone"), 3)]),
             databases: BTreeMap::from([database("db"), database("old")]),

@@ -7,11 +7,11 @@ use streamkeeper_formats::declared::Kind as OptionKind;
 use streamkeeper_sql::catalog::{CatalogObject, DatabasePath};
 use streamkeeper_sql::session::{Session, function_names};
 
-use super::scan::{Kind, Piece, pieces};
+use super::scan::{InputToken, Kind, pieces};
 use super::statements::split;
 
 /// Keywords that start a statement.
-const BEGINNINGS: &str = "\
+const STATEMENT_KEYWORDS: &str = "\
     ALTER BEGIN CLEAR CREATE DESCRIBE DROP EXECUTE EXIT EXPLAIN HELP INSERT QUIT RESET SELECT SET SHOW \
     SOURCE STOP USE VALUES WITH";
 
@@ -30,11 +30,11 @@ const KEYWORDS: &str = "\
 const BEFORE_TABLES: &[&str] = &["FROM", "JOIN", "INTO", "TABLE", "VIEW", "DESCRIBE", "DESC", "UPDATE"];
 
 /// A name that no table has, which stands for all tables.
-const ANY: &str = "";
+const ANY_TABLE: &str = "";
 
 /// The possible completions at the cursor.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum CompletionCandidates {
     /// One of these, from this place on.
     Words(usize, Vec<String>),
     /// A file's name, which begins at this place within quotes.
@@ -42,31 +42,34 @@ pub enum Found {
 }
 
 /// Completes the word that ends at `cursor`.
-pub fn complete(session: &Session, text: &str, cursor: usize) -> Found {
+pub fn complete(session: &Session, text: &str, cursor: usize) -> CompletionCandidates {
     let before = text.get(..cursor).unwrap_or(text);
     let (complete, rest) = split(before);
     // A comment may follow the last statement.
     let begin = rest.unwrap_or_else(|| complete.last().map_or(0, |statement| statement.end));
-    let mut words: Vec<Piece<'_>> = pieces(&before[begin..]).collect();
-    let of_last = |last: &Piece<'_>| last.end() + begin == before.len();
-    let is_typed =
-        |last: &&Piece<'_>| last.is_open || matches!(last.kind, Kind::Word | Kind::Comment) && of_last(last);
+    let mut words: Vec<InputToken<'_>> = pieces(&before[begin..]).collect();
+    let of_last = |last: &InputToken<'_>| last.end() + begin == before.len();
+    let is_typed = |last: &&InputToken<'_>| {
+        last.is_open || matches!(last.kind, Kind::Word | Kind::Comment) && of_last(last)
+    };
     let typed = words.last().filter(is_typed).copied();
     if typed.is_some() {
         words.pop();
     }
     words.retain(|word| !matches!(word.kind, Kind::Comment | Kind::Semicolon | Kind::Vertical));
     let (start, prefix) = match typed {
-        Some(Piece { kind: Kind::Comment, .. }) => return Found::Words(cursor, Vec::new()),
-        Some(Piece { kind: Kind::Quoted(_), start, text, .. }) => (begin + start + 1, &text[1..]),
-        Some(Piece { start, text, .. }) => (begin + start, text),
+        Some(InputToken { kind: Kind::Comment, .. }) => {
+            return CompletionCandidates::Words(cursor, Vec::new());
+        }
+        Some(InputToken { kind: Kind::Quoted(_), start, text, .. }) => (begin + start + 1, &text[1..]),
+        Some(InputToken { start, text, .. }) => (begin + start, text),
         None => (before.len(), ""),
     };
-    let place = Place { session, statement: &text[begin..], words: &words, prefix };
+    let place = CursorContext { session, statement: &text[begin..], words: &words, prefix };
     let mut found = match typed.map(|piece| piece.kind) {
         Some(Kind::Quoted('\'')) => match place.setting().or_else(|| place.option()) {
             Some(found) => found,
-            None => return Found::File(start),
+            None => return CompletionCandidates::File(start),
         },
         Some(Kind::Quoted(_)) => place.names(),
         _ => place.words(),
@@ -75,19 +78,19 @@ pub fn complete(session: &Session, text: &str, cursor: usize) -> Found {
     found.retain(|word| !word.chars().any(char::is_control));
     found.sort_unstable();
     found.dedup();
-    Found::Words(start, found)
+    CompletionCandidates::Words(start, found)
 }
 
-struct Place<'a> {
+struct CursorContext<'a> {
     session: &'a Session,
     /// The whole statement, also what follows the cursor.
     statement: &'a str,
     /// What stands before the word that is completed.
-    words: &'a [Piece<'a>],
+    words: &'a [InputToken<'a>],
     prefix: &'a str,
 }
 
-impl Place<'_> {
+impl CursorContext<'_> {
     fn begins(&self, name: &str) -> bool {
         let head = name.get(..self.prefix.len());
         head.is_some_and(|head| head.eq_ignore_ascii_case(self.prefix))
@@ -113,7 +116,7 @@ impl Place<'_> {
         if !self.words[0].is("CREATE") || open.text != "(" {
             return None;
         }
-        let bare = |piece: &Piece<'_>| piece.text.trim_matches('\'').to_owned();
+        let bare = |piece: &InputToken<'_>| piece.text.trim_matches('\'').to_owned();
         let connector =
             given.windows(3).find(|three| bare(&three[0]) == "connector").map(|three| bare(&three[2]));
         let options = connector::options(connector.as_deref());
@@ -151,7 +154,7 @@ impl Place<'_> {
 
     /// Without quotes.
     fn words(&self) -> Vec<String> {
-        let Some(last) = self.words.last() else { return self.keywords(BEGINNINGS.split(' ')) };
+        let Some(last) = self.words.last() else { return self.keywords(STATEMENT_KEYWORDS.split(' ')) };
         if last.text == "." {
             return self.names();
         }
@@ -205,7 +208,7 @@ impl Place<'_> {
                 } else {
                     let scope = self.scope().into_iter();
                     scope
-                        .filter(|(name, _)| *name == qualifier || name == ANY)
+                        .filter(|(name, _)| *name == qualifier || name == ANY_TABLE)
                         .flat_map(|(_, columns)| columns)
                         .collect()
                 }
@@ -222,7 +225,7 @@ impl Place<'_> {
     /// The tables that the statement names, each by its name and its alias, with their columns.
     fn scope(&self) -> Vec<(String, Vec<String>)> {
         let catalog = self.session.catalog();
-        let words: Vec<Piece<'_>> =
+        let words: Vec<InputToken<'_>> =
             pieces(self.statement).take_while(|p| p.kind != Kind::Semicolon).collect();
         let mut scope = Vec::new();
         for (at, word) in words.iter().enumerate() {
@@ -247,7 +250,7 @@ impl Place<'_> {
             let all = catalog.names(catalog.current());
             let path = |(object, _): (String, bool)| catalog.current().object(object);
             let objects = all.into_iter().map(path).filter_map(|path| catalog.object(&path));
-            scope.push((ANY.to_owned(), objects.flat_map(columns).collect()));
+            scope.push((ANY_TABLE.to_owned(), objects.flat_map(columns).collect()));
         }
         scope
     }
@@ -265,7 +268,7 @@ fn is_keyword(word: &str) -> bool {
 }
 
 /// A name without its quotes.
-fn bare(name: &Piece<'_>) -> String {
+fn bare(name: &InputToken<'_>) -> String {
     match name.kind {
         Kind::Quoted(_) => name.text.trim_matches('`').replace("``", "`"),
         _ => name.text.to_owned(),
@@ -301,11 +304,11 @@ mod tests {
         }
         let cursor = text.find('|').expect("a cursor");
         match complete(&session, &text.replace('|', ""), cursor) {
-            Found::Words(start, words) => {
+            CompletionCandidates::Words(start, words) => {
                 assert!(start <= cursor);
                 words
             }
-            Found::File(start) => vec![format!("a file from {start}")],
+            CompletionCandidates::File(start) => vec![format!("a file from {start}")],
         }
     }
 

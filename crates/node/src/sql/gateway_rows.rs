@@ -5,7 +5,7 @@ use arrow::buffer::Buffer;
 use arrow::datatypes::{DataType as ArrowType, Int8Type, TimeUnit};
 use arrow::error::ArrowError;
 use serde_json::{Value, json};
-use streamkeeper_cluster::console::{RowFormat, Rows};
+use streamkeeper_cluster::console::{RowFormat, RowSerializer};
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_formats::encode::JsonValues;
 use streamkeeper_sql::expr::shown;
@@ -13,7 +13,7 @@ use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// The JSON prefix of a row, indexed by row kind.
-const BEGINNINGS: [&str; 4] = [
+const ROW_PREFIXES: [&str; 4] = [
     r#"{"kind":"INSERT","fields":"#,
     r#"{"kind":"UPDATE_BEFORE","fields":"#,
     r#"{"kind":"UPDATE_AFTER","fields":"#,
@@ -52,7 +52,7 @@ impl GatewayRows {
             if format == RowFormat::Json { local.collect::<Result<_, _>>()? } else { Vec::new() };
         let (values, mut texts) = (JsonValues::new(&local)?, Vec::new());
         for row in 0..batch.num_rows() {
-            let beginning = BEGINNINGS.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+            let beginning = ROW_PREFIXES.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
             out.extend_from_slice(beginning.ok_or("a result row has an invalid row kind")?.as_bytes());
             if format == RowFormat::Json {
                 values.write(row, out)?;
@@ -70,7 +70,7 @@ impl GatewayRows {
     }
 }
 
-impl Rows for GatewayRows {
+impl RowSerializer for GatewayRows {
     fn columns(&self) -> &Value {
         &self.described
     }

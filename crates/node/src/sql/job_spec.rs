@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use streamkeeper_cluster::QUERY;
 use streamkeeper_cluster::config::is_own;
-use streamkeeper_cluster::tables::{Marker, Order, Wish};
+use streamkeeper_cluster::tables::{RefreshAction, RefreshRequest, TableMarker};
 use streamkeeper_coordination::catalog::ObjectName;
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
@@ -22,7 +22,7 @@ pub(super) const DIRECTORY: &str = "directory";
 const CLIENT_TIMEOUT: &str = "client.heartbeat.timeout";
 
 /// Maximum length of a job name that is derived from the query's text.
-const MAX_NAME: usize = 80;
+const MAX_NAME_CHARS: usize = 80;
 
 /// What of a session's configuration is its jobs'.
 fn job_configuration(config: &Config) -> BTreeMap<String, String> {
@@ -79,7 +79,7 @@ pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> 
 pub fn query_name(text: &str) -> String {
     let text = hidden(text);
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    match words.char_indices().nth(MAX_NAME) {
+    match words.char_indices().nth(MAX_NAME_CHARS) {
         Some((end, _)) => format!("query: {}…", &words[..end]),
         None => format!("query: {words}"),
     }
@@ -96,20 +96,20 @@ pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
         ..JobSpec::default()
     };
     spec.configuration.extend(job.settings.clone());
-    Marker { table: TableName { database: database.clone(), name: name.clone() }, is_suspended: false }
+    TableMarker { table: TableName { database: database.clone(), name: name.clone() }, is_suspended: false }
         .mark(&mut spec);
     spec
 }
 
 /// What the cluster is told.
-pub(super) fn order(name: &ObjectName, job: &TableJob) -> Order {
+pub(super) fn order(name: &ObjectName, job: &TableJob) -> RefreshRequest {
     let wish = match job.wish {
-        session::Wish::Create => Wish::Create,
-        session::Wish::Refresh => Wish::Refresh,
-        session::Wish::Suspend => Wish::Suspend,
-        session::Wish::Resume => Wish::Resume,
+        session::TableJobAction::Create => RefreshAction::Create,
+        session::TableJobAction::Refresh => RefreshAction::Refresh,
+        session::TableJobAction::Suspend => RefreshAction::Suspend,
+        session::TableJobAction::Resume => RefreshAction::Resume,
     };
-    Order { wish, spec: table(name, job), settings: job.settings.clone() }
+    RefreshRequest { wish, spec: table(name, job), settings: job.settings.clone() }
 }
 
 #[cfg(test)]

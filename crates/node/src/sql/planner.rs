@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use streamkeeper_cluster::config::is_own;
-use streamkeeper_cluster::console::Console;
-use streamkeeper_cluster::journal::JobNotes;
-use streamkeeper_cluster::tables::Marker;
-use streamkeeper_cluster::{PlanError, Planned, Planner, QUERY};
+use streamkeeper_cluster::console::SqlConsole;
+use streamkeeper_cluster::journal::JobJournal;
+use streamkeeper_cluster::tables::TableMarker;
+use streamkeeper_cluster::{JobPlan, PlanError, Planner, QUERY};
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
@@ -22,12 +22,12 @@ use streamkeeper_sql::error::ErrorKind;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
-    Definition, ExternalChanges, Materializing, PlannedJob, Session, StatementResult,
+    Definition, ExternalChanges, MaterializedTableMode, PlannedJob, Session, StatementResult,
 };
 
 use super::Doctor;
 use super::job_spec::DIRECTORY;
-use super::scripts::Scripts;
+use super::scripts::ScriptPlanner;
 use crate::live_config::LiveConfig;
 
 /// Plans SQL jobs.
@@ -38,17 +38,17 @@ pub struct SqlPlanner {
     leads: bool,
     doctor: Doctor,
     /// The tables and views that were found valid last.
-    valid: Mutex<BTreeMap<ObjectName, Valid>>,
+    valid: Mutex<BTreeMap<ObjectName, ValidatedObject>>,
 }
 
 /// A table or view that passed validation, with the definitions that it depends on.
-struct Valid {
+struct ValidatedObject {
     definition: Definition,
     /// As long as these are what they were.
     uses: Vec<(ObjectName, Definition)>,
 }
 
-impl Valid {
+impl ValidatedObject {
     fn is_still(&self, definition: &Definition, all: &BTreeMap<ObjectName, Definition>) -> bool {
         self.definition == *definition && self.uses.iter().all(|(name, used)| all.get(name) == Some(used))
     }
@@ -103,9 +103,9 @@ impl SqlPlanner {
         if spec.details.get(QUERY).is_some_and(|query| query == true) {
             session.keep_results(Results::default());
         }
-        let table = Marker::of(spec);
+        let table = TableMarker::of(spec);
         if table.is_some() {
-            session.set_materializing(Materializing::Planned);
+            session.set_materializing(MaterializedTableMode::Planned);
         }
         let mut job = None;
         for text in &spec.statements {
@@ -132,7 +132,7 @@ impl Planner for SqlPlanner {
         spec
     }
 
-    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         let (session, job) = Self::session(spec)?;
         let (settings, _) = session.config().job_of(&job.graph);
         let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
@@ -142,7 +142,7 @@ impl Planner for SqlPlanner {
         } else {
             Arc::default()
         };
-        Ok(Planned { name, graph: job.graph, settings, config })
+        Ok(JobPlan { name, graph: job.graph, settings, config })
     }
 
     fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
@@ -169,7 +169,7 @@ impl Planner for SqlPlanner {
                 Ok(uses) => {
                     let of = |name: ObjectName| Some((name.clone(), definitions.get(&name)?.clone()));
                     let uses = uses.into_iter().filter_map(of).collect();
-                    valid.insert(name.clone(), Valid { definition: definition.clone(), uses });
+                    valid.insert(name.clone(), ValidatedObject { definition: definition.clone(), uses });
                 }
                 Err(error) if complete || session.examine(name, false).is_err() => {
                     let message = error.told(&definition.statement);
@@ -183,15 +183,15 @@ impl Planner for SqlPlanner {
         wrong
     }
 
-    fn console(&self) -> Option<Arc<dyn Console>> {
-        Some(Arc::new(Scripts::new(self.defaults.clone(), self.doctor)))
+    fn console(&self) -> Option<Arc<dyn SqlConsole>> {
+        Some(Arc::new(ScriptPlanner::new(self.defaults.clone(), self.doctor)))
     }
 
     fn follow(
         &self,
         spec: &JobSpec,
         reconfigurer: Reconfigurer,
-        notes: JobNotes,
+        notes: JobJournal,
     ) -> Option<Box<dyn Send + Sync>> {
         let (_, job) = Self::session(spec).ok()?;
         if job.config_documents.is_empty() {

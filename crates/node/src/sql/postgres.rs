@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use streamkeeper_cluster::access::Role;
-use streamkeeper_cluster::access::audit::Entry;
+use streamkeeper_cluster::access::audit::AuditEntry;
 use streamkeeper_cluster::config::ClusterConfig;
-use streamkeeper_cluster::console::{Outcome, Settings};
-use streamkeeper_cluster::journal::{Kind, Note};
-use streamkeeper_cluster::rest::Security;
+use streamkeeper_cluster::console::{Settings, StatementOutcome};
+use streamkeeper_cluster::journal::{JournalEntry, Kind};
+use streamkeeper_cluster::rest::SecurityContext;
 use streamkeeper_cluster::{JobId, JobManagerHandle};
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobState;
@@ -22,8 +22,8 @@ use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_postgres::{
-    CertificateDer, Cluster, Done, Engine, Error, Limits, Login, Server, ServerConfig, Tables, Verifier,
-    of_message, of_sql,
+    AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,
+    Tables, Verifier, of_message, of_sql,
 };
 use streamkeeper_sql::parser::{ShowKind, Statement, parse_statement};
 use streamkeeper_sql::planning::bounded;
@@ -37,13 +37,13 @@ use crate::roles;
 use crate::timestamp::time;
 
 /// How often an awaited job is polled.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Opens the port, if the configuration names one.
 pub fn serve(
     config: &Config,
     handle: JobManagerHandle,
-    security: &Security,
+    security: &SecurityContext,
 ) -> Result<Option<Server>, roles::Error> {
     let cluster = ClusterConfig::new(config.clone());
     let Some((host, port)) = cluster.postgres_bind() else { return Ok(None) };
@@ -69,15 +69,15 @@ pub fn serve(
     }
     let (connections, queries) = cluster.postgres_limits();
     let shared =
-        Shared { handle, security: security.clone(), config: config.clone(), shown: Mutex::default() };
-    Server::start(listener, Arc::new(Served(Arc::new(shared))), Limits { connections, queries })
+        PostgresState { handle, security: security.clone(), config: config.clone(), shown: Mutex::default() };
+    Server::start(listener, Arc::new(PostgresBackend(Arc::new(shared))), Limits { connections, queries })
         .map(Some)
         .map_err(failed)
 }
 
-struct Shared {
+struct PostgresState {
     handle: JobManagerHandle,
-    security: Security,
+    security: SecurityContext,
     config: Config,
     /// The tables of the catalog that was asked for last.
     shown: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
@@ -87,7 +87,7 @@ fn failed(reason: impl ToString) -> Error {
     of_message("58000", &streamkeeper_dataflow::config::secret::hidden(&reason.to_string()))
 }
 
-impl Shared {
+impl PostgresState {
     fn tables(&self) -> Result<Arc<Tables>, Error> {
         let catalog = self.handle.catalog().map_err(failed)?;
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
@@ -107,7 +107,7 @@ impl Shared {
     /// `status`: what the REST API would have answered.
     fn audit(&self, user: &str, role: Option<Role>, from: SocketAddr, what: &str, status: u16) {
         let Some(audit) = &self.security.audit else { return };
-        let entry = Entry {
+        let entry = AuditEntry {
             time_ms: chrono::Utc::now().timestamp_millis(),
             user: user.to_owned(),
             role: role.map_or("", Role::name),
@@ -122,21 +122,22 @@ impl Shared {
     }
 }
 
-struct Served(Arc<Shared>);
+struct PostgresBackend(Arc<PostgresState>);
 
-impl Cluster for Served {
+impl Cluster for PostgresBackend {
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         self.0.security.tls.as_ref().map(|tls| tls.server())
     }
 
-    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> Login {
-        let Some(access) = &self.0.security.access else { return Login::Trusted(user.to_owned()) };
-        certificate.and_then(|certificate| access.holder(certificate)).map(Login::Trusted).unwrap_or_else(
-            || {
+    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> AuthMethod {
+        let Some(access) = &self.0.security.access else { return AuthMethod::Trusted(user.to_owned()) };
+        certificate
+            .and_then(|certificate| access.holder(certificate))
+            .map(AuthMethod::Trusted)
+            .unwrap_or_else(|| {
                 let (rounds, salt, keys) = access.password(user).for_scram();
-                Login::Password(Verifier { rounds, salt, keys })
-            },
-        )
+                AuthMethod::Password(Verifier { rounds, salt, keys })
+            })
     }
 
     fn refused(&self, user: &str, from: SocketAddr) {
@@ -146,12 +147,12 @@ impl Cluster for Served {
     fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error> {
         let (config, directory) = beginning(&self.0.config).map_err(failed)?;
         let session = ClientSession::new(config, &Settings::new(), directory).map_err(failed)?;
-        Ok(Box::new(Client { shared: self.0.clone(), user: user.to_owned(), from, session }))
+        Ok(Box::new(PostgresClient { shared: self.0.clone(), user: user.to_owned(), from, session }))
     }
 }
 
-struct Client {
-    shared: Arc<Shared>,
+struct PostgresClient {
+    shared: Arc<PostgresState>,
     user: String,
     from: SocketAddr,
     session: ClientSession,
@@ -181,7 +182,7 @@ fn only_looks(statement: &Statement) -> bool {
     }
 }
 
-impl Client {
+impl PostgresClient {
     /// What he may do now; his session is told.
     fn role(&mut self) -> Result<Role, Error> {
         let role = self
@@ -208,7 +209,7 @@ impl Client {
         let (role, done) = (self.role()?, work(&self.shared.handle));
         self.shared.audit(&self.user, Some(role), self.from, what, if done.is_ok() { 200 } else { 400 });
         done.map_err(failed)?;
-        let note = Note::new(Kind::Request)
+        let note = JournalEntry::new(Kind::Request)
             .actor(format!("{} at {}", self.user, self.from.ip()))
             .subject(what)
             .reason("through the PostgreSQL protocol");
@@ -236,28 +237,29 @@ impl Client {
                 message: format!("{}; job {job} keeps running", error.message),
                 ..error
             })?;
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn carry_out(
         &mut self,
-        outcome: Outcome,
+        outcome: StatementOutcome,
         changes: &[Change],
         check: &dyn Fn() -> Result<(), Error>,
-    ) -> Result<Done, Error> {
-        let (mut done, refused) =
-            (Done::default(), |message: &str| Err(Error { code: "0A000", message: message.to_owned() }));
+    ) -> Result<StatementOutput, Error> {
+        let (mut done, refused) = (StatementOutput::default(), |message: &str| {
+            Err(Error { code: "0A000", message: message.to_owned() })
+        });
         match outcome {
-            Outcome::Done => self.change_catalog(changes)?,
-            Outcome::Table(names, rows) => done.table = Some((names, rows)),
-            Outcome::Text(text) => {
+            StatementOutcome::Done => self.change_catalog(changes)?,
+            StatementOutcome::Table(names, rows) => done.table = Some((names, rows)),
+            StatementOutcome::Text(text) => {
                 done.table = Some((
                     vec!["result".to_owned()],
                     text.lines().map(|line| vec![Some(line.to_owned())]).collect(),
                 ))
             }
-            Outcome::Jobs => {
+            StatementOutcome::Jobs => {
                 let jobs = self.shared.handle.view().map_err(failed)?.jobs.into_iter();
                 let rows = jobs.map(|job| {
                     [job.id, job.name, job.state.to_string(), time(job.started_ms as i64)].map(Some).to_vec()
@@ -267,7 +269,7 @@ impl Client {
                     rows.collect(),
                 ));
             }
-            Outcome::Job { spec, is_awaited } => {
+            StatementOutcome::Job { spec, is_awaited } => {
                 let job = JobId::random();
                 self.change("submit", Some(job), |handle| handle.submit(job, spec))?;
                 // A job that is refused leaves no table, and a table that is refused no job.
@@ -282,15 +284,15 @@ impl Client {
                     }
                 }
             }
-            Outcome::Cancel(job) => {
+            StatementOutcome::Cancel(job) => {
                 let job = job.parse().map_err(failed)?;
                 self.change("cancel", Some(job), |handle| handle.cancel(job))?;
                 self.wait(job, check)?;
             }
-            Outcome::Stop { .. } => {
+            StatementOutcome::Stop { .. } => {
                 return refused("STOP JOB … WITH SAVEPOINT is not supported here: use `streamkeeper stop`");
             }
-            Outcome::Query { .. } => {
+            StatementOutcome::Query { .. } => {
                 return refused(
                     "changelogs cannot be streamed over the PostgreSQL protocol: follow a table with \
                      `streamkeeper sql -m`",
@@ -301,7 +303,7 @@ impl Client {
     }
 }
 
-impl Engine for Client {
+impl Engine for PostgresClient {
     fn tables(&mut self) -> Result<Arc<Tables>, Error> {
         self.role()?;
         self.shared.tables()
@@ -335,7 +337,11 @@ impl Engine for Client {
         launch(job.graph, "query", &settings, None, config).map_err(failed)
     }
 
-    fn execute(&mut self, text: &str, check: &dyn Fn() -> Result<(), Error>) -> Result<Done, Error> {
+    fn execute(
+        &mut self,
+        text: &str,
+        check: &dyn Fn() -> Result<(), Error>,
+    ) -> Result<StatementOutput, Error> {
         let (role, catalog, session) =
             (self.role()?, self.shared.handle.catalog().map_err(failed)?, &mut self.session);
         let plan = || {
@@ -358,7 +364,7 @@ impl Engine for Client {
         };
         let notes = self.session.take_notes();
         self.carry_out(outcome, &changes, check)
-            .map(|done| Done { notes: [notes, done.notes].concat(), ..done })
+            .map(|done| StatementOutput { notes: [notes, done.notes].concat(), ..done })
     }
 
     fn size(&self, table: &TableName) -> Option<(u64, u64)> {

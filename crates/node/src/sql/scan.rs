@@ -23,7 +23,7 @@ pub enum Kind {
 
 /// A token of the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece<'a> {
+pub struct InputToken<'a> {
     /// The token's kind.
     pub kind: Kind,
     /// Where it begins, in bytes.
@@ -34,7 +34,7 @@ pub struct Piece<'a> {
     pub is_open: bool,
 }
 
-impl Piece<'_> {
+impl InputToken<'_> {
     /// The byte offset after its last character.
     pub fn end(&self) -> usize {
         self.start + self.text.len()
@@ -47,13 +47,13 @@ impl Piece<'_> {
 }
 
 /// The pieces of a text, in order.
-pub fn pieces(text: &str) -> impl Iterator<Item = Piece<'_>> {
+pub fn pieces(text: &str) -> impl Iterator<Item = InputToken<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         at += text[at..].len() - text[at..].trim_start().len();
         let rest = &text[at..];
         let (kind, length, is_open) = first(rest)?;
-        let piece = Piece { kind, start: at, text: &rest[..length], is_open };
+        let piece = InputToken { kind, start: at, text: &rest[..length], is_open };
         at += length;
         Some(piece)
     })

@@ -9,16 +9,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use serde_json::{Value, json};
-use streamkeeper_cluster::console::{self, Column, Console, Row, Script, ScriptError, Settings, Step};
+use streamkeeper_cluster::console::{
+    self, Column, PlannedScript, Row, ScriptError, Settings, SqlConsole, Step,
+};
 use streamkeeper_cluster::shown_script;
-use streamkeeper_connectors::connector::{Described, describe};
+use streamkeeper_connectors::connector::{ConnectorDescription, describe};
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::secret::is_secret;
 use streamkeeper_dataflow::results::Results;
-use streamkeeper_formats::declared::{Declared, Kind};
+use streamkeeper_formats::declared::{Kind, OptionSpec};
 use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE};
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::error::SqlError;
@@ -29,7 +31,7 @@ use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::Field;
 
 use super::planner::SqlPlanner;
-use super::session::{ClientSession, NO_ANALYSIS, forbidden, is_of_process};
+use super::session::{ANALYZE_UNSUPPORTED, ClientSession, forbidden, is_of_process};
 use super::{Doctor, catalog, job_spec};
 
 /// Number of queries whose columns are cached.
@@ -37,22 +39,22 @@ const MAX_QUERIES: usize = 16;
 
 /// Plans scripts in this process.
 #[derive(Debug)]
-pub(super) struct Scripts {
+pub(super) struct ScriptPlanner {
     /// The configuration of this process.
     config: Config,
     doctor: Doctor,
-    queries: Mutex<VecDeque<(String, Arc<Shown>)>>,
+    queries: Mutex<VecDeque<(String, Arc<ResultSchema>)>>,
 }
 
 /// The columns and time zone with which a query's rows are formatted.
 #[derive(Debug)]
-struct Shown {
+struct ResultSchema {
     columns: Vec<Field>,
     zone: Zone,
 }
 
-impl Console for Scripts {
-    fn plan(&self, script: &str, catalog: &Catalog) -> Result<Script, ScriptError> {
+impl SqlConsole for ScriptPlanner {
+    fn plan(&self, script: &str, catalog: &Catalog) -> Result<PlannedScript, ScriptError> {
         let refuse = |error: SqlError| refusal(&error, script);
         let other = |message: String| ScriptError { message, place: None };
         let (config, directory) = beginning(&self.config).map_err(other)?;
@@ -60,7 +62,7 @@ impl Console for Scripts {
         session.set_base_directory(directory.clone());
         session.set_external_changes(ExternalChanges::Refused);
         let loaded = catalog::load_from(catalog, &mut session);
-        let (mut planned, mut inserts) = (Script::default(), Vec::new());
+        let (mut planned, mut inserts) = (PlannedScript::default(), Vec::new());
         let statements = parse_script(script).map_err(refuse)?;
         if statements.is_empty() {
             return Err(other("the script has no statement: there is nothing to run".into()));
@@ -81,7 +83,7 @@ impl Console for Scripts {
             let source = script.get(statement.span.clone()).unwrap_or_default().to_owned();
             match result {
                 StatementResult::Job(job) if job.analyzes => {
-                    return Err(other(NO_ANALYSIS.into()));
+                    return Err(other(ANALYZE_UNSUPPORTED.into()));
                 }
                 StatementResult::Job(job) => {
                     inserts.push(source);
@@ -162,7 +164,7 @@ pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf)
     Ok((config, directory))
 }
 
-impl Scripts {
+impl ScriptPlanner {
     pub(super) fn new(config: Config, doctor: Doctor) -> Self {
         Self { config, doctor, queries: Mutex::default() }
     }
@@ -191,14 +193,18 @@ impl Scripts {
     }
 
     /// Whoever submitted a query may ask any leader for its rows: what is not known here is planned again.
-    fn shown(&self, job: &str, spec: &dyn Fn() -> Result<JobSpec, String>) -> Result<Arc<Shown>, String> {
+    fn shown(
+        &self,
+        job: &str,
+        spec: &dyn Fn() -> Result<JobSpec, String>,
+    ) -> Result<Arc<ResultSchema>, String> {
         let known = || self.queries.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, shown)) = known().iter().find(|(id, _)| id == job) {
             return Ok(shown.clone());
         }
         let (session, planned) = SqlPlanner::session(&spec()?)?;
         let query = planned.query.ok_or("the job does not retain rows for a client")?;
-        let shown = Arc::new(Shown { columns: query.columns, zone: time_zone(session.config()) });
+        let shown = Arc::new(ResultSchema { columns: query.columns, zone: time_zone(session.config()) });
         let mut queries = known();
         queries.push_back((job.to_owned(), shown.clone()));
         if queries.len() > MAX_QUERIES {
@@ -208,7 +214,7 @@ impl Scripts {
     }
 }
 
-impl Shown {
+impl ResultSchema {
     /// Behind the columns a changelog has the row kind.
     fn rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
         let kinds =
@@ -263,8 +269,8 @@ fn refusal(error: &SqlError, script: &str) -> ScriptError {
     ScriptError { message: error.render(script, None), place }
 }
 
-fn described(known: &Described) -> Value {
-    let option = |Declared { name, kind, default, help }: &Declared| {
+fn described(known: &ConnectorDescription) -> Value {
+    let option = |OptionSpec { name, kind, default, help }: &OptionSpec| {
         let values: &[&str] = match kind {
             Kind::OneOf(values) => values,
             Kind::Boolean => &["true", "false"],
@@ -280,8 +286,9 @@ fn described(known: &Described) -> Value {
 mod tests {
     use super::*;
 
-    fn plan(script: &str) -> Result<Script, ScriptError> {
-        Scripts::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null)).plan(script, &Catalog::default())
+    fn plan(script: &str) -> Result<PlannedScript, ScriptError> {
+        ScriptPlanner::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null))
+            .plan(script, &Catalog::default())
     }
 
     #[test]
@@ -309,8 +316,8 @@ mod tests {
         let planned = plan(script).expect("it is planned");
         let [Step::Job { spec }] = &planned.steps[..] else { panic!("{planned:?}") };
         let cluster = BTreeMap::from([("parallelism.default".to_owned(), "2".to_owned())]);
-        let shown =
-            Scripts::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null)).script_of(spec, &cluster);
+        let shown = ScriptPlanner::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null))
+            .script_of(spec, &cluster);
         assert!(shown.starts_with("SET 'pipeline.name' = 'n';\nCREATE TEMPORARY TABLE `g` (\n"), "{shown}");
         assert!(
             shown.contains("`t` STRING")

@@ -2,13 +2,13 @@
 //! script.
 //!
 //! Invariants: a session cannot change the process that hosts it. Between statements it holds none of the
-//! cluster's tables, and at most [`MAX_KEPT_BYTES`] of its own state.
+//! cluster's tables, and at most [`MAX_SESSION_BYTES`] of its own state.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use streamkeeper_cluster::config::is_of_processes;
-use streamkeeper_cluster::console::{self, Outcome, Settings, StatementError};
+use streamkeeper_cluster::console::{self, Settings, StatementError, StatementOutcome};
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::secret::shown;
@@ -19,16 +19,16 @@ use streamkeeper_sql::parser::{DropKind, ShowKind, Statement, parse_script};
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
-use super::completion::{Found, complete};
+use super::completion::{CompletionCandidates, complete};
 use super::gateway_rows::GatewayRows;
 use super::{catalog, job_spec};
 
 /// Maximum total size of the statements whose effect a session retains: settings, temporary tables,
 /// functions, and an open statement set.
-const MAX_KEPT_BYTES: usize = 1 << 20;
+const MAX_SESSION_BYTES: usize = 1 << 20;
 
 /// The error for EXPLAIN ANALYZE, which a JobManager does not plan.
-pub(super) const NO_ANALYSIS: &str = "EXPLAIN ANALYZE is supported only in `streamkeeper sql -m`. Run the query instead: its job's page \
+pub(super) const ANALYZE_UNSUPPORTED: &str = "EXPLAIN ANALYZE is supported only in `streamkeeper sql -m`. Run the query instead: its job's page \
  shows the rows, time and state of each operator";
 
 /// Whether each process has a key by its own configuration, and setting it would change it for all that the process does.
@@ -69,7 +69,7 @@ impl ClientSession {
     pub(super) fn new(mut config: Config, settings: &Settings, directory: PathBuf) -> Result<Self, String> {
         let is_of_cluster =
             |key: &str| is_of_process(key) || is_of_processes(key) || key.starts_with("high-availability");
-        if settings.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_KEPT_BYTES {
+        if settings.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_SESSION_BYTES {
             return Err(too_much());
         }
         for (key, value) in settings.iter().filter(|(key, _)| !is_of_cluster(key)) {
@@ -125,7 +125,7 @@ impl ClientSession {
         source: &str,
         settings: &Settings,
         catalog: &Catalog,
-    ) -> Result<(Outcome, Vec<Change>), SqlError> {
+    ) -> Result<(StatementOutcome, Vec<Change>), SqlError> {
         let of_settings = settings.keys().find_map(|key| forbidden(&Statement::Reset(Some(key.clone()))));
         if let Some(message) = forbidden(statement).or(of_settings) {
             return Err(SqlError::new(ErrorKind::Unsupported, message));
@@ -137,7 +137,7 @@ impl ClientSession {
         let adds = name.is_some() && !removes
             || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
         let kept = self.kept.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
-        if adds && kept + source.len() > MAX_KEPT_BYTES {
+        if adds && kept + source.len() > MAX_SESSION_BYTES {
             return Err(SqlError::new(ErrorKind::Configuration, too_much()));
         }
         // What is set by a statement is not put back behind it.
@@ -165,7 +165,7 @@ impl ClientSession {
         statement: &Statement,
         source: &str,
         settings: &Settings,
-    ) -> Result<Outcome, SqlError> {
+    ) -> Result<StatementOutcome, SqlError> {
         let (before, zone) = (self.session.config().entries().clone(), time_zone(self.session.config()));
         let set = settings.iter().try_for_each(|(key, value)| self.session.set(key, value).map(drop));
         let outcome = set.and_then(|()| self.plan(statement, source, zone));
@@ -179,18 +179,25 @@ impl ClientSession {
     }
 
     /// `zone`: the session's.
-    fn plan(&mut self, statement: &Statement, source: &str, zone: Zone) -> Result<Outcome, SqlError> {
+    fn plan(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        zone: Zone,
+    ) -> Result<StatementOutcome, SqlError> {
         match statement {
-            Statement::Show(show) if show.kind == ShowKind::Jobs => return Ok(Outcome::Jobs),
-            Statement::StopJob { id, savepoint: false, .. } => return Ok(Outcome::Cancel(id.clone())),
+            Statement::Show(show) if show.kind == ShowKind::Jobs => return Ok(StatementOutcome::Jobs),
+            Statement::StopJob { id, savepoint: false, .. } => {
+                return Ok(StatementOutcome::Cancel(id.clone()));
+            }
             Statement::StopJob { id, drain, .. } => {
                 let directory = self.session.config().job().savepoint_directory;
-                return Ok(Outcome::Stop { job: id.clone(), directory, drain: *drain });
+                return Ok(StatementOutcome::Stop { job: id.clone(), directory, drain: *drain });
             }
             Statement::Reset(None) => {
                 self.reset(self.session.config().entries().keys().cloned().collect())?;
                 self.kept.retain(|name, _| !name.starts_with('\''));
-                return Ok(Outcome::Done);
+                return Ok(StatementOutcome::Done);
             }
             _ => {}
         }
@@ -205,10 +212,10 @@ impl ClientSession {
         let config = self.session.config();
         Ok(match result? {
             StatementResult::Job(job) if job.analyzes => {
-                return Err(SqlError::new(ErrorKind::Unsupported, NO_ANALYSIS));
+                return Err(SqlError::new(ErrorKind::Unsupported, ANALYZE_UNSUPPORTED));
             }
             StatementResult::Job(mut job) => match job.query.take() {
-                Some(rows) => Outcome::Query {
+                Some(rows) => StatementOutcome::Query {
                     spec: job_spec::query(*job, source, config, &self.directory),
                     rows: Box::new(GatewayRows::new(rows.columns, time_zone(config), zone)),
                     limit: rows.limit,
@@ -217,7 +224,7 @@ impl ClientSession {
                     statements.push(source.to_owned());
                     let is_awaited =
                         config.get("table.dml-sync").is_some_and(|is| is.eq_ignore_ascii_case("true"));
-                    Outcome::Job {
+                    StatementOutcome::Job {
                         spec: job_spec::insert(*job, statements, config, &self.directory),
                         is_awaited,
                     }
@@ -227,14 +234,14 @@ impl ClientSession {
                 let cells = |row: Vec<String>| {
                     row.into_iter().map(|text| Some(text).filter(|text| text != "<NULL>")).collect()
                 };
-                Outcome::Table(columns, rows.into_iter().map(cells).collect())
+                StatementOutcome::Table(columns, rows.into_iter().map(cells).collect())
             }
-            StatementResult::Text(text) => Outcome::Text(text),
+            StatementResult::Text(text) => StatementOutcome::Text(text),
             StatementResult::Ok(_) => {
                 if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_)) {
                     self.inserts.push(source.to_owned());
                 }
-                Outcome::Done
+                StatementOutcome::Done
             }
         })
     }
@@ -242,7 +249,7 @@ impl ClientSession {
 
 fn too_much() -> String {
     format!(
-        "A session can hold at most {MAX_KEPT_BYTES} bytes of settings, temporary tables and \
+        "A session can hold at most {MAX_SESSION_BYTES} bytes of settings, temporary tables and \
          statement set entries: drop some, or create non-temporary tables"
     )
 }
@@ -253,7 +260,7 @@ impl console::Session for ClientSession {
         text: &str,
         settings: &Settings,
         catalog: &Catalog,
-    ) -> Result<(Outcome, Vec<Change>), StatementError> {
+    ) -> Result<(StatementOutcome, Vec<Change>), StatementError> {
         let refused = |error: SqlError| StatementError {
             message: error.told(text),
             place: error.location.as_ref().map(|location| (location.line, location.column)),
@@ -283,8 +290,8 @@ impl console::Session for ClientSession {
         let found = complete(&self.session, text, cursor);
         self.session.forget_definitions();
         match found {
-            Found::Words(_, words) => words,
-            Found::File(_) => Vec::new(),
+            CompletionCandidates::Words(_, words) => words,
+            CompletionCandidates::File(_) => Vec::new(),
         }
     }
 }
@@ -308,7 +315,7 @@ mod tests {
         session: &mut ClientSession,
         text: &str,
         with: &[(&str, &str)],
-    ) -> Result<Outcome, StatementError> {
+    ) -> Result<StatementOutcome, StatementError> {
         session.execute(text, &settings(with), &Catalog::default()).map(|(outcome, _)| outcome)
     }
 
@@ -318,7 +325,7 @@ mod tests {
         assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
         let name = |session: &mut ClientSession, with: &[(&str, &str)]| match run(session, "SELECT 1;", with)
         {
-            Ok(Outcome::Query { spec, .. }) => spec.name,
+            Ok(StatementOutcome::Query { spec, .. }) => spec.name,
             _ => "refused".into(),
         };
         assert_eq!(name(&mut session, &[("pipeline.name", "once"), ("parallelism.default", "2")]), "once");
@@ -349,7 +356,7 @@ mod tests {
         ] {
             assert!(run(&mut session, statement, &[]).is_ok(), "{statement}");
         }
-        let Ok(Outcome::Job { spec, is_awaited: false }) = run(&mut session, "END", &[]) else {
+        let Ok(StatementOutcome::Job { spec, is_awaited: false }) = run(&mut session, "END", &[]) else {
             panic!("no job")
         };
         assert_eq!(spec.statements.len(), 5, "{:?}", spec.statements);
@@ -364,7 +371,7 @@ mod tests {
     fn the_job_of_a_table_as_a_query_can_be_planned_elsewhere() {
         for create in ["CREATE TABLE t", "CREATE TABLE IF NOT EXISTS t", "CREATE OR REPLACE TABLE t"] {
             let text = format!("{create} WITH ('connector' = 'blackhole') AS SELECT 1 AS n");
-            let Ok(Outcome::Job { spec, .. }) = run(&mut session(&[]), &text, &[]) else {
+            let Ok(StatementOutcome::Job { spec, .. }) = run(&mut session(&[]), &text, &[]) else {
                 panic!("{create}: no job")
             };
             let planned = super::super::planner::SqlPlanner::session(&spec).map(|(_, job)| job.sinks.len());

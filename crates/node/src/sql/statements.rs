@@ -1,10 +1,10 @@
 //! Splits partially typed SQL into complete statements and an unfinished rest.
 
-use super::scan::{Kind, Piece, pieces};
+use super::scan::{InputToken, Kind, pieces};
 
 /// How a statement's rows are displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum ResultLayout {
     /// As `sql-client.execution.result-mode` says: the statement ended with `;`.
     Usual,
     /// One column a line: it ended with `\G`.
@@ -13,19 +13,19 @@ pub enum Shape {
 
 /// The range of a complete statement or command in the input.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Complete {
+pub struct CompleteStatement {
     /// Where it is in the text, without what ends it.
     pub start: usize,
     /// The byte offset after its last character.
     pub end: usize,
     /// The layout that its terminator asks for.
-    pub shape: Shape,
+    pub shape: ResultLayout,
 }
 
 /// Finds the statements that are complete, and where the rest begins; `None`: nothing but white space and comments follows.
-pub fn split(text: &str) -> (Vec<Complete>, Option<usize>) {
+pub fn split(text: &str) -> (Vec<CompleteStatement>, Option<usize>) {
     let mut complete = Vec::new();
-    let mut statement: Vec<Piece<'_>> = Vec::new();
+    let mut statement: Vec<InputToken<'_>> = Vec::new();
     let mut comment = None;
     for piece in pieces(text) {
         let shape = match piece.kind {
@@ -38,15 +38,15 @@ pub fn split(text: &str) -> (Vec<Complete>, Option<usize>) {
                 statement.push(piece);
                 continue;
             }
-            Kind::Semicolon => Shape::Usual,
-            Kind::Vertical => Shape::Vertical,
+            Kind::Semicolon => ResultLayout::Usual,
+            Kind::Vertical => ResultLayout::Vertical,
             _ => {
                 statement.push(piece);
                 continue;
             }
         };
         if let Some(first) = statement.first() {
-            complete.push(Complete { start: first.start, end: piece.start, shape });
+            complete.push(CompleteStatement { start: first.start, end: piece.start, shape });
         }
         statement.clear();
     }
@@ -54,13 +54,15 @@ pub fn split(text: &str) -> (Vec<Complete>, Option<usize>) {
 }
 
 /// Whether a `;` here only ends an INSERT within `STATEMENT SET BEGIN … END`.
-fn is_within_set(statement: &[Piece<'_>]) -> bool {
-    let begins = |three: &[Piece<'_>]| three[0].is("STATEMENT") && three[1].is("SET") && three[2].is("BEGIN");
+fn is_within_set(statement: &[InputToken<'_>]) -> bool {
+    let begins =
+        |three: &[InputToken<'_>]| three[0].is("STATEMENT") && three[1].is("SET") && three[2].is("BEGIN");
     // It stands in front: EXECUTE STATEMENT SET BEGIN, and with EXPLAIN before it.
     let head = &statement[..statement.len().min(8)];
     let Some(begin) = head.windows(3).position(begins) else { return false };
-    let is_end =
-        |last: &[Piece<'_>]| last[1].is("END") && (last[0].kind == Kind::Semicolon || last[0].is("BEGIN"));
+    let is_end = |last: &[InputToken<'_>]| {
+        last[1].is("END") && (last[0].kind == Kind::Semicolon || last[0].is("BEGIN"))
+    };
     !statement[begin + 2..].windows(2).next_back().is_some_and(is_end)
 }
 
@@ -92,7 +94,10 @@ mod tests {
     #[test]
     fn rows_are_shown_one_column_a_line_on_demand() {
         let (parts, rest) = split("SELECT 1 \\G SELECT 2;");
-        assert_eq!(parts.iter().map(|part| part.shape).collect::<Vec<_>>(), [Shape::Vertical, Shape::Usual]);
+        assert_eq!(
+            parts.iter().map(|part| part.shape).collect::<Vec<_>>(),
+            [ResultLayout::Vertical, ResultLayout::Usual]
+        );
         assert_eq!(rest, None);
     }
 }

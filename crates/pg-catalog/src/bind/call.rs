@@ -6,7 +6,7 @@ use sqlparser::ast::{
 
 use super::Binder;
 use crate::names::split;
-use crate::plan::{Aggregate, Computed, Direction, Expr, Ids, Kind};
+use crate::plan::{Aggregate, Direction, Expr, ExprKind, Ids, PrecomputedCalls};
 use crate::run::{Function, functions};
 use crate::{Error, Result, Type, Value, error, tables, unsupported};
 
@@ -14,7 +14,7 @@ const AGGREGATES: &[&str] =
     &["count", "min", "max", "sum", "bool_and", "every", "bool_or", "array_agg", "string_agg"];
 
 /// Set-returning functions. Each is evaluated to an array, whose elements become rows.
-const SETS: &[&str] =
+const SET_RETURNING_FUNCTIONS: &[&str] =
     &["unnest", "generate_series", "generate_subscripts", "_pg_expandarray", "pg_partition_ancestors"];
 
 fn no_function(name: &str, args: &[Expr]) -> Error {
@@ -72,7 +72,7 @@ impl Binder {
         let args = self.arguments(&list.args)?;
         match (name.as_str(), &args[..]) {
             ("coalesce", [_, ..]) => {
-                self.unify("COALESCE", args).map(|(args, of)| Expr::new(Kind::Coalesce, args, of))
+                self.unify("COALESCE", args).map(|(args, of)| Expr::new(ExprKind::Coalesce, args, of))
             }
             ("greatest" | "least", [_, ..]) => {
                 let (args, of) = self.unify(&name.to_uppercase(), args)?;
@@ -82,10 +82,10 @@ impl Binder {
                 let (again, value) = (self.copy(value)?, value.clone());
                 let (test, value) = (self.operator(again, "=", other.clone())?, self.settle(value)?);
                 let of = value.data_type;
-                Ok(Expr::new(Kind::Case, [test, Expr::constant(Value::Null, of), value], of))
+                Ok(Expr::new(ExprKind::Case, [test, Expr::constant(Value::Null, of), value], of))
             }
             ("pg_typeof", [value]) => self.cast(Expr::constant(value.data_type.0, Type::OID), Type::REGTYPE),
-            _ if SETS.contains(&name.as_str()) => {
+            _ if SET_RETURNING_FUNCTIONS.contains(&name.as_str()) => {
                 let (array, element) = self.elements(&name, args)?;
                 let computed = self.computed("set-returning functions")?;
                 if array.reads().contains(&(computed.id + 2)) {
@@ -102,14 +102,14 @@ impl Binder {
     pub(super) fn elements(&mut self, name: &str, args: Vec<Expr>) -> Result<(Expr, Type)> {
         let call = self.call(name, args)?;
         let of = call.data_type;
-        Ok(if SETS.contains(&name) {
+        Ok(if SET_RETURNING_FUNCTIONS.contains(&name) {
             (call, of)
         } else {
-            (Expr::new(Kind::Array, [call], Type::ANYARRAY), of)
+            (Expr::new(ExprKind::Array, [call], Type::ANYARRAY), of)
         })
     }
 
-    fn computed(&mut self, what: &str) -> Result<&mut Computed> {
+    fn computed(&mut self, what: &str) -> Result<&mut PrecomputedCalls> {
         let computed = self.scopes.last_mut().and_then(|scope| scope.computed.as_mut());
         computed.ok_or_else(|| error("42803", format!("{what} are not allowed here")))
     }
@@ -188,7 +188,7 @@ impl Binder {
             Some(to) => self.cast(arg, to),
         };
         Ok(Expr::new(
-            Kind::Call(function),
+            ExprKind::Call(function),
             args.into_iter().enumerate().map(convert).collect::<Result<Vec<_>>>()?,
             data_type,
         ))

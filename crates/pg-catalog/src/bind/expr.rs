@@ -1,5 +1,5 @@
 //! Binds expressions other than function calls. Most SQL syntax is lowered to function calls and a few
-//! [expression kinds](Kind).
+//! [expression kinds](ExprKind).
 
 use std::sync::Arc;
 
@@ -7,12 +7,12 @@ use sqlparser::ast::{self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, Su
 
 use super::{Binder, computed};
 use crate::names::{column_name, fold, split};
-use crate::plan::{Expr, Kind, Query};
+use crate::plan::{Expr, ExprKind, Query};
 use crate::{Error, Result, Type, Value, error, unsupported};
 
 const MAX_PARAMETERS: usize = 65_535;
 
-fn boolean(kind: Kind, args: impl Into<Vec<Expr>>) -> Expr {
+fn boolean(kind: ExprKind, args: impl Into<Vec<Expr>>) -> Expr {
     Expr::new(kind, args, Type::BOOL)
 }
 
@@ -35,7 +35,7 @@ impl Binder {
         self.nested(|binder| match expr {
             Ast::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
                 let (name, kind) =
-                    if *op == BinaryOperator::And { ("AND", Kind::And) } else { ("OR", Kind::Or) };
+                    if *op == BinaryOperator::And { ("AND", ExprKind::And) } else { ("OR", ExprKind::Or) };
                 Ok(boolean(
                     kind,
                     [binder.typed(name, left, Type::BOOL)?, binder.typed(name, right, Type::BOOL)?],
@@ -88,13 +88,14 @@ impl Binder {
                 }
             },
             Ast::IsNull(expr) | Ast::IsNotNull(expr) => {
-                Ok(boolean(Kind::IsNull, [self.expr(expr)?]).negated_if(matches!(whole, Ast::IsNotNull(_))))
+                Ok(boolean(ExprKind::IsNull, [self.expr(expr)?])
+                    .negated_if(matches!(whole, Ast::IsNotNull(_))))
             }
             Ast::IsTrue(expr) | Ast::IsNotTrue(expr) | Ast::IsFalse(expr) | Ast::IsNotFalse(expr) => {
                 let test = self
                     .typed("IS", expr, Type::BOOL)?
                     .negated_if(matches!(whole, Ast::IsFalse(_) | Ast::IsNotFalse(_)));
-                let holds = boolean(Kind::Coalesce, [test, Expr::constant(false, Type::BOOL)]);
+                let holds = boolean(ExprKind::Coalesce, [test, Expr::constant(false, Type::BOOL)]);
                 Ok(holds.negated_if(matches!(whole, Ast::IsNotTrue(_) | Ast::IsNotFalse(_))))
             }
             Ast::IsDistinctFrom(left, right) | Ast::IsNotDistinctFrom(left, right) => {
@@ -106,7 +107,7 @@ impl Binder {
                 let (value, low, high) = (self.expr(expr)?, self.expr(low)?, self.expr(high)?);
                 let again = self.copy(&value)?;
                 let both = [self.operator(value, ">=", low)?, self.operator(again, "<=", high)?];
-                Ok(boolean(Kind::And, both).negated_if(*negated))
+                Ok(boolean(ExprKind::And, both).negated_if(*negated))
             }
             Ast::InList { expr, list, negated } => {
                 let (value, list) = (self.expr(expr)?, self.exprs(list)?);
@@ -116,7 +117,7 @@ impl Binder {
                 let to = super::or_text(list.iter().try_fold(value.data_type, both)?);
                 let list = list.into_iter().map(|item| self.cast(item, to)).collect::<Result<Vec<_>>>()?;
                 Ok(self
-                    .any(value, "=", Expr::new(Kind::Array, list, array_of(to)?), false)?
+                    .any(value, "=", Expr::new(ExprKind::Array, list, array_of(to)?), false)?
                     .negated_if(*negated))
             }
             Ast::InSubquery { expr, subquery, negated } => {
@@ -145,13 +146,13 @@ impl Binder {
             Ast::Array(array) => {
                 let items = self.exprs(&array.elem)?;
                 let (items, element) = self.unify("ARRAY", items)?;
-                Ok(Expr::new(Kind::Array, items, array_of(element)?))
+                Ok(Expr::new(ExprKind::Array, items, array_of(element)?))
             }
             Ast::Exists { subquery, negated } => {
-                Ok(boolean(Kind::Exists(self.query(subquery)?), []).negated_if(*negated))
+                Ok(boolean(ExprKind::Exists(self.query(subquery)?), []).negated_if(*negated))
             }
             Ast::Subquery(query) => {
-                self.one_column(query).map(|(query, of)| Expr::new(Kind::Scalar(query), [], of))
+                self.one_column(query).map(|(query, of)| Expr::new(ExprKind::Scalar(query), [], of))
             }
             Ast::Function(function) => self.function(function),
             Ast::Position { expr, r#in } => self.written_call("strpos", [&**r#in, expr]),
@@ -180,7 +181,7 @@ impl Binder {
         let expr = match (expr, to.element()) {
             (Ast::Array(array), Some(element)) => {
                 let items = self.exprs(&array.elem)?.into_iter().map(|item| self.cast(item, element));
-                Expr::new(Kind::Array, items.collect::<Result<Vec<_>>>()?, array_of(element)?)
+                Expr::new(ExprKind::Array, items.collect::<Result<Vec<_>>>()?, array_of(element)?)
             }
             _ => self.expr(expr)?,
         };
@@ -203,7 +204,7 @@ impl Binder {
                 let number = number.filter(|number| (1..=MAX_PARAMETERS).contains(number));
                 let number = number.ok_or_else(|| error("42P02", format!("there is no parameter {name}")))?;
                 self.parameters.resize(self.parameters.len().max(number), Type::UNKNOWN);
-                Ok(Expr::new(Kind::Parameter(number - 1), [], computed(self.parameters[number - 1])?))
+                Ok(Expr::new(ExprKind::Parameter(number - 1), [], computed(self.parameters[number - 1])?))
             }
             _ => Err(unsupported(value)),
         }
@@ -273,7 +274,7 @@ impl Binder {
             }
             args.push(result);
         }
-        Ok(Expr::new(Kind::Case, args, data_type))
+        Ok(Expr::new(ExprKind::Case, args, data_type))
     }
 
     fn one_column(&mut self, query: &ast::Query) -> Result<(Arc<Query>, Type)> {
@@ -287,7 +288,7 @@ impl Binder {
     /// `ARRAY(SELECT …)`
     pub(super) fn collect(&mut self, query: &ast::Query) -> Result<Expr> {
         let (query, element) = self.one_column(query)?;
-        Ok(Expr::new(Kind::Collect(query), [], array_of(element)?))
+        Ok(Expr::new(ExprKind::Collect(query), [], array_of(element)?))
     }
 
     fn any(&mut self, value: Expr, operator: &str, array: Expr, is_all: bool) -> Result<Expr> {
@@ -304,13 +305,12 @@ impl Binder {
                 .common(element)
                 .ok_or_else(|| no_operator(value.data_type, operator, element))?;
             let (value, array) = (self.cast(value, to)?, self.cast(array, array_of(to)?)?);
-            return Ok(
-                boolean(Kind::In(array.reads().is_empty().then_some(id)), [value, array]).negated_if(is_all)
-            );
+            return Ok(boolean(ExprKind::In(array.reads().is_empty().then_some(id)), [value, array])
+                .negated_if(is_all));
         }
         let array = self.cast(array, array_of(element)?)?;
         let test = self.operator(value, operator, Expr::column(id, 0, element))?;
-        Ok(boolean(Kind::Any(id), [array, test.negated_if(is_all)]).negated_if(is_all))
+        Ok(boolean(ExprKind::Any(id), [array, test.negated_if(is_all)]).negated_if(is_all))
     }
 
     fn comparable(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
@@ -331,17 +331,17 @@ impl Binder {
         match operator {
             "=" | "<>" | "<" | "<=" | ">" | ">=" => {
                 let outcomes = ['<', '=', '>'].map(|sign| operator.contains(sign));
-                Ok(boolean(Kind::Compare(outcomes), self.comparable(left, operator, right)?))
+                Ok(boolean(ExprKind::Compare(outcomes), self.comparable(left, operator, right)?))
             }
             "+" | "-" | "*" | "/" | "%" | "&" | "|" => {
                 let to = a.common(b).filter(|to| to.is_integer()).ok_or_else(missing)?;
                 let sign = operator.chars().next().unwrap_or_default();
-                Ok(Expr::new(Kind::Arithmetic(sign), [self.cast(left, to)?, self.cast(right, to)?], to))
+                Ok(Expr::new(ExprKind::Arithmetic(sign), [self.cast(left, to)?, self.cast(right, to)?], to))
             }
             "||" if a.element().or(b.element()).is_some() => {
                 let as_array = |expr: Expr| match expr.data_type {
                     of if of == Type::UNKNOWN || of.element().is_some() => Ok(expr),
-                    of => Ok(Expr::new(Kind::Array, [expr], array_of(of)?)),
+                    of => Ok(Expr::new(ExprKind::Array, [expr], array_of(of)?)),
                 };
                 let (both, _) =
                     self.unify("||", vec![as_array(left)?, as_array(right)?]).map_err(|_| missing())?;

@@ -4,15 +4,15 @@
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, TableAlias, TableFactor};
 
 use super::call::function_name;
-use super::{Binder, Named, With, columns_of};
+use super::{Binder, CteBinding, ScopeTable, columns_of};
 use crate::names::{fold, split};
-use crate::plan::{Expr, Ids, Kind, Source};
+use crate::plan::{Expr, ExprKind, Ids, Source};
 use crate::tables;
 use crate::{Result, Type, error, unsupported};
 
 const MAX_TABLES: usize = 64;
 
-pub(super) struct Item {
+pub(super) struct FromItem {
     pub(super) id: usize,
     pub(super) source: Source,
     /// The registers that its rows depend on.
@@ -22,15 +22,18 @@ pub(super) struct Item {
 }
 
 #[derive(Default)]
-pub(super) struct Joined {
-    pub(super) items: Vec<Item>,
+pub(super) struct FromList {
+    pub(super) items: Vec<FromItem>,
     pub(super) conditions: Vec<Expr>,
 }
 
 /// Makes a column of a table's definition read this register.
 fn moved(expr: &Expr, id: usize) -> Expr {
-    let kind =
-        if let Kind::Column(_, place) = expr.kind { Kind::Column(id, place) } else { expr.kind.clone() };
+    let kind = if let ExprKind::Column(_, place) = expr.kind {
+        ExprKind::Column(id, place)
+    } else {
+        expr.kind.clone()
+    };
     Expr::new(kind, expr.args.iter().map(|arg| moved(arg, id)).collect::<Vec<_>>(), expr.data_type)
 }
 
@@ -61,12 +64,12 @@ impl Binder {
             return Err(error("42712", format!("table name \"{name}\" specified more than once")));
         }
         if let Some(scope) = self.scopes.last_mut() {
-            scope.tables.push(Named { name, columns, merged: Vec::new() });
+            scope.tables.push(ScopeTable { name, columns, merged: Vec::new() });
         }
         Ok(())
     }
 
-    pub(super) fn joins(&mut self, table: &ast::TableWithJoins, joined: &mut Joined) -> Result<()> {
+    pub(super) fn joins(&mut self, table: &ast::TableWithJoins, joined: &mut FromList) -> Result<()> {
         let first = self.tables().len();
         self.factor(&table.relation, joined)?;
         for join in &table.joins {
@@ -97,7 +100,7 @@ impl Binder {
 
     /// Compares a column of the last table with that of the tables from `first` on.
     fn using(&mut self, first: usize, name: String) -> Result<Expr> {
-        let find = |tables: &[Named]| {
+        let find = |tables: &[ScopeTable]| {
             let found = tables.iter().flat_map(|table| &table.columns).find(|(column, _)| *column == name);
             let missing =
                 || error("42703", format!("column \"{name}\" specified in USING clause does not exist"));
@@ -111,7 +114,7 @@ impl Binder {
         self.operator(left, "=", right)
     }
 
-    fn factor(&mut self, factor: &TableFactor, joined: &mut Joined) -> Result<()> {
+    fn factor(&mut self, factor: &TableFactor, joined: &mut FromList) -> Result<()> {
         if joined.items.len() >= MAX_TABLES {
             return Err(error(
                 "54000",
@@ -164,7 +167,7 @@ impl Binder {
             Source::Elements(array) => array.reads(),
         };
         self.read.extend(&needs);
-        joined.items.push(Item { id, source, needs, on: None });
+        joined.items.push(FromItem { id, source, needs, on: None });
         Ok(())
     }
 
@@ -179,8 +182,8 @@ impl Binder {
         {
             self.declare(&name, alias, columns_of(id, &columns))?;
             return Ok(match with {
-                With::Query(query) => Source::Query(query),
-                With::Work(work) => Source::Work(work),
+                CteBinding::Query(query) => Source::Query(query),
+                CteBinding::Work(work) => Source::Work(work),
             });
         }
         let Some(table) = tables::find(schema.as_deref().unwrap_or("pg_catalog"), &name) else {
@@ -188,8 +191,8 @@ impl Binder {
             return Err(error("42P01", format!("relation \"{schema}{name}\" does not exist")));
         };
         let column = |(name, expr): &(String, Expr)| match expr.kind {
-            Kind::Column(..) => (name.clone(), moved(expr, id)),
-            _ => (name.clone(), Expr::new(Kind::IfRow(id), [moved(expr, id)], expr.data_type)),
+            ExprKind::Column(..) => (name.clone(), moved(expr, id)),
+            _ => (name.clone(), Expr::new(ExprKind::IfRow(id), [moved(expr, id)], expr.data_type)),
         };
         self.declare(
             &name,

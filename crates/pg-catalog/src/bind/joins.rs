@@ -3,8 +3,8 @@
 //! A left join can be placed as soon as the tables that its own conditions reference are available, because
 //! its rows depend on nothing else.
 
-use super::from::{Item, Joined};
-use crate::plan::{Expr, Ids, Kind, Step};
+use super::from::{FromItem, FromList};
+use crate::plan::{Expr, ExprKind, Ids, JoinStep};
 
 /// One operand of a top-level `AND`.
 struct Conjunct {
@@ -30,8 +30,8 @@ fn conjuncts(mut exprs: Vec<Expr>) -> Vec<Conjunct> {
     let mut found = Vec::new();
     while let Some(expr) = exprs.pop() {
         match (&expr.kind, &expr.args[..]) {
-            (Kind::And, _) => exprs.extend(expr.args),
-            (Kind::Compare([false, true, false]), [left, right]) => {
+            (ExprKind::And, _) => exprs.extend(expr.args),
+            (ExprKind::Compare([false, true, false]), [left, right]) => {
                 found.push(Conjunct {
                     reads: expr.reads(),
                     sides: Some([left.reads(), right.reads()]),
@@ -46,16 +46,16 @@ fn conjuncts(mut exprs: Vec<Expr>) -> Vec<Conjunct> {
 }
 
 /// The conditions that read no table, and the steps of the nested loop.
-pub(super) fn plan(Joined { items, conditions }: Joined) -> (Vec<Expr>, Vec<Step>) {
+pub(super) fn plan(FromList { items, conditions }: FromList) -> (Vec<Expr>, Vec<JoinStep>) {
     let mut open = conjuncts(conditions);
     let mut waiting: Ids = items.iter().map(|item| item.id).collect();
-    let with_conjuncts = |mut item: Item| (item.on.take().map(conjuncts), item);
+    let with_conjuncts = |mut item: FromItem| (item.on.take().map(conjuncts), item);
     let mut items: Vec<_> = items.into_iter().map(with_conjuncts).collect();
     let guards = open.extract_if(.., |it| it.reads.is_disjoint(&waiting)).map(|it| it.expr).collect();
     let mut steps = Vec::new();
     while !items.is_empty() {
         // Best is a table that is looked up by a key, then one that a constant or a filter makes small.
-        let merit = |(on, item): &(Option<Vec<Conjunct>>, Item)| {
+        let merit = |(on, item): &(Option<Vec<Conjunct>>, FromItem)| {
             let is_ready = |reads: &Ids| reads.iter().all(|id| *id == item.id || !waiting.contains(id));
             let can_come = is_ready(&item.needs) && on.iter().flatten().all(|it| is_ready(&it.reads));
             let usable = open.iter().filter(|it| on.is_none() && is_ready(&it.reads));
@@ -67,7 +67,7 @@ pub(super) fn plan(Joined { items, conditions }: Joined) -> (Vec<Expr>, Vec<Step
             can_come.then(|| usable.map(worth).max().unwrap_or(u8::from(on.is_none())))
         };
         let best = (0..items.len()).rev().max_by_key(|&place| merit(&items[place])).unwrap_or_default();
-        let (on, Item { id, source, needs, .. }) = items.remove(best);
+        let (on, FromItem { id, source, needs, .. }) = items.remove(best);
         waiting.remove(&id);
         let ready: Vec<_> = open.extract_if(.., |it| it.reads.is_disjoint(&waiting)).collect();
         let (is_stable, is_outer) = (needs.is_empty(), on.is_some());
@@ -85,7 +85,7 @@ pub(super) fn plan(Joined { items, conditions }: Joined) -> (Vec<Expr>, Vec<Step
                 _ => conditions.push(it.expr),
             }
         }
-        steps.push(Step { id, source, is_stable, is_outer, filters, keys, conditions, afterwards });
+        steps.push(JoinStep { id, source, is_stable, is_outer, filters, keys, conditions, afterwards });
     }
     (guards, steps)
 }

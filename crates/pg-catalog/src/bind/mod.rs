@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use sqlparser::ast;
 
-use crate::plan::{Columns, Computed, Expr, Kind, Query};
-use crate::{Prepared, Result, Type, Value, error, parse, unsupported};
+use crate::plan::{Columns, Expr, ExprKind, PrecomputedCalls, Query};
+use crate::{PreparedQuery, Result, Type, Value, error, parse, unsupported};
 
 const MAX_DEPTH: usize = 1_000;
 /// Maximum number of nodes that binding may copy: `*`, `BETWEEN` and `CASE x` can expand a short query into a
 /// huge tree.
-const MAX_COPIED: usize = 500_000;
+const MAX_COPIED_NODES: usize = 500_000;
 
 /// A table in `FROM`, with the columns that it brings into scope.
-struct Named {
+struct ScopeTable {
     name: String,
     columns: Vec<(String, Expr)>,
     /// The columns that `USING` has merged into those of an earlier table.
@@ -29,14 +29,14 @@ struct Named {
 
 #[derive(Default)]
 struct Scope {
-    tables: Vec<Named>,
+    tables: Vec<ScopeTable>,
     /// There while the clauses are bound that may have aggregates.
-    computed: Option<Computed>,
+    computed: Option<PrecomputedCalls>,
 }
 
 /// What the name of a common table expression resolves to.
 #[derive(Clone)]
-enum With {
+enum CteBinding {
     Query(Arc<Query>),
     Work(usize),
 }
@@ -48,17 +48,17 @@ struct Binder {
     copied: usize,
     parameters: Vec<Type>,
     scopes: Vec<Scope>,
-    withs: Vec<(String, Columns, With)>,
+    withs: Vec<(String, Columns, CteBinding)>,
     /// Each register that was read so far. It tells which of them a subquery depends on.
     read: Vec<usize>,
 }
 
-pub(crate) fn prepare(query: &ast::Query, given: &[Type]) -> Result<Prepared> {
+pub(crate) fn prepare(query: &ast::Query, given: &[Type]) -> Result<PreparedQuery> {
     let parameters = given.iter().map(|given| if given.0 == 0 { Type::UNKNOWN } else { *given }).collect();
     let mut binder = Binder { parameters, ..Binder::default() };
     let query = binder.query(query)?;
     let parameters = binder.parameters.into_iter().map(or_text).collect();
-    Ok(Prepared { columns: query.columns.clone(), parameters, query, ids: binder.ids })
+    Ok(PreparedQuery { columns: query.columns.clone(), parameters, query, ids: binder.ids })
 }
 
 /// Binds the columns of one of the [tables](crate::tables).
@@ -121,7 +121,11 @@ impl Binder {
 
     fn count(&mut self, nodes: usize) -> Result<()> {
         self.copied += nodes;
-        if self.copied > MAX_COPIED { Err(error("54001", "the statement is too complex")) } else { Ok(()) }
+        if self.copied > MAX_COPIED_NODES {
+            Err(error("54001", "the statement is too complex"))
+        } else {
+            Ok(())
+        }
     }
 
     fn copy(&mut self, expr: &Expr) -> Result<Expr> {
@@ -130,7 +134,7 @@ impl Binder {
         Ok(expr.clone())
     }
 
-    fn tables(&self) -> &[Named] {
+    fn tables(&self) -> &[ScopeTable] {
         self.scopes.last().map_or(&[], |scope| &scope.tables)
     }
 
@@ -157,7 +161,7 @@ impl Binder {
 
     /// Converts as `CAST` does. A literal or a parameter of no type yet takes this one.
     fn cast(&mut self, mut expr: Expr, to: Type) -> Result<Expr> {
-        if let (Kind::Parameter(place), Type::UNKNOWN) = (&expr.kind, expr.data_type) {
+        if let (ExprKind::Parameter(place), Type::UNKNOWN) = (&expr.kind, expr.data_type) {
             let parameter = &mut self.parameters[*place];
             if *parameter == Type::UNKNOWN {
                 *parameter = to;
@@ -167,13 +171,13 @@ impl Binder {
         let from = expr.data_type;
         match &expr.kind {
             _ if from == to => Ok(expr),
-            Kind::Constant(Value::Null) => Ok(Expr::constant(Value::Null, to)),
-            Kind::Constant(Value::Text(text))
+            ExprKind::Constant(Value::Null) => Ok(Expr::constant(Value::Null, to)),
+            ExprKind::Constant(Value::Text(text))
                 if from == Type::UNKNOWN && !to.is_reg() && to.element().is_none() =>
             {
                 Ok(Expr::constant(Value::read(text, to)?, to))
             }
-            _ if can_cast(from, computed(to)?) => Ok(Expr::new(Kind::Cast, [expr], to)),
+            _ if can_cast(from, computed(to)?) => Ok(Expr::new(ExprKind::Cast, [expr], to)),
             _ => Err(error("42846", format!("cannot cast type {} to {}", from.name(), to.name()))),
         }
     }

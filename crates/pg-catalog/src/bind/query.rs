@@ -7,17 +7,17 @@ use sqlparser::ast::{
 };
 
 use super::call::direction;
-use super::from::{Item, Joined, rename};
-use super::{Binder, Scope, With, columns_of, common, joins, missing_table, or_text};
+use super::from::{FromItem, FromList, rename};
+use super::{Binder, CteBinding, Scope, columns_of, common, joins, missing_table, or_text};
 use crate::names::{column_name, fold, split};
-use crate::plan::{Body, Columns, Computed, Expr, Ids, Kind, Query, Select, Source};
+use crate::plan::{Columns, Expr, ExprKind, Ids, PrecomputedCalls, Query, QueryBody, Select, Source};
 use crate::{Result, Type, error, unsupported};
 
 const MAX_COLUMNS: usize = 1_664;
 
 /// The `ORDER BY`, `OFFSET` and `LIMIT` clauses of a query.
 #[derive(Default, Clone, Copy)]
-struct Tail<'a> {
+struct OrderAndLimit<'a> {
     order: &'a [ast::OrderByExpr],
     offset: Option<&'a ast::Expr>,
     limit: Option<&'a ast::Expr>,
@@ -35,7 +35,7 @@ impl Binder {
     }
 
     /// Gives a body its id, and notes which registers from before it reads.
-    fn finish(&mut self, bind: impl FnOnce(&mut Self) -> Result<(Columns, Body)>) -> Result<Query> {
+    fn finish(&mut self, bind: impl FnOnce(&mut Self) -> Result<(Columns, QueryBody)>) -> Result<Query> {
         let (id, mark) = (self.id(), self.read.len());
         let (columns, body) = self.nested(bind)?;
         let outer: Ids = self.read.drain(mark..).filter(|read| *read < id).collect();
@@ -45,7 +45,7 @@ impl Binder {
 
     /// A query whose literals may have no type yet, since the other side of a `UNION` can give them one.
     fn untyped(&mut self, query: &ast::Query) -> Result<Query> {
-        let mut tail = Tail::default();
+        let mut tail = OrderAndLimit::default();
         match &query.order_by {
             Some(ast::OrderBy { kind: ast::OrderByKind::Expressions(order), .. }) => tail.order = order,
             Some(order) => return Err(unsupported(order)),
@@ -81,12 +81,12 @@ impl Binder {
                 if is_recursive && is_bare =>
             {
                 Arc::new(self.finish(|binder| {
-                    let (work, left) = (binder.id(), binder.body(left, Tail::default())?);
+                    let (work, left) = (binder.id(), binder.body(left, OrderAndLimit::default())?);
                     let left = binder.settled(left)?;
                     let mut columns = left.columns.clone();
                     rename(&mut columns, &cte.alias)?;
-                    binder.withs.push((fold(&cte.alias.name), columns.clone(), With::Work(work)));
-                    let right = binder.body(right, Tail::default())?;
+                    binder.withs.push((fold(&cte.alias.name), columns.clone(), CteBinding::Work(work)));
+                    let right = binder.body(right, OrderAndLimit::default())?;
                     binder.withs.pop();
                     let types = set_types("UNION", &columns, &right.columns)?;
                     if !types.iter().zip(&columns).all(|(overall, column)| overall.fits(column.1)) {
@@ -101,32 +101,34 @@ impl Binder {
                         *set_quantifier == SetQuantifier::All,
                         Some(work).filter(|id| right.outer.contains(id)),
                     );
-                    Ok((columns, Body::Set { operator: SetOperator::Union, is_all, left, right, work }))
+                    Ok((columns, QueryBody::Set { operator: SetOperator::Union, is_all, left, right, work }))
                 })?)
             }
             _ => self.query(&cte.query)?,
         };
         let mut columns = query.columns.clone();
         rename(&mut columns, &cte.alias)?;
-        self.withs.push((fold(&cte.alias.name), columns, With::Query(query)));
+        self.withs.push((fold(&cte.alias.name), columns, CteBinding::Query(query)));
         Ok(())
     }
 
-    fn body(&mut self, body: &SetExpr, tail: Tail) -> Result<Query> {
+    fn body(&mut self, body: &SetExpr, tail: OrderAndLimit) -> Result<Query> {
         let query = match body {
             SetExpr::Select(select) => return self.finish(|binder| binder.select(select, tail)),
             SetExpr::Query(query) => self.untyped(query)?,
             SetExpr::Values(values) => self.finish(|binder| binder.values(values))?,
             SetExpr::SetOperation { left, op, set_quantifier, right } => self.finish(|binder| {
-                let (left, right) =
-                    (binder.body(left, Tail::default())?, binder.body(right, Tail::default())?);
+                let (left, right) = (
+                    binder.body(left, OrderAndLimit::default())?,
+                    binder.body(right, OrderAndLimit::default())?,
+                );
                 let is_all = *set_quantifier == SetQuantifier::All;
                 if is_all && *op != SetOperator::Union {
                     return Err(unsupported(format_args!("{op} ALL")));
                 }
                 let types = set_types(&op.to_string(), &left.columns, &right.columns)?;
                 let (left, right) = (binder.converted(left, &types)?, binder.converted(right, &types)?);
-                Ok((left.columns.clone(), Body::Set { operator: *op, is_all, left, right, work: None }))
+                Ok((left.columns.clone(), QueryBody::Set { operator: *op, is_all, left, right, work: None }))
             })?,
             _ => return Err(unsupported("a statement other than a query")),
         };
@@ -138,15 +140,15 @@ impl Binder {
     }
 
     /// `SELECT * FROM query`, with the clauses that follow.
-    fn around(&mut self, query: Arc<Query>, tail: Tail) -> Result<Query> {
+    fn around(&mut self, query: Arc<Query>, tail: OrderAndLimit) -> Result<Query> {
         self.finish(|binder| {
             let id = binder.id();
             let outputs = columns_of(id, &query.columns);
             binder.read.extend(&query.outer);
             binder.scopes.push(Scope::default());
             binder.declare("", &None, outputs.clone())?;
-            let item = Item { id, needs: query.outer.clone(), source: Source::Query(query), on: None };
-            let (_, steps) = joins::plan(Joined { items: vec![item], conditions: Vec::new() });
+            let item = FromItem { id, needs: query.outer.clone(), source: Source::Query(query), on: None };
+            let (_, steps) = joins::plan(FromList { items: vec![item], conditions: Vec::new() });
             binder.start_computed();
             binder.end_select(Select { steps, ..Select::default() }, outputs, None, tail)
         })
@@ -157,10 +159,10 @@ impl Binder {
         if differing().next().is_none() {
             return Ok(Arc::new(query));
         }
-        if !matches!(query.body, Body::Select(_)) {
-            query = self.around(Arc::new(query), Tail::default())?;
+        if !matches!(query.body, QueryBody::Select(_)) {
+            query = self.around(Arc::new(query), OrderAndLimit::default())?;
         }
-        if let Body::Select(select) = &mut query.body {
+        if let QueryBody::Select(select) = &mut query.body {
             for ((output, column), to) in select.outputs.iter_mut().zip(&mut query.columns).zip(types) {
                 (*output, column.1) = (self.cast(output.clone(), *to)?, *to);
             }
@@ -168,7 +170,7 @@ impl Binder {
         Ok(Arc::new(query))
     }
 
-    fn values(&mut self, values: &ast::Values) -> Result<(Columns, Body)> {
+    fn values(&mut self, values: &ast::Values) -> Result<(Columns, QueryBody)> {
         self.scopes.push(Scope::default());
         let rows = values.rows.iter().map(|row| self.exprs(&row.content)).collect::<Result<Vec<_>>>()?;
         self.scopes.pop();
@@ -187,24 +189,24 @@ impl Binder {
         let convert =
             |row: Vec<Expr>| row.into_iter().zip(&columns).map(|(expr, to)| self.cast(expr, to.1)).collect();
         let rows = rows.into_iter().map(convert).collect::<Result<_>>()?;
-        Ok((columns, Body::Values(rows)))
+        Ok((columns, QueryBody::Values(rows)))
     }
 
     fn start_computed(&mut self) {
         if let Some(scope) = self.scopes.last_mut() {
-            scope.computed = Some(Computed { id: self.ids, ..Computed::default() });
+            scope.computed = Some(PrecomputedCalls { id: self.ids, ..PrecomputedCalls::default() });
         }
         self.ids += 3;
     }
 
-    fn select(&mut self, select: &ast::Select, tail: Tail) -> Result<(Columns, Body)> {
+    fn select(&mut self, select: &ast::Select, tail: OrderAndLimit) -> Result<(Columns, QueryBody)> {
         let is_plain = select.into.is_none() && select.top.is_none() && select.qualify.is_none();
         let keys = match &select.group_by {
             GroupByExpr::Expressions(keys, modifiers) if is_plain && modifiers.is_empty() => keys,
             _ => return Err(unsupported("this form of SELECT")),
         };
         self.scopes.push(Scope::default());
-        let mut joined = Joined::default();
+        let mut joined = FromList::default();
         select.from.iter().try_for_each(|table| self.joins(table, &mut joined))?;
         if let Some(condition) = &select.selection {
             joined.conditions.push(self.typed("WHERE", condition, Type::BOOL)?);
@@ -274,8 +276,8 @@ impl Binder {
         mut select: Select,
         outputs: Vec<(String, Expr)>,
         distinct: Option<&Distinct>,
-        tail: Tail,
-    ) -> Result<(Columns, Body)> {
+        tail: OrderAndLimit,
+    ) -> Result<(Columns, QueryBody)> {
         let width = outputs.len();
         let mut all: Vec<_> = outputs.iter().map(|(_, expr)| expr.clone()).collect();
         let mut place = |binder: &mut Self, what: &str, key: &ast::Expr| {
@@ -344,7 +346,7 @@ impl Binder {
         self.scopes.pop();
         Ok((
             outputs.into_iter().map(|(name, expr)| (name, expr.data_type)).collect(),
-            Body::Select(Box::new(select)),
+            QueryBody::Select(Box::new(select)),
         ))
     }
 }
@@ -381,7 +383,7 @@ fn output_place(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Resu
 fn ungrouped<'a>(expr: &'a Expr, keys: &[Expr], own: &Ids) -> Option<&'a Expr> {
     match expr.kind {
         _ if keys.contains(expr) => None,
-        Kind::Column(id, _) | Kind::IfRow(id) => own.contains(&id).then_some(expr),
+        ExprKind::Column(id, _) | ExprKind::IfRow(id) => own.contains(&id).then_some(expr),
         _ => expr.args.iter().find_map(|arg| ungrouped(arg, keys, own)),
     }
 }

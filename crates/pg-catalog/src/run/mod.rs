@@ -10,8 +10,8 @@ use std::rc::Rc;
 
 use regex::Regex;
 
-use crate::plan::{Expr, Kind, Row, Rows};
-use crate::{Catalog, Prepared, Result, Session, Type, Value, error, parse_array};
+use crate::plan::{Expr, ExprKind, Row, Rows};
+use crate::{Catalog, PreparedQuery, Result, Session, Type, Value, error, parse_array};
 
 const MAX_STEPS: usize = 100_000_000;
 /// Limit on the total memory that a query allocates, including memory that it has freed again.
@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 2_000;
 
 /// The arguments and context of a function call.
 pub(crate) struct Call<'a, 'b> {
-    run: &'a mut Run<'b>,
+    run: &'a mut Executor<'b>,
     args: &'a [Value],
     exprs: &'a [Expr],
 }
@@ -43,7 +43,7 @@ impl Call<'_, '_> {
     }
 }
 
-type Compute = fn(&mut Call) -> Result<Value>;
+type FunctionImpl = fn(&mut Call) -> Result<Value>;
 
 /// A built-in SQL function. It is variadic if its last argument is [`Type::ANY`].
 #[derive(Debug)]
@@ -56,10 +56,15 @@ pub(crate) struct Function {
     pub(crate) result: Type,
     /// Whether it is NULL if any argument is.
     is_strict: bool,
-    compute: Compute,
+    compute: FunctionImpl,
 }
 
-const fn function(names: &'static str, args: &'static [Type], result: Type, compute: Compute) -> Function {
+const fn function(
+    names: &'static str,
+    args: &'static [Type],
+    result: Type,
+    compute: FunctionImpl,
+) -> Function {
     Function { names, args, required: args.len(), result, is_strict: true, compute }
 }
 
@@ -91,7 +96,7 @@ pub(crate) fn functions() -> impl Iterator<Item = &'static Function> {
     objects::FUNCTIONS.iter().chain(strings::FUNCTIONS).chain(arrays::FUNCTIONS)
 }
 
-struct Run<'a> {
+struct Executor<'a> {
     catalog: &'a Catalog,
     session: &'a dyn Session,
     parameters: Vec<Value>,
@@ -107,7 +112,7 @@ struct Run<'a> {
 }
 
 pub(crate) fn run(
-    prepared: &Prepared,
+    prepared: &PreparedQuery,
     catalog: &Catalog,
     session: &dyn Session,
     parameters: &[Option<String>],
@@ -119,7 +124,7 @@ pub(crate) fn run(
             format!("bind message supplies {given} parameters, but the statement requires {needed}"),
         ));
     }
-    let mut run = Run {
+    let mut run = Executor {
         catalog,
         session,
         parameters: Vec::new(),
@@ -144,7 +149,7 @@ pub(crate) fn run(
     Ok(rows.iter().map(|row| row.to_vec()).collect())
 }
 
-impl Run<'_> {
+impl Executor<'_> {
     fn work(&mut self, steps: usize) -> Result<()> {
         self.steps = self.steps.saturating_add(steps);
         if self.steps > MAX_STEPS {
@@ -195,9 +200,9 @@ impl Run<'_> {
             return Err(error("54001", "stack depth limit exceeded"));
         }
         let value = match &expr.kind {
-            Kind::Constant(value) => value.clone(),
-            Kind::Parameter(place) => self.parameters[*place].clone(),
-            Kind::Column(id, place) => self.registers[*id].get(*place).cloned().unwrap_or(Value::Null),
+            ExprKind::Constant(value) => value.clone(),
+            ExprKind::Parameter(place) => self.parameters[*place].clone(),
+            ExprKind::Column(id, place) => self.registers[*id].get(*place).cloned().unwrap_or(Value::Null),
             _ => self.compute(expr)?,
         };
         self.depth -= 1;
@@ -207,12 +212,12 @@ impl Run<'_> {
 
     fn compute(&mut self, expr: &Expr) -> Result<Value> {
         Ok(match (&expr.kind, &expr.args[..]) {
-            (Kind::IfRow(id), [value]) if !self.registers[*id].is_empty() => self.eval(value)?,
-            (Kind::Cast, [from]) => {
+            (ExprKind::IfRow(id), [value]) if !self.registers[*id].is_empty() => self.eval(value)?,
+            (ExprKind::Cast, [from]) => {
                 let value = self.eval(from)?;
                 self.cast(value, from.data_type, expr.data_type)?
             }
-            (Kind::Call(function), exprs) => {
+            (ExprKind::Call(function), exprs) => {
                 let args = self.values(exprs)?;
                 if function.is_strict && args.iter().any(Value::is_null) {
                     return Ok(Value::Null);
@@ -221,8 +226,8 @@ impl Run<'_> {
                 self.allocate(value.str().len() + size_of_val(value.items()))?;
                 value
             }
-            (Kind::And | Kind::Or, [left, right]) => {
-                let decisive = Value::Bool(matches!(expr.kind, Kind::Or));
+            (ExprKind::And | ExprKind::Or, [left, right]) => {
+                let decisive = Value::Bool(matches!(expr.kind, ExprKind::Or));
                 let left = self.eval(left)?;
                 if left == decisive {
                     return Ok(left);
@@ -230,22 +235,22 @@ impl Run<'_> {
                 let right = self.eval(right)?;
                 if right == decisive || !left.is_null() { right } else { left }
             }
-            (Kind::Not, [value]) => match self.eval(value)? {
+            (ExprKind::Not, [value]) => match self.eval(value)? {
                 Value::Bool(is) => Value::Bool(!is),
                 null => null,
             },
-            (Kind::IsNull, [value]) => self.eval(value)?.is_null().into(),
-            (Kind::Compare(outcomes), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
+            (ExprKind::IsNull, [value]) => self.eval(value)?.is_null().into(),
+            (ExprKind::Compare(outcomes), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
                 (Value::Null, _) | (_, Value::Null) => Value::Null,
                 (left, right) => outcomes[(left.cmp(&right) as i8 + 1) as usize].into(),
             },
-            (Kind::Arithmetic(sign), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
+            (ExprKind::Arithmetic(sign), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
                 (Value::Int(left), Value::Int(right)) => {
                     Value::integer(arithmetic(left, *sign, right)?, expr.data_type)?
                 }
                 _ => Value::Null,
             },
-            (Kind::Case, [branches @ .., otherwise]) => {
+            (ExprKind::Case, [branches @ .., otherwise]) => {
                 for branch in branches.chunks_exact(2) {
                     if self.eval(&branch[0])?.is_true() {
                         return self.eval(&branch[1]);
@@ -253,16 +258,16 @@ impl Run<'_> {
                 }
                 self.eval(otherwise)?
             }
-            (Kind::Coalesce, args) => {
+            (ExprKind::Coalesce, args) => {
                 let mut values = args.iter().map(|arg| self.eval(arg));
                 values.find(|value| !matches!(value, Ok(Value::Null))).unwrap_or(Ok(Value::Null))?
             }
-            (Kind::Array, items) => {
+            (ExprKind::Array, items) => {
                 self.allocate(items.len() * size_of::<Value>())?;
                 Value::array(self.values(items)?)
             }
-            (Kind::In(id), [value, array]) => self.is_in(*id, value, array)?,
-            (Kind::Any(id), [array, test]) => {
+            (ExprKind::In(id), [value, array]) => self.is_in(*id, value, array)?,
+            (ExprKind::Any(id), [array, test]) => {
                 let array = self.eval(array)?;
                 let mut outcome = if array.is_null() { Value::Null } else { false.into() };
                 for item in array.items() {
@@ -275,7 +280,7 @@ impl Run<'_> {
                 }
                 outcome
             }
-            (Kind::Scalar(query), _) => match &*self.rows(query)? {
+            (ExprKind::Scalar(query), _) => match &*self.rows(query)? {
                 [] => Value::Null,
                 [row] => row[0].clone(),
                 _ => {
@@ -285,8 +290,8 @@ impl Run<'_> {
                     ));
                 }
             },
-            (Kind::Exists(query), _) => (!self.rows(query)?.is_empty()).into(),
-            (Kind::Collect(query), _) => {
+            (ExprKind::Exists(query), _) => (!self.rows(query)?.is_empty()).into(),
+            (ExprKind::Collect(query), _) => {
                 let rows = self.rows(query)?;
                 self.allocate(rows.len() * size_of::<Value>())?;
                 Value::array(rows.iter().map(|row| row[0].clone()))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Call, Function, Run, function};
+use super::{Call, Executor, Function, function};
 use crate::catalog::{Class, hash};
 use crate::names::{parts, quote};
 use crate::{Result, Type, Type as T, Value, error, tables};
@@ -21,11 +21,11 @@ const VERSION: &str = concat!("PostgreSQL 15.0 (Streamkeeper ", env!("CARGO_PKG_
 
 /// Privilege inquiry functions. They always return true, because authorization is checked when a statement
 /// runs.
-const PRIVILEGES: &str = "has_table_privilege has_schema_privilege has_database_privilege has_column_privilege \
+const PRIVILEGE_FUNCTIONS: &str = "has_table_privilege has_schema_privilege has_database_privilege has_column_privilege \
     has_any_column_privilege has_function_privilege has_sequence_privilege has_type_privilege pg_has_role";
 
 /// Functions that describe kinds of objects that Streamkeeper does not have.
-const ABSENT: &str = "pg_get_ruledef pg_get_triggerdef pg_get_partkeydef pg_get_statisticsobjdef_columns \
+const STUB_FUNCTIONS: &str = "pg_get_ruledef pg_get_triggerdef pg_get_partkeydef pg_get_statisticsobjdef_columns \
     pg_get_statisticsobjdef pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments \
     pg_get_functiondef pg_get_function_sqlbody pg_get_partition_constraintdef shobj_description";
 
@@ -55,8 +55,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
         }
         Ok(c.run.setting(c.str(0)).map_or(c.get(1).clone(), Value::from))
     }),
-    function(PRIVILEGES, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
-    function(ABSENT, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).requiring(1),
+    function(PRIVILEGE_FUNCTIONS, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
+    function(STUB_FUNCTIONS, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).requiring(1),
     function("pg_partition_ancestors", &[T::REGCLASS], T::REGCLASS, |_| Ok(Value::array([0; 0]))),
     function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |_| Ok(Value::Null)),
     function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).requiring(2),
@@ -170,7 +170,7 @@ fn pretty_size(bytes: i64) -> String {
     format!("{} {}", sign * rounded(power) as i64, ["bytes", "kB", "MB", "GB", "TB", "PB"][power as usize])
 }
 
-impl Run<'_> {
+impl Executor<'_> {
     fn setting(&self, name: &str) -> Option<String> {
         let name = name.to_lowercase();
         let fixed = || SETTINGS.iter().find(|setting| setting.0 == name).map(|setting| setting.1.to_owned());

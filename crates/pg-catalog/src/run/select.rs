@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use sqlparser::ast::SetOperator;
 
-use super::{MAX_DEPTH, Run};
-use crate::plan::{Aggregate, Body, Direction, Expr, Query, Row, Rows, Select, Source, Step};
+use super::{Executor, MAX_DEPTH};
+use crate::plan::{Aggregate, Direction, Expr, JoinStep, Query, QueryBody, Row, Rows, Select, Source};
 use crate::tables::Store;
 use crate::{Result, Value, error};
 
@@ -19,7 +19,7 @@ pub(super) type Index = HashMap<Vec<Value>, Vec<Row>>;
 type Frame = Vec<Row>;
 
 /// Bytes that an allocation costs in addition to its contents, including the pointer to it.
-const OVERHEAD: usize = 48;
+const ALLOCATION_OVERHEAD_BYTES: usize = 48;
 
 fn compare<'a>(keys: impl Iterator<Item = (&'a Value, &'a Value, Direction)>) -> Ordering {
     let mut orders = keys.map(|(a, b, direction)| {
@@ -34,7 +34,7 @@ fn sort<T>(items: &mut [(Vec<Value>, T)], order: &[(Expr, Direction)]) {
     items.sort_by(|a, b| compare(a.0.iter().zip(&b.0).zip(order).map(|((a, b), by)| (a, b, by.1))));
 }
 
-impl Run<'_> {
+impl Executor<'_> {
     pub(super) fn rows(&mut self, query: &Query) -> Result<Rows> {
         if let Some(rows) = &self.results[query.id] {
             return Ok(rows.clone());
@@ -45,11 +45,11 @@ impl Run<'_> {
         }
         self.work(10)?;
         let rows = Rows::from(match &query.body {
-            Body::Select(select) => self.select(select, query.columns.len())?,
-            Body::Values(rows) => {
+            QueryBody::Select(select) => self.select(select, query.columns.len())?,
+            QueryBody::Values(rows) => {
                 rows.iter().map(|row| self.kept(row).map(Row::from)).collect::<Result<_>>()?
             }
-            Body::Set { operator, is_all, left, right, work } => {
+            QueryBody::Set { operator, is_all, left, right, work } => {
                 self.set(*operator, *is_all, left, right, *work)?
             }
         });
@@ -63,7 +63,7 @@ impl Run<'_> {
     /// Evaluates values that are kept for a while.
     fn kept<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
         let values = self.values(exprs)?;
-        self.allocate(OVERHEAD + size_of_val(&*values))?;
+        self.allocate(ALLOCATION_OVERHEAD_BYTES + size_of_val(&*values))?;
         Ok(values)
     }
 
@@ -78,7 +78,7 @@ impl Run<'_> {
         let mut seen = HashSet::new();
         let mut fresh = |run: &mut Self, query: &Query| -> Result<Vec<Row>> {
             let rows = run.rows(query)?;
-            run.allocate(rows.len() * OVERHEAD)?;
+            run.allocate(rows.len() * ALLOCATION_OVERHEAD_BYTES)?;
             rows.iter()
                 .filter(|_| !is_all)
                 .flat_map(|row| row.iter())
@@ -116,7 +116,7 @@ impl Run<'_> {
             Source::Work(id) => self.results[*id].clone().unwrap_or_default(),
             Source::Elements(array) => {
                 let array = self.eval(array)?;
-                self.allocate(array.items().len() * 2 * OVERHEAD)?;
+                self.allocate(array.items().len() * 2 * ALLOCATION_OVERHEAD_BYTES)?;
                 let row = |(item, number): (&Value, i64)| match item {
                     Value::Record(fields) => fields.iter().cloned().chain([number.into()]).collect(),
                     _ => Row::from([item.clone(), number.into()]),
@@ -126,7 +126,7 @@ impl Run<'_> {
         })
     }
 
-    fn index(&mut self, step: &Step) -> Result<Rc<Index>> {
+    fn index(&mut self, step: &JoinStep) -> Result<Rc<Index>> {
         if let Some(index) = &self.indexes[step.id] {
             return Ok(index.clone());
         }
@@ -143,9 +143,9 @@ impl Run<'_> {
         Ok(self.indexes[step.id].insert(Rc::new(index)).clone())
     }
 
-    fn join(&mut self, steps: &[Step], place: usize, frames: &mut Vec<Frame>) -> Result<()> {
+    fn join(&mut self, steps: &[JoinStep], place: usize, frames: &mut Vec<Frame>) -> Result<()> {
         let Some(step) = steps.get(place) else {
-            self.allocate(OVERHEAD + steps.len() * size_of::<Row>())?;
+            self.allocate(ALLOCATION_OVERHEAD_BYTES + steps.len() * size_of::<Row>())?;
             frames.push(steps.iter().map(|step| self.registers[step.id].clone()).collect());
             return Ok(());
         };

@@ -13,7 +13,7 @@ use crate::settings::Settings;
 use crate::statement::{Statement, deep};
 use crate::tables::Tables;
 
-struct Asked<'a> {
+struct CatalogQueryContext<'a> {
     user: &'a str,
     database: &'a str,
     schema: &'a str,
@@ -23,7 +23,7 @@ struct Asked<'a> {
     tables: &'a Tables,
 }
 
-impl catalog::Session for Asked<'_> {
+impl catalog::Session for CatalogQueryContext<'_> {
     fn user(&self) -> &str {
         self.user
     }
@@ -71,7 +71,7 @@ impl Session {
         let (user, database, id, settings, engine) =
             (&*self.user, &*self.database, self.id, self.settings.clone(), &mut *self.engine);
         let (rows, settings) = deep(move || {
-            let asked = Asked {
+            let asked = CatalogQueryContext {
                 user,
                 database,
                 schema: tables.schema(&current),

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use streamkeeper_sql::catalog::DatabasePath;
 use streamkeeper_sql::config::time_zone;
 
-use super::{Ended, Portal, Session, Transaction};
+use super::{ExecuteOutcome, Portal, Session, Transaction};
 use crate::command::Command;
 use crate::error::{Result, error, of_sql};
-use crate::rows::{Failure, Formats, Rows, Sending};
+use crate::rows::{Failure, Formats, Rows, SendContext};
 use crate::settings::{SEARCH_PATH, Settings, TIME_ZONE, zone_value};
 use crate::statement::Action;
 use crate::translate::quoted;
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 impl Session {
     /// Takes the settings of a client's first message, also those in its `options`.
@@ -88,7 +88,7 @@ impl Session {
         Rows::of_texts(&[name.to_owned()], &[vec![Some(value.to_owned())]])
     }
 
-    fn end_transaction(&mut self, commits: bool, wire: &mut Wire) -> Result<&'static str, Failure> {
+    fn end_transaction(&mut self, commits: bool, wire: &mut MessageStream) -> Result<&'static str, Failure> {
         let Some(Transaction { before, local, has_failed, has_changed }) = self.transaction.take() else {
             return Ok(if commits { "COMMIT" } else { "ROLLBACK" });
         };
@@ -134,7 +134,12 @@ impl Session {
     }
 
     /// `most`: the rows that the client takes at once.
-    pub(super) fn command(&mut self, portal: &Portal, most: u64, wire: &mut Wire) -> Result<Ended, Failure> {
+    pub(super) fn command(
+        &mut self,
+        portal: &Portal,
+        most: u64,
+        wire: &mut MessageStream,
+    ) -> Result<ExecuteOutcome, Failure> {
         let command = match &portal.statement.action {
             Action::Declare(Command::Declare { cursor, is_binary, is_held, .. }, query) => {
                 if !is_held {
@@ -144,10 +149,10 @@ impl Session {
                     Portal::new(query.clone(), portal.parameters.clone(), Formats(vec![(*is_binary).into()]));
                 let rows = Some(self.start(&declared)?);
                 self.bind(cursor.clone(), Portal { rows, is_held: *is_held, ..declared })?;
-                return Ok(Ended::Complete("DECLARE CURSOR".to_owned()));
+                return Ok(ExecuteOutcome::Complete("DECLARE CURSOR".to_owned()));
             }
             Action::Command(command) => command,
-            _ => return Ok(Ended::Empty),
+            _ => return Ok(ExecuteOutcome::Empty),
         };
         let tag = match command {
             Command::Begin => {
@@ -169,7 +174,7 @@ impl Session {
             }
             Command::Set { name, value, is_local } => {
                 self.set(name, value.as_deref(), *is_local)?;
-                return Ok(Ended::Complete(super::tag(&portal.statement.text)));
+                return Ok(ExecuteOutcome::Complete(super::tag(&portal.statement.text)));
             }
             Command::ResetAll => self.take_settings(self.first.clone()).map(|()| "RESET")?,
             Command::Fetch { cursor, rows, is_move } => {
@@ -186,10 +191,13 @@ impl Session {
                 let (formats, zone, interrupt) = (&portal.formats, self.zone, &self.interrupt);
                 let sent = rows.send(
                     wanted,
-                    Sending { wire: Some(wire).filter(|_| !is_move), formats, zone, interrupt },
+                    SendContext { wire: Some(wire).filter(|_| !is_move), formats, zone, interrupt },
                 )?;
                 self.portals.insert(cursor.clone(), Portal { rows: Some(rows), ..open });
-                return Ok(Ended::Complete(format!("{} {sent}", if *is_move { "MOVE" } else { "FETCH" })));
+                return Ok(ExecuteOutcome::Complete(format!(
+                    "{} {sent}",
+                    if *is_move { "MOVE" } else { "FETCH" }
+                )));
             }
             Command::Close(Some(cursor)) => self.close(cursor).map(|_| "CLOSE CURSOR")?,
             Command::Close(None) => {
@@ -210,8 +218,8 @@ impl Session {
                 self.take_settings(self.first.clone()).map(|()| "DISCARD ALL")?
             }
             Command::Nothing(tag) => tag,
-            Command::Show(_) | Command::Declare { .. } => return Ok(Ended::Empty),
+            Command::Show(_) | Command::Declare { .. } => return Ok(ExecuteOutcome::Empty),
         };
-        Ok(Ended::Complete(tag.to_owned()))
+        Ok(ExecuteOutcome::Complete(tag.to_owned()))
     }
 }

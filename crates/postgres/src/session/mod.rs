@@ -18,17 +18,17 @@ use crate::command::Command;
 use crate::engine::Engine;
 use crate::error::{Error, Result, error};
 use crate::lexer;
-use crate::places::Places;
 use crate::query::{self, Interrupt};
-use crate::rows::{Column, Failure, Formats, Rows, Sending};
+use crate::query_limit::QueryLimiter;
+use crate::rows::{Column, Failure, Formats, Rows, SendContext};
 use crate::settings::Settings;
 use crate::statement::{Action, Preparer, Statement};
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 /// Maximum number and total bytes of a session's prepared statements. Portals and cursors have a limit of the
 /// same form.
-const MOST_STATEMENTS: (usize, usize) = (10_000, 8 << 20);
-const MOST_PORTALS: (usize, usize) = (64, 8 << 20);
+const MAX_STATEMENTS: (usize, usize) = (10_000, 8 << 20);
+const MAX_PORTALS: (usize, usize) = (64, 8 << 20);
 
 /// A prepared statement with bound parameter values. A cursor is a portal too.
 pub(crate) struct Portal {
@@ -66,7 +66,7 @@ struct Transaction {
 }
 
 /// The outcome of executing a portal.
-pub(crate) enum Ended {
+pub(crate) enum ExecuteOutcome {
     Empty,
     /// With this tag.
     Complete(String),
@@ -80,7 +80,7 @@ pub(crate) struct Session {
     database: String,
     id: i32,
     interrupt: Arc<Interrupt>,
-    places: Arc<Places>,
+    places: Arc<QueryLimiter>,
     settings: Settings,
     /// Those with which it began.
     first: Settings,
@@ -115,7 +115,7 @@ impl Session {
         id: i32,
         given: &BTreeMap<String, String>,
         interrupt: Arc<Interrupt>,
-        places: Arc<Places>,
+        places: Arc<QueryLimiter>,
     ) -> Result<Self> {
         let mut session = Self {
             engine,
@@ -208,8 +208,8 @@ impl Session {
 
     fn keep_statement(&mut self, name: String, statement: Arc<Statement>) -> Result<()> {
         let bytes = self.statement_bytes + name.len() + statement.bytes();
-        if self.statements.len() >= MOST_STATEMENTS.0 || bytes > MOST_STATEMENTS.1 {
-            return Err(too_many("prepared statements", MOST_STATEMENTS));
+        if self.statements.len() >= MAX_STATEMENTS.0 || bytes > MAX_STATEMENTS.1 {
+            return Err(too_many("prepared statements", MAX_STATEMENTS));
         }
         self.statement_bytes = bytes;
         self.statements.insert(name, statement);
@@ -259,8 +259,8 @@ impl Session {
                 .map(|(name, portal)| name.len() + portal.bytes())
                 .sum::<usize>()
         };
-        if !name.is_empty() && (self.portals.len() >= MOST_PORTALS.0 || bytes() > MOST_PORTALS.1) {
-            return Err(too_many("cursors and portals", MOST_PORTALS));
+        if !name.is_empty() && (self.portals.len() >= MAX_PORTALS.0 || bytes() > MAX_PORTALS.1) {
+            return Err(too_many("cursors and portals", MAX_PORTALS));
         }
         self.portals.insert(name, portal);
         Ok(())
@@ -297,13 +297,18 @@ impl Session {
     }
 
     /// Sends at most so many rows of a portal. One that fails is gone.
-    pub(crate) fn execute(&mut self, name: &str, most: u64, wire: &mut Wire) -> Result<Ended, Failure> {
+    pub(crate) fn execute(
+        &mut self,
+        name: &str,
+        most: u64,
+        wire: &mut MessageStream,
+    ) -> Result<ExecuteOutcome, Failure> {
         let mut portal = self.close(name)?;
         self.check_transaction(Some(&portal.statement))?;
         self.interrupt.begin(self.settings.timeout());
         let statement = portal.statement.clone();
         let ended = match &statement.action {
-            Action::Empty => Ended::Empty,
+            Action::Empty => ExecuteOutcome::Empty,
             Action::Command(Command::Commit) if self.is_in_set => self.change(&statement.text, wire)?,
             Action::Flink(None) if statement.columns.is_none() => self.change(&statement.text, wire)?,
             Action::Flink(Some(template)) => {
@@ -316,7 +321,7 @@ impl Session {
                 let mut rows = portal.rows.take().map_or_else(|| self.start(&portal), Ok)?;
                 let sent = rows.send(
                     most,
-                    Sending {
+                    SendContext {
                         wire: Some(wire),
                         formats: &portal.formats,
                         zone: self.zone,
@@ -325,9 +330,9 @@ impl Session {
                 )?;
                 portal.rows = Some(rows);
                 match action {
-                    _ if sent == most => Ended::Suspended,
-                    Action::Command(_) | Action::Flink(_) => Ended::Complete(tag(&statement.text)),
-                    _ => Ended::Complete(format!("SELECT {sent}")),
+                    _ if sent == most => ExecuteOutcome::Suspended,
+                    Action::Command(_) | Action::Flink(_) => ExecuteOutcome::Complete(tag(&statement.text)),
+                    _ => ExecuteOutcome::Complete(format!("SELECT {sent}")),
                 }
             }
         };
@@ -380,7 +385,7 @@ impl Session {
     }
 
     /// Executes a statement of Flink SQL that shows nothing.
-    fn change(&mut self, text: &str, wire: &mut Wire) -> Result<Ended, Failure> {
+    fn change(&mut self, text: &str, wire: &mut MessageStream) -> Result<ExecuteOutcome, Failure> {
         let (tag, before) = (tag(text), self.engine.session().catalog().current().clone());
         self.is_in_set &= !matches!(&*tag, "END" | "COMMIT");
         let done = self.engine.execute(text, &|| self.interrupt.check())?;
@@ -391,7 +396,7 @@ impl Session {
         }
         self.follow_engine(Some(&before))?;
         done.notes.iter().try_for_each(|note| wire.put_notice(note))?;
-        Ok(Ended::Complete(tag))
+        Ok(ExecuteOutcome::Complete(tag))
     }
 }
 

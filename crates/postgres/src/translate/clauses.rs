@@ -8,7 +8,7 @@ use sqlparser::ast::{
 };
 use streamkeeper_pg_catalog::column_name;
 
-use super::{Rewriter, Role, quoted};
+use super::{Rewriter, SlotRole, quoted};
 use crate::error::{Error, Result, error, unsupported};
 
 /// Maximum total size, in bytes of SQL text, of the select-list expressions that are copied into GROUP BY.
@@ -46,7 +46,7 @@ impl Rewriter<'_> {
         if let SetExpr::Values(values) = &*query.body {
             for (expr, target) in values.rows.iter().flat_map(|row| row.iter().zip(&self.context.targets)) {
                 if let Some(slot) = self.slot(expr).filter(|slot| slot.kind.is_none()) {
-                    (slot.role, slot.kind) = (Role::Value, Some(target.clone()));
+                    (slot.role, slot.kind) = (SlotRole::Value, Some(target.clone()));
                 }
             }
         }
@@ -64,12 +64,13 @@ impl Rewriter<'_> {
 }
 
 /// A count of LIMIT or OFFSET as Flink takes it: bare, and never NULL.
-fn plain_count(expr: &mut Expr, role: Role) {
+fn plain_count(expr: &mut Expr, role: SlotRole) {
     while let Expr::Cast { expr: inner, .. } | Expr::Nested(inner) = expr {
         *expr = std::mem::replace(inner, Expr::value(Value::Null));
     }
     if matches!(expr, Expr::Value(value) if value.value == Value::Null) {
-        *expr = Expr::value(Value::Number(if role == Role::Limit { i32::MAX } else { 0 }.to_string(), false));
+        *expr =
+            Expr::value(Value::Number(if role == SlotRole::Limit { i32::MAX } else { 0 }.to_string(), false));
     }
 }
 
@@ -82,7 +83,7 @@ fn flow(done: Result<()>) -> ControlFlow<Error> {
     done.map_or_else(ControlFlow::Break, ControlFlow::Continue)
 }
 
-fn counts(query: &mut Query) -> impl Iterator<Item = (&mut Expr, Role)> {
+fn counts(query: &mut Query) -> impl Iterator<Item = (&mut Expr, SlotRole)> {
     let (limit, offset) = match &mut query.limit_clause {
         Some(LimitClause::LimitOffset { limit, offset, .. }) => {
             (limit.as_mut(), offset.as_mut().map(|offset| &mut offset.value))
@@ -90,7 +91,7 @@ fn counts(query: &mut Query) -> impl Iterator<Item = (&mut Expr, Role)> {
         _ => (None, None),
     };
     let limits = limit.into_iter().chain(query.fetch.as_mut().and_then(|fetch| fetch.quantity.as_mut()));
-    limits.map(|limit| (limit, Role::Limit)).chain(offset.map(|offset| (offset, Role::Offset)))
+    limits.map(|limit| (limit, SlotRole::Limit)).chain(offset.map(|offset| (offset, SlotRole::Offset)))
 }
 
 impl Visitor<'_, '_> {
@@ -227,7 +228,7 @@ impl VisitorMut for Visitor<'_, '_> {
     }
 
     fn post_visit_ident(&mut self, name: &mut Ident) -> ControlFlow<Error> {
-        if name.value.contains(super::MARK) {
+        if name.value.contains(super::SLOT_DELIMITER) {
             return ControlFlow::Break(crate::values::not_utf8());
         }
         *name = Ident::new(quoted(&self.rewriter.folded(name)));

@@ -11,7 +11,7 @@ use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::expr::parameter::POSTGRES_PREFIX;
 use streamkeeper_types::schema::TypeKind;
 
-use super::{MARK, Rewriter, Role, Slot, Source, given_kind, raw};
+use super::{Rewriter, SLOT_DELIMITER, Slot, SlotRole, SlotSource, given_kind, raw};
 use crate::error::{Result, error, unsupported};
 use crate::values::{kind_of, not_utf8, type_named};
 
@@ -30,11 +30,11 @@ fn negated(is_negated: bool, text: String) -> Expr {
 
 /// Whether it is a long chain such as `a + b + …`. As calls its links nest, which the engine allows far less of.
 fn is_long(expr: &Expr) -> bool {
-    const LINKS: usize = 12;
+    const LONG_CHAIN_LENGTH: usize = 12;
     match expr {
         Expr::BinaryOp { op, .. } => matches!(op, Op::Plus | Op::Minus | Op::Divide | Op::StringConcat),
         Expr::Value(value) => {
-            matches!(&value.value, Value::Placeholder(text) if text.split('(').take_while(|call| call.contains(POSTGRES_PREFIX)).count() >= LINKS)
+            matches!(&value.value, Value::Placeholder(text) if text.split('(').take_while(|call| call.contains(POSTGRES_PREFIX)).count() >= LONG_CHAIN_LENGTH)
         }
         _ => false,
     }
@@ -53,10 +53,10 @@ impl Rewriter<'_> {
                     .slot(&interval.value)
                     .filter(|_| interval.last_field.is_none())
                     .ok_or_else(|| unsupported("this form of INTERVAL"))?;
-                if let (Source::Literal(text), Some(unit)) = (&mut slot.source, interval.leading_field) {
+                if let (SlotSource::Literal(text), Some(unit)) = (&mut slot.source, interval.leading_field) {
                     *text += &format!(" {unit}");
                 }
-                (slot.role, slot.kind) = (Role::Value, Some(TypeKind::IntervalDayTime));
+                (slot.role, slot.kind) = (SlotRole::Value, Some(TypeKind::IntervalDayTime));
                 *interval.value
             }
             Expr::Cast { expr, data_type, .. } => self.cast(*expr, &data_type)?,
@@ -108,17 +108,17 @@ impl Rewriter<'_> {
                 );
                 self.parameters.resize(self.parameters.len().max(at + 1), Type::UNKNOWN);
                 return Ok(self.add(Slot {
-                    source: Source::Parameter(at),
-                    role: Role::Value,
+                    source: SlotSource::Parameter(at),
+                    role: SlotRole::Value,
                     kind: given_kind(self.parameters[at])?,
                 }));
             }
             other => return Ok(Expr::value(other)),
         };
-        if text.contains(MARK) {
+        if text.contains(SLOT_DELIMITER) {
             Err(not_utf8())
         } else {
-            Ok(self.add(Slot { source: Source::Literal(text), role: Role::Text, kind: None }))
+            Ok(self.add(Slot { source: SlotSource::Literal(text), role: SlotRole::Text, kind: None }))
         }
     }
 
@@ -129,7 +129,7 @@ impl Rewriter<'_> {
     /// Strings among these have the type of the others.
     fn beside<'e>(&mut self, operands: impl IntoIterator<Item = &'e Expr>) {
         for operand in operands {
-            self.slot(operand).into_iter().for_each(|slot| slot.role = Role::Value);
+            self.slot(operand).into_iter().for_each(|slot| slot.role = SlotRole::Value);
         }
     }
 
@@ -144,7 +144,7 @@ impl Rewriter<'_> {
         let kind = kind_of(data_type).ok_or_else(missing)?;
         let mut is_so = false;
         if let Some(slot) = self.slot(&value) {
-            slot.role = Role::Value;
+            slot.role = SlotRole::Value;
             let own = slot.kind.get_or_insert_with(|| kind.clone());
             // Drivers send small numbers in small types.
             if matches!((&*own, &kind), (TypeKind::Array(_), TypeKind::Array(_))) {
@@ -200,11 +200,11 @@ impl Rewriter<'_> {
     /// `value = ANY (all)`, or the opposite.
     fn any(&mut self, value: Expr, all: Expr, is_negated: bool) -> Expr {
         if let Some(slot) = self.slot(&all) {
-            slot.role = Role::Elements;
+            slot.role = SlotRole::Elements;
             if let Some(TypeKind::Array(element)) = &slot.kind {
                 slot.kind = Some(element.kind.clone());
             }
-            let has_any = Slot { role: Role::HasElements, ..slot.clone() };
+            let has_any = Slot { role: SlotRole::HasElements, ..slot.clone() };
             return negated(is_negated, format!("({value} IN ({all}) AND {})", self.add(has_any)));
         }
         match all {
@@ -231,7 +231,7 @@ impl Rewriter<'_> {
         let texts =
             |args: &[&mut Expr]| list(&args.iter().map(|arg| typed("TEXT", [&**arg])).collect::<Vec<_>>());
         let is_global = |slot: Option<&mut Slot>| {
-            slot.is_some_and(|slot| matches!(&slot.source, Source::Literal(flags) if flags == "g"))
+            slot.is_some_and(|slot| matches!(&slot.source, SlotSource::Literal(flags) if flags == "g"))
         };
         let called = match (name, &mut args[..]) {
             ("current_user" | "session_user" | "user", []) => return self.text(self.context.user),
@@ -302,7 +302,7 @@ impl Rewriter<'_> {
 
 /// Whether a replacement means the same in both languages.
 fn is_plain(slot: &mut Slot) -> bool {
-    matches!(&slot.source, Source::Literal(text) if !text.contains(['\\', '$']))
+    matches!(&slot.source, SlotSource::Literal(text) if !text.contains(['\\', '$']))
 }
 
 /// With `each` applied to both sides.

@@ -24,17 +24,17 @@ use crate::tables::Tables;
 use crate::values::{integer, kind_of, literal, type_of};
 
 /// Delimits a slot number in a template. No query can contain this character.
-const MARK: char = '\0';
+const SLOT_DELIMITER: char = '\0';
 
 #[derive(Debug, Clone)]
-enum Source {
+enum SlotSource {
     /// From 0.
     Parameter(usize),
     Literal(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum SlotRole {
     /// A string, whatever stands beside it.
     Text,
     Value,
@@ -48,8 +48,8 @@ enum Role {
 
 #[derive(Debug, Clone)]
 struct Slot {
-    source: Source,
-    role: Role,
+    source: SlotSource,
+    role: SlotRole,
     /// `None`: the engine has not said yet.
     kind: Option<TypeKind>,
 }
@@ -93,7 +93,7 @@ fn raw(text: String) -> Expr {
 impl Rewriter<'_> {
     fn add(&mut self, slot: Slot) -> Expr {
         self.slots.push(slot);
-        raw(format!("{MARK}{}{MARK}", self.slots.len() - 1))
+        raw(format!("{SLOT_DELIMITER}{}{SLOT_DELIMITER}", self.slots.len() - 1))
     }
 
     /// The slot that an expression is.
@@ -101,9 +101,9 @@ impl Rewriter<'_> {
         match expr {
             Expr::Nested(inner) => self.slot(inner),
             Expr::Value(value) => match &value.value {
-                Value::Placeholder(text) => {
-                    self.slots.get_mut(text.strip_prefix(MARK)?.strip_suffix(MARK)?.parse::<usize>().ok()?)
-                }
+                Value::Placeholder(text) => self.slots.get_mut(
+                    text.strip_prefix(SLOT_DELIMITER)?.strip_suffix(SLOT_DELIMITER)?.parse::<usize>().ok()?,
+                ),
                 _ => None,
             },
             _ => None,
@@ -132,7 +132,7 @@ impl Template {
 
     fn render(&self, mut fill: impl FnMut(usize, &Slot) -> Result<String>) -> Result<String> {
         let mut text = String::with_capacity(self.text.len());
-        for (at, part) in self.text.split(MARK).enumerate() {
+        for (at, part) in self.text.split(SLOT_DELIMITER).enumerate() {
             match part.parse().ok().and_then(|number| Some((number, self.slots.get(number)?))) {
                 _ if at % 2 == 0 => text += part,
                 Some((number, slot)) => text += &fill(number, slot)?,
@@ -145,10 +145,10 @@ impl Template {
     /// The query as the engine describes it.
     pub(crate) fn to_describe(&self, zone: Zone) -> Result<String> {
         self.render(|number, slot| match (slot.role, &slot.kind, &slot.source) {
-            (Role::Limit | Role::Offset, ..) => Ok("1".to_owned()),
-            (Role::HasElements, ..) => Ok("TRUE".to_owned()),
-            (Role::Value | Role::Elements, None, _) => Ok(parameter::text(number)),
-            (Role::Text | Role::Value, _, Source::Literal(text)) => slot.filled(Some(text), zone),
+            (SlotRole::Limit | SlotRole::Offset, ..) => Ok("1".to_owned()),
+            (SlotRole::HasElements, ..) => Ok("TRUE".to_owned()),
+            (SlotRole::Value | SlotRole::Elements, None, _) => Ok(parameter::text(number)),
+            (SlotRole::Text | SlotRole::Value, _, SlotSource::Literal(text)) => slot.filled(Some(text), zone),
             _ => literal(None, &slot.kind(), zone),
         })
     }
@@ -157,14 +157,14 @@ impl Template {
     pub(crate) fn learn(&mut self, mut found: BTreeMap<usize, DataType>) {
         for (number, slot) in self.slots.iter_mut().enumerate() {
             slot.kind = slot.kind.take().or(found.remove(&number).map(|found| found.kind));
-            if let Source::Parameter(at) = slot.source
+            if let SlotSource::Parameter(at) = slot.source
                 && self.parameters[at] == Type::UNKNOWN
             {
                 let data_type = type_of(&slot.kind());
                 self.parameters[at] = match slot.role {
-                    Role::Limit | Role::Offset => Type::INT8,
-                    Role::Elements | Role::HasElements => data_type.array().unwrap_or(Type::TEXT),
-                    Role::Text | Role::Value => data_type,
+                    SlotRole::Limit | SlotRole::Offset => Type::INT8,
+                    SlotRole::Elements | SlotRole::HasElements => data_type.array().unwrap_or(Type::TEXT),
+                    SlotRole::Text | SlotRole::Value => data_type,
                 };
             }
         }
@@ -179,8 +179,8 @@ impl Template {
         let mut bytes = 0;
         self.render(|_, slot| {
             let filled = match &slot.source {
-                Source::Literal(text) => slot.filled(Some(text), zone)?,
-                Source::Parameter(at) => slot.filled(parameters[*at].as_deref(), zone)?,
+                SlotSource::Literal(text) => slot.filled(Some(text), zone)?,
+                SlotSource::Parameter(at) => slot.filled(parameters[*at].as_deref(), zone)?,
             };
             bytes += filled.len();
             if bytes > MAX_FILLED_BYTES {
@@ -206,14 +206,16 @@ impl Slot {
     fn filled(&self, value: Option<&str>, zone: Zone) -> Result<String> {
         let elements = || value.map_or(Ok(vec![None]), parse_array);
         match self.role {
-            Role::Text | Role::Value => literal(value, &self.kind(), zone),
-            Role::Limit | Role::Offset => match value.map(|count| integer(count, Type::INT8)).transpose()? {
-                Some(..0) => Err(error("2201W", "LIMIT and OFFSET must not be negative")),
-                None if self.role == Role::Offset => Ok("0".to_owned()),
-                count => Ok(count.unwrap_or(i32::MAX.into()).to_string()),
-            },
-            Role::HasElements => Ok(if elements()?.is_empty() { "FALSE" } else { "TRUE" }.to_owned()),
-            Role::Elements => {
+            SlotRole::Text | SlotRole::Value => literal(value, &self.kind(), zone),
+            SlotRole::Limit | SlotRole::Offset => {
+                match value.map(|count| integer(count, Type::INT8)).transpose()? {
+                    Some(..0) => Err(error("2201W", "LIMIT and OFFSET must not be negative")),
+                    None if self.role == SlotRole::Offset => Ok("0".to_owned()),
+                    count => Ok(count.unwrap_or(i32::MAX.into()).to_string()),
+                }
+            }
+            SlotRole::HasElements => Ok(if elements()?.is_empty() { "FALSE" } else { "TRUE" }.to_owned()),
+            SlotRole::Elements => {
                 let mut all = elements()?;
                 all.resize(all.len().max(1), None);
                 Ok(all

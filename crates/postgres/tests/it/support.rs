@@ -9,8 +9,8 @@ use streamkeeper_dataflow::job::{JobHandle, launch};
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_postgres::{
-    CertificateDer, Cluster, Done, Engine, Error, Limits, Login, Server, ServerConfig, Tables, of_message,
-    of_sql,
+    AuthMethod, CertificateDer, Cluster, Engine, Error, Limits, Server, ServerConfig, StatementOutput,
+    Tables, of_message, of_sql,
 };
 use streamkeeper_sql::parser::parse_statement;
 use streamkeeper_sql::planning::bounded;
@@ -30,8 +30,8 @@ impl Cluster for Local {
         None
     }
 
-    fn login(&self, user: &str, _: Option<&CertificateDer<'_>>) -> Login {
-        Login::Trusted(user.to_owned())
+    fn login(&self, user: &str, _: Option<&CertificateDer<'_>>) -> AuthMethod {
+        AuthMethod::Trusted(user.to_owned())
     }
 
     fn refused(&self, _: &str, _: SocketAddr) {}
@@ -66,10 +66,14 @@ impl Engine for Own {
             .map_err(|error| of_message("XX000", &error.to_string()))
     }
 
-    fn execute(&mut self, statement: &str, _: &dyn Fn() -> Result<(), Error>) -> Result<Done, Error> {
+    fn execute(
+        &mut self,
+        statement: &str,
+        _: &dyn Fn() -> Result<(), Error>,
+    ) -> Result<StatementOutput, Error> {
         self.1 = None;
         let done = bounded(|| self.0.execute(&parse_statement(statement)?.node).map(drop));
-        done.and_then(|done| done).map(|()| Done::default()).map_err(|refused| of_sql(&refused))
+        done.and_then(|done| done).map(|()| StatementOutput::default()).map_err(|refused| of_sql(&refused))
     }
 
     fn size(&self, _: &TableName) -> Option<(u64, u64)> {

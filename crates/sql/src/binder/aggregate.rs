@@ -298,14 +298,18 @@ fn refuse_nested(expr: &ast::Expr) -> Result<(), SqlError> {
 }
 
 /// An aggregation plan, with the output position of each grouping key and each aggregate.
-pub(crate) struct Aggregated {
+pub(crate) struct AggregationPlan {
     pub(crate) plan: Plan,
     pub(crate) keys: Vec<usize>,
     pub(crate) aggregates: Vec<usize>,
 }
 
 /// Aggregates `input` by `keys`.
-pub(crate) fn aggregate_plan(input: Plan, keys: &[ScalarExpr], aggregates: &[BoundAggregate]) -> Aggregated {
+pub(crate) fn aggregate_plan(
+    input: Plan,
+    keys: &[ScalarExpr],
+    aggregates: &[BoundAggregate],
+) -> AggregationPlan {
     let mut exprs: Vec<ScalarExpr> = keys.to_vec();
     for aggregate in aggregates {
         exprs.extend(aggregate.reads().cloned());
@@ -372,15 +376,15 @@ pub(crate) fn aggregate_plan(input: Plan, keys: &[ScalarExpr], aggregates: &[Bou
     let source = WindowSource::Attached { start, end };
     let node =
         Node::WindowAggregate { input: Box::new(input), keys: plain, calls, source, window, properties };
-    Aggregated { plan: Plan { node, schema }, keys, aggregates }
+    AggregationPlan { plan: Plan { node, schema }, keys, aggregates }
 }
 
-fn unbounded(input: Plan, unique: &[usize], keys: &[usize], calls: Vec<AggregateCall>) -> Aggregated {
+fn unbounded(input: Plan, unique: &[usize], keys: &[usize], calls: Vec<AggregateCall>) -> AggregationPlan {
     // A window column outside of a window aggregation is a plain column: rows of one window come one by one.
     let mut schema: Vec<Column> = unique.iter().map(|k| input.schema[*k].clone().grouped()).collect();
     schema.extend(calls.iter().map(|c| Column::new(c.name.clone(), c.data_type.clone())));
     let positions = keys.iter().map(|k| unique.iter().position(|u| u == k).unwrap_or(0)).collect();
     let aggregates = (unique.len()..unique.len() + calls.len()).collect();
     let node = Node::Aggregate { input: Box::new(input), keys: unique.to_vec(), calls, ttl: None };
-    Aggregated { plan: Plan { node, schema }, keys: positions, aggregates }
+    AggregationPlan { plan: Plan { node, schema }, keys: positions, aggregates }
 }

@@ -8,7 +8,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
-use super::{Binder, Named, column_names, rename};
+use super::{Binder, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
 use crate::plan::join::is_append_join;
@@ -125,7 +125,7 @@ impl Binder<'_> {
             return Err(SqlError::unsupported("UNNEST with multiple collections", relation.span()));
         };
         let (value, span) = (self.scalar(collection, scope)?, collection.span());
-        let elements = Elements {
+        let elements = UnnestCall {
             what: "UNNEST",
             collection: value,
             with_ordinality: *with_ordinality,
@@ -139,7 +139,7 @@ impl Binder<'_> {
     pub(super) fn elements(
         &self,
         (left, scope): (Plan, &Scope),
-        Elements { what, collection, with_ordinality, alias, span }: Elements<'_>,
+        UnnestCall { what, collection, with_ordinality, alias, span }: UnnestCall<'_>,
         kind: JoinKind,
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
@@ -285,7 +285,7 @@ impl Binder<'_> {
             None => self.find(&parts, hints, span)?,
         };
         match found {
-            Named::Table(table) => {
+            ResolvedRelation::Table(table) => {
                 let mut path = table.path.to_vec();
                 if table.inferred {
                     // `data.csv` is `data` to the other clauses.
@@ -293,7 +293,7 @@ impl Binder<'_> {
                 }
                 Ok((scan(&table), path))
             }
-            Named::View { path, query, columns, database } => {
+            ResolvedRelation::View { path, query, columns, database } => {
                 // Names in a view's text never mean the WITH of the query that uses the view.
                 let mut inner = Binder {
                     depth: self.depth,
@@ -312,7 +312,7 @@ impl Binder<'_> {
 }
 
 /// A collection-valued expression to unnest for each row, with the aliases of the resulting columns.
-pub(super) struct Elements<'a> {
+pub(super) struct UnnestCall<'a> {
     /// For errors.
     pub(super) what: &'a str,
     pub(super) collection: ScalarExpr,

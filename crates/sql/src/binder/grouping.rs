@@ -118,7 +118,7 @@ fn is_set(element: &Expr) -> bool {
 
 /// A plan that emits each row once per grouping set, with the columns to group by: the keys, the set's id,
 /// and the results of the grouping functions.
-pub(super) struct Expanded {
+pub(super) struct ExpandedGroupingSets {
     pub(super) plan: Plan,
     pub(super) keys: Vec<ScalarExpr>,
 }
@@ -205,7 +205,12 @@ impl Binder<'_> {
 }
 
 /// Gives each row once for each set.
-pub(super) fn expand(plan: Plan, keys: &[ScalarExpr], sets: &[Vec<usize>], told: &[Vec<i64>]) -> Expanded {
+pub(super) fn expand(
+    plan: Plan,
+    keys: &[ScalarExpr],
+    sets: &[Vec<usize>],
+    told: &[Vec<i64>],
+) -> ExpandedGroupingSets {
     let width = plan.schema.len();
     let (mut inputs, mut schema): (Vec<Plan>, Schema) = (Vec::new(), Vec::new());
     for (number, set) in sets.iter().enumerate() {
@@ -240,5 +245,5 @@ pub(super) fn expand(plan: Plan, keys: &[ScalarExpr], sets: &[Vec<usize>], told:
     }
     let plan = Plan { node: Node::Union { inputs }, schema };
     let keys = (width..plan.schema.len()).map(|at| column(&plan.schema, at)).collect();
-    Expanded { plan, keys }
+    ExpandedGroupingSets { plan, keys }
 }

@@ -11,7 +11,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};
-use super::{Binder, Named, implicit_cast};
+use super::{Binder, ResolvedRelation, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, cast, literal_null};
 use crate::parser::{Insert, PartitionValue};
@@ -38,8 +38,8 @@ impl Binder<'_> {
             }
         })?;
         let table = match found {
-            Named::Table(table) => table,
-            Named::View { path, .. } => {
+            ResolvedRelation::Table(table) => table,
+            ResolvedRelation::View { path, .. } => {
                 return Err(SqlError::validation(
                     format!("'{}' is a view; INSERT needs a table", path.join(".")),
                     span,

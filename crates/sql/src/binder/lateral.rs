@@ -10,7 +10,7 @@ use super::subquery::{left_join, or_else};
 use super::{Binder, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::plan::correlated::{Free, attached};
+use crate::plan::correlated::{DecorrelatedPlan, attached};
 use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
@@ -26,7 +26,7 @@ impl Binder<'_> {
         if !matches!(kind, JoinKind::Inner | JoinKind::Left) {
             return Err(SqlError::unsupported("RIGHT or FULL JOIN LATERAL", span));
         }
-        let Free { plan: mut right, on, empty } = self.inner(query, &scope)?;
+        let DecorrelatedPlan { plan: mut right, on, empty } = self.inner(query, &scope)?;
         let is_own = |name: &String| !name.starts_with("$outer");
         let width = right.schema.iter().take_while(|column| is_own(&column.name)).count();
         let (mut names, mut name) = (Vec::new(), Vec::new());

@@ -21,7 +21,9 @@ use crate::error::SqlError;
 use crate::expr::bind::{Scope as ExprScope, bind_expr};
 use crate::expr::{ScalarExpr, call, fold};
 use crate::parser::{WITHIN, parse_expression};
-use crate::plan::pattern::{Condition, Element, Expression, Pattern, Read, Reference, Skip};
+use crate::plan::pattern::{
+    Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
+};
 use crate::plan::spec::SortKey;
 use crate::plan::{Column, Node, Plan, same};
 
@@ -31,14 +33,14 @@ const MAX_VARIABLES: usize = 64;
 
 /// A value that an expression reads from a match, in terms of single-row expressions.
 #[derive(Debug, Clone)]
-enum Wanted {
+enum MatchAccess {
     First(ScalarExpr, u64),
     Last(ScalarExpr, u64),
     Aggregate(BoundAggregate),
     Time(DataType),
 }
 
-type Wish = (Option<usize>, Wanted);
+type VariableAccess = (Option<usize>, MatchAccess);
 
 /// The name scope of DEFINE and MEASURES.
 struct MatchScope<'a, 'b> {
@@ -47,7 +49,7 @@ struct MatchScope<'a, 'b> {
     variables: &'a [String],
     /// The type of the time by which rows are ordered.
     time: &'a DataType,
-    wishes: RefCell<Vec<Wish>>,
+    wishes: RefCell<Vec<VariableAccess>>,
 }
 
 impl Binder<'_> {
@@ -97,7 +99,7 @@ impl Binder<'_> {
             Ok::<_, SqlError>((bound, names.wishes.into_inner()))
         };
 
-        let mut conditions: Vec<Option<(ScalarExpr, Vec<Wish>)>> = vec![None; variables.len()];
+        let mut conditions: Vec<Option<(ScalarExpr, Vec<VariableAccess>)>> = vec![None; variables.len()];
         for symbol in symbols {
             let Some(at) = variables.iter().position(|name| *name == symbol.symbol.value) else { continue };
             let (condition, wishes) = bind(&symbol.definition)?;
@@ -123,11 +125,11 @@ impl Binder<'_> {
         }
         let (mut input, positions) = input.with_columns(&exprs);
         let at = |expr: &ScalarExpr| exprs.iter().position(|e| same(e, expr)).map_or(0, |at| positions[at]);
-        let expression = |(expr, wishes): &(ScalarExpr, Vec<Wish>)| Expression {
+        let expression = |(expr, wishes): &(ScalarExpr, Vec<VariableAccess>)| Expression {
             expr: expr.clone(),
             reads: wishes.iter().map(|wish| reference(wish, &at)).collect(),
         };
-        let condition = |condition: &(ScalarExpr, Vec<Wish>)| match condition.1.is_empty() {
+        let condition = |condition: &(ScalarExpr, Vec<VariableAccess>)| match condition.1.is_empty() {
             true => Condition::Column(at(&condition.0)),
             false => Condition::Of(expression(condition)),
         };
@@ -157,7 +159,7 @@ impl Binder<'_> {
         for ((expr, wishes), name) in &told.iter().map(|(measure, name)| (measure, name)).collect::<Vec<_>>()
         {
             let is_time =
-                matches!((expr, wishes.as_slice()), (ScalarExpr::Column { .. }, [(_, Wanted::Time(_))]));
+                matches!((expr, wishes.as_slice()), (ScalarExpr::Column { .. }, [(_, MatchAccess::Time(_))]));
             let proctime = matches!(expr, ScalarExpr::Call { function: "PROCTIME", .. });
             schema.push(Column {
                 rowtime: is_time,
@@ -171,9 +173,13 @@ impl Binder<'_> {
 }
 
 /// A condition that looks at no other row becomes one over the columns of the row.
-fn of_the_row_alone(own: usize, condition: ScalarExpr, wishes: Vec<Wish>) -> (ScalarExpr, Vec<Wish>) {
-    let current = |(variable, wanted): &Wish| match wanted {
-        Wanted::Last(expr, 0) if variable.is_none_or(|variable| variable == own) => Some(expr.clone()),
+fn of_the_row_alone(
+    own: usize,
+    condition: ScalarExpr,
+    wishes: Vec<VariableAccess>,
+) -> (ScalarExpr, Vec<VariableAccess>) {
+    let current = |(variable, wanted): &VariableAccess| match wanted {
+        MatchAccess::Last(expr, 0) if variable.is_none_or(|variable| variable == own) => Some(expr.clone()),
         _ => None,
     };
     match wishes.iter().map(current).collect::<Option<Vec<_>>>() {
@@ -182,7 +188,7 @@ fn of_the_row_alone(own: usize, condition: ScalarExpr, wishes: Vec<Wish>) -> (Sc
     }
 }
 
-impl Wanted {
+impl MatchAccess {
     fn of_rows(&self) -> Vec<&ScalarExpr> {
         match self {
             Self::First(expr, _) | Self::Last(expr, _) => vec![expr],
@@ -192,18 +198,24 @@ impl Wanted {
     }
 }
 
-fn reference((variable, wanted): &Wish, at: &impl Fn(&ScalarExpr) -> usize) -> Reference {
+fn reference((variable, wanted): &VariableAccess, at: &impl Fn(&ScalarExpr) -> usize) -> MatchReference {
     let what = match wanted {
-        Wanted::First(expr, offset) => Read::First { column: at(expr), offset: *offset },
-        Wanted::Last(expr, offset) => Read::Last { column: at(expr), offset: *offset },
-        Wanted::Aggregate(aggregate) => Read::Aggregate(aggregate.call("EXPR$0".to_owned(), at)),
-        Wanted::Time(data_type) => Read::Time(data_type.clone()),
+        MatchAccess::First(expr, offset) => MatchValue::First { column: at(expr), offset: *offset },
+        MatchAccess::Last(expr, offset) => MatchValue::Last { column: at(expr), offset: *offset },
+        MatchAccess::Aggregate(aggregate) => MatchValue::Aggregate(aggregate.call("EXPR$0".to_owned(), at)),
+        MatchAccess::Time(data_type) => MatchValue::Time(data_type.clone()),
     };
-    Reference { variable: *variable, what }
+    MatchReference { variable: *variable, what }
 }
 
 impl MatchScope<'_, '_> {
-    fn wish(&self, variable: Option<usize>, wanted: Wanted, name: &str, data_type: DataType) -> ScalarExpr {
+    fn wish(
+        &self,
+        variable: Option<usize>,
+        wanted: MatchAccess,
+        name: &str,
+        data_type: DataType,
+    ) -> ScalarExpr {
         let mut wishes = self.wishes.borrow_mut();
         wishes.push((variable, wanted));
         ScalarExpr::Column { index: wishes.len() - 1, name: name.to_owned(), data_type }
@@ -260,7 +272,11 @@ impl MatchScope<'_, '_> {
         let (variable, value) = self.of_rows(value)?;
         let value = self.binder.scalar(&value, self.input)?;
         let data_type = value.data_type().clone().with_nullable(true);
-        let wanted = if name == "FIRST" { Wanted::First(value, offset) } else { Wanted::Last(value, offset) };
+        let wanted = if name == "FIRST" {
+            MatchAccess::First(value, offset)
+        } else {
+            MatchAccess::Last(value, offset)
+        };
         Ok(self.wish(variable, wanted, name, data_type))
     }
 
@@ -281,7 +297,7 @@ impl MatchScope<'_, '_> {
         }
         let aggregate = self.binder.aggregate(&function, self.input, false)?;
         let data_type = aggregate.data_type().clone();
-        Ok(self.wish(variable, Wanted::Aggregate(aggregate), &function.name.to_string(), data_type))
+        Ok(self.wish(variable, MatchAccess::Aggregate(aggregate), &function.name.to_string(), data_type))
     }
 }
 
@@ -295,7 +311,7 @@ impl ExprScope for MatchScope<'_, '_> {
         let (column, taken) = found.or_else(|error| self.input.resolve_field(parts).unwrap_or(Err(error)))?;
         let data_type = column.data_type().clone().with_nullable(true);
         let name = column.to_string();
-        Ok((self.wish(variable, Wanted::Last(column, 0), &name, data_type), taken + skipped))
+        Ok((self.wish(variable, MatchAccess::Last(column, 0), &name, data_type), taken + skipped))
     }
 
     fn intercept(&self, expr: &Expr) -> Option<Result<ScalarExpr, SqlError>> {
@@ -313,7 +329,7 @@ impl ExprScope for MatchScope<'_, '_> {
         match name.as_str() {
             "FIRST" | "LAST" => Some(self.position(&name, &args, span)),
             "MATCH_ROWTIME" => {
-                Some(Ok(self.wish(None, Wanted::Time(self.time.clone()), &name, self.time.clone())))
+                Some(Ok(self.wish(None, MatchAccess::Time(self.time.clone()), &name, self.time.clone())))
             }
             "MATCH_PROCTIME" => {
                 Some(call("PROCTIME", vec![]).map_err(|e| SqlError::validation(e.to_string(), span)))
@@ -330,21 +346,24 @@ impl ExprScope for MatchScope<'_, '_> {
     }
 }
 
-fn skip(after: Option<&AfterMatchSkip>, variables: &[String]) -> Result<Skip, SqlError> {
+fn skip(after: Option<&AfterMatchSkip>, variables: &[String]) -> Result<SkipStrategy, SqlError> {
     let variable = |name: &Ident| {
         let at = variables.iter().position(|variable| *variable == name.value);
         at.ok_or_else(|| SqlError::validation(format!("Unknown pattern '{}'", name.value), name.span))
     };
     Ok(match after {
-        None | Some(AfterMatchSkip::ToNextRow) => Skip::ToNextRow,
-        Some(AfterMatchSkip::PastLastRow) => Skip::PastLastRow,
-        Some(AfterMatchSkip::ToFirst(name)) => Skip::ToFirst(variable(name)?),
-        Some(AfterMatchSkip::ToLast(name)) => Skip::ToLast(variable(name)?),
+        None | Some(AfterMatchSkip::ToNextRow) => SkipStrategy::ToNextRow,
+        Some(AfterMatchSkip::PastLastRow) => SkipStrategy::PastLastRow,
+        Some(AfterMatchSkip::ToFirst(name)) => SkipStrategy::ToFirst(variable(name)?),
+        Some(AfterMatchSkip::ToLast(name)) => SkipStrategy::ToLast(variable(name)?),
     })
 }
 
 /// The variables of a pattern in order, and the text of its WITHIN clause.
-fn elements(pattern: &MatchRecognizePattern, span: Span) -> Result<(Vec<Element>, Option<String>), SqlError> {
+fn elements(
+    pattern: &MatchRecognizePattern,
+    span: Span,
+) -> Result<(Vec<PatternElement>, Option<String>), SqlError> {
     let (mut elements, mut within) = (Vec::new(), None);
     add_elements(pattern, span, &mut elements, &mut within)?;
     let refused = |message: &str| Err(SqlError::validation(message, span));
@@ -376,7 +395,7 @@ fn elements(pattern: &MatchRecognizePattern, span: Span) -> Result<(Vec<Element>
 fn add_elements(
     pattern: &MatchRecognizePattern,
     span: Span,
-    elements: &mut Vec<Element>,
+    elements: &mut Vec<PatternElement>,
     within: &mut Option<String>,
 ) -> Result<(), SqlError> {
     use MatchRecognizePattern as P;
@@ -389,7 +408,12 @@ fn add_elements(
             Ok(())
         }
         P::Symbol(MatchRecognizeSymbol::Named(name)) => {
-            elements.push(Element { name: name.value.clone(), least: 1, most: Some(1), greedy: false });
+            elements.push(PatternElement {
+                name: name.value.clone(),
+                least: 1,
+                most: Some(1),
+                greedy: false,
+            });
             Ok(())
         }
         P::Repetition(inner, quantifier) => {
@@ -416,15 +440,16 @@ fn add_elements(
                 return unsupported("A reluctant optional variable");
             }
             if most.is_some_and(|most| most == 0 || most < least || most > 10_000) || least > 10_000 {
+                let most = most.map_or("any number of".to_owned(), |most| most.to_string());
                 let message = format!(
-                    "Invalid quantifier for pattern variable {name}: {least} to {most:?} rows; the \
+                    "Invalid quantifier for pattern variable {name}: {least} to {most} rows; the \
                      supported range is 1 to 10000"
                 );
                 return Err(SqlError::validation(message, name.span));
             }
             // A number that is fixed leaves no choice.
             let greedy = greedy && most != Some(1) && most != Some(least);
-            elements.push(Element { name: name.value.clone(), least, most, greedy });
+            elements.push(PatternElement { name: name.value.clone(), least, most, greedy });
             Ok(())
         }
         // As in Flink, which looks for matches anywhere all the same.

@@ -12,7 +12,7 @@
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
 mod aggregate;
-mod change_codes;
+mod changelog_functions;
 mod from;
 mod group_window;
 mod grouping;
@@ -42,7 +42,7 @@ use sqlparser::tokenizer::Span;
 
 pub use self::from::file_stem;
 pub(crate) use self::from::quoted;
-use self::order::Ordering;
+use self::order::OrderAndLimit;
 use self::scope::Scope;
 use crate::catalog::DatabasePath;
 use crate::error::SqlError;
@@ -52,7 +52,7 @@ use crate::plan::{Column, Node, Plan, Table, all_columns};
 use crate::planning::spend;
 
 /// The table or view that a name in FROM resolves to.
-pub(crate) enum Named {
+pub(crate) enum ResolvedRelation {
     /// A table.
     Table(Arc<Table>),
     /// A view: its query and the names of its columns (empty: those of the query).
@@ -60,7 +60,7 @@ pub(crate) enum Named {
 }
 
 /// Resolves table and view names for the binder.
-pub(crate) trait Names {
+pub(crate) trait RelationResolver {
     /// The table or view of this name, with `hints` merged into its options; an unqualified one is of `database`
     /// (none: the current one).
     ///
@@ -72,7 +72,7 @@ pub(crate) trait Names {
         name: &[String],
         hints: &BTreeMap<String, String>,
         span: Span,
-    ) -> Result<Named, SqlError>;
+    ) -> Result<ResolvedRelation, SqlError>;
 
     /// The table of the files that a text in quotes names, unless it is the name of a table. `rowtime`: the column that is to be its
     /// time attribute, if it can be; the files end, so no row is late.
@@ -86,7 +86,7 @@ pub(crate) trait Names {
         hints: &BTreeMap<String, String>,
         rowtime: Option<&str>,
         span: Span,
-    ) -> Result<Named, SqlError>;
+    ) -> Result<ResolvedRelation, SqlError>;
 }
 
 /// Maximum nesting depth of views and subqueries.
@@ -94,7 +94,7 @@ const MAX_DEPTH: usize = 64;
 
 /// Binds one statement.
 pub(crate) struct Binder<'a> {
-    pub(crate) names: &'a dyn Names,
+    pub(crate) names: &'a dyn RelationResolver,
     pub(crate) ctx: &'a EvalContext,
     ctes: Vec<(String, Plan)>,
     /// Where a view's unqualified names are looked up.
@@ -107,11 +107,16 @@ pub(crate) struct Binder<'a> {
 }
 
 impl<'a> Binder<'a> {
-    pub(crate) fn new(names: &'a dyn Names, ctx: &'a EvalContext) -> Self {
+    pub(crate) fn new(names: &'a dyn RelationResolver, ctx: &'a EvalContext) -> Self {
         Self { names, ctx, ctes: Vec::new(), database: None, depth: 0, keeps_order: true, outer: Vec::new() }
     }
 
-    fn find(&self, name: &[String], hints: &BTreeMap<String, String>, span: Span) -> Result<Named, SqlError> {
+    fn find(
+        &self,
+        name: &[String],
+        hints: &BTreeMap<String, String>,
+        span: Span,
+    ) -> Result<ResolvedRelation, SqlError> {
         self.names.find(self.database.as_ref(), name, hints, span)
     }
 
@@ -146,7 +151,7 @@ impl<'a> Binder<'a> {
                 self.ctes.push((cte.alias.name.value.clone(), plan));
             }
         }
-        let ordering = Ordering::of(query, keeps_order)?;
+        let ordering = OrderAndLimit::of(query, keeps_order)?;
         if let ast::SetExpr::Select(select) = &*query.body {
             return self.select(select, &ordering);
         }
@@ -156,7 +161,7 @@ impl<'a> Binder<'a> {
 
     fn set_expr(&mut self, body: &ast::SetExpr) -> Result<Plan, SqlError> {
         match body {
-            ast::SetExpr::Select(select) => self.select(select, &Ordering::default()),
+            ast::SetExpr::Select(select) => self.select(select, &OrderAndLimit::default()),
             ast::SetExpr::Query(query) => self.query(query),
             ast::SetExpr::Values(values) => self.values(values),
             ast::SetExpr::SetOperation { left, op, set_quantifier, right } => {
@@ -202,7 +207,7 @@ impl<'a> Binder<'a> {
 
     /// Binds a scalar expression.
     pub(crate) fn scalar(&self, expr: &ast::Expr, scope: &Scope) -> Result<ScalarExpr, SqlError> {
-        let names = Visible { scope, outer: &self.outer };
+        let names = NestedScope { scope, outer: &self.outer };
         let bound = crate::expr::bind::bind_expr(expr, &names, self.ctx)?;
         Ok(crate::expr::fold(&bound, self.ctx))
     }
@@ -228,12 +233,12 @@ impl<'a> Binder<'a> {
 }
 
 /// The scope of a query together with the scopes of its enclosing queries.
-struct Visible<'a> {
+struct NestedScope<'a> {
     scope: &'a Scope,
     outer: &'a [Scope],
 }
 
-impl crate::expr::bind::Scope for Visible<'_> {
+impl crate::expr::bind::Scope for NestedScope<'_> {
     fn resolve(&self, parts: &[ast::Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let error = match self.scope.resolve(parts) {
             Ok(found) => return Ok(found),

@@ -11,20 +11,20 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::scope::Scope;
-use super::select::{Item, Value};
+use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, column};
 
 /// The ORDER BY, OFFSET and FETCH clauses of a query.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Ordering<'a> {
+pub(super) struct OrderAndLimit<'a> {
     pub(super) by: &'a [OrderByExpr],
     offset: u64,
     fetch: Option<u64>,
 }
 
-impl<'a> Ordering<'a> {
+impl<'a> OrderAndLimit<'a> {
     /// That of `query`; `keeps_order`: somebody sees in which order its rows come.
     pub(super) fn of(query: &'a ast::Query, keeps_order: bool) -> Result<Self, SqlError> {
         let mut ordering = Self::default();
@@ -92,7 +92,7 @@ impl<'a> Ordering<'a> {
 
 impl Binder<'_> {
     /// Orders the rows of a relation that is no SELECT by its own columns.
-    pub(super) fn ordered(&self, plan: Plan, ordering: &Ordering<'_>) -> Result<Plan, SqlError> {
+    pub(super) fn ordered(&self, plan: Plan, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
         let (width, scope) = (plan.schema.len(), Scope::of(plan.schema.clone(), Vec::new()));
         let mut exprs = Vec::new();
         for by in ordering.by {
@@ -107,7 +107,7 @@ impl Binder<'_> {
 }
 
 /// Finds what a SELECT is ordered by among its items, and appends what is not there. The answer has a place for each expression.
-pub(super) fn keys(items: &mut Vec<Item>, by: &[OrderByExpr]) -> Result<Vec<usize>, SqlError> {
+pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Result<Vec<usize>, SqlError> {
     let width = items.len();
     let mut keys = Vec::new();
     for (number, OrderByExpr { expr, with_fill, .. }) in by.iter().enumerate() {
@@ -127,19 +127,23 @@ pub(super) fn keys(items: &mut Vec<Item>, by: &[OrderByExpr]) -> Result<Vec<usiz
         // From the inside out, so that what takes a name's place is not looked into.
         let _ = ast::visit_expressions_mut(&mut expr, |part: &mut Expr| {
             if let Expr::Identifier(name) = part
-                && let Some(Value::Text(text)) = named(&items[..width], name).map(|at| &items[at].expr)
+                && let Some(SelectListExpr::Text(text)) =
+                    named(&items[..width], name).map(|at| &items[at].expr)
             {
                 *part = Expr::Nested(text.clone());
             }
             ControlFlow::<()>::Continue(())
         });
         keys.push(items.len());
-        items.push(Item { expr: Value::Text(Box::new(expr)), name: format!("$order{number}") });
+        items.push(SelectListItem {
+            expr: SelectListExpr::Text(Box::new(expr)),
+            name: format!("$order{number}"),
+        });
     }
     Ok(keys)
 }
 
-fn named(items: &[Item], name: &ast::Ident) -> Option<usize> {
+fn named(items: &[SelectListItem], name: &ast::Ident) -> Option<usize> {
     items.iter().position(|item| item.name == name.value)
 }
 

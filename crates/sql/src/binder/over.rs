@@ -15,7 +15,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::Binder;
 use super::aggregate::BoundAggregate;
 use super::scope::{Relation, Scope};
-use super::select::{Item, Value};
+use super::select::{SelectListExpr, SelectListItem};
 use super::user_functions::unknown_function;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
@@ -25,7 +25,7 @@ use crate::plan::{Column, Node, Plan, same};
 
 /// A bound OVER window specification.
 #[derive(Debug)]
-struct Window {
+struct BoundOverWindow {
     partition: Vec<ScalarExpr>,
     order: Vec<(ScalarExpr, Direction)>,
     frame: Frame,
@@ -38,13 +38,13 @@ struct Direction {
 }
 
 /// A call with its window.
-struct Call {
+struct OverCall {
     aggregate: BoundAggregate,
-    window: Window,
+    window: BoundOverWindow,
     span: Span,
 }
 
-impl PartialEq for Window {
+impl PartialEq for BoundOverWindow {
     fn eq(&self, other: &Self) -> bool {
         self.frame == other.frame
             && self.partition.len() == other.partition.len()
@@ -60,19 +60,19 @@ impl Binder<'_> {
         &mut self,
         mut plan: Plan,
         mut scope: Scope,
-        items: &mut [Item],
+        items: &mut [SelectListItem],
         windows: &[NamedWindowDefinition],
     ) -> Result<(Plan, Scope), SqlError> {
-        let mut calls: Vec<Call> = Vec::new();
+        let mut calls: Vec<OverCall> = Vec::new();
         for item in items {
-            let Value::Text(expr) = &mut item.expr else { continue };
+            let SelectListExpr::Text(expr) = &mut item.expr else { continue };
             let replaced = ast::visit_expressions_mut(&mut **expr, |part: &mut Expr| {
                 let Expr::Function(function) = part else { return ControlFlow::Continue(()) };
                 let Some(over) = &function.over else { return ControlFlow::Continue(()) };
                 match self.over_call(function, over, &scope, windows) {
                     Err(error) => ControlFlow::Break(error),
                     Ok(call) => {
-                        let is_it = |c: &Call| c.aggregate == call.aggregate && c.window == call.window;
+                        let is_it = |c: &OverCall| c.aggregate == call.aggregate && c.window == call.window;
                         let at = calls.iter().position(is_it).unwrap_or(calls.len());
                         *part = Expr::Identifier(Ident::with_span(call.span, name(at)));
                         if at == calls.len() {
@@ -87,7 +87,7 @@ impl Binder<'_> {
             }
         }
         let is_number =
-            |call: &Call| matches!(call.aggregate.function(), F::RowNumber | F::Rank | F::DenseRank);
+            |call: &OverCall| matches!(call.aggregate.function(), F::RowNumber | F::Rank | F::DenseRank);
         let only_numbers = calls.iter().all(is_number);
         if self.ctx.streaming
             && !only_numbers
@@ -118,7 +118,7 @@ impl Binder<'_> {
         over: &WindowType,
         scope: &Scope,
         windows: &[NamedWindowDefinition],
-    ) -> Result<Call, SqlError> {
+    ) -> Result<OverCall, SqlError> {
         let span = function.name.span();
         let name = function.name.to_string().to_ascii_uppercase();
         if aggregate(&name).is_none() && !self.is_function(&function.name)? {
@@ -143,7 +143,7 @@ impl Binder<'_> {
             order.push((self.scalar(&by.expr, scope)?, Direction { descending, nulls_first }));
         }
         let frame = self.frame(&name, aggregate.function(), &spec, &order, span)?;
-        Ok(Call { aggregate, window: Window { partition, order, frame }, span })
+        Ok(OverCall { aggregate, window: BoundOverWindow { partition, order, frame }, span })
     }
 
     /// The frame that is written, or that the function has without one.
@@ -259,7 +259,7 @@ fn written_out(spec: &WindowSpec, windows: &[NamedWindowDefinition]) -> Result<W
 }
 
 /// Appends the columns of calls with the same window.
-fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, Call)>, is_number: bool) -> (Plan, Scope) {
+fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_number: bool) -> (Plan, Scope) {
     let window = &calls[0].1.window;
     let mut exprs: Vec<ScalarExpr> = window.partition.clone();
     exprs.extend(window.order.iter().map(|(expr, _)| expr.clone()));

@@ -9,7 +9,7 @@ use super::Binder;
 use super::window::{arguments, descriptor};
 use crate::error::SqlError;
 use crate::expr::types::is_string;
-use crate::models::{Asking, MAX_CONCURRENCY, Prediction};
+use crate::models::{MAX_CONCURRENCY, PredictOptions, Prediction};
 use crate::parser;
 use crate::plan::{Column, Node, Plan};
 
@@ -65,7 +65,7 @@ fn model_name(arg: &ast::Expr) -> Option<ObjectName> {
 }
 
 /// `asking` with what a call's `MAP[…]` says.
-fn configured(mut asking: Asking, config: &ast::Expr) -> Result<Asking, SqlError> {
+fn configured(mut asking: PredictOptions, config: &ast::Expr) -> Result<PredictOptions, SqlError> {
     let wrong = |message: String| SqlError::validation(message, config.span());
     let text = |element: &ast::Expr| match element {
         ast::Expr::Value(value) => value.value.clone().into_string(),

@@ -4,17 +4,17 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Spanned};
 
-use super::select::{Item, Value};
+use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
 
 /// The condition as an item, so that all that happens to the select list happens to it. Names of the select list stand for what they name
 /// there, also where the tables have such a column.
-pub(super) fn item(condition: &Expr, items: &[Item]) -> Result<Item, SqlError> {
+pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectListItem, SqlError> {
     let mut expr = condition.clone();
     let written_out = ast::visit_expressions_mut(&mut expr, |part: &mut Expr| {
         let Expr::Identifier(name) = part else { return ControlFlow::Continue(()) };
         let mut named = items.iter().filter_map(|item| match &item.expr {
-            Value::Text(expr) if item.name == name.value => Some(expr),
+            SelectListExpr::Text(expr) if item.name == name.value => Some(expr),
             _ => None,
         });
         match (named.next(), named.next()) {
@@ -42,5 +42,5 @@ pub(super) fn item(condition: &Expr, items: &[Item]) -> Result<Item, SqlError> {
             condition.span(),
         ));
     }
-    Ok(Item { expr: Value::Text(Box::new(expr)), name: String::new() })
+    Ok(SelectListItem { expr: SelectListExpr::Text(Box::new(expr)), name: String::new() })
 }

@@ -9,10 +9,10 @@ use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedW
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::aggregate::{Aggregated, BoundAggregate, aggregate_plan, is_aggregate};
+use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, is_aggregate};
 use super::from::{name_parts, refuse_subqueries};
 use super::grouping::{Grouping, expand};
-use super::order::{self, Ordering};
+use super::order::{self, OrderAndLimit};
 use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
@@ -26,19 +26,19 @@ use crate::parser;
 use crate::plan::{Column, Plan, column, same};
 
 /// One column of the select list.
-pub(super) struct Item {
-    pub(super) expr: Value,
+pub(super) struct SelectListItem {
+    pub(super) expr: SelectListExpr,
     pub(super) name: String,
 }
 
-pub(super) enum Value {
+pub(super) enum SelectListExpr {
     /// A column of `*`.
     Bound(ScalarExpr, Span),
     Text(Box<Expr>),
 }
 
 impl Binder<'_> {
-    pub(super) fn select(&mut self, select: &Select, ordering: &Ordering<'_>) -> Result<Plan, SqlError> {
+    pub(super) fn select(&mut self, select: &Select, ordering: &OrderAndLimit<'_>) -> Result<Plan, SqlError> {
         refuse_clauses(select)?;
         let (mut plan, mut scope) = self.from(&select.from)?;
         let mut ttl = StateTtl::of(select)?;
@@ -55,19 +55,19 @@ impl Binder<'_> {
         let mut group_by = elements(&select.group_by)?;
         let mut having = select.having.clone();
         let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            Value::Text(expr) => Some(&mut **expr),
-            Value::Bound(..) => None,
+            SelectListExpr::Text(expr) => Some(&mut **expr),
+            SelectListExpr::Bound(..) => None,
         });
         let told = texts.chain(having.as_mut()).collect();
         (plan, scope) = self.group_window(plan, scope, &mut group_by, told)?;
         let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            Value::Text(expr) => Some(&mut **expr),
-            Value::Bound(..) => None,
+            SelectListExpr::Text(expr) => Some(&mut **expr),
+            SelectListExpr::Bound(..) => None,
         });
         let held = hold(texts.chain(having.as_mut()));
         let aggregated = !group_by.is_empty()
             || having.is_some()
-            || items.iter().any(|i| matches!(&i.expr, Value::Text(e) if has_aggregate(e)));
+            || items.iter().any(|i| matches!(&i.expr, SelectListExpr::Text(e) if has_aggregate(e)));
         if aggregated {
             let visible;
             (plan, scope, visible) = self.grouped(plan, &scope, &group_by, &mut items, having.as_mut())?;
@@ -82,15 +82,15 @@ impl Binder<'_> {
         }
         (plan, scope) = self.over(plan, scope, &mut items, &select.named_window)?;
         if select.qualify.is_some()
-            && let Some(Item { expr: Value::Text(condition), .. }) = items.pop()
+            && let Some(SelectListItem { expr: SelectListExpr::Text(condition), .. }) = items.pop()
         {
             plan = plan.filter(conjuncts(&self.condition(&condition, &scope, "QUALIFY")?));
         }
         let mut projection = Vec::with_capacity(items.len());
         for item in &items {
             projection.push(match &item.expr {
-                Value::Bound(expr, _) => expr.clone(),
-                Value::Text(expr) => self.scalar(expr, &scope)?,
+                SelectListExpr::Bound(expr, _) => expr.clone(),
+                SelectListExpr::Text(expr) => self.scalar(expr, &scope)?,
             });
         }
         for key in &mut keys {
@@ -121,7 +121,7 @@ impl Binder<'_> {
         }
     }
 
-    fn items(&self, select: &Select, scope: &Scope) -> Result<Vec<Item>, SqlError> {
+    fn items(&self, select: &Select, scope: &Scope) -> Result<Vec<SelectListItem>, SqlError> {
         let mut items = Vec::new();
         for (position, item) in select.projection.iter().enumerate() {
             match item {
@@ -148,10 +148,13 @@ impl Binder<'_> {
                         }
                         _ => format!("EXPR${position}"),
                     };
-                    items.push(Item { expr: Value::Text(Box::new(expr.clone())), name });
+                    items.push(SelectListItem { expr: SelectListExpr::Text(Box::new(expr.clone())), name });
                 }
                 SelectItem::ExprWithAlias { expr, alias } => {
-                    items.push(Item { expr: Value::Text(Box::new(expr.clone())), name: alias.value.clone() });
+                    items.push(SelectListItem {
+                        expr: SelectListExpr::Text(Box::new(expr.clone())),
+                        name: alias.value.clone(),
+                    });
                 }
                 other => return Err(SqlError::unsupported(format!("`{other}`"), other.span())),
             }
@@ -166,7 +169,7 @@ impl Binder<'_> {
         mut plan: Plan,
         scope: &Scope,
         group_by: &[Expr],
-        items: &mut [Item],
+        items: &mut [SelectListItem],
         having: Option<&mut Expr>,
     ) -> Result<(Plan, Scope, Scope), SqlError> {
         let grouping = Grouping::new(group_by)?;
@@ -178,8 +181,8 @@ impl Binder<'_> {
         let one_set = [(0..keys.len()).collect()];
         let sets = grouping.sets.as_deref().unwrap_or(&one_set);
         let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            Value::Text(expr) => Some(&mut **expr),
-            Value::Bound(..) => None,
+            SelectListExpr::Text(expr) => Some(&mut **expr),
+            SelectListExpr::Bound(..) => None,
         });
         let mut having = having;
         let told = texts.chain(having.as_deref_mut());
@@ -188,12 +191,12 @@ impl Binder<'_> {
         let mut aggregates: Vec<BoundAggregate> = Vec::new();
         for item in items.iter_mut() {
             match &mut item.expr {
-                Value::Text(expr) => self.substitute(expr, scope, &keys, &mut aggregates)?,
-                Value::Bound(expr, span) => {
+                SelectListExpr::Text(expr) => self.substitute(expr, scope, &keys, &mut aggregates)?,
+                SelectListExpr::Bound(expr, span) => {
                     let Some(key) = keys.iter().position(|k| same(k, expr)) else {
                         return Err(not_grouped(&expr.to_string(), *span));
                     };
-                    item.expr = Value::Text(Box::new(Expr::Identifier(Ident::with_span(
+                    item.expr = SelectListExpr::Text(Box::new(Expr::Identifier(Ident::with_span(
                         *span,
                         format!("$key{key}"),
                     ))));
@@ -210,7 +213,7 @@ impl Binder<'_> {
         } else {
             keys.clone()
         };
-        let Aggregated { plan, keys: key_columns, aggregates: aggregate_columns } =
+        let AggregationPlan { plan, keys: key_columns, aggregates: aggregate_columns } =
             aggregate_plan(plan, &grouped_by, &aggregates);
         let mut names = Scope::default();
         for (kind, columns) in [("key", &key_columns), ("agg", &aggregate_columns)] {
@@ -319,12 +322,15 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     }
 }
 
-fn star(scope: &Scope, index: usize, span: Span) -> Item {
-    Item { expr: Value::Bound(column(&scope.schema, index), span), name: scope.schema[index].name.clone() }
+fn star(scope: &Scope, index: usize, span: Span) -> SelectListItem {
+    SelectListItem {
+        expr: SelectListExpr::Bound(column(&scope.schema, index), span),
+        name: scope.schema[index].name.clone(),
+    }
 }
 
 /// `r.*` of a column that is a row.
-fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<Item>> {
+fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<SelectListItem>> {
     let parts = name.0.iter().map(|part| part.as_ident().cloned()).collect::<Option<Vec<_>>>()?;
     let found = scope.resolve(&parts).ok().or_else(|| scope.resolve_field(&parts)?.ok());
     let (column, taken) = found?;
@@ -336,7 +342,10 @@ fn fields(scope: &Scope, name: &ast::ObjectName) -> Option<Vec<Item>> {
     let TypeKind::Row(fields) = &data_type.kind else { return None };
     let item = |field: &Field| {
         let parts = parts.iter().cloned().chain([Ident::with_span(name.span(), &field.name)]).collect();
-        Item { expr: Value::Text(Box::new(Expr::CompoundIdentifier(parts))), name: field.name.clone() }
+        SelectListItem {
+            expr: SelectListExpr::Text(Box::new(Expr::CompoundIdentifier(parts))),
+            name: field.name.clone(),
+        }
     };
     Some(fields.iter().map(item).collect())
 }

@@ -6,7 +6,7 @@ use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::aggregate::{Aggregated, aggregate_plan};
+use super::aggregate::{AggregationPlan, aggregate_plan};
 use super::{Binder, cast_columns};
 use crate::error::SqlError;
 use crate::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
@@ -88,7 +88,7 @@ fn union_all([left, right]: [Plan; 2], operator: &str, span: Span) -> Result<Pla
 pub(super) fn distinct(plan: Plan) -> Plan {
     let names: Vec<String> = plan.schema.iter().map(|c| c.name.clone()).collect();
     let columns = all_columns(&plan.schema);
-    let Aggregated { plan, keys: groups, .. } = aggregate_plan(plan, &columns, &[]);
+    let AggregationPlan { plan, keys: groups, .. } = aggregate_plan(plan, &columns, &[]);
     let projection = groups.iter().map(|group| column(&plan.schema, *group)).collect();
     plan.calc(None, projection, names)
 }

@@ -10,12 +10,12 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
-use super::aggregate::{Aggregated, aggregate_plan, count, single_value};
+use super::aggregate::{AggregationPlan, aggregate_plan, count, single_value};
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
 use crate::parser::parse_expression;
-use crate::plan::correlated::{Free, attached, equalities, free, has_one_row, is_null_literal};
+use crate::plan::correlated::{DecorrelatedPlan, attached, equalities, free, has_one_row, is_null_literal};
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, all_columns, column};
 
@@ -28,10 +28,10 @@ pub(super) enum Subquery {
 }
 
 /// Internal name that stands in for an extracted subquery in its expression.
-const NAME: &str = "$sub";
+const SUBQUERY_PLACEHOLDER: &str = "$sub";
 
 pub(super) fn is_held(name: &str) -> bool {
-    name.starts_with(NAME)
+    name.starts_with(SUBQUERY_PLACEHOLDER)
 }
 
 /// The subquery that `expr` is, and whether it is negated.
@@ -81,7 +81,7 @@ pub(super) fn hold<'e>(exprs: impl IntoIterator<Item = &'e mut Expr>) -> Vec<(Su
     let mut held = Vec::new();
     for expr in exprs {
         // From the outside in: what is within a subquery belongs to it.
-        let mut holder = Holder { held: &mut held };
+        let mut holder = SubqueryExtractor { held: &mut held };
         let _ = ast::VisitMut::visit(expr, &mut holder);
     }
     held
@@ -114,17 +114,17 @@ fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
         )
     };
     let mut compared = parse_expression(&text).ok()?;
-    let _ = ast::VisitMut::visit(&mut compared, &mut Operands { left, query });
+    let _ = ast::VisitMut::visit(&mut compared, &mut OperandSubstitution { left, query });
     Some(Expr::Nested(Box::new(compared)))
 }
 
 /// Substitutes the operands of a comparison for the placeholders `$x` and `$q`.
-struct Operands<'a> {
+struct OperandSubstitution<'a> {
     left: &'a Expr,
     query: &'a Query,
 }
 
-impl ast::VisitorMut for Operands<'_> {
+impl ast::VisitorMut for OperandSubstitution<'_> {
     type Break = ();
 
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
@@ -144,11 +144,11 @@ impl ast::VisitorMut for Operands<'_> {
     }
 }
 
-struct Holder<'a> {
+struct SubqueryExtractor<'a> {
     held: &'a mut Vec<(Subquery, Span)>,
 }
 
-impl ast::VisitorMut for Holder<'_> {
+impl ast::VisitorMut for SubqueryExtractor<'_> {
     type Break = ();
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
@@ -157,7 +157,10 @@ impl ast::VisitorMut for Holder<'_> {
         }
         let is_plain = !matches!(expr, Expr::Nested(_) | Expr::UnaryOp { .. });
         if let Some((found, negated)) = subquery(expr).filter(|_| is_plain) {
-            let name = Expr::Identifier(Ident::with_span(expr.span(), format!("{NAME}{}", self.held.len())));
+            let name = Expr::Identifier(Ident::with_span(
+                expr.span(),
+                format!("{SUBQUERY_PLACEHOLDER}{}", self.held.len()),
+            ));
             self.held.push((found, expr.span()));
             *expr = match negated {
                 true => Expr::UnaryOp { op: UnaryOperator::Not, expr: Box::new(name) },
@@ -214,7 +217,7 @@ impl Binder<'_> {
     }
 
     /// Binds a subquery, which sees the names of `scope`.
-    pub(super) fn inner(&mut self, query: &Query, scope: &Scope) -> Result<Free, SqlError> {
+    pub(super) fn inner(&mut self, query: &Query, scope: &Scope) -> Result<DecorrelatedPlan, SqlError> {
         self.outer.push(scope.clone());
         let plan = self.query(query);
         self.outer.pop();
@@ -230,7 +233,7 @@ impl Binder<'_> {
         negated: bool,
         span: Span,
     ) -> Result<Plan, SqlError> {
-        let Free { plan: right, on, empty } = self.inner(query, scope)?;
+        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
         if value.is_none() && empty.is_some() && on.is_empty() {
             // An aggregate without keys has a row in any case.
             return Ok(if negated { left.filter(vec![literal_boolean(false)]) } else { left });
@@ -301,7 +304,7 @@ impl Binder<'_> {
             let mut names: Vec<String> = plan.schema.iter().map(|column| column.name.clone()).collect();
             let at = projection.len();
             projection.push(value);
-            names.push(format!("{NAME}{number}"));
+            names.push(format!("{SUBQUERY_PLACEHOLDER}{number}"));
             plan = plan.calc(None, projection, names);
             scope.schema.extend(plan.schema.iter().skip(scope.schema.len()).cloned());
             scope.relations.push(Relation { name: Vec::new(), start: at, len: 1 });
@@ -316,7 +319,7 @@ impl Binder<'_> {
         query: &Query,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let Free { plan: right, on, empty } = self.inner(query, scope)?;
+        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
         let columns = right.schema.iter().take_while(|column| !column.name.starts_with("$outer")).count();
         if columns != 1 {
             let message = format!("A scalar subquery must return one column, but this one returns {columns}");
@@ -347,7 +350,7 @@ impl Binder<'_> {
         query: &Query,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let Free { plan: right, on, empty } = self.inner(query, scope)?;
+        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
         if empty.is_some() && on.is_empty() {
             return Ok((left, literal_boolean(true)));
         }
@@ -366,7 +369,7 @@ impl Binder<'_> {
         (expr, query): (&Expr, &Query),
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let Free { plan: right, on, .. } = self.inner(query, visible)?;
+        let DecorrelatedPlan { plan: right, on, .. } = self.inner(query, visible)?;
         let pairs = self.pairs(expr, &right, scope, span)?;
         let [(value, of_right)] = pairs.as_slice() else {
             return Err(SqlError::unsupported("(a, b) IN (SELECT …) outside of WHERE", span));
@@ -434,7 +437,7 @@ fn grouped(
     span: Span,
 ) -> Result<(Plan, Vec<ScalarExpr>), SqlError> {
     let (keys, outer) = equalities(on)?;
-    let Aggregated { plan, keys, aggregates } = aggregate_plan(right, &keys, aggregates);
+    let AggregationPlan { plan, keys, aggregates } = aggregate_plan(right, &keys, aggregates);
     let first = aggregates.len();
     let order = aggregates.into_iter().chain(keys);
     let projection = order.map(|at| column(&plan.schema, at)).collect::<Vec<_>>();

@@ -14,7 +14,7 @@ use sqlparser::ast::{
 use sqlparser::tokenizer::Span;
 
 use super::Binder;
-use super::from::Elements;
+use super::from::UnnestCall;
 use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::aggregate::aggregate;
@@ -22,7 +22,7 @@ use crate::expr::functions::lookup;
 use crate::parser::{is_json_function, plain_call};
 use crate::plan::Plan;
 use crate::plan::spec::JoinKind;
-use crate::udf::{Shape, UserFunction};
+use crate::udf::{UdfKind, UserFunction};
 
 /// What Flink says of a function that is not there.
 pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
@@ -78,7 +78,7 @@ impl Binder<'_> {
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let (name, span) = (function.name.to_string(), function.name.span());
-        if known.shape != Shape::Table {
+        if known.shape != UdfKind::Table {
             return Err(SqlError::validation(format!("{name} is not a table function"), span));
         }
         let FunctionArguments::List(list) = &function.args else {
@@ -90,7 +90,7 @@ impl Binder<'_> {
         });
         let call = known.call(args.collect::<Result<_, _>>()?);
         let collection = call.map_err(|error| SqlError::validation(error.to_string(), span))?;
-        let elements = Elements { what: &name, collection, with_ordinality: false, alias, span };
+        let elements = UnnestCall { what: &name, collection, with_ordinality: false, alias, span };
         self.elements((left, scope), elements, kind, condition)
     }
 
@@ -102,7 +102,7 @@ impl Binder<'_> {
         let is_aggregate = |expr: &Expr| match expr {
             Expr::Function(function) if !is_collected(function) => {
                 let known = self.ctx.functions.find(&function.name)?;
-                Ok(known.is_some_and(|known| known.shape == Shape::Aggregate))
+                Ok(known.is_some_and(|known| known.shape == UdfKind::Aggregate))
             }
             _ => Ok(false),
         };

@@ -9,7 +9,7 @@ use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::{self, IN_MEMORY};
 
-use super::external::External;
+use super::external::CachedExternalCatalog;
 use super::table::set_options;
 use super::{Catalog, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, ObjectPath, Result, parts, show};
 use crate::error::SqlError;
@@ -50,16 +50,16 @@ impl ObjectPath {
 
 /// A registered catalog.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Entry {
+pub(crate) struct CatalogEntry {
     pub(crate) comment: Option<String>,
     pub(crate) options: Vec<(String, String)>,
     /// Of one that somebody else keeps there are none here.
     pub(super) databases: BTreeMap<String, Database>,
-    pub(super) external: Option<External>,
+    pub(super) external: Option<CachedExternalCatalog>,
     default_database: String,
 }
 
-impl Entry {
+impl CatalogEntry {
     /// `default_catalog`, empty.
     pub(super) fn built_in() -> Self {
         let options = vec![("type".to_owned(), IN_MEMORY.to_owned())];
@@ -92,7 +92,7 @@ impl Entry {
                 options,
                 databases: BTreeMap::new(),
                 default_database: external.default_database().to_owned(),
-                external: Some(External::new(&name.value, external)),
+                external: Some(CachedExternalCatalog::new(&name.value, external)),
             },
         })
     }
@@ -109,7 +109,7 @@ impl Catalog {
         self.catalogs.keys().map(String::as_str).collect()
     }
 
-    pub(crate) fn entry(&self, catalog: &str, span: Span) -> Result<&Entry> {
+    pub(crate) fn entry(&self, catalog: &str, span: Span) -> Result<&CatalogEntry> {
         self.catalogs.get(catalog).ok_or_else(|| {
             let known = self.catalogs().join("`, `");
             let there = if self.catalogs.len() == 1 { "is only" } else { "are" };
@@ -118,7 +118,7 @@ impl Catalog {
     }
 
     /// The catalog that a name of one part means.
-    pub(crate) fn named_catalog(&self, name: &ObjectName) -> Result<(String, &Entry)> {
+    pub(crate) fn named_catalog(&self, name: &ObjectName) -> Result<(String, &CatalogEntry)> {
         match parts(name)?.as_slice() {
             [catalog] => Ok((catalog.clone(), self.entry(catalog, name.span())?)),
             _ => Err(SqlError::validation(
@@ -140,8 +140,10 @@ impl Catalog {
         base_dir: &Path,
     ) -> Result<()> {
         if !self.catalogs.contains_key(&name.value) {
-            self.catalogs
-                .insert(name.value.clone(), Entry::open(name, comment.cloned(), options.to_vec(), base_dir)?);
+            self.catalogs.insert(
+                name.value.clone(),
+                CatalogEntry::open(name, comment.cloned(), options.to_vec(), base_dir)?,
+            );
         } else if !if_not_exists {
             let message =
                 format!("catalog `{}` already exists; drop it first, or use IF NOT EXISTS", name.value);
@@ -167,7 +169,7 @@ impl Catalog {
             let message = format!("cannot alter `{DEFAULT_CATALOG}`, or change the 'type' of a catalog");
             return Err(SqlError::catalog(message).at(name.span));
         }
-        let mut new = Entry::open(name, comment, options, base_dir)?;
+        let mut new = CatalogEntry::open(name, comment, options, base_dir)?;
         new.databases.extend(old.databases.clone());
         self.catalogs.insert(name.value.clone(), new);
         Ok(())

@@ -6,7 +6,7 @@ use sqlparser::ast::{ObjectName, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::catalog::Change;
 
-use super::kept::Kept;
+use super::lazy_entry::LazyEntry;
 use super::{Catalog, DatabasePath, ExternalChanges, Result, parts, table};
 use crate::error::SqlError;
 use crate::parser::Drop;
@@ -18,7 +18,7 @@ pub struct Database {
     pub comment: Option<String>,
     /// `WITH`.
     pub options: Vec<(String, String)>,
-    pub(super) objects: BTreeMap<String, Kept>,
+    pub(super) objects: BTreeMap<String, LazyEntry>,
 }
 
 impl Catalog {

@@ -13,7 +13,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use super::{
-    Catalog, CatalogObject, CatalogTable, Column, ColumnSource, Created, ObjectPath, Result, UniqueKey,
+    Catalog, CatalogObject, CatalogTable, Column, ColumnSource, CreateOutcome, ObjectPath, Result, UniqueKey,
 };
 use crate::error::SqlError;
 use crate::parser::AlterTable;
@@ -30,35 +30,35 @@ pub enum ExternalChanges {
     Skipped,
 }
 
-type Seen = BTreeMap<ObjectPath, Option<CatalogTable>>;
+type TableCache = BTreeMap<ObjectPath, Option<CatalogTable>>;
 
 /// An external catalog, with the tables that the current statement has read from it.
 #[derive(Clone)]
-pub(super) struct External {
+pub(super) struct CachedExternalCatalog {
     name: String,
     catalog: Arc<dyn ExternalCatalog>,
     /// What the statement that is executed has looked at.
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<TableCache>>,
 }
 
-impl fmt::Debug for External {
+impl fmt::Debug for CachedExternalCatalog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("External").field(&self.name).finish()
     }
 }
 
-impl PartialEq for External {
+impl PartialEq for CachedExternalCatalog {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.catalog, &other.catalog)
     }
 }
 
-impl External {
+impl CachedExternalCatalog {
     pub(super) fn new(name: &str, catalog: Arc<dyn ExternalCatalog>) -> Self {
         Self { name: name.to_owned(), catalog, seen: Arc::default() }
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, TableCache> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,14 +116,14 @@ impl External {
         (path, if_not_exists): (&ObjectPath, bool),
         object: &CatalogObject,
         span: Span,
-    ) -> Result<Created> {
+    ) -> Result<CreateOutcome> {
         let CatalogObject::Table(table) = object else {
             return Err(self.wrong("views are not supported: use CREATE TEMPORARY VIEW", span));
         };
         if how != ExternalChanges::Skipped && self.has_table(path, span)? {
             let message = format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS");
             return if if_not_exists {
-                Ok(Created::Before)
+                Ok(CreateOutcome::Before)
             } else {
                 Err(SqlError::catalog(message).at(span))
             };
@@ -134,7 +134,7 @@ impl External {
             self.wrong(why, span)
         })?;
         self.change(how, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
-        Ok(Created::Now)
+        Ok(CreateOutcome::Now)
     }
 
     /// False: there is none.
@@ -177,7 +177,7 @@ impl Catalog {
         self.external_changes = changes;
     }
 
-    pub(super) fn external(&self, catalog: &str) -> Option<&External> {
+    pub(super) fn external(&self, catalog: &str) -> Option<&CachedExternalCatalog> {
         self.catalogs.get(catalog)?.external.as_ref()
     }
 

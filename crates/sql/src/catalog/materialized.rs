@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
 
-use super::kept::Kept;
+use super::lazy_entry::LazyEntry;
 use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath, Result};
 use crate::error::SqlError;
 use crate::parser::{Drop, to_sql};
@@ -24,7 +24,7 @@ pub(crate) const DIRECTORY: &str = "directory";
 
 /// The defining query and the settings of a materialized table.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Materialized {
+pub struct MaterializedTableDefinition {
     /// What its rows are.
     pub query: Box<Query>,
     /// `FRESHNESS`.
@@ -33,7 +33,7 @@ pub struct Materialized {
     pub database: DatabasePath,
 }
 
-impl Materialized {
+impl MaterializedTableDefinition {
     /// What its statement ends with.
     pub(super) fn clauses(&self) -> String {
         let mut out = String::new();
@@ -83,7 +83,7 @@ impl CatalogTable {
 impl Catalog {
     /// Whether a materialized table has this name.
     pub fn is_materialized(&self, path: &ObjectPath) -> bool {
-        self.kept(path).is_some_and(Kept::is_materialized)
+        self.kept(path).is_some_and(LazyEntry::is_materialized)
     }
 
     /// Whether there is any, or a job has been told of one.
@@ -96,7 +96,10 @@ impl Catalog {
     }
 
     /// The materialized table of a name.
-    pub(crate) fn materialized(&self, name: &ObjectName) -> Result<(ObjectPath, CatalogTable, Materialized)> {
+    pub(crate) fn materialized(
+        &self,
+        name: &ObjectName,
+    ) -> Result<(ObjectPath, CatalogTable, MaterializedTableDefinition)> {
         let (path, object) = self.resolve(name)?;
         match &*object {
             CatalogObject::Table(table @ CatalogTable { materialized: Some(how), .. }) => {

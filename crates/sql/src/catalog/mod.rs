@@ -18,7 +18,7 @@ mod alter;
 mod catalogs;
 mod databases;
 mod external;
-mod kept;
+mod lazy_entry;
 mod like;
 pub(crate) mod materialized;
 mod permanent;
@@ -34,15 +34,15 @@ use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::Field;
 
+use self::catalogs::CatalogEntry;
 pub use self::catalogs::DatabasePath;
-use self::catalogs::Entry;
 pub(crate) use self::catalogs::stand_in;
 pub use self::databases::Database;
 pub use self::external::ExternalChanges;
-pub use self::kept::Definition;
-use self::kept::Kept;
-pub(crate) use self::kept::{Define, Defined};
-pub use self::materialized::Materialized;
+pub use self::lazy_entry::Definition;
+use self::lazy_entry::LazyEntry;
+pub(crate) use self::lazy_entry::{DefinitionParser, ParsedDefinition};
+pub use self::materialized::MaterializedTableDefinition;
 pub(crate) use self::permanent::permanent_path;
 use crate::error::SqlError;
 use crate::parser::{CreateTable, CreateView, Drop, DropKind};
@@ -55,7 +55,7 @@ pub const DEFAULT_CATALOG: &str = "default_catalog";
 pub const DEFAULT_DATABASE: &str = "default_database";
 
 /// Name suffixes that suggest a file rather than a table.
-const FILES: &[&str] = &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz"];
+const FILE_EXTENSIONS: &[&str] = &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz"];
 
 type Result<T> = std::result::Result<T, SqlError>;
 
@@ -115,7 +115,7 @@ pub enum CatalogObject {
 
 /// The outcome of a CREATE statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Created {
+pub enum CreateOutcome {
     /// The object is there now.
     Now,
     /// It was there before, and is the same.
@@ -142,7 +142,7 @@ impl CatalogObject {
 /// The catalogs as one session sees them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Catalog {
-    catalogs: BTreeMap<String, Entry>,
+    catalogs: BTreeMap<String, CatalogEntry>,
     temporary: BTreeMap<ObjectPath, CatalogObject>,
     current: DatabasePath,
     external_changes: ExternalChanges,
@@ -158,7 +158,7 @@ impl Catalog {
     /// An empty `default_catalog` with an empty `default_database`.
     pub fn new() -> Self {
         Self {
-            catalogs: BTreeMap::from([(DEFAULT_CATALOG.to_owned(), Entry::built_in())]),
+            catalogs: BTreeMap::from([(DEFAULT_CATALOG.to_owned(), CatalogEntry::built_in())]),
             temporary: BTreeMap::new(),
             current: DatabasePath::of_default(DEFAULT_DATABASE),
             external_changes: ExternalChanges::default(),
@@ -196,12 +196,12 @@ impl Catalog {
         self.temporary.get(path).or_else(|| self.read(path)?.as_ref().ok().map(|defined| &defined.object))
     }
 
-    fn kept(&self, path: &ObjectPath) -> Option<&Kept> {
+    fn kept(&self, path: &ObjectPath) -> Option<&LazyEntry> {
         self.database(&path.parent())?.objects.get(&path.object)
     }
 
     /// What a permanent table or view is, or what is wrong with it.
-    pub(crate) fn read(&self, path: &ObjectPath) -> Option<&Result<Defined>> {
+    pub(crate) fn read(&self, path: &ObjectPath) -> Option<&Result<ParsedDefinition>> {
         self.kept(path)?.read(self, path)
     }
 
@@ -249,7 +249,7 @@ impl Catalog {
         let similar = self.names(&path.parent()).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
         let hint = match similar {
             Some((name, _)) => format!("; names are case-sensitive: did you mean `{name}`?"),
-            None if FILES.contains(&wanted.as_str()) => {
+            None if FILE_EXTENSIONS.contains(&wanted.as_str()) => {
                 format!("; to read a file, quote its path: '{}.{}'", path.database, path.object)
             }
             None => String::new(),
@@ -305,7 +305,7 @@ impl Catalog {
     ///
     /// # Errors
     /// When its name is taken or its database does not exist.
-    pub fn add_table(&mut self, create: &CreateTable, table: CatalogTable) -> Result<Created> {
+    pub fn add_table(&mut self, create: &CreateTable, table: CatalogTable) -> Result<CreateOutcome> {
         self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::Table(table))
     }
 
@@ -313,7 +313,7 @@ impl Catalog {
     ///
     /// # Errors
     /// As [`Self::resolve_table`] and [`Self::add_table`].
-    pub fn create_table(&mut self, create: &CreateTable) -> Result<Created> {
+    pub fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let table = self.resolve_table(create)?;
         self.add_table(create, table)
     }
@@ -322,17 +322,17 @@ impl Catalog {
     ///
     /// # Errors
     /// When its name is taken or its database does not exist.
-    pub fn create_view(&mut self, create: &CreateView, schema: Option<Vec<Field>>) -> Result<Created> {
+    pub fn create_view(&mut self, create: &CreateView, schema: Option<Vec<Field>>) -> Result<CreateOutcome> {
         self.add_view(create, CatalogView::new(create, &self.current, schema))
     }
 
     /// The same of a view that is made.
-    pub(crate) fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<Created> {
+    pub(crate) fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<CreateOutcome> {
         if create.or_replace {
             let path = self.path(&create.name)?;
             if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
                 self.temporary.remove(&path);
-            } else if !create.temporary && self.kept(&path).is_some_and(Kept::is_view) {
+            } else if !create.temporary && self.kept(&path).is_some_and(LazyEntry::is_view) {
                 self.forget_object(&path);
             }
         }
@@ -345,7 +345,7 @@ impl Catalog {
         temporary: bool,
         if_not_exists: bool,
         object: CatalogObject,
-    ) -> Result<Created> {
+    ) -> Result<CreateOutcome> {
         let path = self.path(name)?;
         if !temporary {
             if let Some(external) = self.external(&path.catalog) {
@@ -369,8 +369,8 @@ impl Catalog {
                 let text = |object: &CatalogObject| object.show_create(&path, temporary);
                 let is_same = existing.is_some_and(|existing| text(existing) == text(&object));
                 match is_same {
-                    true => return Ok(Created::Before),
-                    false if if_not_exists => return Ok(Created::BeforeAsAnother(path)),
+                    true => return Ok(CreateOutcome::Before),
+                    false if if_not_exists => return Ok(CreateOutcome::BeforeAsAnother(path)),
                     false => {}
                 }
             }
@@ -380,9 +380,9 @@ impl Catalog {
         if temporary {
             self.temporary.insert(path, object);
         } else if let Some(database) = self.database_mut(&path.parent()) {
-            database.objects.insert(path.object, Kept::new(object));
+            database.objects.insert(path.object, LazyEntry::new(object));
         }
-        Ok(Created::Now)
+        Ok(CreateOutcome::Now)
     }
 
     /// `DROP TABLE | VIEW | DATABASE | CATALOG`.
@@ -435,3 +435,10 @@ fn parts(name: &ObjectName) -> Result<Vec<String>> {
     let parts: Option<Vec<String>> = name.0.iter().map(part).collect();
     parts.ok_or_else(|| SqlError::validation(format!("{name} is not a valid identifier"), name.span()))
 }
+
+#[deprecated(note = "renamed to `CreateOutcome`")]
+#[doc(hidden)]
+pub use self::CreateOutcome as Created;
+#[deprecated(note = "renamed to `MaterializedTableDefinition`")]
+#[doc(hidden)]
+pub use self::MaterializedTableDefinition as Materialized;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use streamkeeper_types::schema::Field;
 
-use super::kept::{Define, Definition, Kept};
+use super::lazy_entry::{Definition, DefinitionParser, LazyEntry};
 use super::{
     Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
     ObjectPath, show,
@@ -51,7 +51,11 @@ impl Catalog {
     }
 
     fn of_default_mut(&mut self) -> &mut BTreeMap<String, Database> {
-        &mut self.catalogs.entry(DEFAULT_CATALOG.to_owned()).or_insert_with(super::Entry::built_in).databases
+        &mut self
+            .catalogs
+            .entry(DEFAULT_CATALOG.to_owned())
+            .or_insert_with(super::CatalogEntry::built_in)
+            .databases
     }
 
     /// The databases, without what is in them.
@@ -79,7 +83,7 @@ impl Catalog {
 
     /// The permanent tables and views, as text; what is not valid is left out.
     pub fn permanent(&self) -> impl Iterator<Item = (ObjectPath, Definition)> {
-        let of = |database: &String, object: &String, kept: &Kept| {
+        let of = |database: &String, object: &String, kept: &LazyEntry| {
             let path = permanent_path(database, object);
             if let Some(definition) = kept.definition() {
                 return Some((path, definition.clone()));
@@ -108,10 +112,10 @@ impl Catalog {
         &mut self,
         (database, object): (&str, &str),
         definition: Definition,
-        by: Arc<dyn Define>,
+        by: Arc<dyn DefinitionParser>,
     ) -> bool {
         let Some(found) = self.of_default_mut().get_mut(database) else { return false };
-        found.objects.insert(object.to_owned(), Kept::told(definition, by));
+        found.objects.insert(object.to_owned(), LazyEntry::told(definition, by));
         true
     }
 

@@ -42,8 +42,8 @@ fn names<'a>(columns: impl IntoIterator<Item = &'a str>) -> String {
 
 /// An expression with all of its columns in backquotes.
 fn expression(expr: &Expr) -> String {
-    struct Quote;
-    impl VisitorMut for Quote {
+    struct IdentifierQuoter;
+    impl VisitorMut for IdentifierQuoter {
         type Break = ();
         fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
             let quote = |ident: &mut Ident| ident.quote_style = Some('`');
@@ -56,22 +56,22 @@ fn expression(expr: &Expr) -> String {
         }
     }
     let mut expr = expr.clone();
-    let _ = expr.visit(&mut Quote);
+    let _ = expr.visit(&mut IdentifierQuoter);
     to_sql(&expr)
 }
 
 /// Whether type names are printed in their long or short form.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum TypeNameStyle {
     /// As `SHOW CREATE TABLE` prints them.
     Long,
     /// As people write them.
     Short,
 }
 
-fn type_text(data_type: &DataType, form: Form) -> String {
+fn type_text(data_type: &DataType, form: TypeNameStyle) -> String {
     let text = |data_type| type_text(data_type, form);
-    let long = form == Form::Long;
+    let long = form == TypeNameStyle::Long;
     let text = match &data_type.kind {
         TypeKind::Varchar(MAX_LENGTH) if long => format!("VARCHAR({MAX_LENGTH})"),
         TypeKind::Varbinary(MAX_LENGTH) if long => format!("VARBINARY({MAX_LENGTH})"),
@@ -102,7 +102,7 @@ fn metadata(key: Option<&String>, is_virtual: bool) -> String {
     out
 }
 
-fn element(column: &Column, form: Form) -> String {
+fn element(column: &Column, form: TypeNameStyle) -> String {
     let mut out = format!("{} ", name(&column.name));
     let data_type = column.data_type.as_ref().map(|t| type_text(t, form)).unwrap_or_default();
     match &column.source {
@@ -124,19 +124,19 @@ impl CatalogTable {
     /// The text of `SHOW CREATE TABLE`.
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
         if let Some(how) = &self.materialized {
-            return self.create(&format!("CREATE MATERIALIZED TABLE {}", path.quoted()), Form::Long)
+            return self.create(&format!("CREATE MATERIALIZED TABLE {}", path.quoted()), TypeNameStyle::Long)
                 + &how.clauses();
         }
         let temporary = if temporary { "TEMPORARY " } else { "" };
-        self.create(&format!("CREATE {temporary}TABLE {}", path.quoted()), Form::Long)
+        self.create(&format!("CREATE {temporary}TABLE {}", path.quoted()), TypeNameStyle::Long)
     }
 
     /// The same statement as people write it, of a permanent table with this name, and with its end.
     pub fn declaration(&self, table: &str) -> String {
-        format!("{};", self.create(&format!("CREATE TABLE {}", name(table)), Form::Short).trim_end())
+        format!("{};", self.create(&format!("CREATE TABLE {}", name(table)), TypeNameStyle::Short).trim_end())
     }
 
-    fn create(&self, begin: &str, form: Form) -> String {
+    fn create(&self, begin: &str, form: TypeNameStyle) -> String {
         let mut elements: Vec<String> = self.columns.iter().map(|column| element(column, form)).collect();
         if let Some(watermark) = &self.watermark {
             let column: Vec<String> = watermark.column.iter().map(|c| name(&c.value)).collect();

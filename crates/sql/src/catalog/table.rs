@@ -70,7 +70,7 @@ pub struct CatalogTable {
     /// The number of the session's stream that it is, instead of a connector's table.
     pub stream: Option<usize>,
     /// The query whose rows it has, instead of a connector's.
-    pub materialized: Option<super::Materialized>,
+    pub materialized: Option<super::MaterializedTableDefinition>,
 }
 
 impl Column {

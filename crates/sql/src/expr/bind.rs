@@ -235,7 +235,10 @@ impl Binder<'_> {
                     build("ITEM", vec![expr, self.bind(index)?], span)?
                 }
                 other => {
-                    return Err(SqlError::unsupported(format!("the field or element access `{other}`"), span));
+                    return Err(SqlError::unsupported(
+                        format!("the field or element access `{other}`"),
+                        span,
+                    ));
                 }
             };
         }
@@ -434,8 +437,8 @@ impl Binder<'_> {
         if let Some(function) = of_user {
             return function.call(args).map_err(|e| function_error(&e, span));
         }
-        if super::live::reads_config(&name)
-            && let Some(i) = args.iter().position(|arg| super::live::text(arg).is_none())
+        if super::live_config::reads_config(&name)
+            && let Some(i) = args.iter().position(|arg| super::live_config::text(arg).is_none())
         {
             let what = if i == 0 { "document" } else { "key" };
             return Err(SqlError::validation(

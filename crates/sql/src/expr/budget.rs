@@ -38,7 +38,7 @@ const MIN_POLLED_BYTES: usize = 256;
 pub(super) const BYTES_PER_STEP: usize = 4096;
 
 /// Why the evaluation has to stop.
-enum Stop {
+enum StopReason {
     /// The slice has too many rows.
     Split,
     Failed(EvalError),
@@ -52,7 +52,7 @@ struct Budget {
     granted: usize,
     may_split: bool,
     reservation: Option<Reservation>,
-    stop: Option<Stop>,
+    stop: Option<StopReason>,
 }
 
 thread_local! {
@@ -74,12 +74,12 @@ impl Budget {
     }
 
     #[cold]
-    fn grow(&mut self) -> Result<(), Stop> {
+    fn grow(&mut self) -> Result<(), StopReason> {
         if self.may_split {
-            return Err(Stop::Split);
+            return Err(StopReason::Split);
         }
         if self.peak > MAX_BYTES {
-            return Err(Stop::Failed(EvalError(format!(
+            return Err(StopReason::Failed(EvalError(format!(
                 "the expression needs at least {} MiB, which exceeds the limit of {} MiB. Use shorter values",
                 self.peak >> 20,
                 MAX_BYTES >> 20
@@ -89,7 +89,8 @@ impl Budget {
         let granted = MAX_BYTES.min(self.peak + self.peak / 4);
         self.reservation = None;
         let reservation = Reservation::new(granted.saturating_mul(RESERVATION_FACTOR), "the expression");
-        self.reservation = Some(reservation.map_err(|error| Stop::Failed(EvalError(error.to_string())))?);
+        self.reservation =
+            Some(reservation.map_err(|error| StopReason::Failed(EvalError(error.to_string())))?);
         self.granted = granted;
         Ok(())
     }
@@ -98,15 +99,15 @@ impl Budget {
         if let Err(error) = interrupt::check()
             && self.depth > 0
         {
-            self.stop = Some(Stop::Failed(EvalError(error.to_string())));
+            self.stop = Some(StopReason::Failed(EvalError(error.to_string())));
         }
     }
 
     fn status(&self) -> Result<(), EvalError> {
         match &self.stop {
             None => Ok(()),
-            Some(Stop::Split) => Err(EvalError("the batch must be evaluated in smaller slices".into())),
-            Some(Stop::Failed(error)) => Err(error.clone()),
+            Some(StopReason::Split) => Err(EvalError("the batch must be evaluated in smaller slices".into())),
+            Some(StopReason::Failed(error)) => Err(error.clone()),
         }
     }
 }
@@ -231,7 +232,7 @@ impl Slicer {
             let outer = BUDGET.replace(Budget::new(1, rows > 1));
             let result = evaluate(slice);
             let Budget { peak, stop, .. } = BUDGET.replace(outer);
-            let must_split = matches!(stop, Some(Stop::Split));
+            let must_split = matches!(stop, Some(StopReason::Split));
             let next = if peak > SLICE_BYTES {
                 // After a split, the peak is only a lower bound of what the slice needs.
                 rows / peak.div_ceil(SLICE_BYTES).max(if must_split { 4 } else { 1 })

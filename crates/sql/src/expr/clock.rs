@@ -19,15 +19,15 @@ pub(crate) fn now_ms() -> i64 {
 
 /// Freezes this thread's clock until dropped. Has no effect if the clock is already frozen.
 #[must_use]
-pub(crate) struct Held(Option<i64>);
+pub(crate) struct FrozenClock(Option<i64>);
 
-pub(crate) fn hold() -> Held {
+pub(crate) fn hold() -> FrozenClock {
     let before = HELD_MS.get();
     HELD_MS.set(Some(before.unwrap_or_else(read)));
-    Held(before)
+    FrozenClock(before)
 }
 
-impl Drop for Held {
+impl Drop for FrozenClock {
     fn drop(&mut self) {
         HELD_MS.set(self.0);
     }

@@ -128,12 +128,12 @@ pub(crate) struct Args<'a> {
 }
 
 /// One argument of a call, array or scalar, with uniform access through `get(row)`.
-pub(crate) struct Col<'a, A> {
+pub(crate) struct ArgColumn<'a, A> {
     pub(crate) array: &'a A,
     scalar: bool,
 }
 
-impl<A: Array> Col<'_, A> {
+impl<A: Array> ArgColumn<'_, A> {
     #[inline]
     pub(crate) fn index(&self, row: usize) -> Option<usize> {
         let index = if self.scalar { 0 } else { row };
@@ -146,28 +146,28 @@ impl<A: Array> Col<'_, A> {
     }
 }
 
-impl<'a> Col<'a, StringArray> {
+impl<'a> ArgColumn<'a, StringArray> {
     #[inline]
     pub(crate) fn get(&self, row: usize) -> Option<&'a str> {
         self.index(row).map(|i| self.array.value(i))
     }
 }
 
-impl<'a> Col<'a, BinaryArray> {
+impl<'a> ArgColumn<'a, BinaryArray> {
     #[inline]
     pub(crate) fn get(&self, row: usize) -> Option<&'a [u8]> {
         self.index(row).map(|i| self.array.value(i))
     }
 }
 
-impl Col<'_, BooleanArray> {
+impl ArgColumn<'_, BooleanArray> {
     #[inline]
     pub(crate) fn get(&self, row: usize) -> Option<bool> {
         self.index(row).map(|i| self.array.value(i))
     }
 }
 
-impl<T: ArrowPrimitiveType> Col<'_, PrimitiveArray<T>> {
+impl<T: ArrowPrimitiveType> ArgColumn<'_, PrimitiveArray<T>> {
     #[inline]
     pub(crate) fn get(&self, row: usize) -> Option<T::Native> {
         self.index(row).map(|i| self.array.value(i))
@@ -175,31 +175,31 @@ impl<T: ArrowPrimitiveType> Col<'_, PrimitiveArray<T>> {
 }
 
 impl<'a> Args<'a> {
-    pub(crate) fn col<'b, A>(&self, i: usize, array: &'b A) -> Col<'b, A> {
-        Col { array, scalar: matches!(self.values[i], ColumnarValue::Scalar(_)) }
+    pub(crate) fn col<'b, A>(&self, i: usize, array: &'b A) -> ArgColumn<'b, A> {
+        ArgColumn { array, scalar: matches!(self.values[i], ColumnarValue::Scalar(_)) }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.values.len()
     }
 
-    pub(crate) fn any(&self, i: usize) -> Col<'a, ArrayRef> {
+    pub(crate) fn any(&self, i: usize) -> ArgColumn<'a, ArrayRef> {
         self.col(i, self.values[i].array())
     }
 
-    pub(crate) fn str(&self, i: usize) -> Col<'a, StringArray> {
+    pub(crate) fn str(&self, i: usize) -> ArgColumn<'a, StringArray> {
         self.col(i, self.values[i].array().as_string::<i32>())
     }
 
-    pub(crate) fn bin(&self, i: usize) -> Col<'a, BinaryArray> {
+    pub(crate) fn bin(&self, i: usize) -> ArgColumn<'a, BinaryArray> {
         self.col(i, self.values[i].array().as_binary::<i32>())
     }
 
-    pub(crate) fn bool(&self, i: usize) -> Col<'a, BooleanArray> {
+    pub(crate) fn bool(&self, i: usize) -> ArgColumn<'a, BooleanArray> {
         self.col(i, self.values[i].array().as_boolean())
     }
 
-    pub(crate) fn prim<T: ArrowPrimitiveType>(&self, i: usize) -> Col<'a, PrimitiveArray<T>> {
+    pub(crate) fn prim<T: ArrowPrimitiveType>(&self, i: usize) -> ArgColumn<'a, PrimitiveArray<T>> {
         self.col(i, self.values[i].array().as_primitive::<T>())
     }
 }

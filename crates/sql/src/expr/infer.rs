@@ -72,10 +72,10 @@ impl FunctionError {
     pub(super) fn about_column(&self, column: &str) -> Option<String> {
         let Self::Types { function, types } = self else { return None };
         let advice = match needed_of_text(function, types)? {
-            Needed::Time => {
+            ExpectedType::Time => {
                 format!("use TO_DATE({column}, 'dd.MM.yyyy') to parse dates such as '31.12.2025'")
             }
-            Needed::Number => {
+            ExpectedType::Number => {
                 format!(
                     "use CAST({column} AS DOUBLE) to convert strings to numbers, or TRY_CAST to get NULL \
                  for invalid values"
@@ -87,22 +87,22 @@ impl FunctionError {
 }
 
 /// The kind of type that a function expects where it was given a string.
-enum Needed {
+enum ExpectedType {
     Time,
     Number,
 }
 
-fn needed_of_text(function: &str, types: &str) -> Option<Needed> {
-    const OF_TIMES: [&str; 7] =
+fn needed_of_text(function: &str, types: &str) -> Option<ExpectedType> {
+    const TEMPORAL_FUNCTIONS: [&str; 7] =
         ["EXTRACT", "DATE_FORMAT", "TIMESTAMPDIFF", "TIMESTAMPADD", "CEIL", "FLOOR", "QUARTER"];
-    const OF_NUMBERS: [&str; 9] = ["SUM", "AVG", "ABS", "ROUND", "+", "-", "*", "/", "%"];
+    const NUMERIC_FUNCTIONS: [&str; 9] = ["SUM", "AVG", "ABS", "ROUND", "+", "-", "*", "/", "%"];
     let is_text = ["<STRING>", "<CHAR(", "<VARCHAR("].iter().any(|text| types.contains(text));
     let has_time = ["<INTERVAL", "<DATE", "<TIME"].iter().any(|time| types.contains(time));
     match function {
         _ if !is_text => None,
-        "+" | "-" if has_time => Some(Needed::Time),
-        name if OF_NUMBERS.contains(&name) => Some(Needed::Number),
-        name if OF_TIMES.contains(&name) => Some(Needed::Time),
+        "+" | "-" if has_time => Some(ExpectedType::Time),
+        name if NUMERIC_FUNCTIONS.contains(&name) => Some(ExpectedType::Number),
+        name if TEMPORAL_FUNCTIONS.contains(&name) => Some(ExpectedType::Time),
         _ => None,
     }
 }
@@ -115,8 +115,8 @@ fn supported(name: &str) -> String {
 /// What makes a date or a number of a text, where one of these is needed.
 fn of_text(function: &str, types: &str) -> &'static str {
     match needed_of_text(function, types) {
-        Some(Needed::Number) => ". Use CAST(text AS DOUBLE) to convert a string to a number",
-        Some(Needed::Time) => ". Use TO_DATE(text, 'dd.MM.yyyy') to parse a date such as '31.12.2025'",
+        Some(ExpectedType::Number) => ". Use CAST(text AS DOUBLE) to convert a string to a number",
+        Some(ExpectedType::Time) => ". Use TO_DATE(text, 'dd.MM.yyyy') to parse a date such as '31.12.2025'",
         None => "",
     }
 }

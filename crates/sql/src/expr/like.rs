@@ -13,7 +13,7 @@ use super::functions::pattern::require_compilation;
 use super::{EvalError, budget};
 
 /// A compiled LIKE pattern.
-enum Like {
+enum LikeMatcher {
     /// Without `%` and `_`.
     Equal,
     /// The text between the first `%` and the last: each part after the one before it.
@@ -22,7 +22,7 @@ enum Like {
     Regex(Regex),
 }
 
-impl Like {
+impl LikeMatcher {
     fn new(pattern: &str) -> Result<Self, EvalError> {
         if pattern.contains('_') {
             require_compilation(pattern)?;
@@ -72,12 +72,12 @@ impl Like {
 /// `text LIKE pattern`, for patterns without an escape character.
 pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, pattern) = (a.str(0), a.str(1));
-    let mut last: Option<(&str, Like)> = None;
+    let mut last: Option<(&str, LikeMatcher)> = None;
     let rows = (0..a.rows).map(|row| {
         let (Some(text), Some(pattern)) = (text.get(row), pattern.get(row)) else { return Ok(None) };
         let like = match last.take() {
             Some((of, like)) if of == pattern => like,
-            _ => Like::new(pattern)?,
+            _ => LikeMatcher::new(pattern)?,
         };
         let matches = like.matches(text, pattern);
         last = Some((pattern, like));
@@ -88,11 +88,11 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 #[cfg(test)]
 mod tests {
-    use super::Like;
+    use super::LikeMatcher;
 
     #[test]
     fn parts_in_their_order_and_characters() {
-        let like = |text: &str, pattern: &str| Like::new(pattern).unwrap().matches(text, pattern);
+        let like = |text: &str, pattern: &str| LikeMatcher::new(pattern).unwrap().matches(text, pattern);
         for (text, pattern) in [
             ("", ""),
             ("", "%"),

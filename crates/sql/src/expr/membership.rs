@@ -30,7 +30,7 @@ pub(super) fn any_of(x: &ScalarExpr, list: &[ScalarExpr]) -> Result<ScalarExpr, 
     if list.len() <= MAX_CHAIN || !has_sets(&x.data_type().to_arrow()) {
         return one_of(list.iter().map(equal).collect::<Result<_, _>>()?);
     }
-    let (mut groups, mut others) = (Groups::default(), Vec::new());
+    let (mut groups, mut others) = (InListGroups::default(), Vec::new());
     for value in list {
         if value.is_constant() { groups.add(x, value)? } else { others.push(equal(value)?) }
     }
@@ -47,14 +47,14 @@ fn one_of(conditions: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
 
 /// The values of an IN list, grouped by the type that `x` is cast to for the comparison.
 #[derive(Default)]
-struct Groups {
+struct InListGroups {
     /// `x` and the alternatives, of one type each.
     args: Vec<Vec<ScalarExpr>>,
     /// For a type of alternatives: the type that they are compared as, and their group.
     known: Vec<(TypeKind, TypeKind, usize)>,
 }
 
-impl Groups {
+impl InListGroups {
     fn add(&mut self, x: &ScalarExpr, value: &ScalarExpr) -> Result<(), FunctionError> {
         let from = &value.data_type().kind;
         let (common, group) = match self.known.iter().find(|(kind, ..)| kind == from) {
@@ -124,20 +124,20 @@ pub(super) fn set_of<'a>(conditions: &[&'a ScalarExpr]) -> Option<(usize, &'a Sc
 }
 
 fn has_sets(data_type: &ArrowType) -> bool {
-    Set::new(&arrow::array::new_empty_array(data_type)).is_some()
+    ValueSet::new(&arrow::array::new_empty_array(data_type)).is_some()
 }
 
-type Hashed<T> = HashSet<T, RandomState>;
+type FastHashSet<T> = HashSet<T, RandomState>;
 
 /// A hash set of values of one type.
 #[derive(Debug)]
-enum Set {
-    Integers(Hashed<i64>),
-    Decimals(Hashed<i128>),
+enum ValueSet {
+    Integers(FastHashSet<i64>),
+    Decimals(FastHashSet<i128>),
     /// Their bits; NaN equals nothing.
-    Floats(Hashed<u64>),
-    Texts(Hashed<Box<str>>),
-    Bytes(Hashed<Box<[u8]>>),
+    Floats(FastHashSet<u64>),
+    Texts(FastHashSet<Box<str>>),
+    Bytes(FastHashSet<Box<[u8]>>),
 }
 
 /// Java's `==`: both zeros are equal.
@@ -145,7 +145,7 @@ fn bits(value: f64) -> u64 {
     (value + 0.0).to_bits()
 }
 
-impl Set {
+impl ValueSet {
     fn new(values: &ArrayRef) -> Option<Self> {
         if let Some(wide) = widen(values) {
             return Some(Self::Integers(
@@ -207,20 +207,20 @@ impl Set {
 
 /// Evaluates IN with a hash set.
 #[derive(Debug)]
-struct Membership {
+struct InSetExpr {
     input: ExprRef,
-    set: Set,
+    set: ValueSet,
     lists_null: bool,
     data_type: DataType,
 }
 
 /// Whether `input` is one of `values`, which are of its type; `None`: there are no sets of this type.
 pub(super) fn compiled(input: ExprRef, values: &ArrayRef, data_type: DataType) -> Option<ExprRef> {
-    let set = Set::new(values)?;
-    Some(Arc::new(Membership { input, set, lists_null: values.null_count() > 0, data_type }))
+    let set = ValueSet::new(values)?;
+    Some(Arc::new(InSetExpr { input, set, lists_null: values.null_count() > 0, data_type }))
 }
 
-impl Membership {
+impl InSetExpr {
     fn test(&self, values: &ArrayRef) -> ArrayRef {
         let found = self.set.holds(values);
         let known = self.lists_null.then(|| NullBuffer::new(found.clone()));
@@ -228,7 +228,7 @@ impl Membership {
     }
 }
 
-impl Expr for Membership {
+impl Expr for InSetExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         Ok(match self.input.eval(batch)? {
             ColumnarValue::Array(values) => ColumnarValue::Array(self.test(&values)),
@@ -298,7 +298,7 @@ mod tests {
                         };
                     }
                 }
-                let mut groups = Groups::default();
+                let mut groups = InListGroups::default();
                 list.iter().for_each(|value| groups.add(&x, value).expect("comparable"));
                 let set = built("IN", groups.args.remove(0), TypeKind::Boolean.into());
                 assert_eq!(eval(&any_of(&x, &list).expect("comparable"), &column), expected, "{kind}");

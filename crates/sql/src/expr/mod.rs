@@ -15,7 +15,7 @@ pub mod functions;
 mod infer;
 mod like;
 mod literal;
-pub(crate) mod live;
+pub(crate) mod live_config;
 mod membership;
 mod operators;
 pub mod parameter;

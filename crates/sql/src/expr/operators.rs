@@ -19,7 +19,7 @@ use arrow::datatypes::{
 use streamkeeper_types::schema::TypeKind;
 
 use super::decimal::{divide, fits, multiply, rescale};
-use super::eval::{Args, Col};
+use super::eval::{ArgColumn, Args};
 use super::functions::Kernel;
 use super::functions::lists::encoded;
 use super::functions::regexp::like;
@@ -262,8 +262,8 @@ fn holds_null(column: &ArrayRef, row: usize) -> bool {
 
 fn floats<T: ArrowPrimitiveType>(
     a: &Args<'_>,
-    left: &Col<'_, PrimitiveArray<T>>,
-    right: &Col<'_, PrimitiveArray<T>>,
+    left: &ArgColumn<'_, PrimitiveArray<T>>,
+    right: &ArgColumn<'_, PrimitiveArray<T>>,
     holds: fn(Ordering) -> bool,
     of_nan: bool,
 ) -> ArrayRef

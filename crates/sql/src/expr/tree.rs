@@ -8,7 +8,7 @@ use arrow::datatypes::{Float64Type, Schema};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::functions::lookup;
-use super::functions::signature::Varies;
+use super::functions::signature::Volatility;
 use super::infer::built;
 use super::membership::{self, MAX_CHAIN};
 use super::{ColumnarValue, EvalContext, ScalarExpr, cast_text, compile, literal_boolean, types};
@@ -88,7 +88,7 @@ impl ScalarExpr {
             // Without arguments it is the time now.
             Self::Call { function: "UNIX_TIMESTAMP", args, .. } => !args.is_empty(),
             Self::Call { function, .. } => {
-                lookup(function).is_none_or(|function| function.varies == Varies::Never)
+                lookup(function).is_none_or(|function| function.varies == Volatility::Never)
             }
             Self::User { function, .. } => function.deterministic,
             _ => true,

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;
-use super::functions::signature::{Function, Nulls, Varies, function};
+use super::functions::signature::{Function, ResultNullability, Volatility, function};
 use super::{EvalError, ScalarExpr};
 
 /// The function's name.
@@ -24,11 +24,11 @@ pub(crate) const TABLE: &[Function] = &[function(
     "the current watermark of the operator that evaluates the row; NULL before the first watermark",
     "A",
     moment,
-    Nulls::Always,
+    ResultNullability::Always,
     unbound,
 )
 .form("CURRENT_WATERMARK(rowtime)")
-.varies(Varies::ByBatch)];
+.varies(Volatility::ByBatch)];
 
 fn moment(args: &[ScalarExpr]) -> TypeKind {
     match args[0].data_type().kind {

@@ -1,6 +1,6 @@
 //! Memory accounting, which is mandatory for every SQL operator.
 //!
-//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`Accounted`]. An operator that
+//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`AccountedOperator`]. An operator that
 //! buffers rows therefore does not compile until it declares how they are charged.
 //!
 //! Invariant: after each call that can grow an operator, its memory is charged and checked. An operator that
@@ -42,7 +42,7 @@ pub(crate) trait SqlOperator: Operator<RecordBatch, RecordBatch> {
 }
 
 /// Runs an operator, and charges its [`Footprint`].
-pub(crate) struct Accounted {
+pub(crate) struct AccountedOperator {
     inner: Box<dyn SqlOperator>,
     name: String,
     memory: Option<Arc<StateMemory>>,
@@ -66,7 +66,7 @@ fn not_stateless(name: &str) -> OperatorError {
     ))
 }
 
-impl Accounted {
+impl AccountedOperator {
     pub(crate) fn new(inner: Box<dyn SqlOperator>) -> Self {
         Self { inner, name: String::new(), memory: None, resident: None }
     }
@@ -112,7 +112,7 @@ impl Accounted {
 
 // A method that is not forwarded would silently fall back to the trait's default.
 #[deny(clippy::missing_trait_methods)]
-impl Operator<RecordBatch, RecordBatch> for Accounted {
+impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.name.clone_from(&context.name);
         self.memory = Some(Arc::clone(&context.memory));
@@ -223,7 +223,7 @@ impl Operator<RecordBatch, RecordBatch> for Accounted {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_dataflow::spill::machine::Limit;
+    use streamkeeper_dataflow::spill::machine::MemoryLimit;
     use streamkeeper_types::schema::{DataType, Field};
 
     use super::*;
@@ -271,9 +271,9 @@ mod tests {
     }
 
     fn open(claims_stateless: bool) -> (Arc<StateMemory>, Harness, RecordBatch) {
-        let exhausted = || Some(Limit { all: 1 << 30, free: 0 });
+        let exhausted = || Some(MemoryLimit { all: 1 << 30, free: 0 });
         let memory = Arc::new(StateMemory::new(BATCH_BYTES, std::env::temp_dir()).on(exhausted));
-        let buffer = Accounted::new(Box::new(Buffer { batches: Vec::new(), claims_stateless }));
+        let buffer = AccountedOperator::new(Box::new(Buffer { batches: Vec::new(), claims_stateless }));
         let task = Harness::restore_within(memory.clone(), buffer, &[], 0, 1).unwrap();
         (memory, task, batch(&[Field::new("k", DataType::string())], false, &["a"]).unwrap())
     }

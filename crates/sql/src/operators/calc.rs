@@ -19,7 +19,7 @@ use super::ROW_KIND;
 use super::account::{Footprint, SqlOperator};
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
-use crate::expr::live::bind_config;
+use crate::expr::live_config::bind_config;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, compile, fold};
 use crate::plan::spec::CalcSpec;

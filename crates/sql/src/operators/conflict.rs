@@ -19,10 +19,10 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::Field;
 
 use super::calc::changelog_schema;
-use super::join::held::Held;
+use super::join::keyed_rows::KeyedRows;
 use super::join::row_store::CapturedChunk;
 use super::join::{key_types, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::parser::OnConflict;
@@ -31,25 +31,25 @@ use crate::zone::Zone;
 const ROWS: &str = "on-conflict";
 
 /// Operator that emits one row per primary key.
-pub type Conflicts = Keyed<Rivals>;
+pub type ConflictResolver = KeyedOperator<ConflictState>;
 
-/// State and logic of [`Conflicts`]: the rows of each key, in arrival order.
-pub struct Rivals {
+/// State and logic of [`ConflictResolver`]: the rows of each key, in arrival order.
+pub struct ConflictState {
     schema: SchemaRef,
     table: GroupTable,
-    held: Held,
+    held: KeyedRows,
     does: OnConflict,
     /// The keys with new rows since the last watermark, where several are an error.
     unchecked: BTreeSet<u32>,
 }
 
-impl Conflicts {
+impl ConflictResolver {
     /// Of rows with these columns, by `keys`.
     pub fn new(columns: &[Field], keys: &[usize], does: OnConflict) -> Self {
-        Self::of(Rivals {
+        Self::of(ConflictState {
             schema: changelog_schema(columns, true),
             table: no_keys(),
-            held: Held::new(ROWS, columns, keys, false, true, true),
+            held: KeyedRows::new(ROWS, columns, keys, false, true, true),
             does,
             unchecked: BTreeSet::new(),
         })
@@ -62,7 +62,7 @@ impl Conflicts {
     }
 }
 
-impl Rivals {
+impl ConflictState {
     /// The row of a key that the sink has.
     fn shown(&self, key: u32) -> Option<u32> {
         match self.does {
@@ -79,8 +79,8 @@ impl Rivals {
     }
 }
 
-impl ByKey for Rivals {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for ConflictState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.held.declared()])
     }
 
@@ -161,7 +161,7 @@ impl ByKey for Rivals {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let width = self.schema.fields().len() - 1;
@@ -233,7 +233,7 @@ impl ByKey for Rivals {
     fn on_watermark(
         &mut self,
         _watermark: Timestamp,
-        _used: &mut Used,
+        _used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         for key in std::mem::take(&mut self.unchecked) {
@@ -254,3 +254,10 @@ impl ByKey for Rivals {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `ConflictResolver`")]
+#[doc(hidden)]
+pub use self::ConflictResolver as Conflicts;
+#[deprecated(note = "renamed to `ConflictState`")]
+#[doc(hidden)]
+pub use self::ConflictState as Rivals;

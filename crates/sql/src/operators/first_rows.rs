@@ -21,18 +21,18 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::join::row_store::RowStore;
 use super::join::{fingerprint, key_types, millis, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 
-const WAITING: &str = "first-rows";
-const GIVEN: &str = "first-rows-given";
+const PENDING_STATE: &str = "first-rows";
+const EMITTED_STATE: &str = "first-rows-given";
 const OUTPUT_ROWS: usize = 8192;
 
 /// Operator that emits the first row of each key.
-pub type FirstRows = Keyed<Firsts>;
+pub type FirstRows = KeyedOperator<FirstRowsState>;
 
 /// State and logic of [`FirstRows`].
-pub struct Firsts {
+pub struct FirstRowsState {
     metrics: Arc<TaskMetrics>,
     columns: Vec<Field>,
     schema: SchemaRef,
@@ -41,7 +41,7 @@ pub struct Firsts {
     table: GroupTable,
     rows: RowStore,
     /// By key.
-    first: Vec<First>,
+    first: Vec<FirstRowStatus>,
     /// The keys whose row waits, by its time.
     due: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
@@ -49,7 +49,7 @@ pub struct Firsts {
 
 /// The status of a key's first row.
 #[derive(Debug, Clone, Copy)]
-enum First {
+enum FirstRowStatus {
     /// There is none.
     None,
     /// An earlier one may still come.
@@ -62,7 +62,7 @@ impl FirstRows {
     /// Of rows with these columns, by `keys` and the event-time column `time`.
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, time: usize) -> Self {
         let schema = to_arrow_schema(&columns);
-        Self::of(Firsts {
+        Self::of(FirstRowsState {
             metrics: Arc::default(),
             rows: RowStore::new(&schema),
             columns,
@@ -84,7 +84,7 @@ impl FirstRows {
     }
 }
 
-impl Firsts {
+impl FirstRowsState {
     /// Stores each row that is the earliest of its key so far. Returns the number of rows before `watermark`,
     /// which are late.
     fn take_in(
@@ -95,15 +95,15 @@ impl Firsts {
     ) -> OperatorResult<u64> {
         let times = millis(batch.column(self.time), "the time attribute of the deduplication")?;
         self.table.intern(&key_columns(batch, &self.by)?, batch.num_rows(), keys)?;
-        self.first.resize(self.table.capacity().max(self.first.len()), First::None);
+        self.first.resize(self.table.capacity().max(self.first.len()), FirstRowStatus::None);
         let mut late = 0;
         let mut best: BTreeMap<u32, (Timestamp, u32)> = BTreeMap::new();
         for (row, (time, key)) in (0u32..).zip(times.iter().zip(&*keys)) {
             late += u64::from(*time < watermark);
             let comes_first = match self.first[*key as usize] {
-                First::None => true,
-                First::Waits { time: first, .. } => *time < first,
-                First::Given(_) => false,
+                FirstRowStatus::None => true,
+                FirstRowStatus::Waits { time: first, .. } => *time < first,
+                FirstRowStatus::Given(_) => false,
             };
             if *time >= watermark && comes_first {
                 let first = best.entry(*key).or_insert((*time, row));
@@ -115,8 +115,9 @@ impl Firsts {
         let rows = UInt32Array::from_iter_values(best.values().map(|(_, row)| *row));
         let slots = self.rows.add(take_record_batch(batch, &rows)?)?;
         for ((key, (time, _)), slot) in best.into_iter().zip(slots) {
-            let before = std::mem::replace(&mut self.first[key as usize], First::Waits { time, slot });
-            if let First::Waits { time, slot } = before {
+            let before =
+                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Waits { time, slot });
+            if let FirstRowStatus::Waits { time, slot } = before {
                 self.due.remove(&(time, key));
                 self.rows.remove(slot);
             }
@@ -125,7 +126,7 @@ impl Firsts {
         if late > 0 {
             // A key of which there are only late rows is not kept.
             let mut empty = keys.clone();
-            empty.retain(|key| matches!(self.first[*key as usize], First::None));
+            empty.retain(|key| matches!(self.first[*key as usize], FirstRowStatus::None));
             empty.sort_unstable();
             empty.dedup();
             empty.into_iter().for_each(|key| self.table.remove(key));
@@ -134,14 +135,18 @@ impl Firsts {
     }
 
     /// Takes out rows that are first for good.
-    fn take_due(&mut self, watermark: Timestamp, used: &mut Used) -> OperatorResult<Option<RecordBatch>> {
+    fn take_due(
+        &mut self,
+        watermark: Timestamp,
+        used: &mut LastAccess,
+    ) -> OperatorResult<Option<RecordBatch>> {
         let (mut slots, mut keys) = (Vec::new(), Vec::new());
         while slots.len() < OUTPUT_ROWS
             && let Some((time, key)) = self.due.first().copied().filter(|(time, _)| *time <= watermark)
         {
             self.due.pop_first();
-            if let First::Waits { slot, .. } =
-                std::mem::replace(&mut self.first[key as usize], First::Given(time))
+            if let FirstRowStatus::Waits { slot, .. } =
+                std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Given(time))
             {
                 slots.push(slot);
                 keys.push(key);
@@ -165,10 +170,10 @@ impl Firsts {
     }
 }
 
-impl ByKey for Firsts {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for FirstRowsState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let fingerprint = fingerprint(&self.columns, &self.by);
-        let declared = |name, keys, schema| Declared {
+        let declared = |name, keys, schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint.clone(),
             keys,
@@ -176,8 +181,8 @@ impl ByKey for Firsts {
             layout: None,
         };
         Ok(vec![
-            declared(GIVEN, (0..self.by.len()).collect(), self.given_schema()),
-            declared(WAITING, self.by.clone(), self.schema.clone()),
+            declared(EMITTED_STATE, (0..self.by.len()).collect(), self.given_schema()),
+            declared(PENDING_STATE, self.by.clone(), self.schema.clone()),
         ])
     }
 
@@ -213,12 +218,12 @@ impl ByKey for Firsts {
         let (mut keys, mut times, mut slots) = (Vec::new(), Vec::new(), Vec::new());
         for (owner, id) in (0u32..).zip(ids) {
             match self.first[*id as usize] {
-                First::Given(time) if state == 0 => {
+                FirstRowStatus::Given(time) if state == 0 => {
                     keys.push(*id);
                     times.push(time);
                     owners.push(owner);
                 }
-                First::Waits { slot, .. } if state == 1 => {
+                FirstRowStatus::Waits { slot, .. } if state == 1 => {
                     slots.push(slot);
                     owners.push(owner);
                 }
@@ -240,15 +245,17 @@ impl ByKey for Firsts {
         }
         let times = rows.column(self.by.len()).as_primitive::<Int64Type>().values();
         self.table.intern(&rows.columns()[..self.by.len()], rows.num_rows(), &mut keys)?;
-        self.first.resize(self.table.capacity().max(self.first.len()), First::None);
-        keys.iter().zip(times).for_each(|(key, time)| self.first[*key as usize] = First::Given(*time));
+        self.first.resize(self.table.capacity().max(self.first.len()), FirstRowStatus::None);
+        keys.iter()
+            .zip(times)
+            .for_each(|(key, time)| self.first[*key as usize] = FirstRowStatus::Given(*time));
         Ok(())
     }
 
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
-            let first = std::mem::replace(&mut self.first[*id as usize], First::None);
-            if let First::Waits { time, slot } = first {
+            let first = std::mem::replace(&mut self.first[*id as usize], FirstRowStatus::None);
+            if let FirstRowStatus::Waits { time, slot } = first {
                 self.due.remove(&(time, *id));
                 self.rows.remove(slot);
             }
@@ -261,13 +268,13 @@ impl ByKey for Firsts {
     }
 
     fn has_pending_rows(&self, id: u32) -> bool {
-        matches!(self.first[id as usize], First::Waits { .. })
+        matches!(self.first[id as usize], FirstRowStatus::Waits { .. })
     }
 
     fn due(&self, id: u32) -> Timestamp {
         match self.first[id as usize] {
-            First::Waits { time, .. } => time,
-            First::None | First::Given(_) => Timestamp::MAX,
+            FirstRowStatus::Waits { time, .. } => time,
+            FirstRowStatus::None | FirstRowStatus::Given(_) => Timestamp::MAX,
         }
     }
 
@@ -276,7 +283,7 @@ impl ByKey for Firsts {
         let due = std::mem::take(&mut self.due).into_iter();
         self.due = due.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
         let waiting = self.first.iter_mut().filter_map(|first| match first {
-            First::Waits { slot, .. } => Some(slot),
+            FirstRowStatus::Waits { slot, .. } => Some(slot),
             _ => None,
         });
         self.rows.keep(waiting).map(drop)
@@ -294,7 +301,7 @@ impl ByKey for Firsts {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut keys = Vec::new();
@@ -309,7 +316,7 @@ impl ByKey for Firsts {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         while let Some(rows) = self.take_due(watermark, used)? {
@@ -319,3 +326,7 @@ impl ByKey for Firsts {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `FirstRowsState`")]
+#[doc(hidden)]
+pub use self::FirstRowsState as Firsts;

@@ -12,17 +12,17 @@ use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, Schema, SchemaRef};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::wide::Room;
-use streamkeeper_dataflow::store::{KeyedShare, Parts};
+use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::ROW_KIND;
-use super::aggregate::{Aggregates, Changes, Layout, keep_equal};
-use super::group_rows::{Change, GroupRows};
+use super::aggregate::{Aggregates, Layout, RunningResults, keep_equal};
+use super::group_rows::{GroupChange, GroupRows};
 use super::join::{key_types, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::batch_size;
 use crate::plan::spec::GroupAggregateSpec;
@@ -31,10 +31,10 @@ const STATE: &str = "accState";
 const OUTPUT_ROWS: usize = 8192;
 
 /// Aggregates by key without windows, and emits the changes of the results.
-pub type GroupAggregate = Keyed<Groups>;
+pub type GroupAggregate = KeyedOperator<GroupAggregateState>;
 
 /// State and logic of a [`GroupAggregate`].
-pub struct Groups {
+pub struct GroupAggregateState {
     spec: GroupAggregateSpec,
     output: SchemaRef,
     /// Nothing is given before the input has ended: see [`GroupAggregate::at_end`].
@@ -53,7 +53,7 @@ impl GroupAggregate {
         if spec.output_changelog {
             fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
         }
-        Self::of(Groups {
+        Self::of(GroupAggregateState {
             output: Arc::new(Schema::new(fields)),
             at_end: false,
             tells_use: false,
@@ -79,7 +79,7 @@ impl GroupAggregate {
     }
 }
 
-impl Groups {
+impl GroupAggregateState {
     fn emit(
         &self,
         mut columns: Vec<ArrayRef>,
@@ -128,16 +128,16 @@ impl Groups {
         self.rows.grow(self.table.capacity(), 0);
         let changes = self.rows.count(ids, retract);
         if self.spec.aggregates.is_empty() {
-            let picked = |(row, change): (usize, &Change)| match change {
-                Change::Created => Some((row as u32, INSERT)),
-                Change::Deleted => Some((row as u32, DELETE)),
-                Change::Updated | Change::Ignored => None,
+            let picked = |(row, change): (usize, &GroupChange)| match change {
+                GroupChange::Created => Some((row as u32, INSERT)),
+                GroupChange::Deleted => Some((row as u32, DELETE)),
+                GroupChange::Updated | GroupChange::Ignored => None,
             };
             let (rows, kinds): (Vec<u32>, Vec<i8>) = changes.iter().enumerate().filter_map(picked).unzip();
             return self.emit(take_all(&keys, rows)?, kinds, out);
         }
-        if changes.contains(&Change::Ignored) {
-            let known = (0u32..).zip(&changes).filter(|(_, change)| **change != Change::Ignored);
+        if changes.contains(&GroupChange::Ignored) {
+            let known = (0u32..).zip(&changes).filter(|(_, change)| **change != GroupChange::Ignored);
             let known = known.map(|(row, _)| row).collect::<Vec<_>>();
             let pick = |row: &u32| *row as usize;
             let ids = known.iter().map(|row| ids[pick(row)]).collect::<Vec<_>>();
@@ -155,7 +155,7 @@ impl Groups {
         batch: &RecordBatch,
         ids: &[u32],
         retract: Option<&[bool]>,
-        changes: &[Change],
+        changes: &[GroupChange],
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if ids.is_empty() {
@@ -168,12 +168,12 @@ impl Groups {
         let (mut rows, mut kinds) = (Vec::with_capacity(most), Vec::with_capacity(most));
         for (row, change) in changes.iter().enumerate() {
             match change {
-                Change::Created => {
+                GroupChange::Created => {
                     rows.push(row as u32);
                     kinds.push(INSERT);
                 }
-                Change::Updated if same.as_ref().is_some_and(|same| same[row]) => {}
-                Change::Updated => {
+                GroupChange::Updated if same.as_ref().is_some_and(|same| same[row]) => {}
+                GroupChange::Updated => {
                     if self.spec.emit_update_before {
                         rows.push(row as u32);
                         kinds.push(UPDATE_BEFORE);
@@ -181,11 +181,11 @@ impl Groups {
                     rows.push(row as u32);
                     kinds.push(UPDATE_AFTER);
                 }
-                Change::Deleted => {
+                GroupChange::Deleted => {
                     rows.push(row as u32);
                     kinds.push(DELETE);
                 }
-                Change::Ignored => {}
+                GroupChange::Ignored => {}
             }
         }
         let mut columns = key_columns(batch, &self.spec.keys)?;
@@ -206,7 +206,7 @@ impl Groups {
 }
 
 /// Whether each row leaves all results as they were; `None` when no row does.
-fn unchanged(changed: &Changes, rows: usize) -> OperatorResult<Option<Vec<bool>>> {
+fn unchanged(changed: &RunningResults, rows: usize) -> OperatorResult<Option<Vec<bool>>> {
     if changed.counts_every_row {
         return Ok(None);
     }
@@ -225,7 +225,7 @@ fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef
     columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect()
 }
 
-impl Groups {
+impl GroupAggregateState {
     /// Forgets the groups without rows.
     fn forget_empty(&mut self, ids: &[u32]) {
         let mut gone = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
@@ -252,10 +252,10 @@ impl Groups {
     }
 }
 
-impl ByKey for Groups {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for GroupAggregateState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let layout = self.layout()?;
-        Ok(vec![Declared {
+        Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
             keys: (0..self.spec.keys.len()).collect(),
@@ -295,7 +295,7 @@ impl ByKey for Groups {
         Ok(columns)
     }
 
-    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         self.aggregates.split(room)
     }
 
@@ -303,7 +303,7 @@ impl ByKey for Groups {
         self.aggregates.wide_groups()
     }
 
-    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
         self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.layout()?)
     }
 
@@ -338,7 +338,7 @@ impl ByKey for Groups {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut ids = Vec::new();
@@ -398,3 +398,7 @@ impl ByKey for Groups {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `GroupAggregateState`")]
+#[doc(hidden)]
+pub use self::GroupAggregateState as Groups;

@@ -6,7 +6,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 /// The effect of an input row on its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum GroupChange {
     /// The row is the group's first.
     Created,
     Updated,
@@ -70,12 +70,12 @@ impl GroupRows {
     }
 
     /// Adds a row to each of `groups`, or takes it back, and tells what happens at each.
-    pub(super) fn count(&mut self, groups: &[u32], retract: Option<&[bool]>) -> Vec<Change> {
+    pub(super) fn count(&mut self, groups: &[u32], retract: Option<&[bool]>) -> Vec<GroupChange> {
         let numbers = match self {
             Self::Any(any) => {
                 let add = |group: &u32| match std::mem::replace(&mut any[*group as usize], true) {
-                    false => Change::Created,
-                    true => Change::Updated,
+                    false => GroupChange::Created,
+                    true => GroupChange::Updated,
                 };
                 return groups.iter().map(add).collect();
             }
@@ -85,10 +85,10 @@ impl GroupRows {
             let number = &mut numbers[*group as usize];
             let retracts = retract.is_some_and(|retract| retract[row]);
             let change = match (retracts, *number) {
-                (false, 0) => Change::Created,
-                (true, 0) => return Change::Ignored,
-                (true, 1) => Change::Deleted,
-                _ => Change::Updated,
+                (false, 0) => GroupChange::Created,
+                (true, 0) => return GroupChange::Ignored,
+                (true, 1) => GroupChange::Deleted,
+                _ => GroupChange::Updated,
             };
             *number += if retracts { -1 } else { 1 };
             change
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_group_begins_with_its_first_row_and_ends_when_the_last_is_taken_back() {
-        use Change::{Created, Deleted, Ignored, Updated};
+        use GroupChange::{Created, Deleted, Ignored, Updated};
         let mut rows = GroupRows::new(true);
         rows.grow(2, 0);
         let retract = [false, false, true, true, true, false];

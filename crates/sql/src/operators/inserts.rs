@@ -12,22 +12,22 @@ use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 
 /// Adds a row kind column that marks every row as an insert.
-pub(crate) struct Inserts(SchemaRef);
+pub(crate) struct InsertsToChangelog(SchemaRef);
 
-impl Inserts {
+impl InsertsToChangelog {
     /// For rows of these columns.
     pub(crate) fn new(columns: &[Field]) -> Self {
         Self(changelog_schema(columns, true))
     }
 }
 
-impl SqlOperator for Inserts {
+impl SqlOperator for InsertsToChangelog {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::Stateless
     }
 }
 
-impl Operator<RecordBatch, RecordBatch> for Inserts {
+impl Operator<RecordBatch, RecordBatch> for InsertsToChangelog {
     fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
         Ok(())
     }

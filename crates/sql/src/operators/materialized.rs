@@ -12,12 +12,12 @@ use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::join::held::Held;
+use super::join::keyed_rows::KeyedRows;
 use super::join::row_store::CapturedChunk;
 
 /// The current rows of a changelog.
-pub struct Materialized {
-    held: Held,
+pub struct MaterializedChangelog {
+    held: KeyedRows,
     schema: SchemaRef,
     /// The place of each row among the others, by its slot.
     places: Vec<u64>,
@@ -29,13 +29,13 @@ pub struct Materialized {
     rows: usize,
 }
 
-impl Materialized {
+impl MaterializedChangelog {
     /// No rows yet of these columns.
     ///
     /// # Errors
     /// When there are columns whose values cannot be compared.
     pub fn new(columns: &[Field]) -> OperatorResult<Self> {
-        let mut held = Held::new("only", columns, &[], false, true, false);
+        let mut held = KeyedRows::new("only", columns, &[], false, true, false);
         held.open()?;
         held.reserve_keys(1);
         // Whoever looks is shown what is there, also a NULL where the source has promised none.
@@ -131,7 +131,7 @@ impl Materialized {
         Ok(())
     }
 
-    /// All rows in order, by the numbers that [`Materialized::gather`] takes.
+    /// All rows in order, by the numbers that [`MaterializedChangelog::gather`] takes.
     pub fn in_order(&self) -> Vec<u32> {
         let mut slots: Vec<u32> = self.held.of_key(0).collect();
         slots.sort_by_key(|slot| self.places[*slot as usize]);
@@ -152,6 +152,10 @@ impl Materialized {
     }
 }
 
+#[deprecated(note = "renamed to `MaterializedChangelog`")]
+#[doc(hidden)]
+pub use self::MaterializedChangelog as Materialized;
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -166,7 +170,7 @@ mod tests {
     #[test]
     fn a_later_version_takes_the_place_of_the_row_before_and_equal_rows_are_counted() {
         let columns = [Field::new("k", DataType::string()), Field::new("n", TypeKind::BigInt.into())];
-        let mut rows = Materialized::new(&columns).unwrap();
+        let mut rows = MaterializedChangelog::new(&columns).unwrap();
         let mut apply = |changes: &[(i8, &str, i64)]| {
             let kinds = Int8Array::from_iter_values(changes.iter().map(|change| change.0));
             let keys = StringArray::from_iter_values(changes.iter().map(|change| change.1));

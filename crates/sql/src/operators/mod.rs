@@ -10,9 +10,9 @@
 
 pub(crate) mod account;
 pub mod aggregate;
-pub(crate) mod by_clock;
 pub mod calc;
-pub(crate) mod change_codes;
+pub(crate) mod changelog_functions;
+mod changelog_sort;
 pub mod conflict;
 mod external_sort;
 pub mod first_rows;
@@ -27,13 +27,13 @@ pub mod keys;
 pub mod match_recognize;
 pub mod materialized;
 pub mod materialized_table;
-mod net_rows;
 pub mod normalize;
 pub(crate) mod one_split;
 mod open_windows;
 pub mod over;
 mod parts;
 pub(crate) mod predict;
+pub(crate) mod processing_time;
 pub(crate) mod project;
 pub mod rank;
 pub mod sink_kinds;

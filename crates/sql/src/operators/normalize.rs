@@ -25,7 +25,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::calc::{changelog_schema, missing_row_kind};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::zone::Zone;
@@ -33,10 +33,10 @@ use crate::zone::Zone;
 const ROWS: &str = "last-rows";
 
 /// The changelog normalization operator, which stores the last row of each key.
-pub type Normalize = Keyed<LastRows>;
+pub type Normalize = KeyedOperator<NormalizeState>;
 
 /// State and logic of [`Normalize`].
-pub struct LastRows {
+pub struct NormalizeState {
     /// Of the changes.
     schema: SchemaRef,
     columns: Vec<Field>,
@@ -52,12 +52,12 @@ impl Normalize {
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, ttl: Duration) -> Self {
         let rows = RowStore::new(&to_arrow_schema(&columns));
         let schema = changelog_schema(&columns, true);
-        Self::of(LastRows { schema, columns, by: keys, table: no_keys(), rows, last: Vec::new() })
+        Self::of(NormalizeState { schema, columns, by: keys, table: no_keys(), rows, last: Vec::new() })
             .living([ttl])
     }
 }
 
-impl LastRows {
+impl NormalizeState {
     fn of(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
         self.table.intern(&key_columns(rows, &self.by)?, rows.num_rows(), &mut keys)?;
@@ -67,9 +67,9 @@ impl LastRows {
 }
 
 /// The location of a value: the current batch (0) or the stored rows (1), and the row index.
-type Place = (usize, usize);
+type ValueLocation = (usize, usize);
 
-impl LastRows {
+impl NormalizeState {
     /// The rows with the values of the rows before where they are marked as unchanged. `is_new`: which ones are rows, and not deletions.
     fn filled(
         &self,
@@ -81,7 +81,7 @@ impl LastRows {
         let mut slots = Vec::new();
         // Of each key the newest row so far, if the batch has told one, or that it is gone.
         let mut newest: HashMap<u32, Option<usize>> = HashMap::new();
-        let mut places: Vec<Option<Vec<Place>>> = vec![None; rows.num_columns()];
+        let mut places: Vec<Option<Vec<ValueLocation>>> = vec![None; rows.num_columns()];
         for (row, key) in (0u32..).zip(keys) {
             let at = row as usize;
             if unchanged.is_valid(at) {
@@ -110,7 +110,7 @@ impl LastRows {
             newest.insert(*key, is_new(&row).then_some(at));
         }
         let kept = self.rows.gather(&slots)?;
-        let column = |(at, places): (usize, Option<Vec<Place>>)| -> OperatorResult<ArrayRef> {
+        let column = |(at, places): (usize, Option<Vec<ValueLocation>>)| -> OperatorResult<ArrayRef> {
             let (new, Some(places)) = (rows.column(at), places) else { return Ok(rows.column(at).clone()) };
             Ok(interleave(&[new.as_ref(), kept[at].as_ref()], &places)?)
         };
@@ -135,9 +135,9 @@ impl LastRows {
     }
 }
 
-impl ByKey for LastRows {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
-        Ok(vec![Declared {
+impl KeyedLogic for NormalizeState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(vec![KeyedStateDescriptor {
             name: ROWS,
             fingerprint: fingerprint(&self.columns, &self.by),
             keys: self.by.clone(),
@@ -210,7 +210,7 @@ impl ByKey for LastRows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let width = self.columns.len();
@@ -256,6 +256,10 @@ impl ByKey for LastRows {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `NormalizeState`")]
+#[doc(hidden)]
+pub use self::NormalizeState as LastRows;
 
 #[cfg(test)]
 mod tests {

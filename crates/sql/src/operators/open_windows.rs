@@ -12,7 +12,7 @@ use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
 use super::join::{EventTime, millis};
-use super::window_rows::{Room, WindowRows};
+use super::window_rows::{WindowRows, WindowSpillContext};
 
 /// The open windows, each with its buffered state.
 pub(crate) struct OpenWindows<W> {
@@ -31,7 +31,7 @@ impl<W> Default for OpenWindows<W> {
 
 impl OpenWindows<WindowRows> {
     /// Has windows put rows away if there is too much in memory: those to which no rows come would keep theirs.
-    pub(crate) fn make_room(&mut self, room: &Room) -> OperatorResult<()> {
+    pub(crate) fn make_room(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
         if !room.is_full() {
             return Ok(());
         }

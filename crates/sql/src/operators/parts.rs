@@ -5,7 +5,7 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::{Batch, Rows};
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::store::ChunkReader;
 
 /// Spilled rows that take less disk space than this are [`coalesced`] with others.
 pub(crate) const SMALL_SPILL_BYTES: u64 = 8 << 20;
@@ -13,12 +13,12 @@ pub(crate) const SMALL_SPILL_BYTES: u64 = 8 << 20;
 const COALESCED_BYTES: usize = 4 << 20;
 
 /// Batches that are in memory already.
-pub(crate) fn in_memory(batches: Vec<RecordBatch>) -> Parts<RecordBatch> {
+pub(crate) fn in_memory(batches: Vec<RecordBatch>) -> ChunkReader<RecordBatch> {
     Box::new(move |emit| batches.into_iter().try_for_each(emit))
 }
 
 /// The rows of all sources in order, with small batches concatenated.
-pub(crate) fn coalesced(sources: Vec<Parts<RecordBatch>>) -> Parts<RecordBatch> {
+pub(crate) fn coalesced(sources: Vec<ChunkReader<RecordBatch>>) -> ChunkReader<RecordBatch> {
     Box::new(move |emit| {
         let (mut pending, mut bytes) = (Vec::new(), 0);
         for source in sources {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
-use streamkeeper_connectors::openai::{Asked, Asker, Model, Reply};
+use streamkeeper_connectors::openai::{Model, ModelClient, PendingPrediction, Reply};
 use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -23,10 +23,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::account::{Footprint, SqlOperator};
 
 /// Name and fingerprint of the state that counts used tokens.
-const USED: (&str, &str) = ("usedTokens", "u64");
+const USED_TOKENS_STATE: (&str, &str) = ("usedTokens", "u64");
 const MINUTE_MS: i64 = 60_000;
 /// The number of rows that may queue behind a slow request, as a multiple of the concurrency.
-const AHEAD: usize = 8;
+const QUEUE_FACTOR: usize = 8;
 
 /// Specification of a [`Predict`] operator.
 #[derive(Clone)]
@@ -44,24 +44,24 @@ pub(crate) struct PredictSpec {
 }
 
 /// The rows of an input batch that have not been emitted yet, and the watermark that follows them.
-struct Waiting {
+struct PendingBatch {
     rows: RecordBatch,
     watermark: Timestamp,
 }
 
 enum Request {
-    OnItsWay(#[expect(dead_code, reason = "dropping it cancels the request")] Asked),
+    OnItsWay(#[expect(dead_code, reason = "dropping it cancels the request")] PendingPrediction),
     Done(Reply),
 }
 
 /// Responses that the task has not processed yet, each with its row number.
 #[derive(Default)]
-struct Arrived {
+struct ResponseQueue {
     replies: Mutex<Vec<(u64, Reply)>>,
     more: Condvar,
 }
 
-impl Arrived {
+impl ResponseQueue {
     fn replies(&self) -> MutexGuard<'_, Vec<(u64, Reply)>> {
         self.replies.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -69,15 +69,15 @@ impl Arrived {
 
 pub(crate) struct Predict {
     spec: PredictSpec,
-    asker: Asker,
+    asker: ModelClient,
     context: Option<OperatorContext>,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingBatch>,
     /// Of the waiting rows in order, but for the last `unasked`; the first is that of the row with the number `first`.
     requests: VecDeque<Request>,
     first: u64,
     unasked: usize,
     on_their_way: usize,
-    arrived: Arc<Arrived>,
+    arrived: Arc<ResponseQueue>,
     /// When the current minute ends, and the tokens that count for it.
     minute: (Timestamp, u64),
     /// The last one that has left.
@@ -91,7 +91,7 @@ pub(crate) struct Predict {
 impl Predict {
     pub(crate) fn new(spec: PredictSpec) -> Self {
         Self {
-            asker: Asker::new(spec.model.clone(), spec.timeout),
+            asker: ModelClient::new(spec.model.clone(), spec.timeout),
             spec,
             context: None,
             waiting: VecDeque::new(),
@@ -108,7 +108,8 @@ impl Predict {
     }
 
     fn has_room(&self) -> bool {
-        self.on_their_way < self.spec.concurrency && self.requests.len() < AHEAD * self.spec.concurrency
+        self.on_their_way < self.spec.concurrency
+            && self.requests.len() < QUEUE_FACTOR * self.spec.concurrency
     }
 
     fn is_minute_spent(&self) -> bool {
@@ -130,7 +131,7 @@ impl Predict {
             if self.unasked == 0 || !self.has_room() || self.is_minute_spent() || !self.has_budget()? {
                 return Ok(());
             }
-            let Some(Waiting { rows, .. }) = self.waiting.back() else { return Ok(()) };
+            let Some(PendingBatch { rows, .. }) = self.waiting.back() else { return Ok(()) };
             let texts = rows.column(self.spec.text).as_string::<i32>();
             while self.unasked > 0 && self.has_room() {
                 let (row, number) = (texts.len() - self.unasked, self.first + self.requests.len() as u64);
@@ -174,8 +175,8 @@ impl Predict {
             if let Err(failure) = &reply.predictions {
                 let message = format!("model `{}`: {}", self.spec.name, failure.reason);
                 if !self.spec.model.ignores_failures() {
-                    let may_pass = failure.again.is_some();
-                    return Err(if may_pass {
+                    let is_transient = failure.again.is_some();
+                    return Err(if is_transient {
                         OperatorError::recoverable(message)
                     } else {
                         OperatorError::fatal(message)
@@ -194,7 +195,7 @@ impl Predict {
 
     /// Lets go of the rows before the first one that has no reply.
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        while let Some(Waiting { rows, watermark }) = self.waiting.front_mut() {
+        while let Some(PendingBatch { rows, watermark }) = self.waiting.front_mut() {
             let is_done = |request: &&Request| matches!(request, Request::Done(_));
             let done = self.requests.iter().take(rows.num_rows()).take_while(is_done).count();
             if done == 0 {
@@ -228,7 +229,7 @@ impl SqlOperator for Predict {
 
 impl Operator<RecordBatch, RecordBatch> for Predict {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        for item in context.restored.union(USED.0, USED.1)? {
+        for item in context.restored.union(USED_TOKENS_STATE.0, USED_TOKENS_STATE.1)? {
             let used = item
                 .try_into()
                 .map_err(|_| OperatorError::fatal("the token count in the checkpoint is corrupt"))?;
@@ -246,7 +247,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     ) -> OperatorResult<()> {
         if rows.num_rows() > 0 {
             self.unasked = rows.num_rows();
-            self.waiting.push_back(Waiting { rows, watermark: MIN_WATERMARK });
+            self.waiting.push_back(PendingBatch { rows, watermark: MIN_WATERMARK });
         }
         self.advance(out)
     }
@@ -303,7 +304,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         }
         let used = self.spec.used.load(Ordering::Relaxed);
         Ok(Some(Box::new(move |writer| {
-            writer.union(USED.0, USED.1, used.to_le_bytes().to_vec());
+            writer.union(USED_TOKENS_STATE.0, USED_TOKENS_STATE.1, used.to_le_bytes().to_vec());
             Ok(())
         })))
     }

@@ -17,12 +17,12 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
-use self::ranked::{Content, Kept, Ranked};
+use self::ranked::{ContentHash, RankEntry, RankedRows};
 use super::calc::{changelog_schema, missing_row_kind};
-use super::join::held::Held;
+use super::join::keyed_rows::KeyedRows;
 use super::join::row_store::{CapturedChunk, NO_ROW, numbers};
 use super::join::{key_types, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::plan::spec::SortKey;
 
@@ -61,15 +61,15 @@ pub struct RankSpec {
 }
 
 /// Operator that maintains the top rows of each partition.
-pub type Rank = Keyed<Ranks>;
+pub type Rank = KeyedOperator<RankState>;
 
 /// State and logic of [`Rank`].
-pub struct Ranks {
+pub struct RankState {
     spec: RankSpec,
     last: usize,
     schema: SchemaRef,
     keys: GroupTable,
-    held: Held,
+    held: KeyedRows,
     /// By key.
     partitions: Vec<Partition>,
     converter: Option<RowConverter>,
@@ -79,9 +79,9 @@ pub struct Ranks {
 #[derive(Default)]
 struct Partition {
     /// Up to the last rank.
-    first: Ranked,
+    first: RankedRows,
     /// Those behind, which may move up.
-    rest: Ranked,
+    rest: RankedRows,
 }
 
 impl Partition {
@@ -102,7 +102,7 @@ impl Partition {
 
 /// Buffered output changes, which refer to rows by slot.
 #[derive(Default)]
-struct Pending {
+struct PendingRankOutput {
     kinds: Vec<i8>,
     slots: Vec<u32>,
     ranks: Vec<i64>,
@@ -110,7 +110,7 @@ struct Pending {
     dead: Vec<u32>,
 }
 
-impl Pending {
+impl PendingRankOutput {
     fn push(&mut self, kind: i8, slot: u32, rank: usize) {
         self.kinds.push(kind);
         self.slots.push(slot);
@@ -121,11 +121,11 @@ impl Pending {
 impl Rank {
     /// An operator that does what `spec` says.
     pub fn new(spec: RankSpec) -> Self {
-        Self::of(Ranks {
+        Self::of(RankState {
             last: usize::try_from(spec.rank_end).unwrap_or(usize::MAX),
             schema: changelog_schema(&spec.output, spec.output_changelog),
             keys: no_keys(),
-            held: Held::new(ROWS, &spec.input, &spec.partition, false, spec.input_changelog, true),
+            held: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, spec.input_changelog, true),
             partitions: Vec::new(),
             converter: None,
             arrivals: FIRST_ARRIVAL,
@@ -141,7 +141,7 @@ impl Rank {
     }
 }
 
-impl Ranks {
+impl RankState {
     /// The changes of one rank are seen, so that a row that moves is updated at all ranks on its way.
     fn shows_ranks(&self) -> bool {
         self.spec.output_rank || self.spec.rank_start > 1
@@ -176,7 +176,7 @@ impl Ranks {
         if self.spec.newest_first { -self.arrivals } else { self.arrivals }
     }
 
-    fn insert(&mut self, key: u32, order: &[u8], kept: Kept, pending: &mut Pending) {
+    fn insert(&mut self, key: u32, order: &[u8], kept: RankEntry, pending: &mut PendingRankOutput) {
         let (enters, shows_ranks) = (self.enters(key, order), self.shows_ranks());
         let place = (order.into(), self.arrive());
         let keeps_rest = self.spec.input_changelog;
@@ -226,7 +226,7 @@ impl Ranks {
         }
     }
 
-    fn remove(&mut self, key: u32, order: &[u8], content: Content, pending: &mut Pending) {
+    fn remove(&mut self, key: u32, order: &[u8], content: ContentHash, pending: &mut PendingRankOutput) {
         let shows_ranks = self.shows_ranks();
         let partition = &mut self.partitions[key as usize];
         if let Some((_, gone)) = partition.rest.remove(order, content) {
@@ -261,7 +261,11 @@ impl Ranks {
         pending.dead.push(gone.slot);
     }
 
-    fn emit(&mut self, pending: &mut Pending, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+    fn emit(
+        &mut self,
+        pending: &mut PendingRankOutput,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
         let first = self.spec.rank_start.max(1) as i64;
         let seen = |at: &usize| {
             (!self.shows_ranks() || pending.ranks[*at] >= first)
@@ -286,7 +290,7 @@ impl Ranks {
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
         }
         pending.dead.drain(..).for_each(|slot| self.held.rows.remove(slot));
-        *pending = Pending::default();
+        *pending = PendingRankOutput::default();
         Ok(())
     }
 }
@@ -295,12 +299,12 @@ fn order_of(order: &Option<Rows>, row: usize) -> &[u8] {
     order.as_ref().map_or(&[], |rows| rows.row(row).data())
 }
 
-fn content_of(hashes: &[u128], row: usize) -> Content {
+fn content_of(hashes: &[u128], row: usize) -> ContentHash {
     hashes.get(row).copied().unwrap_or_default().into()
 }
 
-impl ByKey for Ranks {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for RankState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.held.declared()])
     }
 
@@ -368,7 +372,7 @@ impl ByKey for Ranks {
         let content = self.held.content(&rows)?;
         for (row, slot) in self.held.rows.add(rows)?.into_iter().enumerate() {
             let place = (order_of(&order, row).into(), i64::from(places[row]));
-            let kept = Kept { slot, content: content_of(&content, row) };
+            let kept = RankEntry { slot, content: content_of(&content, row) };
             self.partitions[keys[row] as usize].rest.insert(place, kept);
         }
         for key in keys {
@@ -404,7 +408,7 @@ impl ByKey for Ranks {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let width = self.spec.input.len();
@@ -436,14 +440,14 @@ impl ByKey for Ranks {
                 slots[*row] = slot;
             }
         }
-        let (mut pending, mut emptied) = (Pending::default(), Vec::new());
+        let (mut pending, mut emptied) = (PendingRankOutput::default(), Vec::new());
         for (row, key) in keys.iter().enumerate() {
             let (order, content) = (order_of(&order, row), content_of(&content, row));
             if !is_new(row) {
                 self.remove(*key, order, content, &mut pending);
                 emptied.push(*key);
             } else if slots[row] != NO_ROW {
-                self.insert(*key, order, Kept { slot: slots[row], content }, &mut pending);
+                self.insert(*key, order, RankEntry { slot: slots[row], content }, &mut pending);
             }
             if pending.slots.len() >= OUTPUT_ROWS {
                 self.emit(&mut pending, out)?;
@@ -461,3 +465,7 @@ impl ByKey for Ranks {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `RankState`")]
+#[doc(hidden)]
+pub use self::RankState as Ranks;

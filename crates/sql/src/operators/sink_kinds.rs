@@ -106,14 +106,14 @@ impl ConstraintEnforcer {
 }
 
 /// The length that a type allows.
-struct Limit {
+struct LengthLimit {
     length: usize,
     /// No other length is allowed.
     fixed: bool,
     binary: bool,
 }
 
-fn limit(field: &Field) -> Option<Limit> {
+fn limit(field: &Field) -> Option<LengthLimit> {
     let (length, fixed, binary) = match field.data_type.kind {
         TypeKind::Char(n) => (n, true, false),
         TypeKind::Varchar(n) => (n, false, false),
@@ -122,10 +122,10 @@ fn limit(field: &Field) -> Option<Limit> {
         _ => return None,
     };
     let bounded = length != streamkeeper_types::schema::MAX_LENGTH;
-    bounded.then_some(Limit { length: length as usize, fixed, binary })
+    bounded.then_some(LengthLimit { length: length as usize, fixed, binary })
 }
 
-impl Limit {
+impl LengthLimit {
     /// The length of the first value that does not fit.
     fn violation(&self, column: &ArrayRef) -> Option<usize> {
         let is_wrong = |length: &usize| *length > self.length || (self.fixed && *length < self.length);

@@ -14,16 +14,16 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
+use super::changelog_sort::ChangelogSort;
 use super::external_sort::{ExternalSort, event_times};
 use super::join::fingerprint;
 use super::keys::HashKeys;
-use super::net_rows::NetRows;
 use crate::plan::spec::SortKey;
 
 const ROWS: &str = "sort";
@@ -84,7 +84,7 @@ pub struct Sort {
 
 enum Buffer {
     Rows(Box<ExternalSort>),
-    Changes(Box<NetRows>),
+    Changes(Box<ChangelogSort>),
 }
 
 impl Buffer {
@@ -94,7 +94,7 @@ impl Buffer {
         }
         let share = MemoryShare::new(context.memory.clone());
         if spec.changelog {
-            let changes = NetRows::new(share, &spec.input, &spec.order, spec.end())?;
+            let changes = ChangelogSort::new(share, &spec.input, &spec.order, spec.end())?;
             return Ok(Some(Self::Changes(Box::new(changes))));
         }
         let sort = ExternalSort::new(share, spec.order.clone());
@@ -166,14 +166,14 @@ impl KeyedStore for Sort {
         Ok(())
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let (fingerprint, passed) = (fingerprint(&self.spec.input, &[]), self.passed);
         let rows = self.buffer.as_ref().map(|buffer| match buffer {
             Buffer::Rows(rows) => rows.snapshot(),
             Buffer::Changes(changes) => changes.snapshot(),
         });
         let rows = rows.map(|rows| captured_parts(ROWS, fingerprint, HashKeys::new(Vec::new()), rows));
-        let count: Captured = Box::new(move |writer, max_parallelism| {
+        let count: CapturedState = Box::new(move |writer, max_parallelism| {
             if passed > 0 {
                 // Rows without a key have this hash.
                 let group = key_group(0, max_parallelism);

@@ -45,7 +45,7 @@ struct Collections {
 
 /// Output rows that were not emitted yet.
 #[derive(Default)]
-struct Pending {
+struct PendingUnnestOutput {
     /// An upper bound of the bytes of an output row.
     widest: usize,
     rows: Vec<u32>,
@@ -96,7 +96,7 @@ impl Unnest {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let widest = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
-        let mut pending = Pending { widest, ..Pending::default() };
+        let mut pending = PendingUnnestOutput { widest, ..PendingUnnestOutput::default() };
         for row in 0..batch.num_rows() {
             let elements = if collections.is_null(row) {
                 0..0
@@ -132,12 +132,12 @@ impl Unnest {
         &self,
         batch: &RecordBatch,
         collections: &Collections,
-        pending: &mut Pending,
+        pending: &mut PendingUnnestOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let widest = pending.widest;
-        let Pending { rows, elements, positions, .. } =
-            std::mem::replace(pending, Pending { widest, ..Pending::default() });
+        let PendingUnnestOutput { rows, elements, positions, .. } =
+            std::mem::replace(pending, PendingUnnestOutput { widest, ..PendingUnnestOutput::default() });
         let (input, kinds) = batch.columns().split_at(self.spec.input.len());
         let bytes = |at: usize| {
             row_bytes(input, rows[at] as usize) + row_bytes(&collections.columns, elements[at] as usize)

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::to_arrow_schema;
@@ -23,7 +23,7 @@ use super::account::{Footprint, SqlOperator};
 use super::join::fingerprint;
 use super::keys::{GroupTable, key_columns};
 use super::open_windows::OpenWindows;
-use super::window_rows::{Input, Room, WindowRows, not_open, rows_of};
+use super::window_rows::{Input, WindowRows, WindowSpillContext, not_open, rows_of};
 use crate::plan::spec::WindowRankSpec;
 
 const STATE: &str = "window-rank";
@@ -37,7 +37,7 @@ pub struct WindowRank {
     last_of_equals: bool,
     windows: OpenWindows<WindowRows>,
     /// From when it is opened.
-    room: Option<Room>,
+    room: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
 }
@@ -201,7 +201,7 @@ impl KeyedStore for WindowRank {
         self.windows.retain(|window| window.retain(room, kept))
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let room = self.room.as_ref().ok_or_else(not_open)?;
         self.windows.make_room(room)?;
         Ok(room.captured(self.windows.iter()))
@@ -214,7 +214,7 @@ impl KeyedStore for WindowRank {
 
 impl SqlOperator for WindowRank {
     fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.room.as_ref().map(Room::share))
+        Footprint::managed(self.room.as_ref().map(WindowSpillContext::share))
     }
 }
 
@@ -225,7 +225,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         let keys = Self::state_keys(&self.spec);
         let (fingerprint, schema) = (fingerprint(&self.spec.input, &keys), to_arrow_schema(&self.spec.input));
         let input = Input { state: STATE, fingerprint, schema, keys };
-        self.room = Some(Room::new(context, vec![input], !self.spec.partition.is_empty())?);
+        self.room = Some(WindowSpillContext::new(context, vec![input], !self.spec.partition.is_empty())?);
         KeyedShare::open(self, context)
     }
 

@@ -15,8 +15,10 @@ use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::spill::{RowBytes, Snapshot, Spilled, place};
-use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_parts, captured_spilled};
+use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, place};
+use streamkeeper_dataflow::store::{
+    CapturedState, ChunkReader, SpillDecoder, captured_parts, captured_spilled,
+};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::join::{captured, retain_rows};
@@ -37,7 +39,7 @@ const PART_ROWS: usize = 1 << 17;
 const PART_BYTES: usize = 8 << 20;
 
 /// Delay before a failed spill is retried. The rows stay in memory meanwhile.
-const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
+const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
 /// Describes one input: the name and fingerprint of its state, its schema, and its key columns.
 #[derive(Clone)]
@@ -49,8 +51,8 @@ pub(crate) struct Input {
 }
 
 /// The spill format and the memory budget that all windows of an operator share.
-pub(crate) struct Room {
-    format: Arc<Format>,
+pub(crate) struct WindowSpillContext {
+    format: Arc<WindowRowFormat>,
     max_parallelism: u16,
     share: MemoryShare,
     /// False: a window's rows are needed all at once, so they are charged but never spilled.
@@ -58,9 +60,9 @@ pub(crate) struct Room {
 }
 
 /// The encoding of a spilled row: the input's index, the row's sequence number, and the row.
-struct Format(Vec<(Input, RowConverter)>);
+struct WindowRowFormat(Vec<(Input, RowConverter)>);
 
-impl Room {
+impl WindowSpillContext {
     /// For rows of these inputs, which are `by_key`, or are those of a window all together.
     pub(crate) fn new(context: &OperatorContext, inputs: Vec<Input>, by_key: bool) -> OperatorResult<Self> {
         let with_converter = |input: Input| {
@@ -70,7 +72,12 @@ impl Room {
         };
         let inputs = inputs.into_iter().map(with_converter).collect::<OperatorResult<_>>()?;
         let share = MemoryShare::new(context.memory.clone());
-        Ok(Self { format: Arc::new(Format(inputs)), max_parallelism: context.max_parallelism, share, by_key })
+        Ok(Self {
+            format: Arc::new(WindowRowFormat(inputs)),
+            max_parallelism: context.max_parallelism,
+            share,
+            by_key,
+        })
     }
 
     /// The account that all windows are part of.
@@ -80,8 +87,8 @@ impl Room {
 
     /// A window without rows.
     pub(crate) fn window(&self) -> WindowRows {
-        let spilled = Spilled::new(self.share.memory().directory(), false);
-        let disk = Disk { share: self.share.beside(), spilled, next: 0, rests_until: None };
+        let spilled = SpilledRows::new(self.share.memory().directory(), false);
+        let disk = SpilledWindowRows { share: self.share.beside(), spilled, next: 0, rests_until: None };
         WindowRows { batches: self.format.0.iter().map(|_| Vec::new()).collect(), bytes: 0, needed: 0, disk }
     }
 
@@ -94,7 +101,7 @@ impl Room {
     pub(crate) fn captured<'a>(
         &self,
         windows: impl Iterator<Item = &'a WindowRows> + Clone,
-    ) -> Vec<Captured> {
+    ) -> Vec<CapturedState> {
         let inputs = || self.format.0.iter().map(|(input, _)| input);
         let names: Vec<_> = inputs().map(|input| (input.state, input.fingerprint.clone())).collect();
         // What is on disk came first.
@@ -102,10 +109,10 @@ impl Room {
             windows.clone().map(|window| &window.disk.spilled).filter(|spilled| !spilled.is_empty());
         let (small, large): (Vec<_>, Vec<_>) =
             on_disk.partition(|spilled| spilled.disk_bytes() < SMALL_SPILL_BYTES);
-        let mut all: Vec<Captured> = large
+        let mut all: Vec<CapturedState> = large
             .into_iter()
             .map(|spilled| {
-                captured_spilled(names.clone(), spilled.snapshot(None), Stored(self.format.clone()))
+                captured_spilled(names.clone(), spilled.snapshot(None), WindowRowDecoder(self.format.clone()))
             })
             .collect();
         for (at, input) in inputs().enumerate() {
@@ -119,9 +126,9 @@ impl Room {
     }
 }
 
-struct Stored(Arc<Format>);
+struct WindowRowDecoder(Arc<WindowRowFormat>);
 
-impl Spill for Stored {
+impl SpillDecoder for WindowRowDecoder {
     type Batch = RecordBatch;
 
     fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])> {
@@ -133,9 +140,9 @@ impl Spill for Stored {
     }
 }
 
-impl Format {
+impl WindowRowFormat {
     /// The rows that a small window has spilled of one input, as a single batch.
-    fn rows(self: Arc<Self>, input: usize, spilled: Snapshot) -> Parts<RecordBatch> {
+    fn rows(self: Arc<Self>, input: usize, spilled: Snapshot) -> ChunkReader<RecordBatch> {
         Box::new(move |emit| {
             let mut rows = RowBytes::default();
             spilled.read(|_, row| {
@@ -168,18 +175,18 @@ pub(crate) struct WindowRows {
     bytes: usize,
     /// For an operator that needs only some of them: how many there were when it last [replaced](Self::replace) them.
     pub(crate) needed: usize,
-    disk: Disk,
+    disk: SpilledWindowRows,
 }
 
-struct Disk {
+struct SpilledWindowRows {
     share: MemoryShare,
-    spilled: Spilled,
+    spilled: SpilledRows,
     /// Number of the next row.
     next: u64,
     rests_until: Option<Instant>,
 }
 
-/// Of an operator that has no [`Room`] yet.
+/// Of an operator that has no [`WindowSpillContext`] yet.
 pub(crate) fn not_open() -> OperatorError {
     OperatorError::fatal("the operator was not opened")
 }
@@ -196,7 +203,12 @@ impl WindowRows {
     }
 
     /// Adds rows of an input.
-    pub(crate) fn add(&mut self, room: &Room, input: usize, batch: RecordBatch) -> OperatorResult<()> {
+    pub(crate) fn add(
+        &mut self,
+        room: &WindowSpillContext,
+        input: usize,
+        batch: RecordBatch,
+    ) -> OperatorResult<()> {
         self.bytes += batch.num_bytes();
         let batches = &mut self.batches[input];
         batches.push(batch);
@@ -216,7 +228,7 @@ impl WindowRows {
     }
 
     /// Puts all rows on disk if there is no room for them.
-    pub(crate) fn make_room(&mut self, room: &Room) -> OperatorResult<()> {
+    pub(crate) fn make_room(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
         let disk = &mut self.disk;
         if !room.by_key {
             // Closing the window copies its rows.
@@ -235,12 +247,12 @@ impl WindowRows {
                 return Err(error);
             }
             notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
-            self.disk.rests_until = Some(Instant::now() + PAUSE);
+            self.disk.rests_until = Some(Instant::now() + SPILL_RETRY_DELAY);
         }
         Ok(())
     }
 
-    fn put_away(&mut self, room: &Room) -> OperatorResult<()> {
+    fn put_away(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
         let disk = &mut self.disk;
         for (input, (of, converter)) in room.format.0.iter().enumerate() {
             while !self.batches[input].is_empty() {
@@ -283,7 +295,7 @@ impl WindowRows {
     /// Gives all rows by input, in parts that have all rows of their keys.
     pub(crate) fn close(
         mut self,
-        room: &Room,
+        room: &WindowSpillContext,
         mut give: impl FnMut(&[Vec<RecordBatch>]) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         if self.disk.spilled.is_empty() {
@@ -325,7 +337,7 @@ impl WindowRows {
     }
 
     /// Keeps the rows of some key groups; false: there are none.
-    pub(crate) fn retain(&mut self, room: &Room, kept: &KeptKeyGroups) -> OperatorResult<bool> {
+    pub(crate) fn retain(&mut self, room: &WindowSpillContext, kept: &KeptKeyGroups) -> OperatorResult<bool> {
         for (batches, (input, _)) in self.batches.iter_mut().zip(&room.format.0) {
             retain_rows(batches, &input.keys, kept)?;
         }

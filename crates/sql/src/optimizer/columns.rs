@@ -5,7 +5,7 @@
 //! order.
 
 use super::{calc_over, merged};
-use crate::plan::columns::Read;
+use crate::plan::columns::ColumnUse;
 use crate::plan::{Plan, Schema, column};
 
 pub(super) fn prune(mut plan: Plan, needed: &[usize]) -> Plan {
@@ -19,20 +19,20 @@ pub(super) fn prune(mut plan: Plan, needed: &[usize]) -> Plan {
     let mut read: Vec<usize> = passed.flat_map(|(_, origins)| origins).copied().collect();
     for place in plan.node.reads() {
         match place {
-            Read::Column(operand, column) => read.push(starts[operand] + *column),
-            Read::Expression(expr) => read.extend(expr.columns()),
-            Read::All => read.extend(0..widths.iter().sum()),
+            ColumnUse::Column(operand, column) => read.push(starts[operand] + *column),
+            ColumnUse::Expression(expr) => read.extend(expr.columns()),
+            ColumnUse::All => read.extend(0..widths.iter().sum()),
         }
     }
     let kept = kept(read, &starts, &widths);
     let before = |old: usize| kept.partition_point(|kept| *kept < old);
     for place in plan.node.reads() {
         match place {
-            Read::Column(operand, column) => {
+            ColumnUse::Column(operand, column) => {
                 *column = before(starts[operand] + *column) - before(starts[operand]);
             }
-            Read::Expression(expr) => *expr = expr.remap_columns(&before),
-            Read::All => {}
+            ColumnUse::Expression(expr) => *expr = expr.remap_columns(&before),
+            ColumnUse::All => {}
         }
     }
     for ((operand, start), width) in plan.node.operands_mut().into_iter().zip(&starts).zip(&widths) {

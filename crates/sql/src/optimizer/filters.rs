@@ -11,7 +11,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::{MAX_DEPTH, calc_over, deepest};
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::changelog::is_changelog;
-use crate::plan::columns::Reach;
+use crate::plan::columns::RowDependency;
 use crate::plan::spec::{AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowProperty};
 use crate::plan::{Node, Plan, all_columns, column, number_call};
 
@@ -38,7 +38,8 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
         }
         Node::Join { left, right, kind, condition, ttl } => {
             let width = left.schema.len();
-            let Split { on, left_down, right_down, stay } = Split::new(kind, condition, conditions, width);
+            let JoinPredicates { on, left_down, right_down, stay } =
+                JoinPredicates::new(kind, condition, conditions, width);
             let left = Box::new(push_down(*left, left_down));
             let right = Box::new(push_down(*right, right_down));
             filtered(Plan { node: Node::Join { left, right, kind, condition: on, ttl }, schema }, stay)
@@ -58,7 +59,8 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
         }
         Node::LookupJoin { input, table, kind, condition } => {
             let width = input.schema.len();
-            let Split { on, left_down, right_down, stay } = Split::new(kind, condition, conditions, width);
+            let JoinPredicates { on, left_down, right_down, stay } =
+                JoinPredicates::new(kind, condition, conditions, width);
             let input = Box::new(push_down(*input, left_down));
             let table = Box::new(push_down(*table, right_down));
             filtered(Plan { node: Node::LookupJoin { input, table, kind, condition: on }, schema }, stay)
@@ -76,11 +78,13 @@ fn through(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
     let origins = plan.origins();
     let origin = |column: usize| origins[column].first().copied();
     let (down, stay) = match plan.node.reach() {
-        Reach::Itself => (conditions, Vec::new()),
-        Reach::Row => split(conditions, |c| origin(c).is_some()),
+        RowDependency::Itself => (conditions, Vec::new()),
+        RowDependency::Row => split(conditions, |c| origin(c).is_some()),
         // Without keys an aggregation has one row, which exists whether rows come or not: nothing goes below it.
-        Reach::Group(keys) => split(conditions, |c| origin(c).is_some_and(|origin| keys.contains(&origin))),
-        Reach::Any => (Vec::new(), conditions),
+        RowDependency::Group(keys) => {
+            split(conditions, |c| origin(c).is_some_and(|origin| keys.contains(&origin)))
+        }
+        RowDependency::Any => (Vec::new(), conditions),
     };
     let below = || down.iter().map(|c| c.remap_columns(&|at| origin(at).unwrap_or(at))).collect();
     filtered(plan.map_inputs(&mut |input| push_down(input, below())), stay)
@@ -107,7 +111,7 @@ fn is_proctime(expr: &ScalarExpr) -> bool {
 }
 
 /// The predicates of a join and of the filters above it, partitioned by where they are evaluated.
-struct Split {
+struct JoinPredicates {
     /// Stays the join's condition.
     on: Vec<ScalarExpr>,
     /// Filters the left.
@@ -118,7 +122,7 @@ struct Split {
     stay: Vec<ScalarExpr>,
 }
 
-impl Split {
+impl JoinPredicates {
     fn new(kind: JoinKind, on: Vec<ScalarExpr>, filter: Vec<ScalarExpr>, width: usize) -> Self {
         // What filters the result may become part of an inner join's condition; then both are treated alike. A filter that is
         // not deterministic is evaluated where it was written.

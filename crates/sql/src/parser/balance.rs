@@ -8,17 +8,17 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{BinaryOperator, Expr, Value, VisitMut, VisitorMut};
 
-use super::depth::MAX_LEANING;
+use super::depth::MAX_UNBALANCED_CHAIN;
 use super::dialect::OR_VALUE;
 
 /// Balances the long chains in a query or an expression.
 pub(super) fn balance(tree: &mut impl VisitMut) {
-    let _: ControlFlow<()> = tree.visit(&mut Balance);
+    let _: ControlFlow<()> = tree.visit(&mut ChainBalancer);
 }
 
-struct Balance;
+struct ChainBalancer;
 
-impl VisitorMut for Balance {
+impl VisitorMut for ChainBalancer {
     type Break = ();
 
     /// What is balanced here is visited next, so nothing deeper than a chain that may lean is ever walked.
@@ -27,7 +27,7 @@ impl VisitorMut for Balance {
             && is_chained(op)
         {
             let op = op.clone();
-            if length(expr, &op) > MAX_LEANING {
+            if length(expr, &op) > MAX_UNBALANCED_CHAIN {
                 let chain = std::mem::replace(expr, Expr::value(Value::Null));
                 *expr = tree(operands(chain, &op), &op);
             }

@@ -8,7 +8,7 @@ use crate::error::SqlError;
 
 /// The parenthesized elements of a table definition.
 #[derive(Default)]
-struct Elements {
+struct ParsedTableElements {
     columns: Vec<ColumnDef>,
     watermark: Option<Watermark>,
     primary_key: Option<PrimaryKey>,
@@ -97,8 +97,8 @@ fn table(c: &mut Cursor, or_replace: bool, temporary: bool) -> Result<CreateTabl
     Ok(table)
 }
 
-fn elements(c: &mut Cursor) -> Result<Elements> {
-    let mut elements = Elements::default();
+fn elements(c: &mut Cursor) -> Result<ParsedTableElements> {
+    let mut elements = ParsedTableElements::default();
     c.expect_token(&Token::LParen)?;
     loop {
         let span = c.span();

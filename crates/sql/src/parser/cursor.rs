@@ -8,7 +8,7 @@ use super::ast::{Options, PartitionValue, TypeName};
 use super::balance::balance;
 use super::dialect::FlinkDialect;
 use super::types::parse_type;
-use super::{foreign, matched};
+use super::{dialect_check, match_subquery};
 use crate::error::{MAX_NESTING, SqlError};
 
 pub(crate) type Result<T> = std::result::Result<T, SqlError>;
@@ -135,16 +135,16 @@ impl Cursor {
     pub(crate) fn expr(&mut self) -> Result<Expr> {
         let mut expr = self.parser.parse_expr()?;
         balance(&mut expr);
-        matched::unwrap(&mut expr);
-        foreign::check(&expr)?;
+        match_subquery::unwrap(&mut expr);
+        dialect_check::check(&expr)?;
         Ok(expr)
     }
 
     pub(crate) fn query(&mut self) -> Result<Box<Query>> {
         let mut query = self.parser.parse_query()?;
         balance(&mut *query);
-        matched::unwrap(&mut *query);
-        foreign::check(&*query)?;
+        match_subquery::unwrap(&mut *query);
+        dialect_check::check(&*query)?;
         Ok(query)
     }
 

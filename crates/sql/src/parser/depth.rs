@@ -9,10 +9,10 @@ use crate::error::SqlError;
 const MAX_DEPTH: usize = 700;
 
 /// Longest AND or OR chain that stays left-deep. Longer chains are balanced, and add little depth.
-pub(super) const MAX_LEANING: usize = 500;
+pub(super) const MAX_UNBALANCED_CHAIN: usize = 500;
 
 /// Maximum length of an AND or OR chain.
-const MAX_JOINED: usize = 100_000;
+const MAX_CHAIN_LENGTH: usize = 100_000;
 
 /// A set operation uses as much stack as this many operators.
 const SET_WEIGHT: usize = 2;
@@ -20,7 +20,7 @@ const SET_WEIGHT: usize = 2;
 /// Operator counts at one level of parentheses, by precedence. An operator resets the counts of those with
 /// higher precedence.
 #[derive(Default, Clone, Copy)]
-struct Level {
+struct OperatorCounts {
     sets: usize,
     ors: usize,
     ands: usize,
@@ -29,23 +29,23 @@ struct Level {
     between: usize,
 }
 
-impl Level {
+impl OperatorCounts {
     fn depth(self) -> usize {
-        self.sets + self.ors.min(MAX_LEANING) + self.ands.min(MAX_LEANING) + self.others
+        self.sets + self.ors.min(MAX_UNBALANCED_CHAIN) + self.ands.min(MAX_UNBALANCED_CHAIN) + self.others
     }
 }
 
 /// Refuses a statement whose tree could be deeper than [`MAX_DEPTH`].
 pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
-    let mut outer: Vec<Level> = Vec::new();
+    let mut outer: Vec<OperatorCounts> = Vec::new();
     let mut outer_depth = 0;
-    let mut level = Level::default();
+    let mut level = OperatorCounts::default();
     for token in tokens {
         match &token.token {
             Token::LParen | Token::LBracket => {
                 outer_depth += level.depth() + 1;
                 outer.push(level);
-                level = Level::default();
+                level = OperatorCounts::default();
             }
             Token::RParen | Token::RBracket => {
                 if let Some(before) = outer.pop() {
@@ -55,7 +55,9 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
                 // Postfix chains such as a[1][1] or f(x)(y).
                 level.others += 1;
             }
-            Token::Comma | Token::SemiColon => level = Level { sets: level.sets, ..Level::default() },
+            Token::Comma | Token::SemiColon => {
+                level = OperatorCounts { sets: level.sets, ..OperatorCounts::default() }
+            }
             Token::Word(Word { value, quote_style: None, .. }) => word(&mut level, value),
             Token::Word(_) | Token::Number(..) | Token::SingleQuotedString(_) => {}
             _ => level.others += 1,
@@ -67,25 +69,26 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
             );
             return Err(SqlError::parse(message, token.span));
         }
-        if level.ors.max(level.ands) > MAX_JOINED {
-            let message =
-                format!("more than {MAX_JOINED} conditions are joined by AND or OR; use IN (…), or a join");
+        if level.ors.max(level.ands) > MAX_CHAIN_LENGTH {
+            let message = format!(
+                "more than {MAX_CHAIN_LENGTH} conditions are joined by AND or OR; use IN (…), or a join"
+            );
             return Err(SqlError::parse(message, token.span));
         }
     }
     Ok(())
 }
 
-fn word(level: &mut Level, value: &str) {
+fn word(level: &mut OperatorCounts, value: &str) {
     let is = |words: &[&str]| words.iter().any(|w| value.eq_ignore_ascii_case(w));
     if is(&["UNION", "EXCEPT", "INTERSECT", "MINUS"]) {
-        *level = Level { sets: level.sets + SET_WEIGHT, ..Level::default() };
+        *level = OperatorCounts { sets: level.sets + SET_WEIGHT, ..OperatorCounts::default() };
     } else if is(&[
         "SELECT", "FROM", "WHERE", "HAVING", "ON", "WHEN", "THEN", "ELSE", "GROUP", "ORDER", "JOIN",
     ]) {
-        *level = Level { sets: level.sets, ..Level::default() };
+        *level = OperatorCounts { sets: level.sets, ..OperatorCounts::default() };
     } else if is(&["OR"]) {
-        *level = Level { sets: level.sets, ors: level.ors + 1, ..Level::default() };
+        *level = OperatorCounts { sets: level.sets, ors: level.ors + 1, ..OperatorCounts::default() };
     } else if is(&["BETWEEN"]) {
         level.others += 1;
         level.between += 1;

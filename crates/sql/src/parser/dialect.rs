@@ -1,7 +1,7 @@
 //! The `sqlparser` dialect for Flink's lexical rules and expressions.
 //!
 //! Constructs that have no node in `sqlparser`'s AST are encoded in existing nodes, chosen so that they print
-//! as the original Flink SQL. [`super::views`] decodes them.
+//! as the original Flink SQL. [`super::accessors`] decodes them.
 
 use std::any::TypeId;
 
@@ -122,7 +122,7 @@ impl Dialect for FlinkDialect {
                 .then(|| parse_table_argument(parser)),
             Keyword::MAP if *next == Token::LBracket => Some(parse_map(parser)),
             Keyword::CASE => Some(parse_case(parser)),
-            _ if IS_NAME.contains(keyword) && *next != Token::LParen => Some(parse_name(parser)),
+            _ if IDENTIFIER_KEYWORDS.contains(keyword) && *next != Token::LParen => Some(parse_name(parser)),
             _ if value.eq_ignore_ascii_case("MODEL") && matches!(next, Token::Word(_)) => {
                 is_argument_start(parser).then(|| parse_model_argument(parser))
             }
@@ -136,7 +136,7 @@ impl Dialect for FlinkDialect {
 }
 
 /// Keywords that are functions in other dialects, but ordinary column names in Flink.
-const IS_NAME: &[Keyword] =
+const IDENTIFIER_KEYWORDS: &[Keyword] =
     &[Keyword::USER, Keyword::CURRENT_USER, Keyword::SESSION_USER, Keyword::CURRENT_CATALOG];
 
 /// `a`, or `a.b`.

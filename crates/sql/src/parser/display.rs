@@ -18,7 +18,7 @@ use super::tokens::WITHIN;
 /// Flink's text of a query or expression.
 pub fn to_sql<T: Clone + VisitMut + Display>(node: &T) -> String {
     let mut copy = node.clone();
-    let _ = copy.visit(&mut Printable);
+    let _ = copy.visit(&mut PrintRewriter);
     let text = copy.to_string();
     if text.contains(OPEN) { text.replace(OPEN, ") ").replace(&format!("{CLOSE})"), "") } else { text }
 }
@@ -28,9 +28,9 @@ pub fn to_sql<T: Clone + VisitMut + Display>(node: &T) -> String {
 const OPEN: char = '\u{1}';
 const CLOSE: char = '\u{2}';
 
-struct Printable;
+struct PrintRewriter;
 
-impl VisitorMut for Printable {
+impl VisitorMut for PrintRewriter {
     type Break = ();
 
     fn post_visit_table_factor(&mut self, factor: &mut TableFactor) -> ControlFlow<()> {

@@ -25,6 +25,7 @@
 //! - all string literals are `Value::SingleQuotedString`, and all binary literals `Value::HexStringLiteral`;
 //! - clauses of other dialects that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never reach the binder:
 //!   `foreign` rejects them.
+mod accessors;
 mod alter;
 mod ast;
 mod balance;
@@ -32,20 +33,21 @@ mod create;
 mod cursor;
 mod depth;
 mod dialect;
+mod dialect_check;
 mod display;
-mod foreign;
-mod matched;
+mod match_subquery;
 mod script;
 mod statement;
 mod tokens;
 mod types;
-mod views;
 
 use sqlparser::ast::{DataType as AstType, Expr, Query, Spanned as _};
 use streamkeeper_types::schema::DataType;
 
 use crate::error::{ErrorKind, SqlError};
 use crate::planning::bounded;
+pub(crate) use accessors::quote_time_unit;
+pub use accessors::{TableArgument, clauses, map_elements, model_argument, table_argument};
 pub use ast::*;
 pub(crate) use dialect::{
     BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch,
@@ -53,8 +55,6 @@ pub(crate) use dialect::{
 pub use display::{quote, to_sql};
 pub use script::parse_script;
 pub(crate) use tokens::{WITHIN, is_word, tokenize};
-pub(crate) use views::quote_time_unit;
-pub use views::{TableArgument, clauses, map_elements, model_argument, table_argument};
 
 /// The type that a type in an expression (`CAST(x AS …)`, `TIMESTAMP '…'`) means.
 ///

@@ -24,7 +24,7 @@ pub fn parse_script(text: &str) -> Result<Vec<Spanned<Statement>>> {
 
 fn parse_here(text: &str) -> Result<Vec<Spanned<Statement>>> {
     let tokens = tokenize(text)?;
-    let places = Places::new(text);
+    let places = LineIndex::new(text);
     let mut statements = Vec::new();
     for range in split(&tokens) {
         let tokens = &tokens[range];
@@ -145,12 +145,12 @@ fn end_of_set(tokens: &[TokenWithSpan], from: usize) -> Option<usize> {
 }
 
 /// Converts lines and columns to byte offsets.
-struct Places<'a> {
+struct LineIndex<'a> {
     text: &'a str,
     lines: Vec<usize>,
 }
 
-impl<'a> Places<'a> {
+impl<'a> LineIndex<'a> {
     fn new(text: &'a str) -> Self {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(i, _)| i + 1)).collect();
         Self { text, lines }

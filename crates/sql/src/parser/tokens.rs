@@ -10,7 +10,7 @@ use sqlparser::keywords::Keyword;
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Tokenizer, Whitespace, Word};
 
 use super::dialect::{FlinkDialect, is_json_function};
-use super::matched;
+use super::match_subquery;
 use super::types::parse_type;
 use crate::error::{ErrorKind, SqlError};
 
@@ -58,7 +58,7 @@ fn unfinished(message: &str) -> String {
 pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let tokens = strings(tokens)?;
     let tokens = types(tokens)?;
-    let tokens = matched::wrap(patterns(tokens));
+    let tokens = match_subquery::wrap(patterns(tokens));
     hints(tokens)
 }
 

@@ -15,7 +15,9 @@ use streamkeeper_types::schema::Field;
 
 use crate::expr::ScalarExpr;
 use crate::integer_columns::widen;
-use crate::plan::pattern::{Condition, Element, Expression, Pattern, Read, Reference, Skip};
+use crate::plan::pattern::{
+    Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
+};
 use crate::plan::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use crate::plan::{Node, Plan, Table, Window, WindowSource};
 
@@ -153,7 +155,7 @@ fn aggregates(calls: &[AggregateCall]) -> String {
 
 /// A pattern with its conditions and measures.
 pub(super) fn pattern_text(pattern: &Pattern) -> String {
-    let element = |element: &Element| {
+    let element = |element: &PatternElement| {
         let most = element.most.map_or(String::new(), |most| most.to_string());
         let taste = if element.greedy { "greedy" } else { "reluctant" };
         format!("{} {}..{most} {taste}", quoted(&element.name), element.least)
@@ -164,10 +166,10 @@ pub(super) fn pattern_text(pattern: &Pattern) -> String {
         Some(Condition::Of(expression)) => match_expression(expression),
     };
     let skip = match pattern.skip {
-        Skip::PastLastRow => "past last".to_owned(),
-        Skip::ToNextRow => "to next".to_owned(),
-        Skip::ToFirst(variable) => format!("to first {variable}"),
-        Skip::ToLast(variable) => format!("to last {variable}"),
+        SkipStrategy::PastLastRow => "past last".to_owned(),
+        SkipStrategy::ToNextRow => "to next".to_owned(),
+        SkipStrategy::ToFirst(variable) => format!("to first {variable}"),
+        SkipStrategy::ToLast(variable) => format!("to last {variable}"),
     };
     format!(
         "{} {} {skip} {:?} {}",
@@ -179,12 +181,12 @@ pub(super) fn pattern_text(pattern: &Pattern) -> String {
 }
 
 fn match_expression(expression: &Expression) -> String {
-    let read = |reference: &Reference| {
+    let read = |reference: &MatchReference| {
         let what = match &reference.what {
-            Read::First { column, offset } => format!("first {column} {offset}"),
-            Read::Last { column, offset } => format!("last {column} {offset}"),
-            Read::Aggregate(call) => aggregates(std::slice::from_ref(call)),
-            Read::Time(data_type) => format!("time {data_type}"),
+            MatchValue::First { column, offset } => format!("first {column} {offset}"),
+            MatchValue::Last { column, offset } => format!("last {column} {offset}"),
+            MatchValue::Aggregate(call) => aggregates(std::slice::from_ref(call)),
+            MatchValue::Time(data_type) => format!("time {data_type}"),
         };
         reference.variable.map_or(what.clone(), |variable| format!("{variable} {what}"))
     };

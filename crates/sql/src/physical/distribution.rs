@@ -4,8 +4,8 @@
 //! job graph and EXPLAIN use this module.
 
 use crate::plan::changelog::is_changelog;
-use crate::plan::columns::Reach;
-use crate::plan::join::{Strategy, classify, equalities};
+use crate::plan::columns::RowDependency;
+use crate::plan::join::{JoinStrategy, classify, equalities};
 use crate::plan::{Node, Plan, WindowSource};
 
 /// The columns by whose hash each input of `plan` is distributed; none of them: all rows go to one subtask. `None`: the
@@ -30,7 +30,7 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
         Node::Join { .. } => {
             let join = classify(plan)?;
             let (left, right) = match join.strategy {
-                Strategy::Window { left, right } => (Some(left), Some(right)),
+                JoinStrategy::Window { left, right } => (Some(left), Some(right)),
                 _ => (None, None),
             };
             Some(vec![or_window(&join.left_keys, left), or_window(&join.right_keys, right)])
@@ -47,9 +47,9 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
         Node::Sort { .. } => Some(vec![Vec::new()]),
         Node::RowNumber { .. } => None,
         node => match node.reach() {
-            Reach::Itself | Reach::Row => None,
-            Reach::Group(keys) => Some(vec![keys.to_vec()]),
-            Reach::Any => Some(vec![Vec::new(); plan.inputs().len()]),
+            RowDependency::Itself | RowDependency::Row => None,
+            RowDependency::Group(keys) => Some(vec![keys.to_vec()]),
+            RowDependency::Any => Some(vec![Vec::new(); plan.inputs().len()]),
         },
     }
 }

@@ -11,8 +11,8 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::digest::table_text;
 use crate::expr::watermark::reads_watermark;
 use crate::plan::changelog::is_changelog;
-use crate::plan::columns::Reach;
-use crate::plan::join::{Strategy, classify};
+use crate::plan::columns::RowDependency;
+use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
@@ -180,9 +180,9 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         Node::WindowAggregate { window, .. } => EventTimeUse::of_windows(window.kind, window.ltz),
         Node::WindowRank { input, start, .. } => of_column(input, *start),
         Node::Join { left, .. } => match classify(plan).map(|join| join.strategy) {
-            Some(Strategy::Window { left: (start, _), .. }) => of_column(left, start),
-            Some(Strategy::Interval { .. }) => EventTimeUse::Partners,
-            Some(Strategy::Regular) | None => EventTimeUse::None,
+            Some(JoinStrategy::Window { left: (start, _), .. }) => of_column(left, start),
+            Some(JoinStrategy::Interval { .. }) => EventTimeUse::Partners,
+            Some(JoinStrategy::Regular) | None => EventTimeUse::None,
         },
         Node::TemporalJoin { left, right, .. } => {
             // Versions that come late count for all rows that still wait: a watermark behind the batch loses the fewest. But a deletion
@@ -211,8 +211,8 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         | Node::Deduplicate { .. } => EventTimeUse::None,
         // No row is late for what takes each by itself.
         node => match node.reach() {
-            Reach::Itself | Reach::Row => EventTimeUse::None,
-            Reach::Group(_) | Reach::Any => any_late,
+            RowDependency::Itself | RowDependency::Row => EventTimeUse::None,
+            RowDependency::Group(_) | RowDependency::Any => any_late,
         },
     };
     for input in plan.inputs() {

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::graph::JobGraph;
 
 /// The uids of the operators that merge tables.
 #[derive(Debug, Default)]
-pub(super) struct Merging {
+pub(super) struct MergingOperators {
     /// UNION ALL.
     pub(super) unions: BTreeSet<String>,
     /// Joins whose answer depends on what is late.
@@ -26,7 +26,7 @@ pub(super) struct Merging {
     pub(super) idles: bool,
 }
 
-impl Merging {
+impl MergingOperators {
     pub(super) fn note(&mut self, kind: &str, uid: &str) {
         match kind {
             "Union" => self.unions.insert(uid.to_owned()),

@@ -6,7 +6,7 @@ use super::Builder;
 use super::operators::refuse_changes;
 use super::stream::Stream;
 use crate::error::SqlError;
-use crate::operators::match_recognize::values::Computed;
+use crate::operators::match_recognize::values::MatchExpr;
 use crate::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
 use crate::plan::pattern::{Condition as PlannedCondition, Expression, Pattern};
 use crate::plan::spec::SortKey;
@@ -36,7 +36,7 @@ impl Builder<'_> {
             );
         }
         let compiled = |expression: &Expression| {
-            Ok::<_, SqlError>(Computed {
+            Ok::<_, SqlError>(MatchExpr {
                 expr: self.compile(&expression.expr)?,
                 reads: expression.reads.clone(),
             })

@@ -4,23 +4,25 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, UInt32Array};
 use arrow::compute::{concat, take};
-use streamkeeper_dataflow::checkpoint::inherit::Meaning;
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::digest::{digest, fields_text};
 use super::node::BatchNode;
-use super::pushed::Listed;
-use super::stream::{Hash, Head, Stream};
+use super::pushdown::InListPredicate;
+use super::stream::{ChainHead, HashPartitioning, Stream};
 use super::{Builder, descriptor, fingerprint, meaning};
 use crate::catalog::materialized::{KEY, key_positions};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
-use crate::operators::materialized_table::{Follow, Keep, LookedUp, Reader, Reads, Shape, TableSource};
+use crate::operators::materialized_table::{
+    MaterializedLookupTable, ReadMode, Reader, Shape, ShardWriter, TableChangelogOperator, TableSource,
+};
 use crate::plan::versions::row_key;
 use crate::plan::{Plan, Table, changelog};
 
 /// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
-const MOST_KEYS: usize = 1 << 16;
+const MAX_LOOKUP_KEYS: usize = 1 << 16;
 
 fn shape(table: &Table) -> Shape {
     let key = match table.options.get(KEY) {
@@ -37,17 +39,17 @@ fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
 }
 
 /// What a materialized table requires of its query's changelog.
-pub(super) struct Needs {
+pub(super) struct ChangelogRequirements {
     /// The old rows of updates: a new one may have another key.
     pub(super) old_rows: bool,
     /// Several rows may have its key, and the changes of a key may overtake one another on their ways.
     pub(super) one_row_a_key: bool,
 }
 
-pub(super) fn needs(table: &Table, plan: &Plan) -> Needs {
+pub(super) fn needs(table: &Table, plan: &Plan) -> ChangelogRequirements {
     let (key, own) = (shape(table).key, row_key(plan));
     let is_within = own.as_ref().is_some_and(|own| own.iter().all(|at| key.contains(at)));
-    Needs {
+    ChangelogRequirements {
         old_rows: key.is_empty()
             || !is_within
             || own.is_some_and(|own| !key.iter().all(|at| own.contains(at))),
@@ -56,13 +58,13 @@ pub(super) fn needs(table: &Table, plan: &Plan) -> Needs {
 }
 
 /// All keys that rows can have whose columns have one of the listed values; `None`: any.
-fn keys(shape: &Shape, listed: &[Listed]) -> Option<Vec<ArrayRef>> {
+fn keys(shape: &Shape, listed: &[InListPredicate]) -> Option<Vec<ArrayRef>> {
     let of =
         |column: &usize| listed.iter().find(|listed| listed.column == *column).map(|listed| &listed.values);
     let lists: Vec<_> = shape.key.iter().map(of).collect::<Option<_>>()?;
-    let count = lists
-        .iter()
-        .try_fold(1, |count: usize, values| Some(count * values.len()).filter(|count| *count <= MOST_KEYS))?;
+    let count = lists.iter().try_fold(1, |count: usize, values| {
+        Some(count * values.len()).filter(|count| *count <= MAX_LOOKUP_KEYS)
+    })?;
     let mut run = count;
     let column = |values: &Vec<ArrayRef>| {
         let all = concat(&values.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>()).ok()?;
@@ -91,7 +93,11 @@ impl Builder<'_> {
         self.graph.descriptions.insert(uid.clone(), what.clone());
         self.graph.meanings.insert(
             uid.clone(),
-            Meaning { ids: vec![fingerprint(&format!("{kind}\n{rows}"))], what, ..Meaning::default() },
+            StateSemantics {
+                ids: vec![fingerprint(&format!("{kind}\n{rows}"))],
+                what,
+                ..StateSemantics::default()
+            },
         );
         BatchNode::new(uid, format!("{}[{kind}]", table.path[2]), move || Box::new(make()))
     }
@@ -99,11 +105,11 @@ impl Builder<'_> {
     /// Ends a stream in the table. `is_by_key`: its rows are in the subtasks of their keys already.
     pub(super) fn keep_rows(&mut self, table: &Table, stream: Stream, is_by_key: bool) {
         let (shape, kept) = (shape(table), shape(table));
-        let node = self.of_rows("MaterializedTable", table, &shape, move || Keep::new(kept.clone()));
+        let node = self.of_rows("MaterializedTable", table, &shape, move || ShardWriter::new(kept.clone()));
         let stream = if is_by_key {
             self.chain(stream, node)
         } else {
-            self.connect(vec![(stream, Hash(shape.kept_by()))], node)
+            self.connect(vec![(stream, HashPartitioning(shape.kept_by()))], node)
         };
         self.close(stream);
         self.graph.stays = true;
@@ -120,8 +126,8 @@ impl Builder<'_> {
         }
         let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
         let reads = match table.is_changelog() {
-            true => Reads::Changes(Follow::input(&fields)),
-            false => keys(&shape, &listed).map_or(Reads::All, Reads::Keys),
+            true => ReadMode::Changes(TableChangelogOperator::input(&fields)),
+            false => keys(&shape, &listed).map_or(ReadMode::All, ReadMode::Keys),
         };
         let uid = self.uid("Source", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
@@ -129,11 +135,11 @@ impl Builder<'_> {
         let name = format!(
             "{}[{}]",
             table.path[2],
-            if matches!(reads, Reads::Keys(_)) { "Lookup" } else { "Source" }
+            if matches!(reads, ReadMode::Keys(_)) { "Lookup" } else { "Source" }
         );
         let source = Arc::new(TableSource { reader: reader(table, &shape, &read), reads });
         let stream = Stream {
-            head: Head::Source { name, uid: uid.clone(), source, watermarks: None },
+            head: ChainHead::Source { name, uid: uid.clone(), source, watermarks: None },
             rest: vec![],
             parallelism: 1,
             uid,
@@ -144,8 +150,9 @@ impl Builder<'_> {
         let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
         let (followed, given) = (Shape { columns: fields, key }, columns.len());
         let Shape { columns, key } = followed.clone();
-        let node = self
-            .of_rows("Changes", table, &followed, move || Follow::new(columns.clone(), key.clone(), given));
+        let node = self.of_rows("Changes", table, &followed, move || {
+            TableChangelogOperator::new(columns.clone(), key.clone(), given)
+        });
         self.chain(stream, node)
     }
 }
@@ -155,11 +162,11 @@ pub(super) fn looked_up(
     table: &Table,
     columns: &[usize],
     by: Option<&[usize]>,
-) -> Result<LookedUp, SqlError> {
+) -> Result<MaterializedLookupTable, SqlError> {
     let shape = shape(table);
     let place = |key: &usize| by?.iter().position(|at| columns[*at] == *key);
     match shape.key.iter().map(place).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
-        Some(key) => Ok(LookedUp { reader: reader(table, &shape, columns), key }),
+        Some(key) => Ok(MaterializedLookupTable { reader: reader(table, &shape, columns), key }),
         None => Err(SqlError::new(
             ErrorKind::Unsupported,
             format!(

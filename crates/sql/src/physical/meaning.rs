@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_dataflow::checkpoint::inherit::Meaning;
+use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
 
 use super::digest::{
     columns as positions, expression, expressions, fields_text, frame_text, kind_name, list, pattern_text,
@@ -16,7 +16,7 @@ use super::digest::{
 use super::fingerprint;
 use crate::expr::ScalarExpr;
 use crate::plan::describe::{describe, function};
-use crate::plan::join::{Strategy, classify};
+use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
 use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 
@@ -35,18 +35,22 @@ struct Relation {
 }
 
 /// Of a source of the table.
-pub(super) fn of_source(table: &Table) -> Meaning {
+pub(super) fn of_source(table: &Table) -> StateSemantics {
     let id = hash("Source", &[quoted(table.connector()), quoted(&table.name())]);
-    Meaning { ids: vec![id], what: format!("Source(table=[{}])", table.name()), ..Meaning::default() }
+    StateSemantics {
+        ids: vec![id],
+        what: format!("Source(table=[{}])", table.name()),
+        ..StateSemantics::default()
+    }
 }
 
 /// Of constant rows.
-pub(super) fn of_values(plan: &Plan) -> Meaning {
-    Meaning { ids: vec![relation(plan).exact], what: description(plan), ..Meaning::default() }
+pub(super) fn of_values(plan: &Plan) -> StateSemantics {
+    StateSemantics { ids: vec![relation(plan).exact], what: description(plan), ..StateSemantics::default() }
 }
 
 /// Of the sink of `plan`. What it has written and not committed can be committed by any sink of the same connector.
-pub(super) fn of_sink(table: &Table, plan: &Plan) -> Meaning {
+pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     let Relation { exact, place, .. } = relation(plan);
     let (connector, name) = (quoted(table.connector()), quoted(&table.name()));
     let of = |parts: &[&String]| hash("Sink", &parts.iter().map(|part| (*part).clone()).collect::<Vec<_>>());
@@ -56,11 +60,11 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> Meaning {
         of(&[&connector, &name]),
         of(&[&connector]),
     ];
-    Meaning { ids, what: format!("Sink(table=[{}])", table.name()), ..Meaning::default() }
+    StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }
 
 /// Of the operator `kind` of `plan`, which works for the table `sink`; `None`: it has no state.
-pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<Meaning> {
+pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSemantics> {
     if matches!(
         kind,
         "LocalWindowAggregate" | "Calc" | "Inserts" | "Project" | "Union" | "Correlate" | "LookupJoin"
@@ -86,7 +90,7 @@ pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<Meaning
         let of = |call: AggregateCall| (call.origin.clone(), short(function(&input.schema, &call)));
         functions = with_origins(input, calls).into_iter().map(of).collect();
     }
-    Some(Meaning { ids, what: description(plan), functions })
+    Some(StateSemantics { ids, what: description(plan), functions })
 }
 
 /// What the operator of `plan` does, with or without state.
@@ -155,13 +159,13 @@ fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
         Node::Join { left, right, kind, condition, .. } => {
             let join = classify(plan)?;
             let strategy = match join.strategy {
-                Strategy::Window { left, right } => {
+                JoinStrategy::Window { left, right } => {
                     format!("window {} {} {} {}", left.0, left.1, right.0, right.1)
                 }
-                Strategy::Interval { left_time, right_time, .. } => {
+                JoinStrategy::Interval { left_time, right_time, .. } => {
                     format!("interval {left_time} {right_time}")
                 }
-                Strategy::Regular => "regular".to_owned(),
+                JoinStrategy::Regular => "regular".to_owned(),
             };
             // Which rows have found a partner is state as well, but of an inner join.
             let condition = if *kind == JoinKind::Inner { &[][..] } else { condition };

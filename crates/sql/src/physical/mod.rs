@@ -17,7 +17,7 @@ mod node;
 mod operators;
 mod over;
 mod predict;
-mod pushed;
+mod pushdown;
 mod share;
 mod sink;
 mod sort;
@@ -47,12 +47,12 @@ use streamkeeper_types::schema::{Field, MetadataColumn};
 
 use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
-use self::in_order::Merging;
+use self::in_order::MergingOperators;
 use self::node::BatchNode;
 pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
-use self::stream::{Hash, Head, Stream};
+use self::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::live::documents;
+use crate::expr::live_config::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
@@ -60,7 +60,7 @@ use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
-use crate::plan::sink::{Collect, SinkPlan};
+use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
 
@@ -161,7 +161,7 @@ fn takes_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
         return false;
     }
     match &sink.collect {
-        Some(Collect::Reader(_)) => {
+        Some(ResultDestination::Reader(_)) => {
             return reads_only_files(&sink.plan) && sort::ends(&sink.plan, &config.base_dir) == Ok(true);
         }
         Some(_) => return false,
@@ -273,11 +273,11 @@ pub(crate) struct Builder<'a> {
     taken: HashSet<String>,
     /// The table of the INSERT that is planned.
     inserts_into: String,
-    merging: Merging,
+    merging: MergingOperators,
     /// What the rows have to fulfil that are wanted of the table that is planned next.
     wanted: Vec<Filter>,
     /// Which values some of their columns may have.
-    listed: Vec<pushed::Listed>,
+    listed: Vec<pushdown::InListPredicate>,
     /// How many of its rows are needed at most.
     limit: Option<u64>,
 }
@@ -304,7 +304,7 @@ impl<'a> Builder<'a> {
             endless: BTreeSet::new(),
             taken,
             inserts_into: String::new(),
-            merging: Merging { idles: config.idle_timeout.is_some(), ..Merging::default() },
+            merging: MergingOperators { idles: config.idle_timeout.is_some(), ..MergingOperators::default() },
             wanted: Vec::new(),
             listed: Vec::new(),
             limit: None,
@@ -328,7 +328,7 @@ impl Builder<'_> {
         let digest = digest(plan);
         if let Some((port, parallelism, uid)) = self.shared.get(&digest) {
             return Ok(Stream {
-                head: Head::Port(*port),
+                head: ChainHead::Port(*port),
                 rest: vec![],
                 parallelism: *parallelism,
                 uid: uid.clone(),
@@ -341,7 +341,7 @@ impl Builder<'_> {
         let (uid, parallelism) = (stream.uid.clone(), stream.parallelism);
         let port = self.close(stream);
         self.shared.insert(digest, (port, parallelism, uid.clone()));
-        Ok(Stream { head: Head::Port(port), rest: vec![], parallelism, uid })
+        Ok(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid })
     }
 
     /// Whether the part of this digest is.
@@ -416,7 +416,7 @@ impl Builder<'_> {
         self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         let name = format!("{}[Source]", table.path[2]);
-        let head = Head::Source { name, uid: uid.clone(), source: scan.source, watermarks };
+        let head = ChainHead::Source { name, uid: uid.clone(), source: scan.source, watermarks };
         let stream = Stream { head, rest: vec![], parallelism: self.config.parallelism, uid };
         if !upserts {
             return Ok(stream);
@@ -445,7 +445,7 @@ impl Builder<'_> {
             move || -> Box<dyn SqlOperator> { Box::new(Normalize::new(fields.clone(), keys.clone(), ttl)) }
         };
         let node = BatchNode::new(uid, "ChangelogNormalize", make);
-        let stream = self.connect(vec![(stream, Hash(keys))], node);
+        let stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
         if count == width {
             return Ok(stream);
         }
@@ -475,7 +475,7 @@ impl Builder<'_> {
         let parallelism = *parallelism;
         self.endless.insert(table_text(table));
         let uid = self.uid("Stream", &table_text(table), &[]);
-        let input = Stream { head: Head::Port(stream.port), rest: vec![], parallelism, uid };
+        let input = Stream { head: ChainHead::Port(stream.port), rest: vec![], parallelism, uid };
         if columns.iter().copied().eq(0..table.physical.len()) {
             return Ok(input);
         }

@@ -1,6 +1,6 @@
 //! The only way for an operator to enter the graph of a SQL job.
 //!
-//! Invariant: every SQL operator runs inside [`Accounted`], which charges its memory.
+//! Invariant: every SQL operator runs inside [`AccountedOperator`], which charges its memory.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::{self, Sink};
 
-use crate::operators::account::{Accounted, SqlOperator};
+use crate::operators::account::{AccountedOperator, SqlOperator};
 
 /// An operator that can be added to a chain.
 pub(crate) struct BatchNode(OperatorNode<RecordBatch, RecordBatch>);
@@ -22,7 +22,7 @@ impl BatchNode {
         name: impl Into<String>,
         make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
     ) -> Self {
-        Self(OperatorNode::new(uid, name, Arc::new(move || Box::new(Accounted::new(make())))))
+        Self(OperatorNode::new(uid, name, Arc::new(move || Box::new(AccountedOperator::new(make())))))
     }
 
     /// A connector's sink, which has to bound its own buffers.

@@ -12,23 +12,23 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::digest::digest;
 use super::node::BatchNode;
-use super::stream::{Hash, Head, Stream};
+use super::stream::{ChainHead, HashPartitioning, Stream};
 use super::values::ValuesSource;
-use super::{Builder, meaning, pushed};
+use super::{Builder, meaning, pushdown};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::live::documents;
+use crate::expr::live_config::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{ColumnarValue, ScalarExpr};
 use crate::operators::account::SqlOperator;
-use crate::operators::by_clock::ByClock;
 use crate::operators::calc::Calc;
-use crate::operators::change_codes::{FromCodes, ToCodes};
-use crate::operators::inserts::Inserts;
+use crate::operators::changelog_functions::{FromChangelog, ToChangelog};
+use crate::operators::inserts::InsertsToChangelog;
 use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
+use crate::operators::processing_time::ProcessingTimeAdapter;
 use crate::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
 use crate::operators::window_rank::WindowRank;
 use crate::plan::describe::describe;
-use crate::plan::join::{Strategy, classify};
+use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::spec::{
     CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowAggregateSpec,
     WindowInput, WindowJoinSpec, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
@@ -50,7 +50,7 @@ impl Builder<'_> {
                 (self.wanted, self.listed) = match (&input.node, filter) {
                     // A part that others use as well is read whole.
                     (Node::Scan { columns, .. }, Some(filter)) if self.is_used_once(&digest(input)) => {
-                        (pushed::filters(filter, columns), pushed::listed(filter, columns))
+                        (pushdown::filters(filter, columns), pushdown::listed(filter, columns))
                     }
                     _ => Default::default(),
                 };
@@ -209,8 +209,8 @@ impl Builder<'_> {
                 }
                 let all_new = !changes && read.is_some();
                 let node = self.node(plan, "ProcessTableFunction", move || match read {
-                    Some(column) => Box::new(FromCodes::new(&output, column, codes.clone(), !all_new)),
-                    None => Box::new(ToCodes::new(&output, codes.clone())),
+                    Some(column) => Box::new(FromChangelog::new(&output, column, codes.clone(), !all_new)),
+                    None => Box::new(ToChangelog::new(&output, codes.clone())),
                 });
                 Ok(self.chain(stream, node))
             }
@@ -284,7 +284,7 @@ impl Builder<'_> {
         let global =
             self.node(plan, "WindowAggregate", move || Box::new(WindowAggregate::of_groups(spec.clone())));
         let stream = self.chain(stream, local);
-        self.connect(vec![(stream, Hash(keys))], global.named("GlobalWindowAggregate"))
+        self.connect(vec![(stream, HashPartitioning(keys))], global.named("GlobalWindowAggregate"))
     }
 
     fn join(
@@ -302,7 +302,7 @@ impl Builder<'_> {
         let spec = self.join_spec(plan, (left, right), kind, keys, join.residual)?;
         let (left_stream, right_stream) = (self.build(left, true)?, self.build(right, true)?);
         let node = match join.strategy {
-            Strategy::Window { left: left_window, right: right_window } => {
+            JoinStrategy::Window { left: left_window, right: right_window } => {
                 let window = left.schema[left_window.0].window.map(|(_, w)| w);
                 let (zone, clock) = (self.window_zone(window), clock_of(window));
                 let spec = WindowJoinSpec { join: spec, left_window, right_window };
@@ -313,14 +313,14 @@ impl Builder<'_> {
                     )
                 })
             }
-            Strategy::Interval { left_time, right_time, lower_ms, upper_ms } => {
+            JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms } => {
                 let clock = left.schema[left_time].proctime.then(|| vec![Some(left_time), Some(right_time)]);
                 let spec = IntervalJoinSpec { join: spec, left_time, right_time, lower_ms, upper_ms };
                 self.node(plan, "IntervalJoin", move || {
                     by_clock(Box::new(IntervalJoin::new(spec.clone())), clock.as_ref())
                 })
             }
-            Strategy::Regular => {
+            JoinStrategy::Regular => {
                 let spec = RegularJoinSpec {
                     join: spec,
                     left_changelog: changelog::is_changelog(left),
@@ -348,7 +348,7 @@ impl Builder<'_> {
                 stream
             } else {
                 let columns = fields(&input.schema);
-                let node = self.node(input, "Inserts", move || Box::new(Inserts::new(&columns)));
+                let node = self.node(input, "Inserts", move || Box::new(InsertsToChangelog::new(&columns)));
                 self.chain(stream, node)
             });
         }
@@ -391,7 +391,7 @@ impl Builder<'_> {
         let uid = self.uid("Values", &digest(plan), &[]);
         self.graph.meanings.insert(uid.clone(), meaning::of_values(plan));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
-        let head = Head::Source {
+        let head = ChainHead::Source {
             name: "Values".to_owned(),
             uid: uid.clone(),
             source: Arc::new(ValuesSource { rows }),
@@ -405,7 +405,7 @@ impl Builder<'_> {
 fn by_clock(operator: BoxedOperator, times: Option<&Vec<Option<usize>>>) -> BoxedOperator {
     match times {
         None => operator,
-        Some(times) => Box::new(ByClock::new(operator, times.clone())),
+        Some(times) => Box::new(ProcessingTimeAdapter::new(operator, times.clone())),
     }
 }
 

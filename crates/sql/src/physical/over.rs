@@ -11,7 +11,7 @@ use crate::operators::first_rows::FirstRows;
 use crate::operators::over::OverSpec;
 use crate::operators::over::sorted::SortedOver;
 use crate::operators::over::timed::TimedOver;
-use crate::operators::over::whole::WholeOver;
+use crate::operators::over::whole::BatchOver;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Plan, changelog, fields};
 
@@ -96,7 +96,7 @@ impl Builder<'_> {
         let order: Vec<SortKey> =
             order.iter().take_while(|key| !input.schema[key.column].proctime).copied().collect();
         let node =
-            self.node(plan, "OverAggregate", move || Box::new(WholeOver::new(spec.clone(), order.clone())));
+            self.node(plan, "OverAggregate", move || Box::new(BatchOver::new(spec.clone(), order.clone())));
         Ok(self.distribute(plan, vec![stream], node))
     }
 

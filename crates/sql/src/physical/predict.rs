@@ -6,7 +6,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Builder;
 use super::operators::refuse_changes;
-use super::stream::{Head, Stream};
+use super::stream::{ChainHead, Stream};
 use crate::error::SqlError;
 use crate::models::Prediction;
 use crate::operators::predict::{Predict, PredictSpec};
@@ -41,6 +41,6 @@ impl Builder<'_> {
         // A task of its own: the operator says when it wants input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
-        Ok(self.chain(Stream { head: Head::Port(port), rest: vec![], parallelism, uid }, node))
+        Ok(self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node))
     }
 }

@@ -10,15 +10,15 @@ use streamkeeper_dataflow::sink::Sink;
 
 use super::digest::{fields_text, table_text};
 use super::node::BatchNode;
-use super::stream::Hash;
+use super::stream::HashPartitioning;
 use super::{Builder, materialized, meaning, metadata_column, refuse_updates};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
-use crate::operators::conflict::Conflicts;
+use crate::operators::conflict::ConflictResolver;
 use crate::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::parser::OnConflict;
 use crate::plan::changelog;
-use crate::plan::sink::{Collect, SinkPlan};
+use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::upsert_key;
 
 impl Builder<'_> {
@@ -88,11 +88,11 @@ impl Builder<'_> {
             let make = {
                 let (keys, ttl) = (keys.clone(), self.config.ttl(None));
                 move || -> Box<dyn SqlOperator> {
-                    Box::new(Conflicts::new(&columns, &keys, does).with_ttl(ttl))
+                    Box::new(ConflictResolver::new(&columns, &keys, does).with_ttl(ttl))
                 }
             };
             let node = BatchNode::new(uid, "SinkMaterializer", make);
-            stream = self.connect(vec![(stream, Hash(keys))], node);
+            stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
         }
         if kept.is_some() {
             self.keep_rows(&sink.table, stream, on_conflict.is_some());
@@ -101,8 +101,10 @@ impl Builder<'_> {
         let uid = self.uid("Sink", &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;
         let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
-            Some(Collect::Consumer(sink) | Collect::Reader(sink)) => Arc::new(sink.clone()),
-            Some(Collect::Client(results)) => Arc::new(results.clone()),
+            Some(ResultDestination::Consumer(sink) | ResultDestination::Reader(sink)) => {
+                Arc::new(sink.clone())
+            }
+            Some(ResultDestination::Client(results)) => Arc::new(results.clone()),
             None => {
                 let request = SinkRequest {
                     metadata: sink.table.written_metadata().map(metadata_column).collect(),
@@ -122,7 +124,7 @@ impl Builder<'_> {
         if node.committer.is_some() {
             self.graph.meanings.insert(node.uid.clone(), meaning::of_sink(&sink.table, &sink.plan));
         }
-        if let Some(Collect::Client(results)) = &sink.collect {
+        if let Some(ResultDestination::Client(results)) = &sink.collect {
             self.graph.results = Some(results.clone());
             let stream = self.gather(stream, node);
             self.close(stream);
@@ -137,7 +139,7 @@ impl Builder<'_> {
             None => (node, None),
         };
         let mut stream = match sink_keys(&descriptor) {
-            Some(keys) => self.connect(vec![(stream, Hash(keys))], first),
+            Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], first),
             None => self.chain(stream, first),
         };
         if let Some(committer) = committer {

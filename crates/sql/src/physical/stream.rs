@@ -15,7 +15,7 @@ use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
 
 /// The start of a chain.
-pub(crate) enum Head {
+pub(crate) enum ChainHead {
     /// The end of a vertex that is in the graph already.
     Port(Port<RecordBatch>),
     /// A source.
@@ -31,7 +31,7 @@ pub(crate) enum Head {
 
 /// A chain that operators can be appended to.
 pub(crate) struct Stream {
-    pub(crate) head: Head,
+    pub(crate) head: ChainHead,
     pub(crate) rest: Vec<BatchNode>,
     pub(crate) parallelism: usize,
     /// Of the last operator.
@@ -40,16 +40,16 @@ pub(crate) struct Stream {
 
 /// Hash partitioning by these columns. With no columns, all rows go to one subtask.
 #[derive(Debug, Clone)]
-pub(crate) struct Hash(pub(crate) Vec<usize>);
+pub(crate) struct HashPartitioning(pub(crate) Vec<usize>);
 
 impl Builder<'_> {
     /// Appends an operator to the chain.
     pub(crate) fn chain(&mut self, mut stream: Stream, node: BatchNode) -> Stream {
         let uid = node.uid.clone();
         match stream.head {
-            Head::Port(from) => {
+            ChainHead::Port(from) => {
                 let inputs = vec![Input { from, exchange: Exchange::Forward, index: 0 }];
-                let head = Head::Operator { inputs, node };
+                let head = ChainHead::Operator { inputs, node };
                 Stream { head, rest: vec![], parallelism: stream.parallelism, uid }
             }
             _ => {
@@ -63,11 +63,11 @@ impl Builder<'_> {
     pub(crate) fn close(&mut self, stream: Stream) -> Port<RecordBatch> {
         let rest = stream.rest.into_iter().map(BatchNode::into_inner).collect();
         match stream.head {
-            Head::Port(port) => port,
-            Head::Source { name, uid, source, watermarks } => {
+            ChainHead::Port(port) => port,
+            ChainHead::Source { name, uid, source, watermarks } => {
                 self.graph.add_source(name, uid, stream.parallelism, source, watermarks, rest)
             }
-            Head::Operator { inputs, node } => {
+            ChainHead::Operator { inputs, node } => {
                 self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest)
             }
         }
@@ -76,14 +76,16 @@ impl Builder<'_> {
     /// The operator of `plan` over its inputs, each distributed as it needs.
     pub(crate) fn distribute(&mut self, plan: &Plan, inputs: Vec<Stream>, node: BatchNode) -> Stream {
         match distribution(plan) {
-            Some(keys) => self.connect(inputs.into_iter().zip(keys.into_iter().map(Hash)).collect(), node),
+            Some(keys) => {
+                self.connect(inputs.into_iter().zip(keys.into_iter().map(HashPartitioning)).collect(), node)
+            }
             None => self.merge(inputs, node, is_changelog(plan)),
         }
     }
 
     /// An operator over its inputs, each distributed by its keys.
-    pub(crate) fn connect(&mut self, inputs: Vec<(Stream, Hash)>, node: BatchNode) -> Stream {
-        let gathered = inputs.iter().any(|(_, Hash(keys))| keys.is_empty());
+    pub(crate) fn connect(&mut self, inputs: Vec<(Stream, HashPartitioning)>, node: BatchNode) -> Stream {
+        let gathered = inputs.iter().any(|(_, HashPartitioning(keys))| keys.is_empty());
         let parallelism = if gathered { 1 } else { self.config.parallelism };
         if inputs.len() == 1 && parallelism == 1 && inputs[0].0.parallelism == 1 {
             // One subtask to one subtask: nothing to exchange.
@@ -96,7 +98,7 @@ impl Builder<'_> {
         let inputs = inputs
             .into_iter()
             .enumerate()
-            .map(|(index, (stream, Hash(keys)))| {
+            .map(|(index, (stream, HashPartitioning(keys)))| {
                 let from_parallelism = stream.parallelism;
                 let exchange = if parallelism > 1 {
                     Exchange::Hash(Arc::new(NamedKeys(HashKeys::new(keys))))
@@ -108,7 +110,7 @@ impl Builder<'_> {
                 Input { from: self.close(stream), exchange, index }
             })
             .collect();
-        Stream { head: Head::Operator { inputs, node }, rest: vec![], parallelism, uid }
+        Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism, uid }
     }
 
     /// An operator of one subtask that has a task of its own: it can have the job wait.
@@ -116,7 +118,7 @@ impl Builder<'_> {
         let exchange = if stream.parallelism == 1 { Exchange::Forward } else { Exchange::Rebalance };
         let uid = node.uid.clone();
         let inputs = vec![Input { from: self.close(stream), exchange, index: 0 }];
-        Stream { head: Head::Operator { inputs, node }, rest: vec![], parallelism: 1, uid }
+        Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism: 1, uid }
     }
 
     /// All rows of all inputs, in one operator that takes them as they come. `changes`: they can be taken back, which has to come after
@@ -138,6 +140,6 @@ impl Builder<'_> {
                 Input { from: self.close(stream), exchange, index: 0 }
             })
             .collect();
-        Stream { head: Head::Operator { inputs, node }, rest: vec![], parallelism, uid }
+        Stream { head: ChainHead::Operator { inputs, node }, rest: vec![], parallelism, uid }
     }
 }

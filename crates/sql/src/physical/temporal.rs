@@ -3,7 +3,7 @@
 use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
-use super::stream::{Head, Stream};
+use super::stream::{ChainHead, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::join::{LookupJoin, TemporalJoin};
@@ -79,7 +79,7 @@ impl Builder<'_> {
         // A task of its own: the operator says when it wants input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
-        Ok(self.chain(Stream { head: Head::Port(port), rest: vec![], parallelism, uid }, node))
+        Ok(self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node))
     }
 
     /// The source below the projections and filters of `plan`, which go to `calcs`, the lowest first.

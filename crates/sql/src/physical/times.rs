@@ -7,7 +7,7 @@
 use sqlparser::tokenizer::Span;
 
 use crate::error::SqlError;
-use crate::plan::join::{Strategy, classify};
+use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::{Node, Plan};
 
 /// The plan with the times of regular joins as plain columns, and which of its columns these are. `waits`: they stay event times instead, and
@@ -38,7 +38,7 @@ pub(super) fn materialize(plan: Plan, waits: bool) -> Result<(Plan, Vec<bool>), 
             Span::empty(),
         ));
     }
-    let is_regular = classify(&plan).is_some_and(|join| join.strategy == Strategy::Regular);
+    let is_regular = classify(&plan).is_some_and(|join| join.strategy == JoinStrategy::Regular);
     let columns = plan.schema.iter().zip(plan.origins());
     let lost: Vec<bool> = columns
         .map(|(column, origins)| (is_regular && column.is_event_time()) || origins.into_iter().any(is_lost))

@@ -14,7 +14,9 @@ use arrow::datatypes::{
     DataType as ArrowType, Int8Type, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType,
     TimestampNanosecondType,
 };
-use streamkeeper_dataflow::source::{Cut, WatermarkAlignment, WatermarkGenerator, WatermarkStrategy};
+use streamkeeper_dataflow::source::{
+    WatermarkAlignment, WatermarkCut, WatermarkGenerator, WatermarkStrategy,
+};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::DELETE;
@@ -43,7 +45,7 @@ pub(crate) struct ExpressionWatermark {
 impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
     fn generator(&self, restored: Timestamp) -> Box<dyn WatermarkGenerator<RecordBatch>> {
         let interval_ms = i64::try_from(self.interval.as_millis()).unwrap_or(i64::MAX);
-        let running = Running { watermark: restored, interval_ms, used_for: self.used_for };
+        let running = WatermarkTracker { watermark: restored, interval_ms, used_for: self.used_for };
         let steps = (self.used_for == EventTimeUse::Partners && interval_ms > 0).then_some((0, restored));
         let only_deletions = matches!(self.used_for, EventTimeUse::Late { rows: LateRows::Deletions, .. });
         let deletions = self.row_kind.filter(|_| only_deletions);
@@ -70,7 +72,7 @@ struct Generator {
     time: Option<ExprRef>,
     /// Only those can be late, by this column with the kinds of rows.
     deletions: Option<usize>,
-    running: Running,
+    running: WatermarkTracker,
     /// Watermarks come every [`EventTimeUse::STEP_ROWS`] rows: how many there were since the last one, and that one.
     steps: Option<(usize, Timestamp)>,
 }
@@ -83,7 +85,7 @@ impl WatermarkGenerator<RecordBatch> for Generator {
     fn on_records(
         &mut self,
         batch: &mut RecordBatch,
-        cuts: &mut Vec<Cut>,
+        cuts: &mut Vec<WatermarkCut>,
     ) -> OperatorResult<Option<Timestamp>> {
         let rows = batch.num_rows();
         let watermarks = evaluate(&self.expression, batch)?;
@@ -143,27 +145,27 @@ fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
 }
 
 /// The watermark after the rows that have been read so far.
-struct Running {
+struct WatermarkTracker {
     watermark: Timestamp,
     interval_ms: i64,
     used_for: EventTimeUse,
 }
 
-impl Running {
+impl WatermarkTracker {
     /// Adds rows, of which `since` came after the watermark `told`, and tells the next one behind [`EventTimeUse::STEP_ROWS`] rows.
     fn advance_in_steps(
         &mut self,
         mut watermarks: &[i64],
         since: &mut usize,
         told: &mut Timestamp,
-        cuts: &mut Vec<Cut>,
+        cuts: &mut Vec<WatermarkCut>,
     ) {
         let rows = watermarks.len();
         while let Some((step, rest)) = watermarks.split_at_checked(EventTimeUse::STEP_ROWS - *since) {
             self.advance(step, None, cuts);
             (*since, *told, watermarks) = (0, self.watermark, rest);
             if !rest.is_empty() {
-                cuts.push(Cut { row: rows - rest.len(), watermark: *told });
+                cuts.push(WatermarkCut { row: rows - rest.len(), watermark: *told });
             }
         }
         self.advance(watermarks, None, cuts);
@@ -172,14 +174,14 @@ impl Running {
 
     /// Adds rows by the watermark that each stands for, and its event time. Adds a cut to `cuts` before each row for which it
     /// matters that the watermark has moved since the last cut, or since the rows that were added before.
-    fn advance(&mut self, watermarks: &[i64], times: Option<&[i64]>, cuts: &mut Vec<Cut>) {
+    fn advance(&mut self, watermarks: &[i64], times: Option<&[i64]>, cuts: &mut Vec<WatermarkCut>) {
         let (mut watermark, interval_ms) = (self.watermark, self.interval_ms);
         let mut due = self.used_for.next_after(watermark);
         match (self.used_for.reach(), times) {
             (Some(reach), Some(times)) => {
                 for (row, (next, time)) in watermarks.iter().zip(times).enumerate() {
                     if watermark >= due && *time <= watermark.saturating_add(reach) {
-                        cuts.push(Cut { row, watermark });
+                        cuts.push(WatermarkCut { row, watermark });
                         due = self.used_for.next_after(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
@@ -190,7 +192,7 @@ impl Running {
             _ => {
                 for (row, next) in watermarks.iter().enumerate() {
                     if watermark >= due {
-                        cuts.push(Cut { row, watermark });
+                        cuts.push(WatermarkCut { row, watermark });
                         due = self.used_for.next_after(watermark);
                     }
                     if next.saturating_sub(watermark) > interval_ms {
@@ -213,7 +215,7 @@ mod tests {
 
     /// Cuts of rows whose watermark is 10 behind their time, as (row, watermark), and the last watermark; all after [`START`].
     fn run(used_for: EventTimeUse, times: &[i64], batch: usize) -> (Vec<(usize, i64)>, i64) {
-        let mut running = Running { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
+        let mut running = WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
         let mut all = Vec::new();
         for (i, times) in times.chunks(batch).enumerate() {
             let times: Vec<i64> = times.iter().map(|time| time + START).collect();
@@ -243,8 +245,11 @@ mod tests {
     fn joins_are_told_every_so_many_rows_whatever_the_batches_are() {
         let watermarks: Vec<i64> = (0..20_000).map(|row| START + row / 7 * 10).collect();
         let told = |batch: usize| {
-            let mut running =
-                Running { watermark: MIN_WATERMARK, interval_ms: 2, used_for: EventTimeUse::Partners };
+            let mut running = WatermarkTracker {
+                watermark: MIN_WATERMARK,
+                interval_ms: 2,
+                used_for: EventTimeUse::Partners,
+            };
             let (mut since, mut told, mut all) = (0, MIN_WATERMARK, Vec::new());
             for (i, part) in watermarks.chunks(batch).enumerate() {
                 let mut cuts = Vec::new();
@@ -284,7 +289,7 @@ mod tests {
                 let (cuts, last) = run(used_for, &times, batch);
                 let mut known = i64::MIN;
                 let mut cuts = cuts.into_iter().peekable();
-                let mut running = Running { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
+                let mut running = WatermarkTracker { watermark: MIN_WATERMARK, interval_ms: 2, used_for };
                 let mut late = Vec::new();
                 for (row, time) in times.iter().enumerate() {
                     if let Some((_, watermark)) = cuts.next_if(|(at, _)| *at == row) {

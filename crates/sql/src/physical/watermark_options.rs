@@ -9,7 +9,7 @@ use streamkeeper_formats::warnings::Warnings;
 use crate::error::{ErrorKind, SqlError};
 use crate::plan::Table;
 
-const BEGIN: &str = "scan.watermark.";
+const OPTION_PREFIX: &str = "scan.watermark.";
 
 /// A table's watermark options. Unset options fall back to the session configuration.
 #[derive(Debug, Default, PartialEq)]
@@ -22,7 +22,7 @@ pub(super) struct WatermarkOptions {
 
 /// Whether the option is one of these, which no connector knows.
 pub(super) fn is_of_watermarks(key: &str) -> bool {
-    key.starts_with(BEGIN)
+    key.starts_with(OPTION_PREFIX)
 }
 
 /// Tells which options of a table without watermarks change nothing.
@@ -39,7 +39,7 @@ pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
     let mut options = WatermarkOptions::default();
     let (mut group, mut max_drift, mut update_interval) = (None, None, Duration::from_secs(1));
     for (key, value) in &table.options {
-        let Some(name) = key.strip_prefix(BEGIN) else { continue };
+        let Some(name) = key.strip_prefix(OPTION_PREFIX) else { continue };
         let wrong = |why: &str| {
             let message = format!("table `{}`: '{key}' = '{value}': {why}", table.name());
             SqlError::new(ErrorKind::Configuration, message)
@@ -76,7 +76,7 @@ pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
         (None, None) => None,
         _ => {
             let message = format!(
-                "table `{}`: '{BEGIN}alignment.group' and '{BEGIN}alignment.max-drift' must be set \
+                "table `{}`: '{OPTION_PREFIX}alignment.group' and '{OPTION_PREFIX}alignment.max-drift' must be set \
                  together",
                 table.name()
             );

@@ -11,7 +11,7 @@ use crate::expr::ScalarExpr;
 use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
 
 /// A node's reference to input columns.
-pub(crate) enum Read<'a> {
+pub(crate) enum ColumnUse<'a> {
     /// One of the operand with this number, by its position there.
     Column(usize, &'a mut usize),
     /// Any of the operands.
@@ -22,7 +22,7 @@ pub(crate) enum Read<'a> {
 
 /// The input rows that an output row depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach<'a> {
+pub(crate) enum RowDependency<'a> {
     /// It is one of them, and all of them are given.
     Itself,
     /// One.
@@ -126,21 +126,21 @@ impl Plan {
 
 impl Node {
     /// All places where it names columns of its operands.
-    pub(crate) fn reads(&mut self) -> Vec<Read<'_>> {
+    pub(crate) fn reads(&mut self) -> Vec<ColumnUse<'_>> {
         fn sorted(order: &mut [SortKey]) -> impl Iterator<Item = &mut usize> {
             order.iter_mut().map(|key| &mut key.column)
         }
         fn called(calls: &mut [AggregateCall]) -> impl Iterator<Item = &mut usize> {
             calls.iter_mut().flat_map(|call| call.args.iter_mut().chain(&mut call.filter))
         }
-        fn columns<'a>(of_input: impl Iterator<Item = &'a mut usize>) -> Vec<Read<'a>> {
-            of_input.map(|column| Read::Column(0, column)).collect()
+        fn columns<'a>(of_input: impl Iterator<Item = &'a mut usize>) -> Vec<ColumnUse<'a>> {
+            of_input.map(|column| ColumnUse::Column(0, column)).collect()
         }
         match self {
             Self::Scan { .. } | Self::Union { .. } => Vec::new(),
-            Self::Values { rows } => rows.iter_mut().flatten().map(Read::Expression).collect(),
+            Self::Values { rows } => rows.iter_mut().flatten().map(ColumnUse::Expression).collect(),
             Self::Calc { filter, projection, .. } => {
-                projection.iter_mut().chain(filter).map(Read::Expression).collect()
+                projection.iter_mut().chain(filter).map(ColumnUse::Expression).collect()
             }
             Self::WindowTvf { time, keys, .. } | Self::Deduplicate { time, keys, .. } => {
                 columns(keys.iter_mut().chain([time]))
@@ -166,27 +166,27 @@ impl Node {
                 columns(partition.iter_mut().chain(sorted(order)).chain(pattern.columns_mut()))
             }
             Self::Join { condition, .. } | Self::LookupJoin { condition, .. } => {
-                condition.iter_mut().map(Read::Expression).collect()
+                condition.iter_mut().map(ColumnUse::Expression).collect()
             }
             Self::TemporalJoin { condition, left_time, right_time, key, .. } => {
-                let of_right = key.iter_mut().chain([right_time]).map(|column| Read::Column(1, column));
-                let of_both = condition.iter_mut().map(Read::Expression);
-                of_both.chain([Read::Column(0, left_time)]).chain(of_right).collect()
+                let of_right = key.iter_mut().chain([right_time]).map(|column| ColumnUse::Column(1, column));
+                let of_both = condition.iter_mut().map(ColumnUse::Expression);
+                of_both.chain([ColumnUse::Column(0, left_time)]).chain(of_right).collect()
             }
-            Self::Unnest { collection, .. } => vec![Read::Expression(collection)],
-            Self::Predict { text, .. } => vec![Read::Column(0, text)],
-            Self::ChangeCodes { .. } => vec![Read::All],
+            Self::Unnest { collection, .. } => vec![ColumnUse::Expression(collection)],
+            Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
+            Self::ChangeCodes { .. } => vec![ColumnUse::All],
             Self::Sort { order, .. } => columns(sorted(order)),
         }
     }
 
     /// Which rows meet in it.
-    pub(crate) fn reach(&self) -> Reach<'_> {
+    pub(crate) fn reach(&self) -> RowDependency<'_> {
         match self {
-            Self::Union { .. } | Self::Sort { offset: 0, fetch: None, .. } => Reach::Itself,
+            Self::Union { .. } | Self::Sort { offset: 0, fetch: None, .. } => RowDependency::Itself,
             Self::WindowTvf { window, keys, .. } => match window.kind {
-                WindowKind::Session { .. } => Reach::Group(keys),
-                _ => Reach::Row,
+                WindowKind::Session { .. } => RowDependency::Group(keys),
+                _ => RowDependency::Row,
             },
             Self::Scan { .. }
             | Self::Values { .. }
@@ -194,7 +194,7 @@ impl Node {
             | Self::LookupJoin { .. }
             | Self::Unnest { .. }
             | Self::Predict { .. }
-            | Self::ChangeCodes { .. } => Reach::Row,
+            | Self::ChangeCodes { .. } => RowDependency::Row,
             Self::Aggregate { keys, .. }
             | Self::WindowAggregate { keys, .. }
             | Self::Deduplicate { keys, .. }
@@ -202,8 +202,8 @@ impl Node {
             | Self::Over { partition: keys, .. }
             | Self::Rank { partition: keys, .. }
             | Self::WindowRank { partition: keys, .. }
-            | Self::Match { partition: keys, .. } => Reach::Group(keys),
-            Self::Join { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => Reach::Any,
+            | Self::Match { partition: keys, .. } => RowDependency::Group(keys),
+            Self::Join { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => RowDependency::Any,
         }
     }
 

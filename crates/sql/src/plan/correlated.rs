@@ -5,14 +5,14 @@
 
 use streamkeeper_types::schema::TypeKind;
 
-use super::columns::Read;
+use super::columns::ColumnUse;
 use super::{Node, Plan, column};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all, call, conjuncts, literal_bigint, literal_null};
 use crate::plan::spec::{AggregateFunction, JoinKind};
 
 /// A subquery plan without outer references, and the conditions that join it to the outer query.
-pub(crate) struct Free {
+pub(crate) struct DecorrelatedPlan {
     pub(crate) plan: Plan,
     /// Over its columns and [`ScalarExpr::Outer`].
     pub(crate) on: Vec<ScalarExpr>,
@@ -29,16 +29,19 @@ fn refused(what: &str) -> SqlError {
 
 /// Whether any part of the plan reads a column from outside.
 fn reads_outer(plan: &mut Plan) -> bool {
-    plan.node.reads().into_iter().any(|read| matches!(read, Read::Expression(expr) if expr.reads_outer()))
+    plan.node
+        .reads()
+        .into_iter()
+        .any(|read| matches!(read, ColumnUse::Expression(expr) if expr.reads_outer()))
         || plan.node.operands_mut().into_iter().any(reads_outer)
 }
 
 /// Takes a subquery apart.
-pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
+pub(crate) fn free(plan: Plan) -> Result<DecorrelatedPlan, SqlError> {
     let schema = plan.schema.clone();
     match plan.node {
         Node::Calc { input, filter, projection } => {
-            let Free { plan: input, mut on, empty } = free(*input)?;
+            let DecorrelatedPlan { plan: input, mut on, empty } = free(*input)?;
             if projection.iter().any(ScalarExpr::reads_outer) {
                 return Err(refused("in its SELECT list"));
             }
@@ -72,7 +75,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
             }
             let on = on.iter().map(|condition| condition.remap_columns(&|at| places[&at])).collect();
             let plan = input.calc((!own.is_empty()).then(|| and_all(own)), projection, names);
-            Ok(Free { plan, on, empty })
+            Ok(DecorrelatedPlan { plan, on, empty })
         }
         Node::Aggregate { input, keys, calls, ttl } => {
             let empty = keys.is_empty().then(|| {
@@ -82,7 +85,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
                 };
                 calls.iter().map(of_no_rows).collect()
             });
-            let Free { plan: input, on, .. } = free(*input)?;
+            let DecorrelatedPlan { plan: input, on, .. } = free(*input)?;
             let width = keys.len();
             let (inner, outer) = equalities(&on)?;
             let (input, added) = input.with_columns(&inner);
@@ -97,7 +100,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
             let node = Node::Aggregate { input: Box::new(input), keys: all, calls, ttl };
             let plan = Plan { node, schema: full };
             if added.is_empty() {
-                return Ok(Free { plan, on: Vec::new(), empty });
+                return Ok(DecorrelatedPlan { plan, on: Vec::new(), empty });
             }
             let order =
                 (0..width).chain(width + added.len()..plan.schema.len()).chain(width..width + added.len());
@@ -108,17 +111,17 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
                     .map_err(|e| refused(&e.to_string()))
             });
             let on = on.collect::<Result<_, _>>()?;
-            Ok(Free { plan, on, empty })
+            Ok(DecorrelatedPlan { plan, on, empty })
         }
         Node::Sort { input, order, offset, fetch } => {
-            let Free { plan: input, on, .. } = free(*input)?;
+            let DecorrelatedPlan { plan: input, on, .. } = free(*input)?;
             if on.is_empty() {
                 let schema = input.schema.clone();
                 let node = Node::Sort { input: Box::new(input), order, offset, fetch };
-                return Ok(Free { plan: Plan { node, schema }, on, empty: None });
+                return Ok(DecorrelatedPlan { plan: Plan { node, schema }, on, empty: None });
             }
             if offset == 0 && fetch.is_none() {
-                return Ok(Free { plan: input, on, empty: None });
+                return Ok(DecorrelatedPlan { plan: input, on, empty: None });
             }
             // The first rows for each row outside.
             let (inner, outer) = equalities(&on)?;
@@ -140,7 +143,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
                 call("=", vec![column(&plan.schema, at), outer]).map_err(|e| refused(&e.to_string()))
             });
             let on = on.collect::<Result<_, _>>()?;
-            Ok(Free { plan, on, empty: None })
+            Ok(DecorrelatedPlan { plan, on, empty: None })
         }
         Node::Join { left, right, kind, condition, ttl } if kind == JoinKind::Inner => {
             let (left_width, right_width) = (left.schema.len(), right.schema.len());
@@ -161,18 +164,18 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
             let mut order: Vec<usize> = (0..left_width).chain(shift..shift + right_width).collect();
             order.extend((left_width..shift).chain(shift + right_width..total));
             if order.iter().copied().eq(0..total) {
-                return Ok(Free { plan, on, empty: None });
+                return Ok(DecorrelatedPlan { plan, on, empty: None });
             }
             let at = |old: usize| order.iter().position(|o| *o == old).unwrap_or(0);
             let on = on.iter().map(|c| c.remap_columns(&at)).collect();
-            Ok(Free { plan: select(plan, &order), on, empty: None })
+            Ok(DecorrelatedPlan { plan: select(plan, &order), on, empty: None })
         }
         node => {
             let mut plan = Plan { node, schema };
             if reads_outer(&mut plan) {
                 return Err(refused(&format!("below {}", crate::plan::describe::describe(&plan))));
             }
-            Ok(Free { plan, on: Vec::new(), empty: None })
+            Ok(DecorrelatedPlan { plan, on: Vec::new(), empty: None })
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::join::{Strategy, classify, equalities};
-use super::pattern::Element;
+use super::join::{JoinStrategy, classify, equalities};
+use super::pattern::PatternElement;
 use super::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use super::versions::projected_table;
 use super::{Column, Node, Plan, Window, WindowSource};
@@ -85,7 +85,7 @@ pub(crate) fn describe(plan: &Plan) -> String {
             } else {
                 format!("partitionBy=[{}], ", at(input, partition))
             };
-            let quantified = |element: &Element| {
+            let quantified = |element: &PatternElement| {
                 let most = element.most.map_or(String::new(), |most| most.to_string());
                 let reluctant = if element.greedy || element.most == Some(element.least) { "" } else { "?" };
                 match (element.least, element.most) {
@@ -278,7 +278,7 @@ fn join(
     let on = and(condition);
     let select = names(&plan.schema);
     match classify(plan).map(|c| c.strategy) {
-        Some(Strategy::Window { left: l, right: r }) => {
+        Some(JoinStrategy::Window { left: l, right: r }) => {
             let side = |schema: &[Column], (start, end): (usize, usize)| {
                 let bounds = format!("win_start=[{}], win_end=[{}]", schema[start].name, schema[end].name);
                 schema[start].window.map_or(bounds.clone(), |(_, w)| windows(w, &bounds))
@@ -289,7 +289,7 @@ fn join(
                 side(&right.schema, r)
             )
         }
-        Some(Strategy::Interval { left_time, right_time, lower_ms, upper_ms }) => format!(
+        Some(JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms }) => format!(
             "IntervalJoin(joinType=[{kind}], windowBounds=[isRowTime={}, leftLowerBound={lower_ms}, \
              leftUpperBound={upper_ms}, leftTimeIndex={left_time}, rightTimeIndex={right_time}], where=[{on}], \
              select=[{select}])",

@@ -11,8 +11,8 @@ use crate::plan::{Node, Plan};
 /// A join's strategy, equi-join keys and residual condition. Right-side indices are relative to the right
 /// input.
 #[derive(Debug, Clone)]
-pub(crate) struct Classified {
-    pub(crate) strategy: Strategy,
+pub(crate) struct ClassifiedJoin {
+    pub(crate) strategy: JoinStrategy,
     pub(crate) left_keys: Vec<usize>,
     pub(crate) right_keys: Vec<usize>,
     /// What else must hold, over left ++ right.
@@ -21,7 +21,7 @@ pub(crate) struct Classified {
 
 /// The join algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Strategy {
+pub(crate) enum JoinStrategy {
     Window { left: (usize, usize), right: (usize, usize) },
     Interval { left_time: usize, right_time: usize, lower_ms: i64, upper_ms: i64 },
     Regular,
@@ -29,11 +29,12 @@ pub(crate) enum Strategy {
 
 /// Whether the join never takes a row back.
 pub(crate) fn is_append_join(plan: &Plan) -> bool {
-    matches!(&plan.node, Node::Join { .. }) && classify(plan).is_some_and(|c| c.strategy != Strategy::Regular)
+    matches!(&plan.node, Node::Join { .. })
+        && classify(plan).is_some_and(|c| c.strategy != JoinStrategy::Regular)
 }
 
 /// Takes the condition of a join apart; `None` for another node.
-pub(crate) fn classify(plan: &Plan) -> Option<Classified> {
+pub(crate) fn classify(plan: &Plan) -> Option<ClassifiedJoin> {
     let Node::Join { left, right, condition, kind, .. } = &plan.node else { return None };
     let width = left.schema.len();
     let (equal, residual) = equalities(condition, width);
@@ -47,7 +48,7 @@ pub(crate) fn classify(plan: &Plan) -> Option<Classified> {
             && !crate::plan::changelog::is_changelog(right)
     });
     Some(match interval {
-        Some((strategy, residual)) => Classified { strategy, left_keys, right_keys, residual },
+        Some((strategy, residual)) => ClassifiedJoin { strategy, left_keys, right_keys, residual },
         None => equal_times(left, right, left_keys, right_keys, residual),
     })
 }
@@ -59,21 +60,21 @@ fn equal_times(
     left_keys: Vec<usize>,
     right_keys: Vec<usize>,
     residual: Vec<ScalarExpr>,
-) -> Classified {
+) -> ClassifiedJoin {
     let times = left_keys
         .iter()
         .zip(&right_keys)
         .position(|(l, r)| left.schema[*l].rowtime && right.schema[*r].rowtime);
     let strategy = match times {
-        Some(at) => Strategy::Interval {
+        Some(at) => JoinStrategy::Interval {
             left_time: left_keys[at],
             right_time: right_keys[at],
             lower_ms: 0,
             upper_ms: 0,
         },
-        None => Strategy::Regular,
+        None => JoinStrategy::Regular,
     };
-    Classified { strategy, left_keys, right_keys, residual }
+    ClassifiedJoin { strategy, left_keys, right_keys, residual }
 }
 
 /// The equalities of a column of the left and one of the right, whose position counts from the right's first; and the other
@@ -114,7 +115,7 @@ fn window(
     left_keys: &[usize],
     right_keys: &[usize],
     residual: &[ScalarExpr],
-) -> Option<Classified> {
+) -> Option<ClassifiedJoin> {
     let find = |role: WindowProperty| {
         left_keys.iter().zip(right_keys).position(|(l, r)| {
             let (l, r) = (left.schema[*l].window, right.schema[*r].window);
@@ -125,8 +126,8 @@ fn window(
     let others = |keys: &[usize]| {
         keys.iter().enumerate().filter(|(i, _)| *i != start && *i != end).map(|(_, k)| *k).collect()
     };
-    Some(Classified {
-        strategy: Strategy::Window {
+    Some(ClassifiedJoin {
+        strategy: JoinStrategy::Window {
             left: (left_keys[start], left_keys[end]),
             right: (right_keys[start], right_keys[end]),
         },
@@ -142,7 +143,7 @@ fn interval(
     right: &Plan,
     width: usize,
     conditions: &[ScalarExpr],
-) -> Option<(Strategy, Vec<ScalarExpr>)> {
+) -> Option<(JoinStrategy, Vec<ScalarExpr>)> {
     let column = |i: usize| if i < width { &left.schema[i] } else { &right.schema[i - width] };
     let are_times = |a: usize, b: usize| {
         (column(a).rowtime && column(b).rowtime) || (column(a).proctime && column(b).proctime)
@@ -166,7 +167,7 @@ fn interval(
         }
     }
     let ((left_time, right_time), lower_ms, upper_ms) = (times?, lower?, upper?);
-    Some((Strategy::Interval { left_time, right_time, lower_ms, upper_ms }, residual))
+    Some((JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms }, residual))
 }
 
 enum Bound {

@@ -34,7 +34,7 @@ use crate::plan::spec::{
 use crate::planning::spend;
 
 /// The mapping between operation codes and row kinds.
-pub(crate) type Codes = Vec<(String, i8)>;
+pub(crate) type OpMapping = Vec<(String, i8)>;
 
 /// A column of a relation.
 #[derive(Debug, Clone, PartialEq)]
@@ -215,7 +215,7 @@ pub(crate) enum Node {
     /// Appends what a model makes of the column `text`: a row for each of its results.
     Predict { input: Box<Plan>, text: usize, how: Prediction },
     /// Row kinds as texts: taken from the column `read`, which goes, or put into a new first one.
-    ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: Codes },
+    ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: OpMapping },
     /// All rows of all inputs.
     Union { inputs: Vec<Plan> },
     /// The final rows, in order; without keys in that in which they come. Without keys and limits only event time waits for their end.

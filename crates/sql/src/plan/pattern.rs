@@ -8,10 +8,10 @@ use crate::expr::ScalarExpr;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Pattern {
-    pub(crate) elements: Vec<Element>,
+    pub(crate) elements: Vec<PatternElement>,
     /// Of each element; `None`: it accepts all rows.
     pub(crate) conditions: Vec<Option<Condition>>,
-    pub(crate) skip: Skip,
+    pub(crate) skip: SkipStrategy,
     pub(crate) within_ms: Option<i64>,
     pub(crate) measures: Vec<Expression>,
 }
@@ -27,14 +27,14 @@ pub(crate) enum Condition {
 #[derive(Debug, Clone)]
 pub(crate) struct Expression {
     pub(crate) expr: ScalarExpr,
-    pub(crate) reads: Vec<Reference>,
+    pub(crate) reads: Vec<MatchReference>,
 }
 
 impl Pattern {
     /// All columns that are read.
     pub(super) fn columns_mut(&mut self) -> Vec<&mut usize> {
         let mut columns = Vec::new();
-        let mut reads: Vec<&mut Reference> = Vec::new();
+        let mut reads: Vec<&mut MatchReference> = Vec::new();
         for condition in self.conditions.iter_mut().flatten() {
             match condition {
                 Condition::Column(column) => columns.push(column),
@@ -44,9 +44,9 @@ impl Pattern {
         reads.extend(self.measures.iter_mut().flat_map(|measure| &mut measure.reads));
         for reference in reads {
             match &mut reference.what {
-                Read::First { column, .. } | Read::Last { column, .. } => columns.push(column),
-                Read::Aggregate(call) => columns.extend(call.args.iter_mut().chain(&mut call.filter)),
-                Read::Time(_) => {}
+                MatchValue::First { column, .. } | MatchValue::Last { column, .. } => columns.push(column),
+                MatchValue::Aggregate(call) => columns.extend(call.args.iter_mut().chain(&mut call.filter)),
+                MatchValue::Time(_) => {}
             }
         }
         columns
@@ -55,7 +55,7 @@ impl Pattern {
 
 /// A variable of a pattern with its quantifier.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Element {
+pub struct PatternElement {
     /// The variable's name.
     pub name: String,
     /// Rows at least.
@@ -68,7 +68,7 @@ pub struct Element {
 
 /// The AFTER MATCH SKIP strategy: where matching resumes after a match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Skip {
+pub enum SkipStrategy {
     /// Behind its last row.
     PastLastRow,
     /// At the row behind its first.
@@ -81,16 +81,16 @@ pub enum Skip {
 
 /// A reference to the rows of a match. Column indices refer to the operator's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
+pub struct MatchReference {
     /// Of the rows of this variable; `None`: of all.
     pub variable: Option<usize>,
     /// What.
-    pub what: Read,
+    pub what: MatchValue,
 }
 
 /// The value that a reference reads from a match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Read {
+pub enum MatchValue {
     /// A column of the first row, or so many behind it.
     First {
         /// Its position.

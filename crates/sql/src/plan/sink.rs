@@ -25,12 +25,12 @@ pub(crate) struct SinkPlan {
     /// Physical columns that the INSERT does not name.
     pub(crate) unnamed: Vec<usize>,
     /// Takes the rows in place of the table's connector.
-    pub(crate) collect: Option<Collect>,
+    pub(crate) collect: Option<ResultDestination>,
 }
 
 /// The destination of the rows of a SELECT.
 #[derive(Debug, Clone)]
-pub(crate) enum Collect {
+pub(crate) enum ResultDestination {
     /// Somebody in this process, from all subtasks.
     Consumer(CollectSink),
     /// The same, for whom changes are of no use where there are final rows.

@@ -37,7 +37,7 @@ pub fn reserve_stack() {
 
 /// Panic payload that unwinds the planner thread at the step limit, because the code that copies trees cannot
 /// return errors.
-struct TooLarge;
+struct StepLimitExceeded;
 
 /// Does work on a user's text on a thread that has room for it. What is bounded within it shares its limit.
 ///
@@ -63,7 +63,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
         SPARE_STACK.replenish();
         match joined {
             Ok(done) => Ok(done),
-            Err(panic) if panic.is::<TooLarge>() => Err(SqlError::new(
+            Err(panic) if panic.is::<StepLimitExceeded>() => Err(SqlError::new(
                 ErrorKind::Validation,
                 format!(
                     "the statement is too large: with its views, subqueries and functions expanded, \
@@ -84,7 +84,7 @@ pub(crate) fn spend(steps: usize) {
         None => {
             // What is dropped on the way out may make parts as well.
             LEFT.set(Some(usize::MAX));
-            resume_unwind(Box::new(TooLarge));
+            resume_unwind(Box::new(StepLimitExceeded));
         }
     }
 }

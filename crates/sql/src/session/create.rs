@@ -4,10 +4,10 @@
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_types::schema::Field;
 
-use super::tables::CatalogNames;
+use super::tables::CatalogResolver;
 use super::{Result, Session, tables};
 use crate::binder::Binder;
-use crate::catalog::{CatalogObject, CatalogView, Created, DEFAULT_CATALOG, ObjectPath};
+use crate::catalog::{CatalogObject, CatalogView, CreateOutcome, DEFAULT_CATALOG, ObjectPath};
 use crate::expr::EvalContext;
 use crate::parser::{AlterView, CreateTable, CreateView};
 use crate::plan::fields;
@@ -15,7 +15,7 @@ use crate::plan::fields;
 /// The columns of a view.
 pub(super) fn view_fields(
     create: &CreateView,
-    names: &CatalogNames<'_>,
+    names: &CatalogResolver<'_>,
     ctx: &EvalContext,
 ) -> Result<Vec<Field>> {
     let plan = Binder::new(names, ctx).query(&create.query)?;
@@ -25,7 +25,7 @@ pub(super) fn view_fields(
 }
 
 impl Session {
-    pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<Created> {
+    pub(super) fn create_table(&mut self, create: &CreateTable) -> Result<CreateOutcome> {
         let table = tables::table_of(&self.catalog, create, &self.context())?;
         let created = self.catalog.add_table(create, table)?;
         self.tell_of_another(&created);
@@ -71,8 +71,8 @@ impl Session {
     }
 
     /// IF NOT EXISTS is no error; but what follows may need what the statement says.
-    fn tell_of_another(&mut self, created: &Created) {
-        if let Created::BeforeAsAnother(path) = created {
+    fn tell_of_another(&mut self, created: &CreateOutcome) {
+        if let CreateOutcome::BeforeAsAnother(path) = created {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();
             self.warnings.push(format!(

@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
 
-use super::tables::CatalogNames;
+use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
 use crate::catalog::{
-    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath, Define,
-    Defined, Definition, ObjectPath, permanent_path, stand_in,
+    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
+    Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
 };
 use crate::error::SqlError;
 use crate::expr::EvalContext;
@@ -50,7 +50,8 @@ impl Session {
 
     /// Takes permanent tables and views, in any order. Each is read when a statement needs it; one that is not valid cannot be used then.
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
-        let by: Arc<dyn Define> = Arc::new(Reader { ctx: self.context(), base_dir: self.base_dir.clone() });
+        let by: Arc<dyn DefinitionParser> =
+            Arc::new(DefinitionReader { ctx: self.context(), base_dir: self.base_dir.clone() });
         for ((database, object), definition) in definitions {
             self.catalog.tell((&database, &object), definition.clone(), by.clone());
         }
@@ -85,7 +86,7 @@ impl Session {
     ) -> Result<Vec<(String, String)>> {
         let missing = || SqlError::catalog(format!("database `{database}` does not exist"));
         let defined = self.catalog.read(&permanent_path(database, object)).ok_or_else(missing)?.as_ref();
-        let Defined { unbound, uses, .. } = defined.map_err(Clone::clone)?;
+        let ParsedDefinition { unbound, uses, .. } = defined.map_err(Clone::clone)?;
         match unbound {
             Some(reason) if strict => Err(reason.clone()),
             _ => Ok(uses.iter().map(|path| (path.database.clone(), path.object.clone())).collect()),
@@ -149,20 +150,30 @@ impl Session {
 }
 
 /// Parses the definitions in a persisted catalog.
-struct Reader {
+struct DefinitionReader {
     ctx: EvalContext,
     /// What relative paths are relative to.
     base_dir: PathBuf,
 }
 
-impl Define for Reader {
-    fn define(&self, catalog: &Catalog, path: &ObjectPath, definition: &Definition) -> Result<Defined> {
+impl DefinitionParser for DefinitionReader {
+    fn define(
+        &self,
+        catalog: &Catalog,
+        path: &ObjectPath,
+        definition: &Definition,
+    ) -> Result<ParsedDefinition> {
         bounded(|| self.read(catalog, path, definition))?
     }
 }
 
-impl Reader {
-    fn read(&self, catalog: &Catalog, path: &ObjectPath, definition: &Definition) -> Result<Defined> {
+impl DefinitionReader {
+    fn read(
+        &self,
+        catalog: &Catalog,
+        path: &ObjectPath,
+        definition: &Definition,
+    ) -> Result<ParsedDefinition> {
         let statement = parse_statement(&definition.statement)?.node;
         let (is_view, found, temporary) = match &statement {
             Statement::CreateTable(create) if create.like.is_some() => {
@@ -190,21 +201,21 @@ impl Reader {
         match &statement {
             Statement::CreateTable(create) => {
                 let table = tables::table_of(catalog, create, &ctx)?;
-                Ok(Defined { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
+                Ok(ParsedDefinition { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateMaterializedTable(create) => {
                 let table =
                     materialized::table_of(catalog, create, DatabasePath::of_default(&ctx.database), &ctx)?;
-                Ok(Defined { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
+                Ok(ParsedDefinition { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateView(create) => Ok(self.view(catalog, create, &ctx)),
             _ => Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         }
     }
 
-    fn view(&self, catalog: &Catalog, create: &CreateView, ctx: &EvalContext) -> Defined {
+    fn view(&self, catalog: &Catalog, create: &CreateView, ctx: &EvalContext) -> ParsedDefinition {
         let (found, here) = (Mutex::default(), DatabasePath::of_default(&ctx.database));
-        let names = CatalogNames {
+        let names = CatalogResolver {
             catalog,
             ctx,
             streams: &[],
@@ -220,7 +231,7 @@ impl Reader {
         };
         let object = CatalogObject::View(CatalogView::new(create, &here, schema));
         let uses = std::mem::take(&mut super::found(&found).lookups);
-        Defined { object, unbound, uses }
+        ParsedDefinition { object, unbound, uses }
     }
 }
 

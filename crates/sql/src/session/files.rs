@@ -13,7 +13,7 @@ use streamkeeper_formats::infer::{InferredTable, infer_table};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::{Found, Result, Session};
+use super::{Result, Session, StatementLookups};
 use crate::binder::quoted;
 use crate::binder::scope::suggestion;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, Column, ColumnSource, DatabasePath, ObjectPath};
@@ -21,12 +21,12 @@ use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Watermark, parse_expression};
 
 /// Maximum number of directory entries that are searched for a "did you mean" suggestion.
-const NEIGHBOURS: usize = 10_000;
+const MAX_SUGGESTION_CANDIDATES: usize = 10_000;
 
 /// The table of the files at `path`, and its name in the catalog; no table: the catalog has another one of this name.
 pub(super) fn find(
     catalog: &Catalog,
-    found: &Mutex<Found>,
+    found: &Mutex<StatementLookups>,
     database: Option<&DatabasePath>,
     path: &str,
     hints: &BTreeMap<String, String>,
@@ -111,7 +111,7 @@ fn not_there(catalog: &Catalog, name: &ObjectPath, path: &str, base_dir: &Path) 
     let files: Vec<String> = std::fs::read_dir(listed)
         .into_iter()
         .flatten()
-        .take(NEIGHBOURS)
+        .take(MAX_SUGGESTION_CANDIDATES)
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .collect();
     let with_another_end =

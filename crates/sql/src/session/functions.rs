@@ -6,7 +6,7 @@ use super::StatementResult;
 use super::show::table;
 use crate::error::SqlError;
 use crate::expr::aggregate::{TABLE as AGGREGATES, aggregate};
-use crate::expr::functions::signature::{Function, Varies};
+use crate::expr::functions::signature::{Function, Volatility};
 use crate::expr::functions::{lookup, named};
 use crate::udf::UserFunctions;
 
@@ -32,7 +32,7 @@ pub(super) fn describe(
     let scalar = lookup(&known).filter(|function| function.is_named());
     let (kind, about, constant, usage) = match (scalar, aggregate(&known)) {
         (Some(function @ Function { about, varies, .. }), _) => {
-            ("SCALAR", *about, *varies == Varies::Never, function.usage())
+            ("SCALAR", *about, *varies == Volatility::Never, function.usage())
         }
         (None, Some(function)) => ("AGGREGATE", function.about, true, format!("{known}([DISTINCT] any)")),
         _ => {

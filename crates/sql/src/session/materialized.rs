@@ -19,7 +19,9 @@ use super::{PlannedJob, Result, Session, StatementResult, tables};
 use crate::binder::Binder;
 use crate::binder::scope::Scope;
 use crate::catalog::materialized::{DIRECTORY, KEY, key_positions};
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, DatabasePath, Materialized, ObjectPath};
+use crate::catalog::{
+    Catalog, CatalogObject, CatalogTable, DatabasePath, MaterializedTableDefinition, ObjectPath,
+};
 use crate::config::{Config, RUNTIME_MODE};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr};
@@ -31,11 +33,11 @@ use crate::plan::versions::row_key;
 
 /// Default and maximum checkpoint interval of a materialized table's job. Readers see checkpointed data, and
 /// the table retains replaced rows between checkpoints, hence the maximum.
-const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const CHECKPOINT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// How a session handles CREATE MATERIALIZED TABLE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Materializing {
+pub enum MaterializedTableMode {
     /// It has no cluster that would keep the table.
     #[default]
     Refused,
@@ -47,7 +49,7 @@ pub enum Materializing {
 
 /// The action that a statement requests for a materialized table's job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum TableJobAction {
     /// It begins from nothing, with the session's settings.
     Create,
     /// The same with those that it has.
@@ -62,7 +64,7 @@ pub enum Wish {
 #[derive(Debug, Clone)]
 pub struct TableJob {
     /// What is wanted.
-    pub wish: Wish,
+    pub wish: TableJobAction,
     /// Its name.
     pub name: String,
     /// What it is planned from; none: what it was planned from before.
@@ -121,7 +123,8 @@ pub(super) fn table_of(
     let Some(query) = create.table.as_query.clone() else {
         return refused("a materialized table requires a query");
     };
-    let materialized = Some(Materialized { query, freshness: create.freshness.clone(), database });
+    let materialized =
+        Some(MaterializedTableDefinition { query, freshness: create.freshness.clone(), database });
     let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx)? };
     let kept = table.columns.iter().filter(|column| column.is_persisted()).count();
     match table.option(KEY).filter(|key| key_positions(key, kept).is_none()) {
@@ -134,7 +137,7 @@ pub(super) fn table_of(
 
 impl Session {
     /// Says what becomes of CREATE MATERIALIZED TABLE from now on.
-    pub fn set_materializing(&mut self, how: Materializing) {
+    pub fn set_materializing(&mut self, how: MaterializedTableMode) {
         self.materializing = how;
     }
 
@@ -158,14 +161,14 @@ impl Session {
         create: &CreateMaterializedTable,
     ) -> Result<StatementResult> {
         let name = &create.table.name.0;
-        if self.materializing == Materializing::Refused {
+        if self.materializing == MaterializedTableMode::Refused {
             let message = "a materialized table requires a cluster: start one with `streamkeeper standalone`, and \
              submit the statement with `streamkeeper sql -m localhost:8081`";
             return Err(SqlError::validation(message, name.span()));
         }
         let path = self.catalog.place_for_materialized(name)?;
         let (table, job) = self.table_and_job(&path, create, self.catalog.current().clone())?;
-        if self.materializing == Materializing::Planned {
+        if self.materializing == MaterializedTableMode::Planned {
             return Ok(StatementResult::Job(Box::new(job)));
         }
         if self.catalog.is_materialized(&path) {
@@ -183,7 +186,7 @@ impl Session {
                 return Err(SqlError::catalog(message).at(name.span()));
             }
         }
-        self.keep(name, table, job, Wish::Create)
+        self.keep(name, table, job, TableJobAction::Create)
     }
 
     pub(super) fn alter_materialized(
@@ -208,7 +211,7 @@ impl Session {
                 // Places in the text that was kept are none in the user's.
                 create.table.name.0 = name.clone();
                 let (table, job) = self.table_and_job(&path, &create, self.catalog.current().clone())?;
-                return self.keep(name, table, job, Wish::Create);
+                return self.keep(name, table, job, TableJobAction::Create);
             }
             AlterMaterializedTable::Refresh(partition) if !partition.is_empty() => {
                 return Err(SqlError::unsupported(
@@ -216,9 +219,9 @@ impl Session {
                     name.span(),
                 ));
             }
-            AlterMaterializedTable::Refresh(_) => (Wish::Refresh, &[][..]),
-            AlterMaterializedTable::Suspend => (Wish::Suspend, &[][..]),
-            AlterMaterializedTable::Resume(options) => (Wish::Resume, &options[..]),
+            AlterMaterializedTable::Refresh(_) => (TableJobAction::Refresh, &[][..]),
+            AlterMaterializedTable::Suspend => (TableJobAction::Suspend, &[][..]),
+            AlterMaterializedTable::Resume(options) => (TableJobAction::Resume, &options[..]),
         };
         let key = (path.database.clone(), path.object.clone());
         if self.table_jobs.contains_key(&key) {
@@ -239,7 +242,7 @@ impl Session {
             wanted.settings.insert(key.to_owned(), value.clone());
         }
         // As in Flink, the tables that it reads count as they are now.
-        match (wish != Wish::Suspend).then(|| self.table_and_job(&path, &create, how.database)) {
+        match (wish != TableJobAction::Suspend).then(|| self.table_and_job(&path, &create, how.database)) {
             Some(Ok((table, job))) => wanted.statements = statements(&path, &table, job),
             Some(Err(error)) => self.warnings.push(format!(
                 "the job of `{path}` keeps its previous table and function definitions: {}",
@@ -257,7 +260,7 @@ impl Session {
         name: &ObjectName,
         table: CatalogTable,
         job: PlannedJob,
-        wish: Wish,
+        wish: TableJobAction,
     ) -> Result<StatementResult> {
         let path = self.catalog.path(name)?;
         if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
@@ -274,13 +277,13 @@ impl Session {
         Ok(StatementResult::Ok("OK".to_owned()))
     }
 
-    fn wanted(&self, path: &ObjectPath, table: &CatalogTable, wish: Wish) -> Result<TableJob> {
+    fn wanted(&self, path: &ObjectPath, table: &CatalogTable, wish: TableJobAction) -> Result<TableJob> {
         let freshness = table.materialized.as_ref().and_then(|how| how.freshness.as_ref());
         let interval = freshness
             .map(|freshness| self.freshness(freshness))
             .transpose()?
-            .unwrap_or(INTERVAL.0)
-            .min(INTERVAL.1);
+            .unwrap_or(CHECKPOINT_INTERVAL_BOUNDS.0)
+            .min(CHECKPOINT_INTERVAL_BOUNDS.1);
         let settings = [
             (CHECKPOINT_INTERVAL, format!("{} ms", interval.as_millis())),
             // Only DROP takes the rows away.

@@ -40,10 +40,10 @@ use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::schema::Field;
 
 pub use self::functions::function_names;
-pub use self::materialized::{Materializing, TableJob, Wish};
+pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
-use self::tables::CatalogNames;
+use self::tables::CatalogResolver;
 pub use self::tables::DENIED;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
@@ -58,12 +58,12 @@ use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, S
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
 use crate::plan::Plan;
 use crate::plan::batch::finalize;
-use crate::plan::sink::{Collect, SinkPlan};
+use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
-use crate::udf::java::Java;
-use crate::udf::python::Python;
-use crate::udf::{Languages, UserFunctions};
+use crate::udf::java::JavaRuntime;
+use crate::udf::python::PythonRuntime;
+use crate::udf::{LanguageRuntimes, UserFunctions};
 
 /// The result of executing a statement.
 #[derive(Debug)]
@@ -144,18 +144,18 @@ pub struct Session {
     of_tables: Warnings,
     /// The INSERTs since BEGIN STATEMENT SET.
     open_set: Option<Vec<Insert>>,
-    found: Mutex<Found>,
+    found: Mutex<StatementLookups>,
     functions: UserFunctions,
     models: Models,
     /// Those of the statement before: their workers go on while the configuration is the same.
-    languages: Mutex<Languages>,
+    languages: Mutex<LanguageRuntimes>,
     /// What relative paths are relative to.
     base_dir: PathBuf,
     /// Where the script is: modules of Python stand beside it.
     script_dir: Option<PathBuf>,
     /// Takes the rows of SELECTs; `None`: they are printed.
-    collect: Option<Collect>,
-    materializing: Materializing,
+    collect: Option<ResultDestination>,
+    materializing: MaterializedTableMode,
     table_jobs: BTreeMap<(String, String), TableJob>,
     /// Queries read materialized tables only.
     is_confined: bool,
@@ -163,7 +163,7 @@ pub struct Session {
 
 /// The catalog objects and files that the binder has resolved for the current statement.
 #[derive(Debug, Default)]
-struct Found {
+struct StatementLookups {
     /// In order.
     lookups: Vec<ObjectPath>,
     /// The tables that are files, by the names that they would have in the catalog, each with the options that were given for it.
@@ -194,7 +194,7 @@ impl Session {
             base_dir: PathBuf::new(),
             script_dir: None,
             collect: None,
-            materializing: Materializing::default(),
+            materializing: MaterializedTableMode::default(),
             table_jobs: BTreeMap::new(),
             is_confined: false,
         }
@@ -218,17 +218,17 @@ impl Session {
     /// Gives the rows of the SELECTs that are executed from now on to `consumer`; `None`: they are printed, in the form of the print
     /// connector. [`PlannedJob::query`] says which columns they have.
     pub fn collect_into(&mut self, consumer: Option<Arc<dyn RowConsumer>>) {
-        self.collect = consumer.map(|consumer| Collect::Consumer(CollectSink::new(consumer)));
+        self.collect = consumer.map(|consumer| ResultDestination::Consumer(CollectSink::new(consumer)));
     }
 
     /// As [`Session::collect_into`], for who has no use for changes: the totals of files that nobody has declared come once, when they are final.
     pub fn collect_final_rows_into(&mut self, consumer: Arc<dyn RowConsumer>) {
-        self.collect = Some(Collect::Reader(CollectSink::new(consumer)));
+        self.collect = Some(ResultDestination::Reader(CollectSink::new(consumer)));
     }
 
     /// Keeps the rows of the SELECTs that are executed from now on in `results`, from where a client fetches them.
     pub fn keep_results(&mut self, results: Results) {
-        self.collect = Some(Collect::Client(results));
+        self.collect = Some(ResultDestination::Client(results));
     }
 
     /// Sets a key; see [`Config::set`].
@@ -436,16 +436,16 @@ impl Session {
         }
     }
 
-    fn languages(&self) -> Languages {
+    fn languages(&self) -> LanguageRuntimes {
         let mut python = config::python(&self.config, &self.base_dir);
         python.paths.extend(self.script_dir.clone());
         let java = config::java(&self.config, &self.base_dir);
         let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
         if languages.python.settings != python {
-            languages.python = Arc::new(Python::new(python));
+            languages.python = Arc::new(PythonRuntime::new(python));
         }
         if languages.java.settings != java {
-            languages.java = Arc::new(Java::new(java));
+            languages.java = Arc::new(JavaRuntime::new(java));
         }
         languages.clone()
     }
@@ -462,8 +462,8 @@ impl Session {
         self.functions.add(name, function)
     }
 
-    fn names<'a>(&'a self, ctx: &'a EvalContext) -> CatalogNames<'a> {
-        CatalogNames {
+    fn names<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
+        CatalogResolver {
             catalog: &self.catalog,
             ctx,
             streams: &self.streams,
@@ -476,8 +476,8 @@ impl Session {
     }
 
     /// The same for a job that writes: a stream follows materialized tables.
-    fn names_for_writing<'a>(&'a self, ctx: &'a EvalContext) -> CatalogNames<'a> {
-        CatalogNames { follows: ctx.streaming, ..self.names(ctx) }
+    fn names_for_writing<'a>(&'a self, ctx: &'a EvalContext) -> CatalogResolver<'a> {
+        CatalogResolver { follows: ctx.streaming, ..self.names(ctx) }
     }
 
     /// RESET goes back to what the session began with.
@@ -579,7 +579,7 @@ impl Session {
 }
 
 /// What the binder has asked for; it is added to one by one, so a panic leaves it whole.
-fn found(found: &Mutex<Found>) -> MutexGuard<'_, Found> {
+fn found(found: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
     found.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -602,3 +602,10 @@ fn unsupported(statement: &Statement) -> SqlError {
     };
     SqlError::unsupported(construct, span)
 }
+
+#[deprecated(note = "renamed to `MaterializedTableMode`")]
+#[doc(hidden)]
+pub use self::MaterializedTableMode as Materializing;
+#[deprecated(note = "renamed to `TableJobAction`")]
+#[doc(hidden)]
+pub use self::TableJobAction as Wish;

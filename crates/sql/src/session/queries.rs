@@ -15,7 +15,7 @@ use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::Statement;
 use crate::physical::{PlannedSinks, reads_only_files, reads_only_moments};
 use crate::plan::fields;
-use crate::plan::sink::{Collect, SinkPlan};
+use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Table, TableColumn};
 use crate::planning::bounded;
 
@@ -36,7 +36,7 @@ impl Session {
 
     /// The same in batch mode, which knows more, such as a rank among all rows: for who reads nothing but files that nobody has declared.
     pub(super) fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
-        if !matches!(self.collect, Some(Collect::Reader(_))) || config::is_batch(&self.config) {
+        if !matches!(self.collect, Some(ResultDestination::Reader(_))) || config::is_batch(&self.config) {
             return None;
         }
         self.in_batch_mode(|session| {

@@ -5,7 +5,7 @@ use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
 
 use super::{Result, Session, StatementResult};
-use crate::catalog::Created;
+use crate::catalog::CreateOutcome;
 use crate::error::SqlError;
 use crate::parser::{
     ColumnDef, ColumnKind, CreateTable, Drop as DropObject, DropKind, Insert, Statement, TypeName,
@@ -29,7 +29,7 @@ impl Session {
             }
             self.catalog.drop(&table(&create.name))?;
         }
-        let exists = self.create_table(&target)? != Created::Now;
+        let exists = self.create_table(&target)? != CreateOutcome::Now;
         if exists && create.if_not_exists {
             return Ok(StatementResult::Ok("OK".to_owned()));
         }

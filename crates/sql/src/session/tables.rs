@@ -11,7 +11,7 @@ use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::binder::scope::Scope;
-use crate::binder::{Binder, Named, Names};
+use crate::binder::{Binder, RelationResolver, ResolvedRelation};
 use crate::catalog::materialized::CONNECTOR;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DatabasePath, ObjectPath};
 use crate::error::SqlError;
@@ -21,15 +21,15 @@ use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
 use crate::session::materialized::scan_hints;
 use crate::session::streams::RegisteredStream;
-use crate::session::{Found, files};
+use crate::session::{StatementLookups, files};
 
 /// Resolves the binder's table and view names in the session's catalog.
-pub(super) struct CatalogNames<'a> {
+pub(super) struct CatalogResolver<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) ctx: &'a EvalContext,
     pub(super) streams: &'a [RegisteredStream],
     /// Takes what is found.
-    pub(super) found: &'a Mutex<Found>,
+    pub(super) found: &'a Mutex<StatementLookups>,
     /// What relative paths are relative to.
     pub(super) base_dir: &'a Path,
     /// Where unqualified names are looked up, if not in the current database.
@@ -40,14 +40,14 @@ pub(super) struct CatalogNames<'a> {
     pub(super) is_confined: bool,
 }
 
-impl Names for CatalogNames<'_> {
+impl RelationResolver for CatalogResolver<'_> {
     fn find(
         &self,
         database: Option<&DatabasePath>,
         name: &[String],
         hints: &BTreeMap<String, String>,
         span: Span,
-    ) -> Result<Named, SqlError> {
+    ) -> Result<ResolvedRelation, SqlError> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
         let here = database.or(self.here).unwrap_or(self.catalog.current());
         let path = self.catalog.path_in(here, &ObjectName::from(parts))?;
@@ -59,7 +59,7 @@ impl Names for CatalogNames<'_> {
                 if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
             {
                 let hints = scan_hints(&path, hints, self.follows).map_err(|error| error.at(span))?;
-                Ok(Named::Table(Arc::new(resolve(&path, &table.for_readers(), &hints, self.ctx)?)))
+                Ok(ResolvedRelation::Table(Arc::new(resolve(&path, &table.for_readers(), &hints, self.ctx)?)))
             }
             CatalogObject::Table(_) if self.is_confined => Err(denied(&path.object, span)),
             CatalogObject::Table(table) => {
@@ -69,9 +69,9 @@ impl Names for CatalogNames<'_> {
                     // What comes of these rows depends on where they come from.
                     resolved.options.insert("stream".to_owned(), stream.uid.clone());
                 }
-                Ok(Named::Table(Arc::new(resolved)))
+                Ok(ResolvedRelation::Table(Arc::new(resolved)))
             }
-            CatalogObject::View(view) => Ok(Named::View {
+            CatalogObject::View(view) => Ok(ResolvedRelation::View {
                 path: names,
                 query: view.query.clone(),
                 columns: view.columns.clone(),
@@ -87,7 +87,7 @@ impl Names for CatalogNames<'_> {
         hints: &BTreeMap<String, String>,
         rowtime: Option<&str>,
         span: Span,
-    ) -> Result<Named, SqlError> {
+    ) -> Result<ResolvedRelation, SqlError> {
         if self.is_confined {
             return Err(denied(path, span));
         }
@@ -101,7 +101,7 @@ impl Names for CatalogNames<'_> {
                     files::make_rowtime(&mut table, column);
                 }
                 let resolved = resolve(&name, &table, hints, self.ctx)?;
-                Ok(Named::Table(Arc::new(Table { inferred: true, ..resolved })))
+                Ok(ResolvedRelation::Table(Arc::new(Table { inferred: true, ..resolved })))
             }
             None => self.find(database, &[path.to_owned()], hints, span),
         }
@@ -116,16 +116,16 @@ pub(super) fn denied(table: &str, span: Span) -> SqlError {
 }
 
 /// A resolver without tables, for the expressions in CREATE TABLE.
-struct NoNames;
+struct EmptyResolver;
 
-impl Names for NoNames {
+impl RelationResolver for EmptyResolver {
     fn find(
         &self,
         _: Option<&DatabasePath>,
         name: &[String],
         _: &BTreeMap<String, String>,
         span: Span,
-    ) -> Result<Named, SqlError> {
+    ) -> Result<ResolvedRelation, SqlError> {
         Err(SqlError::validation(format!("Table '{}' not found", name.join(".")), span))
     }
 
@@ -136,7 +136,7 @@ impl Names for NoNames {
         hints: &BTreeMap<String, String>,
         _: Option<&str>,
         span: Span,
-    ) -> Result<Named, SqlError> {
+    ) -> Result<ResolvedRelation, SqlError> {
         self.find(database, &[path.to_owned()], hints, span)
     }
 }
@@ -265,7 +265,7 @@ fn columns(table: &CatalogTable, ctx: &EvalContext) -> Result<Vec<TableColumn>, 
                 (values[next - 1].clone(), true)
             }
             ColumnSource::Computed(expr) => {
-                (Binder::new(&NoNames, ctx).scalar(expr, &scope)?.inline_columns(&values), false)
+                (Binder::new(&EmptyResolver, ctx).scalar(expr, &scope)?.inline_columns(&values), false)
             }
             ColumnSource::Metadata { .. } => {
                 next_metadata += 1;
@@ -308,7 +308,7 @@ fn watermark(
     let schema: Vec<Column> =
         columns.iter().map(|c| Column::new(c.field.name.clone(), c.field.data_type.clone())).collect();
     let values: Vec<ScalarExpr> = columns.iter().map(|c| c.value.clone()).collect();
-    let bound = Binder::new(&NoNames, ctx).scalar(&watermark.expr, &Scope::of(schema, Vec::new()))?;
+    let bound = Binder::new(&EmptyResolver, ctx).scalar(&watermark.expr, &Scope::of(schema, Vec::new()))?;
     if !matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) {
         return Err(SqlError::validation(
             format!("The watermark of '{}' must be a timestamp, but it is {}", name.value, bound.data_type()),

@@ -10,7 +10,7 @@ use arrow::buffer::NullBuffer;
 use streamkeeper_types::record::{ConnectorError, FieldValue};
 use streamkeeper_types::schema::DataType;
 
-use super::{Evaluate, Shape, Signature, UserFunction};
+use super::{Evaluate, Signature, UdfKind, UserFunction};
 use crate::expr::EvalError;
 
 /// A closure that can be registered as a scalar UDF. Its arguments and result can have any type that a record
@@ -91,7 +91,7 @@ pub(super) fn function<Args: 'static, F: ScalarFunction<Args>>(name: &str, closu
     UserFunction {
         name: name.to_owned(),
         identity: format!("rust:{name}"),
-        shape: Shape::Scalar,
+        shape: UdfKind::Scalar,
         deterministic: true,
         signature: Some(Signature { args: Some(F::args()), result: F::result() }),
         evaluation: Box::new(Closure(closure, PhantomData)),

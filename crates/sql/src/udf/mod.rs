@@ -11,8 +11,8 @@
 
 pub mod closure;
 pub(crate) mod java;
-mod named;
 pub(crate) mod python;
+mod registry;
 mod worker;
 
 use std::fmt;
@@ -22,14 +22,14 @@ use arrow::array::ArrayRef;
 use sqlparser::ast::Spanned;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-pub(crate) use self::named::Languages;
-pub use self::named::UserFunctions;
+pub(crate) use self::registry::LanguageRuntimes;
+pub use self::registry::UserFunctions;
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
 use crate::parser::{data_type, parse_expression};
 
 /// The kind of a UDF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub(crate) enum UdfKind {
     /// Each row.
     Scalar,
     /// Each row, of which it makes any number.
@@ -64,7 +64,7 @@ pub(crate) trait Accumulate {
     fn layout(&self) -> &str;
 
     /// The accumulators after the rows, and the value after each row.
-    fn change(&self, accumulators: ArrayRef, rows: Rows<'_>) -> Result<[ArrayRef; 2], EvalError>;
+    fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError>;
 
     /// The value of each.
     fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError>;
@@ -72,7 +72,7 @@ pub(crate) trait Accumulate {
 
 /// Input rows to accumulate or retract.
 #[derive(Clone, Copy)]
-pub(crate) struct Rows<'a> {
+pub(crate) struct AccumulatorInput<'a> {
     /// A ROW of the arguments.
     pub(crate) args: &'a ArrayRef,
     /// Of each row: for which accumulator it is, and whether it is added (1), taken back (-1) or neither.
@@ -94,7 +94,7 @@ pub struct UserFunction {
     pub(crate) name: String,
     /// What it is, whatever it is called: part of what the state behind it means.
     pub(crate) identity: String,
-    pub(crate) shape: Shape,
+    pub(crate) shape: UdfKind,
     pub(crate) deterministic: bool,
     /// `None`: it depends on the arguments.
     pub(crate) signature: Option<Signature>,

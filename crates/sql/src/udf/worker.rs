@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use crate::expr::EvalError;
 
 /// Maximum size of a response.
-const MAX_ANSWER: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// Time that a worker gets to start and load a function, even if the batch timeout is shorter.
-const LOADING: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// A worker that was only used for planning exits after being idle for this long, so that a JobManager does
 /// not keep one per job.
-const LINGERING: Duration = Duration::from_secs(30);
+const PLANNING_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The language name and the timeout option that error messages mention.
 #[derive(Debug, Clone, Copy)]
@@ -33,21 +33,21 @@ pub(super) struct Language {
 
 /// Whether a request is for planning or for processing rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum RequestPurpose {
     Planning,
     Rows,
 }
 
 /// A pool of idle workers. It grows to the peak number of concurrent callers.
 #[derive(Debug, Default)]
-pub(super) struct Workers(Arc<Mutex<Vec<Worker>>>);
+pub(super) struct WorkerPool(Arc<Mutex<Vec<Worker>>>);
 
-impl Workers {
+impl WorkerPool {
     /// Has an idle worker answer, or a new one.
     pub(super) fn ask(
         &self,
         start: impl FnOnce() -> Result<Worker, String>,
-        (purpose, letter): (Purpose, u8),
+        (purpose, letter): (RequestPurpose, u8),
         content: &[&[u8]],
     ) -> Result<Vec<u8>, EvalError> {
         let idle = locked(&self.0).pop();
@@ -56,7 +56,7 @@ impl Workers {
         let answer = worker.ask(purpose, letter, content);
         if !matches!(answer, Err(Failure::Worker(_))) {
             locked(&self.0).push(worker);
-            if is_new && purpose == Purpose::Planning {
+            if is_new && purpose == RequestPurpose::Planning {
                 self.end_those_that_only_plan();
             }
         }
@@ -67,11 +67,12 @@ impl Workers {
         let workers = Arc::downgrade(&self.0);
         let watch = move || {
             loop {
-                sleep(LINGERING);
+                sleep(PLANNING_IDLE_TIMEOUT);
                 let Some(workers) = workers.upgrade() else { return };
                 let mut idle = locked(&workers);
-                let is_over =
-                    |worker: &mut Worker| worker.planned.is_some_and(|at| at.elapsed() >= LINGERING);
+                let is_over = |worker: &mut Worker| {
+                    worker.planned.is_some_and(|at| at.elapsed() >= PLANNING_IDLE_TIMEOUT)
+                };
                 let over: Vec<Worker> = idle.extract_if(.., is_over).collect();
                 let some_may_follow = idle.iter().any(|worker| worker.planned.is_some());
                 drop(idle);
@@ -123,7 +124,7 @@ impl Worker {
         let process = command.stdin(Stdio::from(OwnedFd::from(other))).stdout(log).spawn()?;
         // Its end of the socket is closed here, or nobody would see the worker die.
         command.stdin(Stdio::null());
-        stream.set_write_timeout(Some(timeout.max(LOADING)))?;
+        stream.set_write_timeout(Some(timeout.max(STARTUP_TIMEOUT)))?;
         let mut worker =
             Self { stream: Some(stream), process, language, timeout, planned: Some(Instant::now()) };
         worker.write(program)?;
@@ -133,13 +134,14 @@ impl Worker {
     /// Sends a frame and waits for the answer.
     pub(super) fn ask(
         &mut self,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         letter: u8,
         content: &[&[u8]],
     ) -> Result<Vec<u8>, Failure> {
-        let timeout = if purpose == Purpose::Rows { self.timeout } else { self.timeout.max(LOADING) };
+        let timeout =
+            if purpose == RequestPurpose::Rows { self.timeout } else { self.timeout.max(STARTUP_TIMEOUT) };
         let answer = self.exchange(letter, content, timeout);
-        self.planned = self.planned.filter(|_| purpose == Purpose::Planning).map(|_| Instant::now());
+        self.planned = self.planned.filter(|_| purpose == RequestPurpose::Planning).map(|_| Instant::now());
         match answer {
             Ok((b'E', text)) => Err(Failure::Function(String::from_utf8_lossy(&text).into_owned())),
             Ok((_, answer)) => Ok(answer),
@@ -158,9 +160,9 @@ impl Worker {
         stream.read_exact(&mut head)?;
         let [letter, bytes @ ..] = head;
         let bytes = u32::from_be_bytes(bytes) as usize;
-        if bytes > MAX_ANSWER {
+        if bytes > MAX_RESPONSE_BYTES {
             return Err(io::Error::other(format!(
-                "the response of {bytes} bytes exceeds the maximum of {MAX_ANSWER}"
+                "the response of {bytes} bytes exceeds the maximum of {MAX_RESPONSE_BYTES}"
             )));
         }
         let mut answer = Vec::with_capacity(bytes.min(1 << 20));

@@ -9,7 +9,7 @@ use arrow::array::{AsArray, RecordBatch};
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Rows};
-use streamkeeper_dataflow::executor::cancellation::{Cancellation, left_behind};
+use streamkeeper_dataflow::executor::cancellation::{CancellationConfig, left_behind};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_sql::config;
@@ -61,7 +61,7 @@ fn start(mut session: Session, rows: usize, query: &str) -> (JobHandle, Arc<Cons
         if let StatementResult::Job(job) = result.unwrap_or_else(|e| panic!("{}", e.render(&script, None))) {
             let mut settings = session.config().job();
             settings.restart = RestartStrategy::None;
-            settings.cancellation = Cancellation::default().at_most(Duration::from_secs(60));
+            settings.cancellation = CancellationConfig::default().at_most(Duration::from_secs(60));
             return (launch(job.graph, "query", &settings, None, Arc::default()).expect("starts"), consumer);
         }
     }

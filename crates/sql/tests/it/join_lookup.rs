@@ -3,7 +3,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{AsArray, RecordBatch};
-use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use streamkeeper_connectors::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_sql::operators::harness::{Harness, batch};
@@ -158,13 +158,13 @@ impl LookupSource for Oracle {
         panic!("it is to be asked")
     }
 
-    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         assert_eq!(keys, [0]);
         Some((Box::new(self.clone()), self.cache.clone()))
     }
 }
 
-impl AskedTable for Oracle {
+impl KeyLookupTable for Oracle {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         let keys: Vec<&str> = keys.column(0).as_string::<i32>().iter().flatten().collect();
         self.asked.lock().unwrap().push(keys.join(" "));

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::time::ManualClock;
 use streamkeeper_sql::operators::harness::{Harness, batch};
-use streamkeeper_sql::operators::match_recognize::pattern::{Element, Skip};
+use streamkeeper_sql::operators::match_recognize::pattern::{PatternElement, SkipStrategy};
 use streamkeeper_sql::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -29,7 +29,7 @@ pub(crate) fn row(random: &mut Random, now: i64) -> String {
 pub(crate) fn spec() -> MatchSpec {
     let element = |(name, most): (&str, Option<u32>)| {
         let greedy = most.is_none();
-        Element { name: name.to_owned(), least: 1, most, greedy }
+        PatternElement { name: name.to_owned(), least: 1, most, greedy }
     };
     MatchSpec {
         input: columns(),
@@ -38,7 +38,7 @@ pub(crate) fn spec() -> MatchSpec {
         order: Vec::new(),
         elements: [("A", Some(1)), ("B", None), ("C", Some(1))].map(element).to_vec(),
         conditions: [2, 3, 4].map(Condition::Column).to_vec(),
-        skip: Skip::PastLastRow,
+        skip: SkipStrategy::PastLastRow,
         within_ms: Some(20_000),
         measures: Vec::new(),
         output: vec![string("k")],
@@ -96,8 +96,8 @@ fn the_deadline_of_a_match_that_was_found_before_joins_no_others() {
 
 #[test]
 fn attempts_without_end_are_refused() {
-    let element = |name: &str| Element { name: name.to_owned(), least: 1, most: None, greedy: false };
-    let elements = vec![element("A"), element("B"), Element { most: Some(1), ..element("C") }];
+    let element = |name: &str| PatternElement { name: name.to_owned(), least: 1, most: None, greedy: false };
+    let elements = vec![element("A"), element("B"), PatternElement { most: Some(1), ..element("C") }];
     let matches = MatchRecognize::new(MatchSpec { elements, within_ms: None, ..spec() });
     let mut matches = Harness::open(matches.with_most_attempts(1_000)).unwrap();
     let rows = vec![format!("k|{}|true|true|false", at(0)); 200];

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::Operator;
-use streamkeeper_dataflow::spill::machine::Limit;
+use streamkeeper_dataflow::spill::machine::MemoryLimit;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::MAX_WATERMARK;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::over::OverSpec;
-use streamkeeper_sql::operators::over::whole::WholeOver;
+use streamkeeper_sql::operators::over::whole::BatchOver;
 use streamkeeper_sql::operators::sort::{Sort, SortSpec};
 use streamkeeper_sql::operators::spec::{
     AggregateFunction, Bound, Frame, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowRankSpec,
@@ -182,7 +182,7 @@ fn a_sort_by_event_time_emits_spilled_rows_when_they_are_due() {
 }
 
 /// `SUM(v) OVER (PARTITION BY p ORDER BY v ROWS BETWEEN CURRENT ROW AND UNBOUNDED FOLLOWING)`.
-fn remaining_sums() -> (OverSpec, impl Fn() -> WholeOver) {
+fn remaining_sums() -> (OverSpec, impl Fn() -> BatchOver) {
     let input = vec![bigint("p"), bigint("v"), string("pad")];
     let spec = OverSpec {
         partition: vec![0],
@@ -192,7 +192,7 @@ fn remaining_sums() -> (OverSpec, impl Fn() -> WholeOver) {
         output: [&input[..], &[bigint("sum")]].concat(),
         input,
     };
-    (spec.clone(), move || WholeOver::new(spec.clone(), vec![key(1, false)]))
+    (spec.clone(), move || BatchOver::new(spec.clone(), vec![key(1, false)]))
 }
 
 #[test]
@@ -230,7 +230,9 @@ fn batch_over_sees_whole_partitions_across_runs_and_batches() {
 
 /// A budget on a machine that has no free memory.
 fn exhausted() -> Arc<StateMemory> {
-    Arc::new(StateMemory::new(BUDGET, std::env::temp_dir()).on(|| Some(Limit { all: 1 << 30, free: 0 })))
+    Arc::new(
+        StateMemory::new(BUDGET, std::env::temp_dir()).on(|| Some(MemoryLimit { all: 1 << 30, free: 0 })),
+    )
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use streamkeeper_dataflow::checkpoint::inherit::Fit;
+use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry, VERSION};
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_dataflow::graph::JobGraph;
@@ -93,7 +93,7 @@ fn fit(before: &str, after: &str, changes: &[(&str, &str)]) -> String {
         });
         plan(&mut session(directory.path()), &format!("{tables}{query}")).graph
     };
-    Fit::of(&graph(after, changes), &checkpoint(&graph(before, &[]))).to_string()
+    StateCompatibility::of(&graph(after, changes), &checkpoint(&graph(before, &[]))).to_string()
 }
 
 /// Each case: what is changed, the query before and after, the tables' changes; then the outcome.

@@ -1,4 +1,4 @@
-//! Iceberg tables in a directory, and catalogs in SQL. `cluster/iceberg_tables.py` has other programs read and write them.
+//! Iceberg tables in a directory, and catalogs in SQL. `tests/connectors/test_iceberg.py` has other programs read and write them.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Materialized tables in a cluster of one process. `cluster/materialized_tables.py` has them under faults.
+//! Materialized tables in a cluster of one process. `tests/cluster/test_materialized_tables.py` has them under faults.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Parses and formats values as Java and Flink do. Shared by all formats.
 pub mod interval;
+pub mod notation;
 pub mod number;
 pub mod time;
-pub mod written;

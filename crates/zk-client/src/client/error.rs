@@ -48,7 +48,7 @@ pub enum Error {
         /// The answer's number.
         got: i32,
         /// The number of the oldest request without an answer; `None` if there is none.
-        wanted: Unanswered,
+        wanted: OldestPendingRequest,
     },
     /// The server answered with an error code.
     #[error("{} {path}: {}", op::name(*.op), describe(*.err))]
@@ -95,9 +95,9 @@ impl Error {
 
 /// The oldest request that has no response yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unanswered(pub Option<i32>);
+pub struct OldestPendingRequest(pub Option<i32>);
 
-impl std::fmt::Display for Unanswered {
+impl std::fmt::Display for OldestPendingRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Some(xid) => write!(f, "{xid}"),

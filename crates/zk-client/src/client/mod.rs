@@ -22,9 +22,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 pub use address::{DEFAULT_PORT, Servers};
-pub use error::{Error, Result, Unanswered};
+pub use error::{Error, OldestPendingRequest, Result};
 pub use operations::{AddWatchMode, Create, check_request, create_request};
-pub use response::{Answer, Identity, Notification, Part, Reply};
+pub use response::{Identity, MultiResult, Notification, Reply, ResponseBody};
 pub use security::{Exchange, Login, Security, Tls, explained, server_name, tls_config, without_tls};
 pub use wire::Wire;
 
@@ -313,10 +313,10 @@ impl Client {
             _ => None,
         };
         let Some(pending) = pending else {
-            let wanted = Unanswered(self.pending.front().map(|pending| pending.xid));
+            let wanted = OldestPendingRequest(self.pending.front().map(|pending| pending.xid));
             return Err(Error::OutOfOrder { got: header.xid, wanted });
         };
-        let mut answer = Answer::read(pending.op, &mut reader)?;
+        let mut answer = ResponseBody::read(pending.op, &mut reader)?;
         if !self.chroot.is_empty() {
             answer.for_each_path(&mut |path| self.chroot.leave(path));
         }
@@ -345,13 +345,13 @@ impl Client {
 }
 
 /// The session parameters that the server granted.
-struct Granted {
+struct NegotiatedSession {
     session: Session,
     timeout: Duration,
     read_only: bool,
 }
 
-fn open(servers: &Servers, options: &Options) -> Result<(Wire, Granted)> {
+fn open(servers: &Servers, options: &Options) -> Result<(Wire, NegotiatedSession)> {
     let mut failure = None;
     for server in servers.hosts() {
         match Wire::connect_by(server, options.connect_timeout, options.security.tls.as_ref()) {
@@ -396,7 +396,7 @@ fn log_in(wire: &mut Wire, options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn greet(wire: &mut Wire, options: &Options) -> Result<Granted> {
+fn greet(wire: &mut Wire, options: &Options) -> Result<NegotiatedSession> {
     let (session_id, passwd) = match &options.session {
         Some(session) => (session.id, session.passwd.as_slice()),
         None => (0, &[0; 16][..]),
@@ -414,7 +414,7 @@ fn greet(wire: &mut Wire, options: &Options) -> Result<Granted> {
     )?;
     let response = ConnectResponse::read(&mut Reader::new(&frame))?;
     match u64::try_from(response.timeout_ms) {
-        Ok(timeout_ms @ 1..) => Ok(Granted {
+        Ok(timeout_ms @ 1..) => Ok(NegotiatedSession {
             session: Session { id: response.session_id, passwd: response.passwd.to_vec() },
             timeout: Duration::from_millis(timeout_ms),
             read_only: response.read_only.unwrap_or(false),
@@ -422,3 +422,13 @@ fn greet(wire: &mut Wire, options: &Options) -> Result<Granted> {
         _ => Err(Error::SessionExpired),
     }
 }
+
+#[deprecated(note = "renamed to `MultiResult`")]
+#[doc(hidden)]
+pub use self::MultiResult as Part;
+#[deprecated(note = "renamed to `OldestPendingRequest`")]
+#[doc(hidden)]
+pub use self::OldestPendingRequest as Unanswered;
+#[deprecated(note = "renamed to `ResponseBody`")]
+#[doc(hidden)]
+pub use self::ResponseBody as Answer;

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{Answer, Client, Error, Identity, Part, Reply, Result};
+use super::{Client, Error, Identity, MultiResult, Reply, ResponseBody, Result};
 use crate::acl::{Acl, Acls};
 use crate::jute::Write;
 use crate::proto::{Code, CreateRequest, Request, SetWatches, Stat, WatcherType, op};
@@ -62,7 +62,7 @@ pub fn create_request<'a>(
 
 impl Reply {
     /// The answer, or the refusal as an error that names `path`.
-    pub fn done(self, path: &str) -> Result<Answer> {
+    pub fn done(self, path: &str) -> Result<ResponseBody> {
         match self.err {
             0 => Ok(self.answer),
             err => Err(Error::Refused { op: self.op, path: path.to_owned(), err }),
@@ -85,7 +85,7 @@ impl Client {
     /// Creates a znode; returns its path.
     pub fn create(&mut self, path: &str, data: Option<&[u8]>, acl: Acls, create: Create) -> Result<String> {
         let request = create_request(path, data, acl, create, false);
-        content!(self, request, path, Answer::Path(path) | Answer::Created(path, _) => path, "path")
+        content!(self, request, path, ResponseBody::Path(path) | ResponseBody::Created(path, _) => path, "path")
     }
 
     /// Creates a znode; returns its path and stat.
@@ -97,7 +97,7 @@ impl Client {
         create: Create,
     ) -> Result<(String, Stat)> {
         let request = create_request(path, data, acl, create, true);
-        content!(self, request, path, Answer::Created(path, stat) => (path, stat), "path and stat")
+        content!(self, request, path, ResponseBody::Created(path, stat) => (path, stat), "path and stat")
     }
 
     /// Deletes a znode; version -1 is any.
@@ -111,7 +111,7 @@ impl Client {
     pub fn exists(&mut self, path: &str, watch: bool) -> Result<Option<Stat>> {
         let request = Request::Exists { path: path.into(), watch };
         match self.request(&request)?.done(path) {
-            Ok(Answer::Stat(stat)) => Ok(Some(stat)),
+            Ok(ResponseBody::Stat(stat)) => Ok(Some(stat)),
             Err(error) if error.code() == Some(Code::NoNode) => Ok(None),
             Err(error) => Err(error),
             Ok(_) => Err(Error::Unexpected { op: op::EXISTS, wanted: "stat" }),
@@ -121,65 +121,65 @@ impl Client {
     /// A znode's data and stat.
     pub fn get_data(&mut self, path: &str, watch: bool) -> Result<(Option<Vec<u8>>, Stat)> {
         let request = Request::GetData { path: path.into(), watch };
-        content!(self, request, path, Answer::Data(data, stat) => (data, stat), "data")
+        content!(self, request, path, ResponseBody::Data(data, stat) => (data, stat), "data")
     }
 
     /// Sets a znode's data; version -1 is any.
     pub fn set_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> Result<Stat> {
         let request = Request::SetData { path: path.into(), data, version };
-        content!(self, request, path, Answer::Stat(stat) => stat, "stat")
+        content!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
     }
 
     /// A znode's permissions and stat.
     pub fn get_acl(&mut self, path: &str) -> Result<(Vec<Acl>, Stat)> {
         let request = Request::GetAcl { path: path.into() };
-        content!(self, request, path, Answer::Acl(acl, stat) => (acl, stat), "permissions")
+        content!(self, request, path, ResponseBody::Acl(acl, stat) => (acl, stat), "permissions")
     }
 
     /// Sets a znode's permissions; version -1 is any version of them.
     pub fn set_acl(&mut self, path: &str, acl: Acls, version: i32) -> Result<Stat> {
         let request = Request::SetAcl { path: path.into(), acl, version };
-        content!(self, request, path, Answer::Stat(stat) => stat, "stat")
+        content!(self, request, path, ResponseBody::Stat(stat) => stat, "stat")
     }
 
     /// The names of a znode's children, in the server's order.
     pub fn get_children(&mut self, path: &str, watch: bool) -> Result<Vec<String>> {
         let request = Request::GetChildren { path: path.into(), watch, with_stat: false };
-        content!(self, request, path, Answer::Children(children) => children, "children")
+        content!(self, request, path, ResponseBody::Children(children) => children, "children")
     }
 
     /// The names of a znode's children, in the server's order, and its stat.
     pub fn get_children2(&mut self, path: &str, watch: bool) -> Result<(Vec<String>, Stat)> {
         let request = Request::GetChildren { path: path.into(), watch, with_stat: true };
-        content!(self, request, path, Answer::ChildrenAndStat(children, stat) => (children, stat), "children")
+        content!(self, request, path, ResponseBody::ChildrenAndStat(children, stat) => (children, stat), "children")
     }
 
     /// How many znodes are below a znode.
     pub fn get_all_children_number(&mut self, path: &str) -> Result<i32> {
         let request = Request::GetAllChildrenNumber { path: path.into() };
-        content!(self, request, path, Answer::Number(number) => number, "number")
+        content!(self, request, path, ResponseBody::Number(number) => number, "number")
     }
 
     /// The session's ephemerals whose path begins with `prefix`.
     pub fn get_ephemerals(&mut self, prefix: &str) -> Result<Vec<String>> {
         let request = Request::GetEphemerals { prefix: Some(prefix.into()) };
-        content!(self, request, prefix, Answer::Paths(paths) => paths, "paths")
+        content!(self, request, prefix, ResponseBody::Paths(paths) => paths, "paths")
     }
 
     /// Waits until the server knows of all that was written before.
     pub fn sync(&mut self, path: &str) -> Result<String> {
         let request = Request::Sync { path: path.into() };
-        content!(self, request, path, Answer::Path(path) => path, "path")
+        content!(self, request, path, ResponseBody::Path(path) => path, "path")
     }
 
-    /// All of `parts` or none of them. What each part came to is in the answer, also of those that failed: see [`Part::answer`].
-    pub fn multi(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<Part>> {
-        content!(self, Request::Multi(parts), "", Answer::Parts(parts) => parts, "parts")
+    /// All of `parts` or none of them. What each part came to is in the answer, also of those that failed: see [`MultiResult::answer`].
+    pub fn multi(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
+        content!(self, Request::Multi(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
     /// Several reads (`getData`, `getChildren`) in one.
-    pub fn multi_read(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<Part>> {
-        content!(self, Request::MultiRead(parts), "", Answer::Parts(parts) => parts, "parts")
+    pub fn multi_read(&mut self, parts: Vec<Request<'_>>) -> Result<Vec<MultiResult>> {
+        content!(self, Request::MultiRead(parts), "", ResponseBody::Parts(parts) => parts, "parts")
     }
 
     /// Sets watches again on a new connection.
@@ -214,7 +214,7 @@ impl Client {
 
     /// The connection's identities.
     pub fn who_am_i(&mut self) -> Result<Vec<Identity>> {
-        content!(self, Request::WhoAmI, "", Answer::Identities(identities) => identities, "identities")
+        content!(self, Request::WhoAmI, "", ResponseBody::Identities(identities) => identities, "identities")
     }
 
     /// Asks for another configuration of the ensemble; returns the configuration's data and stat. Version -1 is any.
@@ -231,7 +231,7 @@ impl Client {
         }
         body.long(version);
         match self.request_raw(op::RECONFIG, &body)?.done("")? {
-            Answer::Data(data, stat) => Ok((data, stat)),
+            ResponseBody::Data(data, stat) => Ok((data, stat)),
             _ => Err(Error::Unexpected { op: op::RECONFIG, wanted: "data" }),
         }
     }

@@ -15,15 +15,15 @@ pub struct Reply {
     pub zxid: i64,
     /// A [`Code`](crate::proto::Code): 0 if it was done.
     pub err: i32,
-    /// The body; [`Answer::None`] if there is none.
-    pub answer: Answer,
+    /// The body; [`ResponseBody::None`] if there is none.
+    pub answer: ResponseBody,
     /// The body's bytes.
     pub body: Vec<u8>,
 }
 
 /// The decoded body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum ResponseBody {
     /// Nothing.
     None,
     /// `create`, `sync`.
@@ -47,7 +47,7 @@ pub enum Answer {
     /// `addWatch`: an error code.
     Error(i32),
     /// `multi`, `multiRead`.
-    Parts(Vec<Part>),
+    Parts(Vec<MultiResult>),
     /// `whoAmI`.
     Identities(Vec<Identity>),
     /// `sasl`.
@@ -58,13 +58,13 @@ pub enum Answer {
 
 /// The result of one operation of a multi.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct MultiResult {
     /// The part's type, or [`op::ERROR`].
     pub op: i32,
     /// The code in its header.
     pub err: i32,
-    /// What was answered: [`Answer::Error`] for [`op::ERROR`].
-    pub answer: Answer,
+    /// What was answered: [`ResponseBody::Error`] for [`op::ERROR`].
+    pub answer: ResponseBody,
 }
 
 /// An identity that the server has authenticated for a connection.
@@ -76,45 +76,45 @@ pub struct Identity {
     pub user: String,
 }
 
-impl Answer {
+impl ResponseBody {
     /// Reads the body of the answer to a request of type `op`.
-    pub fn read(op: i32, reader: &mut Reader) -> Result<Answer> {
+    pub fn read(op: i32, reader: &mut Reader) -> Result<ResponseBody> {
         if reader.is_empty() {
-            return Ok(Answer::None);
+            return Ok(ResponseBody::None);
         }
         Ok(match op {
-            op::CREATE | op::SYNC => Answer::Path(reader.string()?.into()),
+            op::CREATE | op::SYNC => ResponseBody::Path(reader.string()?.into()),
             op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
-                Answer::Created(reader.string()?.into(), Stat::read(reader)?)
+                ResponseBody::Created(reader.string()?.into(), Stat::read(reader)?)
             }
-            op::EXISTS | op::SET_DATA | op::SET_ACL => Answer::Stat(Stat::read(reader)?),
+            op::EXISTS | op::SET_DATA | op::SET_ACL => ResponseBody::Stat(Stat::read(reader)?),
             op::GET_DATA | op::RECONFIG => {
-                Answer::Data(reader.buffer()?.map(<[u8]>::to_vec), Stat::read(reader)?)
+                ResponseBody::Data(reader.buffer()?.map(<[u8]>::to_vec), Stat::read(reader)?)
             }
-            op::GET_ACL => Answer::Acl(read_acls(reader)?.to_vec(), Stat::read(reader)?),
-            op::GET_CHILDREN => Answer::Children(strings(reader)?),
-            op::GET_CHILDREN2 => Answer::ChildrenAndStat(strings(reader)?, Stat::read(reader)?),
-            op::GET_EPHEMERALS => Answer::Paths(strings(reader)?),
-            op::GET_ALL_CHILDREN_NUMBER => Answer::Number(reader.int()?),
-            op::ADD_WATCH | op::ERROR => Answer::Error(reader.int()?),
-            op::MULTI | op::MULTI_READ => Answer::Parts(read_parts(reader)?),
+            op::GET_ACL => ResponseBody::Acl(read_acls(reader)?.to_vec(), Stat::read(reader)?),
+            op::GET_CHILDREN => ResponseBody::Children(strings(reader)?),
+            op::GET_CHILDREN2 => ResponseBody::ChildrenAndStat(strings(reader)?, Stat::read(reader)?),
+            op::GET_EPHEMERALS => ResponseBody::Paths(strings(reader)?),
+            op::GET_ALL_CHILDREN_NUMBER => ResponseBody::Number(reader.int()?),
+            op::ADD_WATCH | op::ERROR => ResponseBody::Error(reader.int()?),
+            op::MULTI | op::MULTI_READ => ResponseBody::Parts(read_parts(reader)?),
             op::WHO_AM_I => {
                 let count = reader.vector()?.unwrap_or(0);
                 let identity =
                     |_| Ok(Identity { scheme: reader.string()?.into(), user: reader.string()?.into() });
-                Answer::Identities((0..count).map(identity).collect::<Result<_>>()?)
+                ResponseBody::Identities((0..count).map(identity).collect::<Result<_>>()?)
             }
-            op::SASL => Answer::Token(reader.buffer()?.unwrap_or_default().to_vec()),
-            _ => Answer::Unknown(reader.rest().to_vec()),
+            op::SASL => ResponseBody::Token(reader.buffer()?.unwrap_or_default().to_vec()),
+            _ => ResponseBody::Unknown(reader.rest().to_vec()),
         })
     }
 
     /// Visits each path of a znode.
     pub(super) fn for_each_path(&mut self, visit: &mut impl FnMut(&mut String)) {
         match self {
-            Answer::Path(path) | Answer::Created(path, _) => visit(path),
-            Answer::Paths(paths) => paths.iter_mut().for_each(visit),
-            Answer::Parts(parts) => {
+            ResponseBody::Path(path) | ResponseBody::Created(path, _) => visit(path),
+            ResponseBody::Paths(paths) => paths.iter_mut().for_each(visit),
+            ResponseBody::Parts(parts) => {
                 for part in parts {
                     part.answer.for_each_path(visit);
                 }
@@ -128,7 +128,7 @@ fn strings(reader: &mut Reader) -> Result<Vec<String>> {
     Ok(reader.strings()?.into_iter().map(String::from).collect())
 }
 
-fn read_parts(reader: &mut Reader) -> Result<Vec<Part>> {
+fn read_parts(reader: &mut Reader) -> Result<Vec<MultiResult>> {
     let mut parts = Vec::new();
     loop {
         let header = MultiHeader::read(reader)?;
@@ -136,10 +136,10 @@ fn read_parts(reader: &mut Reader) -> Result<Vec<Part>> {
             return Ok(parts);
         }
         let answer = match header.op {
-            op::DELETE | op::CHECK => Answer::None,
-            op => Answer::read(op, reader)?,
+            op::DELETE | op::CHECK => ResponseBody::None,
+            op => ResponseBody::read(op, reader)?,
         };
-        parts.push(Part { op: header.op, err: header.err, answer });
+        parts.push(MultiResult { op: header.op, err: header.err, answer });
     }
 }
 

@@ -8,8 +8,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use streamkeeper_net::stream::Stream;
-use streamkeeper_tls::Names;
-use streamkeeper_tls::renewed::Renewed;
+use streamkeeper_tls::SettingNames;
+use streamkeeper_tls::reload::Reloadable;
 
 use super::{Error, Result};
 use crate::config::{ClientSettings, Secret, TlsSettings};
@@ -19,11 +19,11 @@ use crate::sasl::SaslClient;
 
 /// The error for a TLS handshake with a plaintext port, which closes the connection or sends an invalid
 /// response.
-const PLAIN: &str = "this port does not use TLS: connect to the TLS port (secureClientPort), or set \
+const PLAINTEXT_PORT_ERROR: &str = "this port does not use TLS: connect to the TLS port (secureClientPort), or set \
  zookeeper.client.secure=false";
 
 /// The names of a client's TLS settings, which are written with their full prefix.
-const OF_CLIENTS: Names = Names {
+const CLIENT_SIDE_NAMES: SettingNames = SettingNames {
     key_store: "zookeeper.ssl.keyStore.location",
     trust_store: "zookeeper.ssl.trustStore.location",
     revoked: "zookeeper.ssl.crl.location",
@@ -70,7 +70,7 @@ pub struct Login {
 
 /// The client's TLS configuration for new connections. Its files are reloaded when they change.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<Renewed<Arc<ClientConfig>>>);
+pub struct Tls(Arc<Reloadable<Arc<ClientConfig>>>);
 
 impl Tls {
     /// Reads keys and certificates.
@@ -80,7 +80,7 @@ impl Tls {
     pub fn new(settings: &TlsSettings) -> std::result::Result<Tls, streamkeeper_tls::Error> {
         let (files, settings) = (settings.files(), settings.clone());
         let read = move || tls_config(&settings);
-        Ok(Tls(Arc::new(Renewed::new("TLS with ZooKeeper", files, read)?)))
+        Ok(Tls(Arc::new(Reloadable::new("TLS with ZooKeeper", files, read)?)))
     }
 
     /// What a new connection uses.
@@ -100,7 +100,7 @@ impl Tls {
 /// A client's side, by the settings that ZooKeeper's clients have.
 #[doc(hidden)]
 pub fn tls_config(settings: &TlsSettings) -> std::result::Result<Arc<ClientConfig>, streamkeeper_tls::Error> {
-    streamkeeper_tls::client(OF_CLIENTS, settings)
+    streamkeeper_tls::client(CLIENT_SIDE_NAMES, settings)
 }
 
 /// The host of `host:port`, without brackets.
@@ -121,7 +121,9 @@ pub fn server_name(server: &str) -> io::Result<ServerName<'static>> {
 /// What it means that TLS has not begun: a port without it closes the connection.
 pub fn without_tls(error: io::Error) -> io::Error {
     match error.kind() {
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::new(error.kind(), PLAIN),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
+            io::Error::new(error.kind(), PLAINTEXT_PORT_ERROR)
+        }
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
             io::Error::new(ErrorKind::TimedOut, "the TLS handshake timed out")
         }
@@ -132,7 +134,7 @@ pub fn without_tls(error: io::Error) -> io::Error {
 /// Why a connection with TLS has failed, and what to change, as far as it can be told.
 pub fn explained(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidMessage(_)) => PLAIN.to_owned(),
+        Some(rustls::Error::InvalidMessage(_)) => PLAINTEXT_PORT_ERROR.to_owned(),
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             "the server's certificate is not signed by a CA in zookeeper.ssl.trustStore.location".to_owned()
         }
@@ -226,7 +228,7 @@ mod tests {
                 drop(listener.accept().unwrap());
             }
         });
-        assert_eq!(fail(Duration::from_secs(60)), PLAIN);
+        assert_eq!(fail(Duration::from_secs(60)), PLAINTEXT_PORT_ERROR);
         closing.join().unwrap();
     }
 

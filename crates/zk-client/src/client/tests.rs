@@ -111,7 +111,7 @@ fn answers_out_of_order_are_told() {
     client.send(&Request::Delete { path: "/a".into(), version: -1 }).unwrap();
     client.send(&Request::Delete { path: "/b".into(), version: -1 }).unwrap();
     let error = client.receive().unwrap_err();
-    assert!(matches!(error, Error::OutOfOrder { got: 2, wanted: Unanswered(Some(1)) }), "{error}");
+    assert!(matches!(error, Error::OutOfOrder { got: 2, wanted: OldestPendingRequest(Some(1)) }), "{error}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use streamkeeper_tls::{HostCheck, Settings as TlsSettings};
 
-use super::security::{Login, tls};
+use super::security::{JaasConfig, tls};
 use super::settings::{Origin, Setting, Settings};
 use super::{Result, Secret, read_file};
 
@@ -70,7 +70,7 @@ fn login(s: &mut Settings) -> Result<Option<(String, Secret)>> {
     // The names of Apache's client, and Flink's for the same.
     let is_on = s.flag_or("sasl.client", true)? && !s.flag_or("sasl.disable", false)?;
     let named = s.text("sasl.clientconfig").or_else(|| s.text("sasl.login-context-name"));
-    let Some(login) = Login::take(s)?.filter(|_| is_on) else { return Ok(None) };
+    let Some(login) = JaasConfig::take(s)?.filter(|_| is_on) else { return Ok(None) };
     let section = named.as_deref().unwrap_or(SECTION);
     if named.is_none() && !login.has(section) {
         return Ok(None);

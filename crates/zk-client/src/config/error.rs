@@ -28,7 +28,7 @@ pub enum ConfigError {
     },
     /// A value that makes no sense.
     #[error(transparent)]
-    Value(Box<WrongValue>),
+    Value(Box<InvalidValue>),
     /// Something that must be set is not.
     #[error("{key} is not set: {need}")]
     Missing {
@@ -55,7 +55,7 @@ pub enum ConfigError {
 /// An invalid configuration value.
 #[derive(Debug, thiserror::Error)]
 #[error("{origin}: {key}={value}: {problem}; allowed: {allowed}")]
-pub struct WrongValue {
+pub struct InvalidValue {
     /// Where it stands.
     pub origin: Origin,
     /// The key.

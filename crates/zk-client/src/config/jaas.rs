@@ -22,7 +22,7 @@ pub struct Module {
 
 /// A JAAS syntax error and its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct JaasSyntaxError {
     /// The line, from 1.
     pub line: usize,
     /// What is wrong there.
@@ -30,7 +30,7 @@ pub struct Problem {
 }
 
 /// The sections of a login configuration, each with its modules.
-pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Problem> {
+pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Module>>, JaasSyntaxError> {
     let tokens = tokens(text)?;
     let mut reader = Tokens { tokens: &tokens, last_line: text.lines().count().max(1) };
     let mut sections = BTreeMap::new();
@@ -48,7 +48,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Problem> {
 }
 
 /// A single module without its section, as the value of `sasl.jaas.config` may be.
-pub fn parse_module(text: &str) -> Result<Module, Problem> {
+pub fn parse_module(text: &str) -> Result<Module, JaasSyntaxError> {
     let tokens = tokens(text)?;
     Tokens { tokens: &tokens, last_line: text.lines().count().max(1) }.module()
 }
@@ -74,11 +74,11 @@ enum Kind {
 }
 
 impl Token {
-    fn word(self, wanted: &str) -> Result<String, Problem> {
+    fn word(self, wanted: &str) -> Result<String, JaasSyntaxError> {
         match self.kind {
             Kind::Word(word) => Ok(word),
             Kind::Mark(mark) => {
-                Err(Problem { line: self.line, text: format!("expected {wanted}, found `{mark}`") })
+                Err(JaasSyntaxError { line: self.line, text: format!("expected {wanted}, found `{mark}`") })
             }
         }
     }
@@ -96,8 +96,8 @@ impl Tokens<'_> {
         Some(first.clone())
     }
 
-    fn word(&mut self, wanted: &str) -> Result<String, Problem> {
-        let end = || Problem {
+    fn word(&mut self, wanted: &str) -> Result<String, JaasSyntaxError> {
+        let end = || JaasSyntaxError {
             line: self.last_line,
             text: format!("expected {wanted}, found the end of the input"),
         };
@@ -113,15 +113,15 @@ impl Tokens<'_> {
         there
     }
 
-    fn expect(&mut self, mark: char) -> Result<(), Problem> {
+    fn expect(&mut self, mark: char) -> Result<(), JaasSyntaxError> {
         if self.take(mark) {
             return Ok(());
         }
         let line = self.tokens.first().map_or(self.last_line, |token| token.line);
-        Err(Problem { line, text: format!("`{mark}` is missing") })
+        Err(JaasSyntaxError { line, text: format!("`{mark}` is missing") })
     }
 
-    fn module(&mut self) -> Result<Module, Problem> {
+    fn module(&mut self) -> Result<Module, JaasSyntaxError> {
         let class = self.word("the class of a login module")?;
         self.word("`required`, `requisite`, `sufficient` or `optional`")?;
         let mut options = BTreeMap::new();
@@ -134,7 +134,7 @@ impl Tokens<'_> {
     }
 }
 
-fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
+fn tokens(text: &str) -> Result<Vec<Token>, JaasSyntaxError> {
     let mut tokens = Vec::new();
     let mut chars = text.chars().peekable();
     let mut line = 1;
@@ -153,7 +153,10 @@ fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
                         Some('\n') => line += 1,
                         Some(_) => {}
                         None => {
-                            return Err(Problem { line: start, text: "unterminated comment".to_owned() });
+                            return Err(JaasSyntaxError {
+                                line: start,
+                                text: "unterminated comment".to_owned(),
+                            });
                         }
                     }
                 }
@@ -168,7 +171,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
                         Some('\\') => word.extend(chars.next()),
                         Some(char) if char != '\n' => word.push(char),
                         _ => {
-                            return Err(Problem {
+                            return Err(JaasSyntaxError {
                                 line: start,
                                 text: "unterminated quoted string".to_owned(),
                             });
@@ -190,6 +193,10 @@ fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
     }
     Ok(tokens)
 }
+
+#[deprecated(note = "renamed to `JaasSyntaxError`")]
+#[doc(hidden)]
+pub use self::JaasSyntaxError as Problem;
 
 #[cfg(test)]
 mod tests {
@@ -221,7 +228,7 @@ mod tests {
             ("Server { a required x=\"y\n", 1, "unterminated quoted string"),
             ("{", 1, "expected the name of a section, found `{`"),
         ] {
-            assert_eq!(parse(text), Err(Problem { line, text: problem.to_owned() }), "{text:?}");
+            assert_eq!(parse(text), Err(JaasSyntaxError { line, text: problem.to_owned() }), "{text:?}");
         }
     }
 }

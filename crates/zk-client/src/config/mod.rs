@@ -20,7 +20,7 @@ use std::path::Path;
 pub use streamkeeper_tls::{Secret, Settings as TlsSettings};
 
 pub use self::client::ClientSettings;
-pub use self::error::{ConfigError, Result, Warning, WrongValue};
+pub use self::error::{ConfigError, InvalidValue, Result, Warning};
 pub use self::settings::Origin;
 
 /// Reads a configuration file as UTF-8. `what` names the file in the error.

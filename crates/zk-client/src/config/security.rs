@@ -9,7 +9,7 @@ use super::settings::{Setting, Settings};
 use super::{ConfigError, Result, Secret, jaas, read_file};
 
 /// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of `sasl.jaas.config`.
-pub struct Login {
+pub struct JaasConfig {
     /// The setting that names or contains the configuration.
     pub setting: Setting,
     /// The file, for messages.
@@ -20,9 +20,9 @@ pub struct Login {
 }
 
 /// The modules of a section that are for DIGEST-MD5.
-pub struct Digest(Vec<jaas::Module>);
+pub struct DigestModules(Vec<jaas::Module>);
 
-impl Digest {
+impl DigestModules {
     /// Who may prove to be whom.
     pub fn users(&self) -> BTreeMap<String, Secret> {
         jaas::users(&self.0)
@@ -35,9 +35,9 @@ impl Digest {
     }
 }
 
-impl Login {
+impl JaasConfig {
     /// `None`: there is none.
-    pub fn take(s: &mut Settings) -> Result<Option<Login>> {
+    pub fn take(s: &mut Settings) -> Result<Option<JaasConfig>> {
         let Some(setting) = s.take("java.security.auth.login.config").or_else(|| s.take("sasl.jaas.config"))
         else {
             return Ok(None);
@@ -48,7 +48,7 @@ impl Login {
             true => setting.value.clone(),
             false => String::from_utf8_lossy(&read_file("the JAAS configuration", &path)?).into_owned(),
         };
-        let wrong = |problem: jaas::Problem| ConfigError::Jaas {
+        let wrong = |problem: jaas::JaasSyntaxError| ConfigError::Jaas {
             path: path.clone(),
             line: problem.line,
             problem: problem.text,
@@ -58,7 +58,7 @@ impl Login {
             true => only = Some(vec![jaas::parse_module(&text).map_err(wrong)?]),
             false => sections = jaas::parse(&text).map_err(wrong)?,
         }
-        Ok(Some(Login { setting, path, sections, only }))
+        Ok(Some(JaasConfig { setting, path, sections, only }))
     }
 
     /// Whether there is such a section.
@@ -77,7 +77,7 @@ impl Login {
     }
 
     /// A section that must be there, and for DIGEST-MD5.
-    pub fn digest(&self, section: &str) -> Result<Digest> {
+    pub fn digest(&self, section: &str) -> Result<DigestModules> {
         let modules = self.modules(section).ok_or_else(|| self.wrong(section, "is missing"))?;
         let digest: Vec<jaas::Module> =
             modules.iter().filter(|module| module.class.ends_with("DigestLoginModule")).cloned().collect();
@@ -87,7 +87,7 @@ impl Login {
                 "has no org.apache.zookeeper.server.auth.DigestLoginModule: DIGEST-MD5 is the only \
                  supported SASL mechanism",
             )),
-            false => Ok(Digest(digest)),
+            false => Ok(DigestModules(digest)),
         }
     }
 }

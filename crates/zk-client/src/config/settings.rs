@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use super::properties;
-use super::{ConfigError, Result, Warning, WrongValue};
+use super::{ConfigError, InvalidValue, Result, Warning};
 
 /// The minimum value of a Java `int`.
 const MIN_32: i64 = i32::MIN as i64;
@@ -42,7 +42,7 @@ pub struct Setting {
 impl Setting {
     /// The error that this value makes no sense.
     pub fn wrong(&self, problem: &str, allowed: impl Into<String>) -> ConfigError {
-        ConfigError::Value(Box::new(WrongValue {
+        ConfigError::Value(Box::new(InvalidValue {
             origin: self.origin.clone(),
             key: self.key.clone(),
             value: self.value.clone(),

@@ -9,11 +9,11 @@ use super::client::Client;
 use super::jobs::{array, number, text};
 use super::submit;
 use crate::Failure;
-use crate::commands::explain_analyze::{ENOUGH, Operator, Task, shown};
-use crate::output::progress::Waiting;
+use crate::commands::explain_analyze::{OperatorProfile, TaskProfile, UNBOUNDED_RUN_TIME, shown};
+use crate::output::progress::WaitIndicator;
 
 /// How often the job is polled. Polling also serves as the client's heartbeat.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the job of this spec, and says what its operators have taken.
 pub(super) fn analyze(
@@ -22,7 +22,7 @@ pub(super) fn analyze(
     is_interrupted: &dyn Fn() -> bool,
 ) -> Result<String, Failure> {
     let id = submit::submit(client, None, spec)?.0;
-    let waiting = Waiting::for_what("Running", false);
+    let waiting = WaitIndicator::for_what("Running", false);
     let mut began = None;
     let job = loop {
         // The cluster ends a query that nobody asks for; this one has no rows.
@@ -35,25 +35,25 @@ pub(super) fn analyze(
             "RUNNING" => {}
             _ => {
                 waiting.say(array(&job, "problems").find_map(Value::as_str).unwrap_or("Starting"));
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
         }
         let began = began.get_or_insert_with(Instant::now);
         let is_endless = array(&job, "vertices").any(|vertex| vertex["is_unbounded"] == true);
-        if is_interrupted() || (is_endless && began.elapsed() >= ENOUGH) {
+        if is_interrupted() || (is_endless && began.elapsed() >= UNBOUNDED_RUN_TIME) {
             client.patch(&format!("/jobs/{id}?mode=cancel"))?;
             break job;
         }
         waiting.say("Running");
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     };
     drop(waiting);
     let took = match number(&job, "ended_ms") {
         0 => began.map_or(Duration::ZERO, |began| began.elapsed()),
         ended => Duration::from_millis((ended - number(&job, "started_ms")).max(0).unsigned_abs()),
     };
-    let operator = |operator: &Value| Operator {
+    let operator = |operator: &Value| OperatorProfile {
         does: [text(operator, "does"), text(operator, "name")]
             .into_iter()
             .find(|text| !text.is_empty())
@@ -64,13 +64,13 @@ pub(super) fn analyze(
         busy_ms: number(operator, "busy_ms"),
         state: operator["state_bytes"].as_u64(),
     };
-    let task = |task: &Value| Task {
+    let task = |task: &Value| TaskProfile {
         subtasks: array(task, "subtasks").count(),
         reads: array(task, "inputs")
             .map(|input| (number(input, "vertex") as usize, text(input, "exchange").to_owned()))
             .collect(),
         operators: array(task, "operators").map(operator).collect(),
     };
-    let tasks: Vec<Task> = array(&job, "vertices").map(task).collect();
+    let tasks: Vec<TaskProfile> = array(&job, "vertices").map(task).collect();
     Ok(shown(&tasks, took, text(&job, "state") == "FINISHED"))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::json;
 use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
-use streamkeeper_node::sql::catalog::{Loaded, define};
+use streamkeeper_node::sql::catalog::{LoadedCatalog, define};
 use streamkeeper_sql::session::Session;
 
 use super::client::Client;
@@ -14,7 +14,7 @@ use crate::Failure;
 const PATH: &str = "/v1/streamkeeper/catalog";
 
 #[derive(Deserialize)]
-struct Answer {
+struct CatalogResponse {
     databases: Vec<DatabaseEntry>,
     objects: Vec<ObjectEntry>,
     problems: BTreeMap<String, String>,
@@ -36,8 +36,8 @@ struct ObjectEntry {
 }
 
 /// Puts the cluster's tables and views into a session, in the place of those that it had.
-pub(super) fn load(client: &Client, session: &mut Session) -> Result<Loaded, Failure> {
-    let answer: Answer = serde_json::from_value(client.get(PATH)?)
+pub(super) fn load(client: &Client, session: &mut Session) -> Result<LoadedCatalog, Failure> {
+    let answer: CatalogResponse = serde_json::from_value(client.get(PATH)?)
         .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
     for (object, reason) in &answer.problems {
         tracing::warn!("catalog/{object} in ZooKeeper is ignored: {reason}");
@@ -51,7 +51,7 @@ pub(super) fn load(client: &Client, session: &mut Session) -> Result<Loaded, Fai
 }
 
 /// Writes what the session has changed since, in one transaction.
-pub(super) fn store(loaded: &Loaded, client: &Client, session: &Session) -> Result<(), Failure> {
+pub(super) fn store(loaded: &LoadedCatalog, client: &Client, session: &Session) -> Result<(), Failure> {
     let changes = loaded.changes_in(session);
     if changes.is_empty() {
         return Ok(());

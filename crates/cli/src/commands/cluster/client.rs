@@ -11,33 +11,33 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_dataflow::config::Config;
-use streamkeeper_net::answer::{Answer, Meaning};
 use streamkeeper_net::blocking::{Method, StatusCode};
-use streamkeeper_net::client::Unanswered;
+use streamkeeper_net::client::RequestError;
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
-use super::Target;
-use super::discovery::Way;
-use crate::rest_client::Rest;
+use super::ClusterTarget;
+use super::discovery::LeaderDiscovery;
+use crate::rest_client::RestClient;
 use crate::{Failure, rest_client};
 
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request is retried. It is longer than the failover from a leader whose host is down.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After this long, the client prints what it is waiting for.
-const SILENCE: Duration = Duration::from_secs(3);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Delay between attempts.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum size of a response.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The outcome of one attempt to send a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Met {
+enum AttemptOutcome {
     /// An answer, or an error that would come again.
     Answer,
     /// A JobManager that cannot answer now: nobody leads, or ZooKeeper is away.
@@ -50,32 +50,32 @@ enum Met {
 
 /// Whether a request may safely be received twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Twice {
+pub(super) enum Idempotence {
     Harmless,
     Wrong,
 }
 
-impl Met {
-    fn of(answer: &Result<Answer, Unanswered>) -> Self {
+impl AttemptOutcome {
+    fn of(answer: &Result<BufferedResponse, RequestError>) -> Self {
         match answer {
             // What a JobManager has failed at is told.
             Ok(answer) if answer.status == StatusCode::INTERNAL_SERVER_ERROR => Self::Answer,
-            Ok(answer) if matches!(answer.meaning(), Meaning::Again(_)) => Self::Unavailable,
+            Ok(answer) if matches!(answer.meaning(), ResponseClass::Again(_)) => Self::Unavailable,
             Ok(_) => Self::Answer,
-            Err(error) if !error.may_pass() => Self::Answer,
+            Err(error) if !error.is_transient() => Self::Answer,
             Err(error) if error.is_sent => Self::Silence,
             Err(_) => Self::Nobody,
         }
     }
 
     /// Whether the request is sent again. `expected`: a JobManager is known to have been there.
-    fn is_repeated(self, twice: Twice, expected: bool) -> bool {
+    fn is_repeated(self, twice: Idempotence, expected: bool) -> bool {
         match self {
             Self::Answer => false,
-            Self::Unavailable => twice == Twice::Harmless,
+            Self::Unavailable => twice == Idempotence::Harmless,
             // An address that was never right is not waited for.
             Self::Nobody => expected,
-            Self::Silence => expected && twice == Twice::Harmless,
+            Self::Silence => expected && twice == Idempotence::Harmless,
         }
     }
 }
@@ -83,8 +83,8 @@ impl Met {
 /// A REST client for one cluster.
 #[derive(Clone)]
 pub(crate) struct Client {
-    rest: Rest,
-    way: Way,
+    rest: RestClient,
+    way: LeaderDiscovery,
     address: RefCell<String>,
     /// Whether a JobManager is known to have been there: then it, or another one, is waited for.
     expected: Cell<bool>,
@@ -99,8 +99,8 @@ impl Client {
     }
 
     /// The cluster that `target` and the configuration name.
-    pub(super) fn new(target: &Target, config: &Config) -> Result<Self, Failure> {
-        let way = Way::new(target, config);
+    pub(super) fn new(target: &ClusterTarget, config: &Config) -> Result<Self, Failure> {
+        let way = LeaderDiscovery::new(target, config);
         let found = way.find()?;
         let client = Self::by(way, found.address, config)?;
         client.expected.set(found.is_named);
@@ -109,28 +109,28 @@ impl Client {
 
     /// The JobManager at this address.
     pub(super) fn at(address: String, config: &Config) -> Result<Self, Failure> {
-        Self::by(Way::Fixed(address.clone()), address, config)
+        Self::by(LeaderDiscovery::Fixed(address.clone()), address, config)
     }
 
-    fn by(way: Way, address: String, config: &Config) -> Result<Self, Failure> {
-        let rest = Rest::new(config, TIMEOUT, MAX_ANSWER_BYTES, Some(&address))?;
+    fn by(way: LeaderDiscovery, address: String, config: &Config) -> Result<Self, Failure> {
+        let rest = RestClient::new(config, TIMEOUT, MAX_RESPONSE_BYTES, Some(&address))?;
         let (address, expected) = (RefCell::new(address), Cell::new(false));
         Ok(Self { rest, way, address, expected, given_up: Arc::default() })
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Value, Failure> {
-        self.judge(&self.send(Twice::Harmless, Method::GET, path, None)?)
+        self.judge(&self.send(Idempotence::Harmless, Method::GET, path, None)?)
     }
 
     /// As [`Self::get`]; `None`: there is no such thing.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let answer = self.send(Twice::Harmless, Method::GET, path, None)?;
+        let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
         if answer.status == StatusCode::NOT_FOUND { Ok(None) } else { self.judge(&answer).map(Some) }
     }
 
     /// An answer that is no JSON.
     pub(super) fn bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
-        let answer = self.send(Twice::Harmless, Method::GET, path, None)?;
+        let answer = self.send(Idempotence::Harmless, Method::GET, path, None)?;
         if answer.status.is_success() {
             Ok(answer.body.into())
         } else {
@@ -140,51 +140,51 @@ impl Client {
 
     /// A PATCH that does no harm twice.
     pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
-        self.judge(&self.send(Twice::Harmless, Method::PATCH, path, None)?)
+        self.judge(&self.send(Idempotence::Harmless, Method::PATCH, path, None)?)
     }
 
     /// A POST that must not be received twice.
     pub(super) fn post_once(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Twice::Wrong, Method::POST, path, Some(body))?)
+        self.judge(&self.send(Idempotence::Wrong, Method::POST, path, Some(body))?)
     }
 
     /// A POST that does no harm twice: its body has the id of what it asks for.
     pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Twice::Harmless, Method::POST, path, Some(body))?)
+        self.judge(&self.send(Idempotence::Harmless, Method::POST, path, Some(body))?)
     }
 
     pub(super) fn put(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.judge(&self.send(Twice::Harmless, Method::PUT, path, Some(body))?)
+        self.judge(&self.send(Idempotence::Harmless, Method::PUT, path, Some(body))?)
     }
 
     /// Sends a request until it is answered, or there is no sense in that any more.
     pub(super) fn send(
         &self,
-        twice: Twice,
+        twice: Idempotence,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<BufferedResponse, Failure> {
         let mut troubled: Option<Instant> = None;
         let mut told = false;
         loop {
             let answer = self.rest.ask(&self.address.borrow(), &method, path, body);
-            let met = Met::of(&answer);
+            let met = AttemptOutcome::of(&answer);
             let answer = answer.map_err(|error| self.unreachable(&error));
             let since = troubled.get_or_insert_with(Instant::now).elapsed();
-            let is_over = since > PATIENCE || self.given_up.load(Ordering::Relaxed);
+            let is_over = since > RETRY_TIMEOUT || self.given_up.load(Ordering::Relaxed);
             if is_over || !met.is_repeated(twice, self.expected.get()) {
                 self.expected.set(self.expected.get() || answer.is_ok());
                 return answer;
             }
-            if !told && since > SILENCE {
+            if !told && since > WAIT_NOTICE_DELAY {
                 told = true;
                 let why = answer.and_then(|answer| self.judge(&answer)).err();
                 let why = why.map(|failure| failure.message).unwrap_or_default();
                 let why = why.trim_start_matches("error: ");
                 crate::output::screen::tell(&format!("Waiting for a leading JobManager: {why}"));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
             // Until there is another leader, the old one is as good as any.
             if let Ok(found) = self.way.find() {
                 self.address.replace(found.address);
@@ -192,7 +192,7 @@ impl Client {
         }
     }
 
-    fn unreachable(&self, error: &Unanswered) -> Failure {
+    fn unreachable(&self, error: &RequestError) -> Failure {
         let address = self.address.borrow();
         let error = error.reason.to_string();
         let what_to_do = match error.contains("certificate") {
@@ -202,7 +202,7 @@ impl Client {
         Failure::job(format!("the JobManager at {address} does not respond: {error}; {what_to_do}"))
     }
 
-    pub(super) fn judge(&self, answer: &Answer) -> Result<Value, Failure> {
+    pub(super) fn judge(&self, answer: &BufferedResponse) -> Result<Value, Failure> {
         let status = answer.status;
         let value = if answer.body.is_empty() {
             Value::Null
@@ -221,7 +221,7 @@ impl Client {
         };
         let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
         if status == StatusCode::UNAUTHORIZED {
-            reason = format!("{reason}\n{}", rest_client::HINT);
+            reason = format!("{reason}\n{}", rest_client::LOGIN_HINT);
         } else if reason.contains("speaks HTTPS") {
             reason += " Set security.ssl.rest.enabled to true, or begin the address with https://";
         }
@@ -235,13 +235,13 @@ mod tests {
 
     #[test]
     fn what_may_have_been_received_is_sent_again_only_if_that_is_harmless() {
-        let repeated = |met: Met| {
-            [(Twice::Harmless, true), (Twice::Wrong, true), (Twice::Harmless, false)]
+        let repeated = |met: AttemptOutcome| {
+            [(Idempotence::Harmless, true), (Idempotence::Wrong, true), (Idempotence::Harmless, false)]
                 .map(|(twice, expected)| met.is_repeated(twice, expected))
         };
-        assert_eq!(repeated(Met::Answer), [false, false, false]);
-        assert_eq!(repeated(Met::Unavailable), [true, false, true]);
-        assert_eq!(repeated(Met::Nobody), [true, true, false]);
-        assert_eq!(repeated(Met::Silence), [true, false, false]);
+        assert_eq!(repeated(AttemptOutcome::Answer), [false, false, false]);
+        assert_eq!(repeated(AttemptOutcome::Unavailable), [true, false, true]);
+        assert_eq!(repeated(AttemptOutcome::Nobody), [true, true, false]);
+        assert_eq!(repeated(AttemptOutcome::Silence), [true, false, false]);
     }
 }

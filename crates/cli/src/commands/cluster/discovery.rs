@@ -25,28 +25,28 @@ use streamkeeper_dataflow::config::{
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
 use super::client::Client;
-use super::{Target, configuration};
+use super::{ClusterTarget, configuration};
 use crate::Failure;
 
 /// How long to wait for ZooKeeper before the fallback is tried as well. A healthy ZooKeeper responds within
 /// milliseconds.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// The default address of a JobManager's REST API.
-const DEFAULT: &str = "localhost:8081";
+const DEFAULT_REST_ADDRESS: &str = "localhost:8081";
 
 /// How the leader's address is resolved, initially and after a failover.
 #[derive(Clone)]
-pub(super) enum Way {
+pub(super) enum LeaderDiscovery {
     /// A JobManager that has been named. One that does not lead forwards what it is asked.
     Fixed(String),
     /// The leader that ZooKeeper names.
     ZooKeeper(Box<ClusterConfig>),
 }
 
-impl Way {
+impl LeaderDiscovery {
     /// What the options and the configuration say.
-    pub(super) fn new(target: &Target, config: &Config) -> Self {
+    pub(super) fn new(target: &ClusterTarget, config: &Config) -> Self {
         match &target.jobmanager {
             Some(address) => Self::Fixed(address.clone()),
             None => Self::of(config),
@@ -57,24 +57,24 @@ impl Way {
         let cluster = ClusterConfig::new(config.clone());
         match cluster.quorum() {
             Some(_) => Self::ZooKeeper(Box::new(cluster)),
-            None => Self::Fixed(cluster.rest_address().unwrap_or_else(|| DEFAULT.into())),
+            None => Self::Fixed(cluster.rest_address().unwrap_or_else(|| DEFAULT_REST_ADDRESS.into())),
         }
     }
 
     /// Where the leader is now, as far as anybody knows.
-    pub(super) fn find(&self) -> Result<Found, Failure> {
-        let unsure = |address| Ok(Found { address, is_named: false });
+    pub(super) fn find(&self) -> Result<RestAddress, Failure> {
+        let unsure = |address| Ok(RestAddress { address, is_named: false });
         let cluster = match self {
             Self::Fixed(address) => return unsure(address.clone()),
             Self::ZooKeeper(cluster) => cluster,
         };
         let Some(named) = leader_or_none(cluster) else {
-            let address = cluster.rest_address().unwrap_or_else(|| DEFAULT.into());
+            let address = cluster.rest_address().unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
             tracing::warn!("ZooKeeper does not respond; trying {address} (rest.address) instead");
             return unsure(address);
         };
         match (named, cluster.rest_address()) {
-            (Ok(Some(address)), _) => Ok(Found { address, is_named: true }),
+            (Ok(Some(address)), _) => Ok(RestAddress { address, is_named: true }),
             (Ok(None), _) => Err(Failure::job(
                 "no leading JobManager with a REST API is registered in ZooKeeper: start one, or use \
                  -m HOST:PORT; a running JobManager reports there why it is not the leader",
@@ -90,7 +90,7 @@ impl Way {
 }
 
 /// The address of a JobManager's REST API, and whether it was given explicitly.
-pub(super) struct Found {
+pub(super) struct RestAddress {
     pub(super) address: String,
     /// ZooKeeper has named it as the leader's: when it does not answer, there will be another one.
     pub(super) is_named: bool,
@@ -104,11 +104,15 @@ fn leader_or_none(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Resul
     if std::thread::Builder::new().name("find-leader".into()).spawn(ask).is_err() {
         return Some(leader(cluster));
     }
-    if let Ok(said) = told.recv_timeout(PATIENCE) {
+    if let Ok(said) = told.recv_timeout(FALLBACK_DELAY) {
         return Some(said);
     }
     let addresses = cluster.rest_address().and_then(|address| address.to_socket_addrs().ok());
-    if addresses.into_iter().flatten().any(|address| TcpStream::connect_timeout(&address, PATIENCE).is_ok()) {
+    if addresses
+        .into_iter()
+        .flatten()
+        .any(|address| TcpStream::connect_timeout(&address, FALLBACK_DELAY).is_ok())
+    {
         return None;
     }
     Some(told.recv().unwrap_or_else(|_| leader(cluster)))
@@ -125,28 +129,28 @@ fn leader(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String
 }
 
 /// Where the cluster's stored data is read: through a JobManager, or from ZooKeeper directly.
-pub(super) enum Asked {
+pub(super) enum MetadataSource {
     JobManager(Box<Client>),
     /// The one of this configuration.
     ZooKeeper(Box<Config>),
 }
 
 /// Finds him. `servers`: ZooKeeper is named for this command.
-pub(super) fn whom_to_ask(servers: Option<&str>, target: &Target) -> Result<Asked, Failure> {
+pub(super) fn whom_to_ask(servers: Option<&str>, target: &ClusterTarget) -> Result<MetadataSource, Failure> {
     let config = configuration(&target.set)?;
     if servers.is_some() {
-        return Ok(Asked::ZooKeeper(Box::new(zookeeper(config, servers, None)?)));
+        return Ok(MetadataSource::ZooKeeper(Box::new(zookeeper(config, servers, None)?)));
     }
-    if let Way::ZooKeeper(cluster) = Way::new(target, &config)
+    if let LeaderDiscovery::ZooKeeper(cluster) = LeaderDiscovery::new(target, &config)
         && nobody_lives(&cluster)
     {
-        return Ok(Asked::ZooKeeper(Box::new(config)));
+        return Ok(MetadataSource::ZooKeeper(Box::new(config)));
     }
     let client = Client::new(target, &config)?;
     if target.jobmanager.is_none() && config.get(ZOOKEEPER_QUORUM).is_none() {
         client.get("/v1/streamkeeper/leader").map_err(|failure| none_is_given(&failure.message))?;
     }
-    Ok(Asked::JobManager(Box::new(client)))
+    Ok(MetadataSource::JobManager(Box::new(client)))
 }
 
 /// Whether ZooKeeper says that no JobManager of the cluster lives. When it does not answer, the JobManagers are asked all the same.
@@ -167,7 +171,7 @@ fn nobody_lives(cluster: &ClusterConfig) -> bool {
 
 /// The REST API of the cluster that the configuration names.
 pub(crate) fn rest_address(config: &Config) -> Result<String, Failure> {
-    Ok(Way::of(config).find()?.address)
+    Ok(LeaderDiscovery::of(config).find()?.address)
 }
 
 /// The configuration with the ZooKeeper of the cluster that is meant, for commands that ask it themselves. `servers`: it is named.
@@ -207,7 +211,7 @@ pub(crate) fn zookeeper_and_login(
         return Ok((config, None));
     }
     let address = jobmanager.map(str::to_owned).or_else(|| cluster.rest_address());
-    let address = address.unwrap_or_else(|| DEFAULT.into());
+    let address = address.unwrap_or_else(|| DEFAULT_REST_ADDRESS.into());
     let known = Client::at(address.clone(), &config)?.get("/jobmanager/config");
     let place = known.as_ref().ok().and_then(|entries| entry(entries, ZOOKEEPER_DIGEST)).map(str::to_owned);
     let known = known.map(|entries| of_job_manager(config, &entries, jobmanager.is_some()));

@@ -4,7 +4,7 @@
 //! Invariant: both backends have the same behavior and messages.
 
 use serde_json::{Value, json};
-use streamkeeper_cluster::documents::{Change, write};
+use streamkeeper_cluster::documents::{DocumentUpdate, write};
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::config::document::VERSION;
 use streamkeeper_coordination::config::store::ConfigStore;
@@ -14,9 +14,9 @@ use streamkeeper_net::form::encoded;
 use streamkeeper_node::live_config;
 use streamkeeper_zookeeper::block_on;
 
-use super::Target;
-use super::client::{Client, Twice};
-use super::discovery::{self, Asked};
+use super::ClusterTarget;
+use super::client::{Client, Idempotence};
+use super::discovery::{self, MetadataSource};
 use super::jobs::{array, text};
 use crate::Failure;
 use crate::commands::config::failure;
@@ -25,13 +25,13 @@ use crate::commands::config::failure;
 const PATH: &str = "/v1/streamkeeper/config";
 
 /// The backend through which a cluster's documents are accessed.
-pub(crate) enum Documents {
+pub(crate) enum DocumentStore {
     Rest(Box<Client>),
     ZooKeeper(ConfigStore),
 }
 
 /// One entry in the list of documents.
-pub(crate) struct Listed {
+pub(crate) struct DocumentListEntry {
     pub(crate) scope: Scope,
     /// Without its content.
     pub(crate) in_force: Option<Document>,
@@ -39,12 +39,12 @@ pub(crate) struct Listed {
     pub(crate) problem: Option<String>,
 }
 
-impl Documents {
+impl DocumentStore {
     /// Those of the cluster that is meant. `servers`: its ZooKeeper is named for this command.
-    pub(crate) fn open(servers: Option<&str>, target: &Target) -> Result<Self, Failure> {
+    pub(crate) fn open(servers: Option<&str>, target: &ClusterTarget) -> Result<Self, Failure> {
         let config = match discovery::whom_to_ask(servers, target)? {
-            Asked::JobManager(client) => return Ok(Self::Rest(client)),
-            Asked::ZooKeeper(config) => config,
+            MetadataSource::JobManager(client) => return Ok(Self::Rest(client)),
+            MetadataSource::ZooKeeper(config) => config,
         };
         let store = live_config::connect(&config).map_err(Failure::live_config)?;
         block_on(store.sync()).map_err(failure)?;
@@ -96,14 +96,14 @@ impl Documents {
     }
 
     /// All documents, in order.
-    pub(crate) fn list(&self) -> Result<Vec<Listed>, Failure> {
+    pub(crate) fn list(&self) -> Result<Vec<DocumentListEntry>, Failure> {
         let client = match self {
             Self::Rest(client) => client,
             Self::ZooKeeper(store) => {
                 let listed = |scope: Scope| {
                     let followed = block_on(store.find(&scope)).map_err(failure)?.followed();
                     let problem = followed.problem().map(str::to_owned);
-                    Ok(Listed { scope, in_force: followed.in_force().cloned(), problem })
+                    Ok(DocumentListEntry { scope, in_force: followed.in_force().cloned(), problem })
                 };
                 return block_on(store.list()).map_err(failure)?.into_iter().map(listed).collect();
             }
@@ -118,13 +118,17 @@ impl Documents {
         let listed = |found: &Value| {
             let scope = Scope::parse(text(found, "scope")).map_err(failure)?;
             let in_force = found.get("revision").map(|_| document(found));
-            Ok(Listed { scope, in_force, problem: found["problem"].as_str().map(str::to_owned) })
+            Ok(DocumentListEntry { scope, in_force, problem: found["problem"].as_str().map(str::to_owned) })
         };
         array(&found, "in_force").map(listed).collect()
     }
 
     /// Writes the next revision; gives it without its content, and what is to be said of it.
-    pub(crate) fn write(&self, scope: &Scope, change: Change) -> Result<(Document, Option<String>), Failure> {
+    pub(crate) fn write(
+        &self,
+        scope: &Scope,
+        change: DocumentUpdate,
+    ) -> Result<(Document, Option<String>), Failure> {
         match self {
             Self::Rest(client) => {
                 let written = ask(client, Method::PUT, &path(PATH, scope), Some(&json!(change)))?;
@@ -169,7 +173,8 @@ fn document(told: &Value) -> Document {
 fn ask(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
     // Sent again, a change that expects a revision would be refused for its own sake.
     let expects = body.is_some_and(|body| !body["expected_revision"].is_null());
-    let answer = client.send(if expects { Twice::Wrong } else { Twice::Harmless }, method, path, body)?;
+    let answer =
+        client.send(if expects { Idempotence::Wrong } else { Idempotence::Harmless }, method, path, body)?;
     client.judge(&answer).map_err(|failure| match answer.status {
         // What was found there, not what was asked for.
         StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },

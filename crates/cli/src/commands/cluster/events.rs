@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::time_argument::since;
-use super::{Target, configuration, job_ids};
+use super::{ClusterTarget, configuration, job_ids};
 use crate::Failure;
 use crate::output::print;
 
@@ -47,7 +47,7 @@ pub(crate) struct EventsArgs {
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
     limit: u32,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Prints them.
@@ -78,7 +78,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
             if !args.follow && answer["events"].as_array().is_none_or(Vec::is_empty) {
                 return print("No events.\n");
             }
-            print(HEAD)?;
+            print(TABLE_HEADER)?;
         }
         if !args.follow && args.target.json {
             return print(&format!("{answer}\n"));
@@ -104,13 +104,13 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
         while printed.len() > MAX_PRINTED {
             printed.pop_first();
         }
-        (begun, limit) = (true, FOLLOWED);
+        (begun, limit) = (true, FOLLOW_LIMIT);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Number of events requested per poll with `--follow`: all that a JobManager holds in memory.
-const FOLLOWED: u32 = 4_096;
+const FOLLOW_LIMIT: u32 = 4_096;
 
 fn path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {
     let job = job.map(|job| format!("&job={job}")).unwrap_or_default();
@@ -123,14 +123,14 @@ fn job(client: &Client, beginning: &str) -> Result<String, Failure> {
     if let Some(job) = client.find_job(beginning)? {
         return Ok(job);
     }
-    let answer = client.get(&path(None, None, FOLLOWED))?;
+    let answer = client.get(&path(None, None, FOLLOW_LIMIT))?;
     let of = |event: &Value| event["job"].as_str().map(str::to_owned);
     let jobs: BTreeSet<String> = answer["events"].as_array().into_iter().flatten().filter_map(of).collect();
     let jobs = jobs.into_iter().map(|id| (id, String::new(), String::new()));
     job_ids::one(beginning, jobs)?.ok_or_else(|| job_ids::none(beginning))
 }
 
-const HEAD: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
+const TABLE_HEADER: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
 
 /// An event as a line, with a second one for who did it and why.
 fn line(event: &Value) -> String {

@@ -5,19 +5,21 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use streamkeeper_cluster::config::ClusterConfig;
-use streamkeeper_cluster::gc::{Finding, GcOptions, Need, Verdict, find as orphans, find_by, remove};
+use streamkeeper_cluster::gc::{
+    GcFinding, GcOptions, GcVerdict, NeededCheckpoints, find as orphans, find_by, remove,
+};
 use streamkeeper_coordination::Cluster;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
 use super::client::Client;
-use super::discovery::{self, Asked};
-use super::{Target, configuration};
+use super::discovery::{self, MetadataSource};
+use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
 
 /// The REST path that lists the checkpoints that jobs still need.
-const NEEDED: &str = "/v1/streamkeeper/needed-checkpoints";
+const NEEDED_CHECKPOINTS_PATH: &str = "/v1/streamkeeper/needed-checkpoints";
 
 /// What `streamkeeper gc` is asked to do.
 #[derive(Args, Debug)]
@@ -39,24 +41,26 @@ pub(crate) struct GcArgs {
     #[arg(long = "lineage", value_name = "ID")]
     lineages: Vec<String>,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Finds orphans, and deletes them if told to.
 pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
-    let Target { jobmanager, set, json } = &args.target;
+    let ClusterTarget { jobmanager, set, json } = &args.target;
     let config = configuration(set)?;
     let own = ClusterConfig::new(config.clone()).checkpoint_directory();
     let directories = args.directories.iter().cloned().chain(own).collect();
     let lineages = args.lineages.iter().cloned().collect();
     let options = GcOptions { directories, lineages, ..GcOptions::default() };
     let findings = match discovery::whom_to_ask(None, &args.target)? {
-        Asked::JobManager(client) if client.find(NEEDED)?.is_some() => find_by(|| needed(&client), &options)?,
+        MetadataSource::JobManager(client) if client.find(NEEDED_CHECKPOINTS_PATH)?.is_some() => {
+            find_by(|| needed(&client), &options)?
+        }
         // It is of an older version.
-        Asked::JobManager(_) => {
+        MetadataSource::JobManager(_) => {
             in_zookeeper(discovery::zookeeper(config, None, jobmanager.as_deref())?, &options)?
         }
-        Asked::ZooKeeper(config) => in_zookeeper(*config, &options)?,
+        MetadataSource::ZooKeeper(config) => in_zookeeper(*config, &options)?,
     };
     let failed = if args.yes { remove(&findings) } else { Default::default() };
     print(&if *json { as_json(&findings, args.yes) } else { as_text(&findings, args.yes) })?;
@@ -71,14 +75,14 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
 }
 
 /// What the jobs need, as a JobManager says.
-fn needed(client: &Client) -> Result<Vec<Need>, Failure> {
+fn needed(client: &Client) -> Result<Vec<NeededCheckpoints>, Failure> {
     let wrong = |error| {
         Failure::job(format!("cannot parse the list of needed checkpoints, so nothing was deleted: {error}"))
     };
-    serde_json::from_value(client.get(NEEDED)?["needed"].take()).map_err(wrong)
+    serde_json::from_value(client.get(NEEDED_CHECKPOINTS_PATH)?["needed"].take()).map_err(wrong)
 }
 
-fn in_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<Finding>, Failure> {
+fn in_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<GcFinding>, Failure> {
     let config = ClusterConfig::new(config);
     let zookeeper = config.zookeeper().map_err(Failure::usage)?;
     let zookeeper = block_on(ZooKeeper::connect(zookeeper)).map_err(Failure::job)?;
@@ -88,16 +92,16 @@ fn in_zookeeper(config: Config, options: &GcOptions) -> Result<Vec<Finding>, Fai
     findings
 }
 
-fn word(verdict: Verdict, delete: bool) -> &'static str {
+fn word(verdict: GcVerdict, delete: bool) -> &'static str {
     match verdict {
-        Verdict::Orphan if delete => "deleted",
-        Verdict::Orphan => "orphan",
-        Verdict::Unknown => "unknown",
-        Verdict::Unclear => "unclear",
+        GcVerdict::Orphan if delete => "deleted",
+        GcVerdict::Orphan => "orphan",
+        GcVerdict::Unknown => "unknown",
+        GcVerdict::Unclear => "unclear",
     }
 }
 
-fn as_json(findings: &[Finding], delete: bool) -> String {
+fn as_json(findings: &[GcFinding], delete: bool) -> String {
     let findings = findings.iter().map(|finding| {
         json!({
             "lineage": finding.lineage,
@@ -113,7 +117,7 @@ fn as_json(findings: &[Finding], delete: bool) -> String {
     format!("{}\n", json!({ "deleted": delete, "findings": findings.collect::<Vec<_>>() }))
 }
 
-fn as_text(findings: &[Finding], delete: bool) -> String {
+fn as_text(findings: &[GcFinding], delete: bool) -> String {
     if findings.is_empty() {
         return "No orphans.\n".into();
     }
@@ -132,7 +136,7 @@ fn as_text(findings: &[Finding], delete: bool) -> String {
             finding.reason,
         ));
     }
-    let orphans = || findings.iter().filter(|finding| finding.verdict == Verdict::Orphan);
+    let orphans = || findings.iter().filter(|finding| finding.verdict == GcVerdict::Orphan);
     let (count, bytes) = (orphans().count(), orphans().map(|finding| finding.bytes).sum::<u64>());
     text.push_str(&match (count, delete) {
         (0, _) => "Nothing can be deleted.\n".to_owned(),

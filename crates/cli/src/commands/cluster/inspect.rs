@@ -38,14 +38,14 @@ pub(crate) struct InspectArgs {
 
 /// The parts of one state of one operator.
 #[derive(Default)]
-struct State {
+struct StateSummary {
     kind: String,
     fingerprint: String,
     /// Of each piece: key groups, rows and bytes.
     parts: Vec<((u16, u16), Option<u64>, u64)>,
 }
 
-impl State {
+impl StateSummary {
     /// `None`: they were not counted, as in checkpoints of earlier versions.
     fn rows(&self) -> Option<u64> {
         self.parts.iter().map(|(_, rows, _)| *rows).sum()
@@ -74,7 +74,7 @@ pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
         return print_rows(&storage, &manifest, operator, args.state.as_deref(), form);
     }
     storage.parts(&manifest, |_| true).try_for_each(|part| part.map(drop)).map_err(Failure::usage)?;
-    let mut states: BTreeMap<(String, String), State> = BTreeMap::new();
+    let mut states: BTreeMap<(String, String), StateSummary> = BTreeMap::new();
     for entry in &manifest.states {
         let state = states.entry((entry.uid.clone(), entry.name.clone())).or_default();
         state.kind = format!("{:?}", entry.kind).to_lowercase();
@@ -97,8 +97,8 @@ fn kind(kind: BarrierKind) -> &'static str {
     }
 }
 
-fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> serde_json::Value {
-    let state = |((uid, name), state): (&(String, String), &State)| {
+fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary>) -> serde_json::Value {
+    let state = |((uid, name), state): (&(String, String), &StateSummary)| {
         let parts = state.parts.iter().map(|(groups, rows, bytes)| {
             json!({ "key_groups": [groups.0, groups.1], "rows": rows, "bytes": bytes })
         });
@@ -126,10 +126,10 @@ fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> s
     })
 }
 
-fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> String {
+fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), StateSummary>) -> String {
     let taken = chrono::DateTime::from_timestamp_millis(manifest.timestamp_ms)
         .map_or_else(|| "-".into(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string());
-    let bytes: u64 = states.values().map(State::bytes).sum();
+    let bytes: u64 = states.values().map(StateSummary::bytes).sum();
     let mut text = format!(
         "{} {} of job {}, taken {taken} (UTC)\n{} operators, {} states, {bytes} bytes, {} key groups\n",
         kind(manifest.kind),
@@ -157,7 +157,8 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> S
     let operators: BTreeSet<&String> = states.keys().map(|(uid, _)| uid).collect();
     for uid in operators {
         let states = || states.iter().filter(|((of, _), _)| of == uid).map(|(_, state)| state);
-        let (rows, bytes) = (states().map(State::rows).sum(), states().map(State::bytes).sum::<u64>());
+        let (rows, bytes) =
+            (states().map(StateSummary::rows).sum(), states().map(StateSummary::bytes).sum::<u64>());
         let task = manifest.names.get(uid).map_or("", String::as_str);
         text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", number(rows)));
     }

@@ -9,7 +9,7 @@ use crate::Failure;
 const DIGITS: usize = 32;
 
 /// Maximum number of jobs that are listed when a prefix is ambiguous.
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_JOBS: usize = 5;
 
 /// The whole id of a new job.
 pub(super) fn whole(text: &str) -> Result<String, String> {
@@ -57,8 +57,9 @@ pub(crate) fn one(
     if found.len() < 2 {
         return Ok(found.pop().map(|(id, ..)| id));
     }
-    let named = found.iter().take(MAX_NAMED).map(|(id, state, name)| format!("\n  {id}  {state}  {name}"));
-    let more = found.len().saturating_sub(MAX_NAMED);
+    let named =
+        found.iter().take(MAX_LISTED_JOBS).map(|(id, state, name)| format!("\n  {id}  {state}  {name}"));
+    let more = found.len().saturating_sub(MAX_LISTED_JOBS);
     let more = if more > 0 { format!("\n  and {more} more") } else { String::new() };
     Err(Failure::usage(format!(
         "{} job ids start with {beginning}; specify more digits:{}{more}",

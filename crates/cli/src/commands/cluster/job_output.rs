@@ -13,29 +13,34 @@ use streamkeeper_cluster::logs::printed_by;
 use super::client::Client;
 use super::jobs::{array, ended, number, text};
 use crate::Failure;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 use crate::output::{print, print_as_it_is};
 
 /// How often a running job's output is polled.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reads the printed output of one job.
-pub(super) struct Printed {
+pub(super) struct JobOutputReader {
     ending: String,
     /// By TaskManager: how far its file was read, and what stands there after the last line's end.
     read: BTreeMap<String, (i64, Vec<u8>)>,
     looked: Option<Instant>,
 }
 
-impl Printed {
+impl JobOutputReader {
     /// None yet.
     pub(super) fn new(job: &str) -> Self {
         Self { ending: format!(".{}", printed_by(job)), read: BTreeMap::new(), looked: None }
     }
 
     /// Prints what is new, of all TaskManagers that have or had tasks of the job, as `/v1/streamkeeper/jobs/ID` tells.
-    pub(super) fn show(&mut self, client: &Client, job: &Value, waiting: &Waiting) -> Result<(), Failure> {
-        if !ended(text(job, "state")) && self.looked.is_some_and(|at| at.elapsed() < PAUSE) {
+    pub(super) fn show(
+        &mut self,
+        client: &Client,
+        job: &Value,
+        waiting: &WaitIndicator,
+    ) -> Result<(), Failure> {
+        if !ended(text(job, "state")) && self.looked.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return Ok(());
         }
         self.looked = Some(Instant::now());

@@ -10,7 +10,7 @@ use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
 use super::client::Client;
-use super::{Target, configuration, tables};
+use super::{ClusterTarget, configuration, tables};
 use crate::Failure;
 use crate::doctor::slots_of;
 use crate::output::numbers::size;
@@ -20,7 +20,7 @@ use crate::output::print;
 #[derive(Args, Debug)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
     /// Show only jobs that have not ended.
     #[arg(short, long)]
     running: bool,
@@ -33,7 +33,7 @@ pub(crate) struct JobArgs {
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {

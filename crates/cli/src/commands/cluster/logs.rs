@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::client::Client;
-use super::{Target, configuration, job_ids};
+use super::{ClusterTarget, configuration, job_ids};
 use crate::Failure;
 use crate::output::print;
 
@@ -16,16 +16,16 @@ use crate::output::print;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The estimated size of a line, which determines how many bytes are read for a requested number of lines.
-const BYTES_A_LINE: u64 = 400;
+const BYTES_PER_LINE: u64 = 400;
 
 /// Minimum size of the first read of a log.
-const LEAST_BYTES: u64 = 64 << 10;
+const MIN_READ_BYTES: u64 = 64 << 10;
 
 /// The most that a JobManager returns of a log in one response.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_READ_BYTES: u64 = 16 << 20;
 
 /// The REST path of the leader's log files.
-const LEADER: &str = "/jobmanager";
+const LEADER_PATH: &str = "/jobmanager";
 
 /// What `streamkeeper logs` is asked to do.
 #[derive(Args, Debug)]
@@ -54,11 +54,11 @@ pub(crate) struct LogsArgs {
     #[arg(long)]
     local: bool,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// A process whose log is read.
-struct Source {
+struct LogSource {
     name: String,
     /// Where its files are.
     path: String,
@@ -70,16 +70,16 @@ struct Source {
     rest: Vec<u8>,
 }
 
-impl Source {
+impl LogSource {
     /// Whether another process is meant when the leader changes.
     fn is_of_leader(&self) -> bool {
-        self.path == LEADER
+        self.path == LEADER_PATH
     }
 }
 
 /// One log line, with its timestamp and source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Line {
+struct LogLine {
     time: String,
     source: usize,
     text: String,
@@ -107,7 +107,7 @@ pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
     if !args.follow {
         return Ok(());
     }
-    let follows_leader = !args.local && sources.iter().any(Source::is_of_leader);
+    let follows_leader = !args.local && sources.iter().any(LogSource::is_of_leader);
     let mut leading = if follows_leader { leader(&client) } else { None };
     let mut latest = shown.last().map(|line| line.time.clone()).unwrap_or_default();
     loop {
@@ -174,15 +174,15 @@ fn sources(
     args: &LogsArgs,
     process: Option<&str>,
     of_job: bool,
-) -> Result<Vec<Source>, Failure> {
-    let source = |name: &str, path: String| Source {
+) -> Result<Vec<LogSource>, Failure> {
+    let source = |name: &str, path: String| LogSource {
         name: name.to_owned(),
         path,
         file: String::new(),
         offset: 0,
         rest: Vec::new(),
     };
-    let jobmanager = || source("jobmanager", LEADER.into());
+    let jobmanager = || source("jobmanager", LEADER_PATH.into());
     if process == Some("jobmanager") || process.is_none() && !of_job {
         return Ok(vec![jobmanager()]);
     }
@@ -209,7 +209,7 @@ fn sources(
 }
 
 /// Finds the file, and where to begin in it.
-fn begin(client: &Client, source: &mut Source, args: &LogsArgs, job: Option<&str>) -> Result<(), Failure> {
+fn begin(client: &Client, source: &mut LogSource, args: &LogsArgs, job: Option<&str>) -> Result<(), Failure> {
     let ending = if args.stdout { ".out" } else { ".log" };
     let local = if args.local { "?local=true" } else { "" };
     let listed = client.get(&format!("{}/logs{local}", source.path))?;
@@ -222,9 +222,9 @@ fn begin(client: &Client, source: &mut Source, args: &LogsArgs, job: Option<&str
     source.rest.clear();
     source.file = format!("{}/logs/{}", source.path, found["name"].as_str().unwrap_or_default());
     source.file.push_str(if args.local { "?local=true&from=" } else { "?from=" });
-    let wanted = (args.lines as u64).saturating_mul(BYTES_A_LINE).clamp(LEAST_BYTES, MOST_BYTES);
+    let wanted = (args.lines as u64).saturating_mul(BYTES_PER_LINE).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
     // Lines of a job may be few among others.
-    let wanted = if job.is_some() { MOST_BYTES } else { wanted };
+    let wanted = if job.is_some() { MAX_READ_BYTES } else { wanted };
     let size = found["size"].as_u64().unwrap_or_default();
     source.offset = size.saturating_sub(wanted);
     if source.offset > 0 {
@@ -236,7 +236,7 @@ fn begin(client: &Client, source: &mut Source, args: &LogsArgs, job: Option<&str
 }
 
 /// Whole lines that have been written since.
-fn more(client: &Client, source: &mut Source, index: usize) -> Result<Vec<Line>, Failure> {
+fn more(client: &Client, source: &mut LogSource, index: usize) -> Result<Vec<LogLine>, Failure> {
     let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
     if bytes.is_empty() {
         // A new file may have been begun: then there is less than was read.
@@ -253,7 +253,7 @@ fn more(client: &Client, source: &mut Source, index: usize) -> Result<Vec<Line>,
     let whole: Vec<u8> = source.rest.drain(..end).collect();
     Ok(String::from_utf8_lossy(&whole)
         .lines()
-        .map(|text| Line { time: time(text), source: index, text: text.to_owned() })
+        .map(|text| LogLine { time: time(text), source: index, text: text.to_owned() })
         .collect())
 }
 
@@ -269,7 +269,7 @@ fn time(line: &str) -> String {
 }
 
 /// The last lines, of this job alone if so, in the order of their times.
-fn chosen(mut lines: Vec<Line>, job: Option<&str>, most: usize) -> Vec<Line> {
+fn chosen(mut lines: Vec<LogLine>, job: Option<&str>, most: usize) -> Vec<LogLine> {
     let mut before = String::new();
     let mut source = usize::MAX;
     for line in &mut lines {
@@ -286,7 +286,7 @@ fn chosen(mut lines: Vec<Line>, job: Option<&str>, most: usize) -> Vec<Line> {
     lines.split_off(lines.len().saturating_sub(most))
 }
 
-fn show(lines: &[Line], sources: &[Source], prefixed: bool, as_json: bool) -> Result<(), Failure> {
+fn show(lines: &[LogLine], sources: &[LogSource], prefixed: bool, as_json: bool) -> Result<(), Failure> {
     for line in lines {
         let name = sources.get(line.source).map_or("", |source| source.name.as_str());
         let text = match (as_json, serde_json::from_str::<Value>(&line.text)) {
@@ -307,8 +307,8 @@ fn show(lines: &[Line], sources: &[Source], prefixed: bool, as_json: bool) -> Re
 mod tests {
     use super::*;
 
-    fn line(source: usize, text: &str) -> Line {
-        Line { time: time(text), source, text: text.to_owned() }
+    fn line(source: usize, text: &str) -> LogLine {
+        LogLine { time: time(text), source, text: text.to_owned() }
     }
 
     #[test]
@@ -332,12 +332,12 @@ mod tests {
             line(0, "2026-11-25T02:47:32.1Z  INFO a: z job=1"),
             line(1, "{\"timestamp\":\"2026-11-25T02:47:31.0Z\",\"message\":\"y\",\"job\":\"2\"}"),
         ];
-        let texts = |lines: Vec<Line>| lines.iter().map(|line| line.text.len()).collect::<Vec<_>>();
+        let texts = |lines: Vec<LogLine>| lines.iter().map(|line| line.text.len()).collect::<Vec<_>>();
         let all = texts(lines.clone());
         assert_eq!(texts(chosen(lines.clone(), None, 9)), [all[0], all[1], all[3], all[2]]);
         assert_eq!(texts(chosen(lines.clone(), None, 2)), [all[3], all[2]]);
         assert_eq!(texts(chosen(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
-        let twice = [lines[0].clone(), Line { source: 1, ..lines[0].clone() }];
+        let twice = [lines[0].clone(), LogLine { source: 1, ..lines[0].clone() }];
         assert_eq!(chosen(twice.to_vec(), None, 9).len(), 1, "one process with two names");
     }
 }

@@ -41,13 +41,13 @@ use clap::Args;
 
 pub(crate) use self::alerts::{AlertsArgs, alerts};
 pub(crate) use self::discovery::{rest_address, zookeeper, zookeeper_and_login};
-pub(crate) use self::documents::{Documents, Listed};
+pub(crate) use self::documents::{DocumentListEntry, DocumentStore};
 pub(crate) use self::events::{EventsArgs, events};
 pub(crate) use self::gc::{GcArgs, gc};
 pub(crate) use self::jobs::{CancelArgs, JobArgs, ListArgs, cancel, info, list};
 pub(crate) use self::logs::{LogsArgs, logs};
-pub(crate) use self::query::Ended;
-pub(crate) use self::remote::Remote;
+pub(crate) use self::query::QueryEnd;
+pub(crate) use self::remote::RemoteCluster;
 pub(crate) use self::rerun::{RerunArgs, rerun};
 pub(crate) use self::rescale::{RescaleArgs, rescale};
 pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
@@ -59,7 +59,7 @@ use streamkeeper_dataflow::config::Config;
 
 /// How a client finds the cluster.
 #[derive(Args, Debug)]
-pub(crate) struct Target {
+pub(crate) struct ClusterTarget {
     /// The JobManager's REST address [default: the leader registered in `high-availability.zookeeper.quorum`,
     /// else `rest.address` and `rest.port`, else localhost:8081].
     #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]

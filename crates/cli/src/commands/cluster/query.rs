@@ -21,20 +21,20 @@ use super::submit;
 use crate::Failure;
 
 /// The initial and the maximum delay before polling again after an empty response.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// How often cancellation is checked while the consumer takes no rows.
-const LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of heartbeats that an idle client sends within that timeout.
-const HEARTBEATS: u32 = 6;
+const HEARTBEATS_PER_TIMEOUT: u32 = 6;
 
 /// After this long without a running task, the client prints what the job is waiting for.
-const SILENCE: Duration = Duration::from_secs(3);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// How a query ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum QueryEnd {
     /// All its rows were given.
     Finished,
     /// Nobody wanted more.
@@ -43,7 +43,7 @@ pub(crate) enum Ended {
 
 /// A query's rows, or the reason why there are none.
 #[derive(Deserialize)]
-struct Answer {
+struct ResultsResponse {
     state: String,
     attempt: Option<u32>,
     batches: Vec<String>,
@@ -64,7 +64,7 @@ pub(super) fn select(
     timeout: Duration,
     rows: &dyn RowConsumer,
     is_over: &(dyn Fn() -> bool + Sync),
-) -> Result<Ended, Failure> {
+) -> Result<QueryEnd, Failure> {
     let (job, _) = submit::submit(client, None, spec)?;
     let query = Query { path: format!("/v1/streamkeeper/jobs/{job}/results"), job, next: AtomicU64::new(0) };
     let ended = std::thread::scope(|scope| {
@@ -72,12 +72,12 @@ pub(super) fn select(
         let (beside, query) = (client.clone(), &query);
         let keep = move || {
             let mut heard = Instant::now();
-            while is_done.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+            while is_done.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Whoever takes the rows may be blocked for long.
                 if is_over() {
                     return query.cancel(&beside);
                 }
-                if heard.elapsed() > timeout / HEARTBEATS {
+                if heard.elapsed() > timeout / HEARTBEATS_PER_TIMEOUT {
                     heard = Instant::now();
                     // The next one may be heard.
                     let _ = beside.get(&query.path(None, "&max-bytes=0"));
@@ -90,7 +90,7 @@ pub(super) fn select(
         drop(done);
         ended
     });
-    if !matches!(ended, Ok(Ended::Finished)) {
+    if !matches!(ended, Ok(QueryEnd::Finished)) {
         query.cancel(client);
     }
     ended
@@ -131,12 +131,12 @@ impl Query {
         client: &Client,
         rows: &dyn RowConsumer,
         is_over: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Ended, Failure> {
-        let (mut attempt, mut pause) = (None, PAUSE.0);
+    ) -> Result<QueryEnd, Failure> {
+        let (mut attempt, mut pause) = (None, POLL_BACKOFF.0);
         let (began, mut told) = (Instant::now(), false);
         while !is_over() {
-            let answer: Answer =
-                serde_json::from_value(client.get(&self.path(attempt, ""))?).map_err(|e| {
+            let answer: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
+                .map_err(|e| {
                     Failure::job(format!("cannot parse the JobManager's response with the query's rows: {e}"))
                 })?;
             for batch in &answer.batches {
@@ -147,7 +147,7 @@ impl Query {
             if answer.ended {
                 // It has finished once it knows that this is known. If nobody answers any more, it is cancelled later on.
                 let _ = client.get(&self.path(attempt, ""));
-                return Ok(Ended::Finished);
+                return Ok(QueryEnd::Finished);
             }
             match answer.state.as_str() {
                 "FAILED" => {
@@ -163,17 +163,19 @@ impl Query {
                 _ => {}
             }
             if !answer.batches.is_empty() {
-                pause = PAUSE.0;
+                pause = POLL_BACKOFF.0;
                 continue;
             }
-            if let (Some(problem), false) = (answer.problems.first(), told || began.elapsed() < SILENCE) {
+            if let (Some(problem), false) =
+                (answer.problems.first(), told || began.elapsed() < WAIT_NOTICE_DELAY)
+            {
                 told = true;
                 crate::output::screen::tell(&format!("Waiting: {problem}"));
             }
             std::thread::sleep(pause);
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(POLL_BACKOFF.1);
         }
-        Ok(Ended::Early)
+        Ok(QueryEnd::Early)
     }
 }
 

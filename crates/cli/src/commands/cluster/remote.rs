@@ -16,26 +16,26 @@ use streamkeeper_sql::session::{PlannedJob, Session};
 use super::analyze::analyze;
 use super::client::Client;
 use super::jobs::{number, text};
-use super::query::{self, Ended};
+use super::query::{self, QueryEnd};
 use super::submit::Submission;
-use super::{Target, catalog, submit};
+use super::{ClusterTarget, catalog, submit};
 use crate::Failure;
 
 /// The cluster to which a SQL session is connected.
-pub(crate) struct Remote {
+pub(crate) struct RemoteCluster {
     client: Client,
     /// What relative paths are relative to, here and there.
     directory: PathBuf,
 }
 
-impl Remote {
+impl RemoteCluster {
     /// The cluster at this address. `given_up` is set by a user who does not wait for it any longer.
     pub(crate) fn new(
         address: &str,
         session: &mut Session,
         given_up: Arc<AtomicBool>,
     ) -> Result<Self, Failure> {
-        let target = Target { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
+        let target = ClusterTarget { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
         let client = Client::new(&target, session.config())?.until(given_up);
         let directory = std::env::current_dir()
             .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
@@ -77,7 +77,7 @@ impl Remote {
         session: &Session,
         rows: &dyn RowConsumer,
         is_over: &(dyn Fn() -> bool + Sync),
-    ) -> Result<Ended, Failure> {
+    ) -> Result<QueryEnd, Failure> {
         let spec = job_spec::query(job, text, session.config(), &self.directory);
         query::select(&self.client, &spec, session.config().job().client_timeout, rows, is_over)
     }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 
 use super::client::Client;
-use super::{Target, configuration};
+use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
 
@@ -20,7 +20,7 @@ pub(crate) struct RerunArgs {
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Runs a job again from its latest checkpoint.

@@ -6,16 +6,16 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
-use super::{Target, configuration, savepoint};
+use super::{ClusterTarget, configuration, savepoint};
 use crate::Failure;
 use crate::output::print;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// After this long, the command prints what it is waiting for.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// What `streamkeeper rescale` is asked to do.
 #[derive(Args, Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct RescaleArgs {
     #[arg(short, long)]
     detached: bool,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Changes the parallelism of a job.
@@ -61,7 +61,7 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
 /// Waits until the job runs at the parallelism that was asked for.
 fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result<(), Failure> {
     let mut told = false;
-    let waiting = Waiting::for_what("Rescaling", args.target.json);
+    let waiting = WaitIndicator::for_what("Rescaling", args.target.json);
     loop {
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
         match job.get("state").and_then(Value::as_str).unwrap_or_default() {
@@ -71,7 +71,7 @@ fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result
             _ if runs_at(&job, args.parallelism) => return Ok(()),
             _ => {}
         }
-        if !told && began.elapsed() > PATIENCE {
+        if !told && began.elapsed() > WAIT_NOTICE_DELAY {
             told = true;
             let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
             let waits = problem.unwrap_or("waiting for a checkpoint");

@@ -11,10 +11,10 @@ use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
 
 use super::client::Client;
 use super::inspect::{InspectArgs, inspect};
-use super::{Target, configuration};
+use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 
 /// How often the operation's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,7 +32,7 @@ pub(crate) struct SavepointArgs {
     #[command(subcommand)]
     what: Option<SavepointCommand>,
     #[command(flatten)]
-    take: TakeArgs,
+    take: TriggerSavepointArgs,
 }
 
 #[derive(Subcommand, Debug)]
@@ -44,7 +44,7 @@ enum SavepointCommand {
 }
 
 #[derive(Args, Debug)]
-struct TakeArgs {
+struct TriggerSavepointArgs {
     /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::beginning)]
     job: Option<String>,
@@ -52,7 +52,7 @@ struct TakeArgs {
     #[arg(value_name = "DIR")]
     directory: Option<PathBuf>,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 #[derive(Args, Debug)]
@@ -61,7 +61,7 @@ struct DisposeArgs {
     #[arg(value_name = "PATH")]
     path: PathBuf,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// What `streamkeeper stop` is asked to do.
@@ -86,7 +86,7 @@ pub(crate) struct StopArgs {
     #[arg(short, long)]
     drain: bool,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// What `streamkeeper checkpoint` is asked to do.
@@ -96,7 +96,7 @@ pub(crate) struct CheckpointArgs {
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Takes a savepoint, or does something with one.
@@ -109,7 +109,7 @@ pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
             let client = Client::new(&take.target, &configuration(&take.target.set)?)?;
             let path = format!("/jobs/{}/savepoints", client.job(take.job.as_deref().unwrap_or_default())?);
             let body = json!({ "target-directory": absolute(take.directory.as_deref())? });
-            let waiting = Waiting::for_what("Savepoint", take.target.json);
+            let waiting = WaitIndicator::for_what("Savepoint", take.target.json);
             let done = operation(&client, &path, &path, body, &waiting)?;
             drop(waiting);
             show(&take.target, &done, || format!("Savepoint completed. Path: {}\n", location(&done)))
@@ -123,7 +123,7 @@ pub(crate) fn stop(args: &StopArgs) -> Result<(), Failure> {
     let job = client.job(&args.job)?;
     let of_job = |what: &str| format!("/jobs/{job}/{what}");
     let body = json!({ "targetDirectory": absolute(args.savepoint_path.as_deref())?, "drain": args.drain });
-    let waiting = Waiting::for_what(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
+    let waiting = WaitIndicator::for_what(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
     let done = operation(&client, &of_job("stop"), &of_job("savepoints"), body, &waiting)?;
     drop(waiting);
     show(&args.target, &done, || format!("Job {job} has finished. Savepoint: {}\n", location(&done)))
@@ -134,7 +134,7 @@ pub(crate) fn checkpoint(args: &CheckpointArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let job = client.job(&args.job)?;
     let path = format!("/jobs/{job}/checkpoints");
-    let waiting = Waiting::for_what("Checkpoint", args.target.json);
+    let waiting = WaitIndicator::for_what("Checkpoint", args.target.json);
     let done = operation(&client, &path, &path, json!({}), &waiting)?;
     drop(waiting);
     let id = done.get("checkpointId").and_then(Value::as_u64).unwrap_or_default();
@@ -144,14 +144,14 @@ pub(crate) fn checkpoint(args: &CheckpointArgs) -> Result<(), Failure> {
 fn dispose(args: &DisposeArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let path = "/savepoint-disposal";
-    let waiting = Waiting::for_what("Deleting", args.target.json);
+    let waiting = WaitIndicator::for_what("Deleting", args.target.json);
     let body = json!({ "savepoint-path": absolute(Some(&args.path))? });
     let done = operation(&client, path, path, body, &waiting)?;
     drop(waiting);
     show(&args.target, &done, || format!("Savepoint {} was deleted.\n", args.path.display()))
 }
 
-fn show(target: &Target, done: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
+fn show(target: &ClusterTarget, done: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
     print(&if target.json { format!("{done}\n") } else { text() })
 }
 
@@ -183,7 +183,7 @@ fn operation(
     path: &str,
     looked_at: &str,
     mut body: Value,
-    waiting: &Waiting,
+    waiting: &WaitIndicator,
 ) -> Result<Value, Failure> {
     let job = looked_at.strip_suffix("/savepoints").or(looked_at.strip_suffix("/checkpoints"));
     let begun = match job {
@@ -229,7 +229,7 @@ fn lost(job: Option<&str>) -> String {
 }
 
 /// Says how far the checkpoint or savepoint is that a job takes, if anybody sees it.
-pub(super) fn show_progress(client: &Client, job: &str, waiting: &Waiting) {
+pub(super) fn show_progress(client: &Client, job: &str, waiting: &WaitIndicator) {
     if !waiting.is_shown() {
         return;
     }
@@ -291,9 +291,9 @@ mod tests {
             ("202 Accepted", r#"{"request-id": "ab"}"#),
             ("404 Not Found", r#"{"errors": ["Operation not found"]}"#),
         ];
-        let target = Target { jobmanager: Some(job_manager(answers)), set: Vec::new(), json: true };
+        let target = ClusterTarget { jobmanager: Some(job_manager(answers)), set: Vec::new(), json: true };
         let client = Client::new(&target, &Config::default()).expect("an address");
-        let waiting = Waiting::for_what("Savepoint", true);
+        let waiting = WaitIndicator::for_what("Savepoint", true);
         let path = "/jobs/cd/savepoints";
         let failure = operation(&client, path, path, json!({}), &waiting).expect_err("it is lost");
         assert_eq!(failure.code, 1);

@@ -22,7 +22,7 @@ use crate::output::print_as_it_is;
 
 /// The name of the window aggregation state. Its windows are dropped whole when they end, which an
 /// incremental checkpoint does not record per row.
-const WINDOWS: &str = "window-aggs";
+const WINDOW_STATE: &str = "window-aggs";
 
 /// Prints the rows of the state that is meant. `operator`: its id or the beginning of it, or a part of its task's name.
 pub(super) fn print_rows(
@@ -52,13 +52,13 @@ pub(super) fn print_rows(
     let entries: Vec<&StateEntry> = manifest.states.iter().filter(of_operator).collect();
     // What a later layer has of a key takes the place of what was written before.
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
-    if name == WINDOWS && layers.len() > 1 {
+    if name == WINDOW_STATE && layers.len() > 1 {
         eprintln!(
             "note: this checkpoint is incremental, so the rows may include windows that ended \
              recently. A savepoint contains only open windows"
         );
     }
-    let mut later = Keys::default();
+    let mut later = SupersededKeys::default();
     for layer in layers.iter().rev() {
         let mut own = Vec::new();
         for entry in entries.iter().filter(|entry| entry.layer == *layer) {
@@ -91,12 +91,12 @@ pub(super) fn print_rows(
 
 /// The keys that later deltas of an incremental checkpoint contain.
 #[derive(Default)]
-struct Keys {
+struct SupersededKeys {
     converter: Option<RowConverter>,
     known: HashSet<Box<[u8]>>,
 }
 
-impl Keys {
+impl SupersededKeys {
     /// The key of each row, as bytes that are equal when it is.
     fn of(&mut self, rows: &RecordBatch, keys: &[usize]) -> Result<Vec<Box<[u8]>>, ArrowError> {
         let columns = rows.project(keys)?.columns().to_vec();
@@ -132,12 +132,12 @@ fn show(
 }
 
 /// The names of each operator's states that have rows.
-type Operators<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+type OperatorStates<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// The first part of a state says what all are.
-fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<Operators<'a>, Failure> {
+fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<OperatorStates<'a>, Failure> {
     let mut seen = BTreeSet::new();
-    let mut operators = Operators::new();
+    let mut operators = OperatorStates::new();
     for first in manifest.states.iter().filter(|of| of.kind == StateKind::Keyed) {
         if !seen.insert((&first.uid, &first.name)) {
             continue;
@@ -157,7 +157,11 @@ fn has_rows(segment: &StateSegment) -> bool {
     segment.kind == StateKind::Keyed && !segment.frames.is_empty() && segment.frames.iter().all(is_arrow)
 }
 
-fn operator_of<'a>(manifest: &Manifest, operators: &Operators<'a>, named: &str) -> Result<&'a str, Failure> {
+fn operator_of<'a>(
+    manifest: &Manifest,
+    operators: &OperatorStates<'a>,
+    named: &str,
+) -> Result<&'a str, Failure> {
     let task = |uid: &str| manifest.names.get(uid).map_or("", String::as_str);
     let uids = || operators.keys().copied();
     let found: Vec<&str> = uids().filter(|uid| uid.starts_with(named) || task(uid).contains(named)).collect();

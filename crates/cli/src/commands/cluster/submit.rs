@@ -21,23 +21,23 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_text::one_line;
 
 use super::client::Client;
-use super::job_output::Printed;
+use super::job_output::JobOutputReader;
 use super::jobs::{array, last_failure, said, text};
 use super::savepoint::whole;
-use super::{Target, catalog, configuration};
+use super::{ClusterTarget, catalog, configuration};
 use crate::Failure;
 use crate::commands::sql::{RecoveryArgs, read_script};
 use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
 use crate::output::numbers::count;
 use crate::output::print;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 use crate::output::results::Format;
 
 /// How often the same restart message is repeated.
-const AGAIN: Duration = Duration::from_secs(60);
+const RESTART_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of distinct messages that are printed while waiting for a job.
-const MAX_TOLD: usize = 100;
+const MAX_NOTICES: usize = 100;
 
 /// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -82,7 +82,7 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     recovery: RecoveryArgs,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Submits the jobs of a script, and changes the cluster's tables and views as it says.
@@ -274,9 +274,9 @@ pub(super) fn submit(
 
 /// Waits for the end of a job.
 fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
-    let waiting = Waiting::for_what("Running", quiet);
-    let mut printed = Printed::new(job);
-    let mut told = Told::default();
+    let waiting = WaitIndicator::for_what("Running", quiet);
+    let mut printed = JobOutputReader::new(job);
+    let mut told = PrintedNotices::default();
     loop {
         let shown = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
         if !quiet {
@@ -302,18 +302,20 @@ fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
 /// The messages already printed about a running job: why it restarts, what it waits for, and its own
 /// warnings.
 #[derive(Default)]
-struct Told {
+struct PrintedNotices {
     known: BTreeSet<String>,
     /// The last failure, and when it was told.
     failure: Option<(String, Instant)>,
 }
 
-impl Told {
-    /// What is new. A job that fails again and again for one reason says so once in [`AGAIN`].
+impl PrintedNotices {
+    /// What is new. A job that fails again and again for one reason says so once in [`RESTART_NOTICE_INTERVAL`].
     fn news(&mut self, job: &Value, now: Instant) -> Vec<String> {
         let mut news = Vec::new();
         let message = job["last_failure"]["message"].as_str().unwrap_or_default();
-        let is_known = |(known, at): &(String, Instant)| known == message && now.duration_since(*at) < AGAIN;
+        let is_known = |(known, at): &(String, Instant)| {
+            known == message && now.duration_since(*at) < RESTART_NOTICE_INTERVAL
+        };
         if let Some(failure) = last_failure(job).filter(|_| !self.failure.as_ref().is_some_and(is_known)) {
             self.failure = Some((message.to_owned(), now));
             news.push(format!("The job is restarting because it {failure}"));
@@ -324,7 +326,7 @@ impl Told {
         // What it says again is only counted.
         let notices = array(job, "notices").map(|notice| (text(notice, "text").to_owned(), said(notice)));
         for (key, line) in problems.map(|problem| (problem.clone(), problem)).chain(notices) {
-            if self.known.len() < MAX_TOLD && self.known.insert(key) {
+            if self.known.len() < MAX_NOTICES && self.known.insert(key) {
                 news.push(line);
             }
         }
@@ -365,16 +367,16 @@ mod tests {
             "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
             "notices": [{ "kind": "warning", "text": "a file has grown", "times": 1, "rows": 0, "last_ms": 1_000 }],
         });
-        let (mut told, now) = (Told::default(), Instant::now());
+        let (mut told, now) = (PrintedNotices::default(), Instant::now());
         let news = told.news(&job, now);
         let why = "t[Source] (1), attempt 3: no such topic; next attempt at 1970-01-01 00:01:01";
         assert!(news.len() == 3 && news[0].ends_with(why), "{news:?}");
         assert!(news[2].starts_with("warning: a file has grown"), "{news:?}");
         assert_eq!(told.news(&job, now), [""; 0]);
-        assert_eq!(told.news(&job, now + AGAIN).len(), 1);
+        assert_eq!(told.news(&job, now + RESTART_NOTICE_INTERVAL).len(), 1);
         let mut other = job.clone();
         other["last_failure"]["message"] = "the disk is full".into();
-        assert_eq!(told.news(&other, now + AGAIN).len(), 1);
+        assert_eq!(told.news(&other, now + RESTART_NOTICE_INTERVAL).len(), 1);
     }
 
     #[test]

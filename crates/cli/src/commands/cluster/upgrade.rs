@@ -9,23 +9,23 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
-use streamkeeper_dataflow::checkpoint::inherit::Fit;
+use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_node::sql::job_spec;
 use streamkeeper_sql::session::{ExternalChanges, Session};
 
 use super::client::Client;
 use super::submit::specs;
-use super::{Target, catalog, configuration, savepoint};
+use super::{ClusterTarget, catalog, configuration, savepoint};
 use crate::Failure;
 use crate::commands::sql::read_script;
 use crate::output::print;
-use crate::output::progress::Waiting;
+use crate::output::progress::WaitIndicator;
 
 /// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// After this long, the command prints what it is waiting for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 /// What `streamkeeper upgrade` is asked to do.
 #[derive(Args, Debug)]
@@ -60,7 +60,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(short, long)]
     detached: bool,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 /// Replaces the SQL of a job.
@@ -132,17 +132,23 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
 }
 
 /// What becomes of the job's state, by the answer of a JobManager.
-fn state_of(answer: &Value) -> Fit {
+fn state_of(answer: &Value) -> StateCompatibility {
     let of = |name: &str| {
         let pieces = answer.pointer(&format!("/state/{name}")).and_then(Value::as_array);
         pieces.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
     };
-    Fit { kept: of("kept"), lost: of("lost"), partial: of("partial"), fresh: of("fresh"), ..Fit::default() }
+    StateCompatibility {
+        kept: of("kept"),
+        lost: of("lost"),
+        partial: of("partial"),
+        fresh: of("fresh"),
+        ..StateCompatibility::default()
+    }
 }
 
 /// Waits until an upgrade has an outcome.
 fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) -> Result<Value, Failure> {
-    let waiting = Waiting::for_what("Upgrading", args.target.json);
+    let waiting = WaitIndicator::for_what("Upgrading", args.target.json);
     let (began, mut told) = (Instant::now(), false);
     loop {
         let status = client.get(&format!("/jobs/{job}/status"))?;
@@ -155,7 +161,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
         let text = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default();
         if text("id") != id {
             // It is of a view that is a little older, or somebody wants yet another version.
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > WAIT_NOTICE_DELAY {
                 return Err(Failure::job(format!(
                     "another upgrade of job {job} was requested in the meantime: upgrade {}",
                     text("id")
@@ -165,7 +171,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
             return Ok(shown);
         }
         savepoint::show_progress(client, &format!("/jobs/{job}"), &waiting);
-        if !told && began.elapsed() > PATIENCE {
+        if !told && began.elapsed() > WAIT_NOTICE_DELAY {
             told = true;
             let waits = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
                  cancel the upgrade.";

@@ -5,7 +5,7 @@ use streamkeeper_formats::encode::{RowEncoder, TextForm};
 
 use super::*;
 
-fn changes(page: &Page) -> String {
+fn changes(page: &ResultPage) -> String {
     let mut out = Vec::new();
     let mut encoder = RowEncoder::new(TextForm::Changelog, &page.columns).expect("a form for all types");
     encoder.encode(&page.rows, &mut out).expect("rows");
@@ -41,7 +41,7 @@ fn a_job_is_named() {
 #[test]
 fn what_json_has_no_form_for_comes_as_text() {
     let text = include_str!("../recorded/as_text.json");
-    assert!(matches!(page(text, true), Err(Unreadable::Value(_))));
+    assert!(matches!(page(text, true), Err(ResponseError::Value(_))));
     let page = page(text, false).expect("an answer").expect("ready");
     assert_eq!(changes(&page), "+I[{1=2}, 2020-01-01 00:00:00, null]\n");
 }
@@ -56,7 +56,7 @@ fn what_is_no_answer_is_told_from_one_that_is_not_ready() {
         "{\"resultType\":\"PAYLOAD\"}",
         "{\"resultType\":\"EOS\",\"results\":{\"columns\":[{}],\"data\":[]}}",
     ] {
-        assert_eq!(page(wrong, true), Err(Unreadable::Answer), "{wrong}");
+        assert_eq!(page(wrong, true), Err(ResponseError::Answer), "{wrong}");
     }
 }
 

@@ -13,7 +13,7 @@ use super::Format;
 /// # Errors
 /// When rows have no such form: what is drawn in characters would not open there.
 pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
-    const NOT_WRITTEN: [&str; 17] = [
+    const UNSUPPORTED_EXTENSIONS: [&str; 17] = [
         "xlsm", "xls", "ods", "numbers", "pdf", "doc", "docx", "jpg", "jpeg", "gif", "xml", "yaml", "avro",
         "orc", "gz", "zip", "zst",
     ];
@@ -28,7 +28,7 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
         Some("svg") => Ok(Some(Format::Svg)),
         Some("html" | "htm") => Ok(Some(Format::Html)),
         Some("png") => Ok(Some(Format::Png)),
-        Some(other) if NOT_WRITTEN.contains(&other) => Err(format!(
+        Some(other) if UNSUPPORTED_EXTENSIONS.contains(&other) => Err(format!(
             "{}: results cannot be written as .{other}; use .csv, .tsv, .json, .xlsx, .parquet or \
              .arrow, .svg, .png or .html for a chart, or .txt for a table",
             path.display()
@@ -38,13 +38,13 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
 }
 
 /// An output file that appears under its final name once the result is complete.
-pub(crate) struct Place {
+pub(crate) struct OutputFile {
     path: PathBuf,
     /// What is written until then; `None`: it is no regular file, or is to be read while it grows.
     part: Option<PathBuf>,
 }
 
-impl Place {
+impl OutputFile {
     /// # Errors
     /// When the file cannot be written.
     pub(crate) fn create(path: &Path, is_shown_at_once: bool) -> io::Result<(Self, Box<dyn Write + Send>)> {
@@ -75,7 +75,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for OutputFile {
     fn drop(&mut self) {
         if let Some(part) = &self.part {
             // The result was not whole; whoever failed has said why.
@@ -101,11 +101,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.csv");
         std::fs::write(&path, "before").unwrap();
-        let (place, mut file) = Place::create(&path, false).unwrap();
+        let (place, mut file) = OutputFile::create(&path, false).unwrap();
         file.write_all(b"half").unwrap();
         drop((place, file));
         assert_eq!(std::fs::read(&path).unwrap(), b"before");
-        let (place, mut file) = Place::create(&path, false).unwrap();
+        let (place, mut file) = OutputFile::create(&path, false).unwrap();
         file.write_all(b"whole").unwrap();
         drop(file);
         place.keep().unwrap();

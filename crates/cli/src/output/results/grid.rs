@@ -9,7 +9,7 @@ use streamkeeper_text::one_line;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 /// Text columns are truncated to no less than this width when space is short, so that they stay readable.
-const MIN_CUT: usize = 8;
+const MIN_TRUNCATED_WIDTH: usize = 8;
 
 /// The width, alignment and truncation of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) fn fit(columns: &mut [Column], terminal: usize) -> bool {
         return true;
     }
     // The widest that all columns of text may be.
-    let Some(cap) = (MIN_CUT..=room).rev().find(|cap| total(*cap) <= room) else { return false };
+    let Some(cap) = (MIN_TRUNCATED_WIDTH..=room).rev().find(|cap| total(*cap) <= room) else { return false };
     let mut left = room - total(cap);
     for column in columns.iter_mut().filter(|column| column.cut && column.width > cap) {
         column.width = cap + usize::from(left > 0);

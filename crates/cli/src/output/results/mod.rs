@@ -22,12 +22,12 @@ use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::encode::{RowEncoder, TextForm};
 use streamkeeper_sql::config::{self, Config, MAX_RESULT_ROWS, RESULT_MODE};
-use streamkeeper_sql::operators::materialized::Materialized;
+use streamkeeper_sql::operators::materialized::MaterializedChangelog;
 use streamkeeper_sql::session::QueryRows;
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 
-use self::chart::{ChartWriter, Kind};
+use self::chart::{ChartFormat, ChartWriter};
 use self::table::TableWriter;
 
 /// Number of rows that are written at a time once the result is final.
@@ -194,7 +194,7 @@ pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operato
 /// Receives a query's rows and outputs them.
 #[derive(Default)]
 pub(crate) struct Results {
-    shown: Mutex<Option<Shown>>,
+    shown: Mutex<Option<QueryOutput>>,
     /// The reader has gone, or has all the rows that there will be.
     satisfied: AtomicBool,
 }
@@ -210,7 +210,7 @@ impl Results {
         settings: &Settings,
         out: Box<dyn Write + Send>,
     ) -> Result<(), String> {
-        let shown = Shown::new(query, settings, out)?;
+        let shown = QueryOutput::new(query, settings, out)?;
         self.satisfied.store(query.limit == Some(0), Ordering::Relaxed);
         *self.shown() = Some(shown);
         Ok(())
@@ -230,19 +230,19 @@ impl Results {
         shown.map_or(Ok(()), |mut shown| shown.finish().or_else(|error| self.failed(error)))
     }
 
-    fn shown(&self) -> MutexGuard<'_, Option<Shown>> {
+    fn shown(&self) -> MutexGuard<'_, Option<QueryOutput>> {
         self.shown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A reader that has gone (`| head`) is no error.
-    fn failed(&self, error: Failed) -> OperatorResult<()> {
+    fn failed(&self, error: OutputError) -> OperatorResult<()> {
         match error {
-            Failed::Write(error) if error.kind() == ErrorKind::BrokenPipe => {
+            OutputError::Write(error) if error.kind() == ErrorKind::BrokenPipe => {
                 self.satisfied.store(true, Ordering::Relaxed);
                 Ok(())
             }
-            Failed::Write(error) => Err(OperatorError::fatal(format!("cannot write the rows: {error}"))),
-            Failed::Rows(error) => Err(error),
+            OutputError::Write(error) => Err(OperatorError::fatal(format!("cannot write the rows: {error}"))),
+            OutputError::Rows(error) => Err(error),
         }
     }
 }
@@ -267,29 +267,29 @@ impl RowConsumer for Results {
     }
 }
 
-enum Failed {
+enum OutputError {
     Write(std::io::Error),
     Rows(OperatorError),
 }
 
-impl From<std::io::Error> for Failed {
+impl From<std::io::Error> for OutputError {
     fn from(error: std::io::Error) -> Self {
         Self::Write(error)
     }
 }
 
-impl From<OperatorError> for Failed {
+impl From<OperatorError> for OutputError {
     fn from(error: OperatorError) -> Self {
         Self::Rows(error)
     }
 }
 
 /// The output state of one query.
-struct Shown {
+struct QueryOutput {
     out: Box<dyn Write + Send>,
     writer: Writer,
     /// The rows until now, where some may be taken back.
-    held: Option<Materialized>,
+    held: Option<MaterializedChangelog>,
     max_rows: usize,
     /// Rows that will still come, if there is a limit.
     left: u64,
@@ -302,7 +302,7 @@ enum Writer {
     Chart(ChartWriter),
 }
 
-impl Shown {
+impl QueryOutput {
     fn new(query: &QueryRows, settings: &Settings, mut out: Box<dyn Write + Send>) -> Result<Self, String> {
         let changes = settings.changes || !query.bounded;
         let form = match settings.format.text_form() {
@@ -318,13 +318,14 @@ impl Shown {
                     .to_owned(),
             );
         }
-        let held = (query.changelog && !(changes && shows_kinds)).then(|| Materialized::new(&query.columns));
+        let held = (query.changelog && !(changes && shows_kinds))
+            .then(|| MaterializedChangelog::new(&query.columns));
         let mut text = Vec::new();
         let picture = match settings.format {
-            Format::Chart => Some(Kind::Characters(settings.width.unwrap_or(CHART_WIDTH))),
-            Format::Svg => Some(Kind::Svg),
-            Format::Html => Some(Kind::Html),
-            Format::Png => Some(Kind::Png),
+            Format::Chart => Some(ChartFormat::Characters(settings.width.unwrap_or(CHART_WIDTH))),
+            Format::Svg => Some(ChartFormat::Svg),
+            Format::Html => Some(ChartFormat::Html),
+            Format::Png => Some(ChartFormat::Png),
             _ => None,
         };
         let writer = match (form, picture) {
@@ -353,7 +354,7 @@ impl Shown {
         })
     }
 
-    fn rows(&mut self, batch: &RecordBatch) -> Result<(), Failed> {
+    fn rows(&mut self, batch: &RecordBatch) -> Result<(), OutputError> {
         let Some(held) = &mut self.held else { return self.write(batch) };
         held.apply(batch)?;
         if held.len() > self.max_rows {
@@ -368,7 +369,7 @@ impl Shown {
         Ok(())
     }
 
-    fn write(&mut self, batch: &RecordBatch) -> Result<(), Failed> {
+    fn write(&mut self, batch: &RecordBatch) -> Result<(), OutputError> {
         match &mut self.writer {
             Writer::Text(encoder) => {
                 self.text.clear();
@@ -381,7 +382,7 @@ impl Shown {
         Ok(self.out.flush()?)
     }
 
-    fn finish(&mut self) -> Result<(), Failed> {
+    fn finish(&mut self) -> Result<(), OutputError> {
         if let Some(held) = self.held.take() {
             for rows in held.in_order().chunks(CHUNK_ROWS) {
                 self.write(&held.gather(rows)?)?;

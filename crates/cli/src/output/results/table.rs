@@ -12,7 +12,7 @@ use super::grid::{self, Column};
 use crate::output::numbers::count;
 
 /// Number of rows that are buffered to size the columns.
-const FIRST_ROWS: usize = 10_000;
+const SIZING_ROWS: usize = 10_000;
 /// Maximum width of a text column when rows are not buffered, as in Flink's SQL client.
 const MAX_WIDTH: usize = 30;
 /// The text shown for NULL, as in Flink's SQL client.
@@ -104,7 +104,7 @@ impl TableWriter {
             }
         }
         let mut out = String::new();
-        let is_enough = self.waiting.len() >= FIRST_ROWS * self.columns.len() || self.all >= self.most;
+        let is_enough = self.waiting.len() >= SIZING_ROWS * self.columns.len() || self.all >= self.most;
         if self.changes || self.layout.is_some() || is_enough {
             self.draw(&mut out);
         }

@@ -7,7 +7,7 @@ use streamkeeper_sql::config::Config;
 use super::{Format, Settings};
 
 /// Maximum number of rows that are shown on a terminal when no format was requested.
-pub(crate) const MOST_SHOWN: u64 = 200;
+pub(crate) const MAX_TERMINAL_ROWS: u64 = 200;
 
 /// How rows are shown on standard output; `None`: as the print connector prints them.
 pub(crate) fn settings(asked: Option<Format>, config: &Config) -> Option<Settings> {
@@ -16,19 +16,23 @@ pub(crate) fn settings(asked: Option<Format>, config: &Config) -> Option<Setting
     let size = if is_terminal { terminal_size::terminal_size() } else { None };
     // A terminal that does not know its size has none.
     let width = size.map(|(width, _)| usize::from(width.0)).filter(|width| *width > 0);
-    let most_shown = asked.is_none().then_some(MOST_SHOWN);
+    let most_shown = asked.is_none().then_some(MAX_TERMINAL_ROWS);
     Some(Settings { most_shown, ..Settings::new(format, width, config) })
 }
 
 /// Standard output. What is written takes the place of a progress line, which is drawn again below it.
 pub(crate) fn output() -> Box<dyn Write + Send> {
     let shares_terminal = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
-    if shares_terminal { Box::new(AboveProgress(std::io::stdout())) } else { Box::new(std::io::stdout()) }
+    if shares_terminal {
+        Box::new(ProgressAwareStdout(std::io::stdout()))
+    } else {
+        Box::new(std::io::stdout())
+    }
 }
 
-struct AboveProgress(Stdout);
+struct ProgressAwareStdout(Stdout);
 
-impl Write for AboveProgress {
+impl Write for ProgressAwareStdout {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         self.write_all(bytes).map(|()| bytes.len())
     }

@@ -12,9 +12,9 @@ const MAX_ARCHIVED: usize = 100;
 
 /// The jobs that ended most recently.
 #[derive(Default)]
-pub(crate) struct Archive(VecDeque<(JobId, ManagedJob)>);
+pub(crate) struct JobArchive(VecDeque<(JobId, ManagedJob)>);
 
-impl Archive {
+impl JobArchive {
     pub(crate) fn keep(&mut self, id: JobId, job: ManagedJob) {
         self.0.push_back((id, job));
         if self.0.len() > MAX_ARCHIVED {

@@ -7,10 +7,10 @@ use streamkeeper_dataflow::job::JobStatus;
 
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
+use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId};
-use crate::jobmanager::job::notes;
-use crate::jobmanager::job::phase::{Phase, Termination, Unwritten};
-use crate::journal::{Kind, Note};
+use crate::jobmanager::job::phase::{PendingTermination, Phase, Termination};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::rpc::message::Command;
 
@@ -19,7 +19,7 @@ impl Dispatcher {
     pub(super) fn cancel(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| !job.cancelled) else { return };
         (job.cancelled, job.cancelled_ms) = (true, self.now.ms);
-        let cancelling = Note::new(Kind::JobCancelling).job(id).subject(&job.name).reason(reason);
+        let cancelling = JournalEntry::new(Kind::JobCancelling).job(id).subject(&job.name).reason(reason);
         self.effects.push(Effect::Record(cancelling));
         match &job.phase {
             Phase::Running(_) => self.effects.push(Effect::Tell(id, MasterCommand::Cancel)),
@@ -32,7 +32,7 @@ impl Dispatcher {
     /// A job's master says where the job stands.
     pub(super) fn on_status(&mut self, id: JobId, master: MasterId, status: JobStatus) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
-        self.effects.extend(notes::of_status(id, job, status).map(Effect::Record));
+        self.effects.extend(journal_entries::of_status(id, job, status).map(Effect::Record));
         job.on_status(status);
         self.conclude(id);
     }
@@ -83,7 +83,7 @@ impl Dispatcher {
         let id = termination.job;
         let retry_ms = self.back_off(id, format!("cannot write the job's result to ZooKeeper: {reason}"));
         if let Some(job) = self.jobs.get_mut(&id) {
-            job.phase = Phase::Ending(Some(Unwritten { termination, retry_ms }));
+            job.phase = Phase::Ending(Some(PendingTermination { termination, retry_ms }));
         }
     }
 

@@ -11,15 +11,15 @@ use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::results;
 
-use super::operations::Asked;
+use super::operations::OperationKind;
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::Upgraded;
+use crate::jobmanager::documents::desired::UpgradeStatus;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
-use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId, Purpose};
+use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Termination;
-use crate::jobmanager::job::start::{StartOrder, Started};
-use crate::journal::Note;
+use crate::jobmanager::job::start::{StartRequest, StartedJob};
+use crate::journal::JournalEntry;
 use crate::rpc::message::{Command, FromTaskManager, LogReply, LogRequest};
 
 /// An input of the dispatcher.
@@ -46,7 +46,7 @@ pub(crate) enum Event {
     /// The documents of a job.
     Recovered(JobId, MasterId, Result<Box<RecoveredJob>, StartError>),
     /// Its master has started, or cannot go on or be started.
-    Started(JobId, MasterId, Result<Box<Started>, StartError>),
+    Started(JobId, MasterId, Result<Box<StartedJob>, StartError>),
     /// What its master says of the job.
     Status(JobId, MasterId, JobStatus),
     /// What its master has TaskManagers do.
@@ -54,7 +54,7 @@ pub(crate) enum Event {
     /// Its documents cannot be written, for this reason.
     Broken(JobId, String),
     /// The checkpoint or savepoint that was asked for is complete, or has failed.
-    Answered(Purpose, Result<CheckpointId, String>),
+    Answered(TriggerPurpose, Result<CheckpointId, String>),
     /// Its result is written.
     Ended(JobId),
     /// Its result cannot be written, for this reason.
@@ -63,7 +63,7 @@ pub(crate) enum Event {
     /// A job of this name was submitted here.
     Submitted(JobId, String),
     /// A user asks for something, under this id; the answer: whether it has begun.
-    Ask(String, Asked, Sender<bool>),
+    Ask(String, OperationKind, Sender<bool>),
     /// A user wants to see what a TaskManager has logged.
     ReadLog(WorkerId, LogRequest, Sender<LogReply>),
     /// A client fetches the rows of a query.
@@ -73,7 +73,7 @@ pub(crate) enum Event {
 /// An action that the dispatcher requests. Effects are executed in order.
 pub(crate) enum Effect {
     /// Write it into the journal.
-    Record(Note),
+    Record(JournalEntry),
     /// Send it to a TaskManager.
     Send(WorkerId, Command),
     /// Let commands through to a TaskManager that has registered.
@@ -86,7 +86,7 @@ pub(crate) enum Effect {
     /// Replace the job's master, if it has one, and read its documents once that has written its last word.
     Recover(JobId, MasterId),
     /// Plan a job, and start its master.
-    Start(Box<StartOrder>),
+    Start(Box<StartRequest>),
     /// The job's master has ended: find out how, and write the job's result.
     Conclude {
         job: JobId,
@@ -103,5 +103,5 @@ pub(crate) enum Effect {
     /// Put a job's spec back in ZooKeeper.
     RestoreSpec(JobId, Arc<JobSpec>),
     /// Write what has become of an upgrade.
-    WriteUpgraded(JobId, SharedStatus, Upgraded),
+    WriteUpgraded(JobId, SharedStatus, UpgradeStatus),
 }

@@ -9,7 +9,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::documents::desired;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::phase::Phase;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 
 impl Dispatcher {
     pub(super) fn see_jobs(&mut self, jobs: Arc<JobsView>) {
@@ -24,7 +24,7 @@ impl Dispatcher {
                 && job.see(documents)
             {
                 for problem in job.documents.new_problems() {
-                    let refused = Note::new(Kind::JobDocumentRefused).job(id).subject(&job.name);
+                    let refused = JournalEntry::new(Kind::JobDocumentRefused).job(id).subject(&job.name);
                     self.effects.push(Effect::Record(refused.reason(problem)));
                 }
                 self.restore_spec(id);

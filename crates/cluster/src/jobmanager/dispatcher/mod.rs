@@ -36,7 +36,7 @@ use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::results;
 
-use self::archive::Archive;
+use self::archive::JobArchive;
 pub(crate) use self::event::{Effect, Event};
 use self::operations::{Operation, Operations};
 use self::pending_requests::PendingRequests;
@@ -45,11 +45,11 @@ use super::job::messages::{MasterCommand, MasterId};
 use super::job::phase::Phase;
 use super::slot_manager::SlotManager;
 use crate::job_id::JobId;
-use crate::journal::Note;
+use crate::journal::JournalEntry;
 use crate::lock::lock;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, LogReply};
-use crate::time::Now;
+use crate::time::ClockReading;
 
 /// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {
@@ -67,7 +67,7 @@ pub(crate) struct Dispatcher {
     dead: BTreeSet<WorkerId>,
     /// Jobs that have ended under this leader, while ZooKeeper may still show them.
     ended: BTreeSet<JobId>,
-    archive: Archive,
+    archive: JobArchive,
     operations: Operations,
     logs: PendingRequests<LogReply>,
     results: PendingRequests<results::Reply>,
@@ -81,7 +81,7 @@ pub(crate) struct Dispatcher {
     /// There are more than ever before: somebody wants them to be used.
     has_grown: bool,
     /// The time of the current step.
-    now: Now,
+    now: ClockReading,
     /// What it has done so far.
     effects: Vec<Effect>,
 }
@@ -115,7 +115,7 @@ impl Dispatcher {
             probed: BTreeMap::new(),
             dead: BTreeSet::new(),
             ended: BTreeSet::new(),
-            archive: Archive::default(),
+            archive: JobArchive::default(),
             operations: Operations::default(),
             logs: PendingRequests::default(),
             results: PendingRequests::default(),
@@ -124,13 +124,13 @@ impl Dispatcher {
             rebalance_at: None,
             most_task_managers: 0,
             has_grown: false,
-            now: Now::default(),
+            now: ClockReading::default(),
             effects: Vec::new(),
         }
     }
 
     /// Takes a step: what the event means, and then whatever is due by now.
-    pub(crate) fn step(&mut self, event: Event, now: Now) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, event: Event, now: ClockReading) -> Vec<Effect> {
         self.now = now;
         match event {
             Event::Tick => {}
@@ -208,7 +208,7 @@ impl Dispatcher {
         format!("{phases:?}, {:?}, {:?}", self.task_managers, lock(&self.slots))
     }
 
-    fn record(&mut self, note: Note) {
+    fn record(&mut self, note: JournalEntry) {
         self.effects.push(Effect::Record(note));
     }
 

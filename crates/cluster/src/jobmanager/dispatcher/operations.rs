@@ -10,24 +10,24 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 
 use crate::job_id::JobId;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 
 /// Maximum number of operations that are retained.
 pub(crate) const MAX_OPERATIONS: usize = 256;
 
 /// The kind of an asynchronous operation, and the job that it targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asked {
+pub enum OperationKind {
     /// A checkpoint, a savepoint, or the end with one.
     Trigger(JobId, Trigger),
     /// The removal of a savepoint.
     Disposal,
 }
 
-impl Asked {
+impl OperationKind {
     /// What the journal tells when it has failed.
-    pub(crate) fn failed(&self, reason: &str) -> Note {
-        let failed = Note::new(Kind::OperationFailed).actor("leader").reason(reason);
+    pub(crate) fn failed(&self, reason: &str) -> JournalEntry {
+        let failed = JournalEntry::new(Kind::OperationFailed).actor("leader").reason(reason);
         match self {
             Self::Disposal => failed.subject("savepoint disposal"),
             Self::Trigger(job, trigger) => {
@@ -49,7 +49,7 @@ pub struct Operation {
     /// 32 hexadecimal digits.
     pub id: String,
     /// What was asked for.
-    pub asked: Asked,
+    pub asked: OperationKind,
     /// What has become of it: the number of the checkpoint (0 where there is none), or why it failed; `None`: nothing yet.
     pub outcome: Option<Result<CheckpointId, String>>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Operations(VecDeque<Operation>);
 
 impl Operations {
     /// Begins one; `false`: there is one of this id, or there are too many that have not ended.
-    pub(crate) fn begin(&mut self, id: &str, asked: Asked) -> bool {
+    pub(crate) fn begin(&mut self, id: &str, asked: OperationKind) -> bool {
         if self.get(id).is_some() {
             return false;
         }
@@ -93,13 +93,13 @@ mod tests {
     #[test]
     fn the_oldest_that_has_ended_goes_when_there_are_too_many() {
         let mut operations = Operations::default();
-        assert!((0..MAX_OPERATIONS).all(|id| operations.begin(&id.to_string(), Asked::Disposal)));
-        assert!(!operations.begin("one more", Asked::Disposal), "all go on");
-        assert!(!operations.begin("7", Asked::Disposal), "it is there");
+        assert!((0..MAX_OPERATIONS).all(|id| operations.begin(&id.to_string(), OperationKind::Disposal)));
+        assert!(!operations.begin("one more", OperationKind::Disposal), "all go on");
+        assert!(!operations.begin("7", OperationKind::Disposal), "it is there");
         operations.end("7", Ok(3));
         operations.end("7", Err("later".into()));
         assert_eq!(operations.get("7").and_then(|operation| operation.outcome.clone()), Some(Ok(3)));
-        assert!(operations.begin("one more", Asked::Disposal));
+        assert!(operations.begin("one more", OperationKind::Disposal));
         assert_eq!((operations.get("7"), operations.get("one more").is_some()), (None, true));
     }
 }

@@ -2,7 +2,7 @@
 //! wait for the responses.
 //!
 //! Invariant: each caller gets one response, or learns that none will come: the sender is dropped when the
-//! TaskManager is lost, or after [`MAX_WAITING`] newer requests.
+//! TaskManager is lost, or after [`MAX_PENDING`] newer requests.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Sender;
@@ -10,7 +10,7 @@ use std::sync::mpsc::Sender;
 use streamkeeper_dataflow::executor::order::WorkerId;
 
 /// Maximum number of outstanding requests.
-const MAX_WAITING: usize = 64;
+const MAX_PENDING: usize = 64;
 
 /// Outstanding requests with responses of type `T`.
 pub(crate) struct PendingRequests<T> {
@@ -27,7 +27,7 @@ impl<T> Default for PendingRequests<T> {
 impl<T> PendingRequests<T> {
     /// Somebody asks a TaskManager; gives the number of the request.
     pub(crate) fn begin(&mut self, worker: WorkerId, reply: Sender<T>) -> u64 {
-        if self.waiting.len() >= MAX_WAITING {
+        if self.waiting.len() >= MAX_PENDING {
             self.waiting.pop_front();
         }
         self.next += 1;
@@ -66,7 +66,7 @@ mod tests {
         let (oldest, forgotten) = ask("a");
         let (first, answer) = ask("a");
         let (_, never) = ask("b");
-        (2..MAX_WAITING).for_each(|_| drop(ask("c")));
+        (2..MAX_PENDING).for_each(|_| drop(ask("c")));
         requests.answered(&"a".into(), oldest, 1);
         requests.answered(&"b".into(), first, 2);
         requests.answered(&"a".into(), first, 1);

@@ -15,12 +15,12 @@ use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::documents::desired::upgraded;
 use crate::jobmanager::job::ManagedJob;
 use crate::jobmanager::job::backoff::{Backoff, StartError};
+use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId};
-use crate::jobmanager::job::notes;
-use crate::jobmanager::job::phase::{Answer, Phase};
+use crate::jobmanager::job::phase::{InventoryStatus, Phase};
 use crate::jobmanager::job::rescale::RescaleStep;
-use crate::jobmanager::job::start::{StartOrder, Started};
-use crate::journal::{Kind, Note};
+use crate::jobmanager::job::start::{StartRequest, StartedJob};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::rpc::message::Command;
 
@@ -35,7 +35,7 @@ impl Dispatcher {
     /// Recovers a job anew, for a reason that the journal tells.
     pub(super) fn take_over(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let taken_over = Note::new(Kind::JobTakenOver).job(id).actor("leader").subject(&job.name);
+        let taken_over = JournalEntry::new(Kind::JobTakenOver).job(id).actor("leader").subject(&job.name);
         self.record(taken_over.reason(why));
         self.recover(id, except);
     }
@@ -110,10 +110,10 @@ impl Dispatcher {
                 members.any(|member| Some(&member.worker.exchange_address) == address)
             };
             let answer = |id: &JobId, worker: &WorkerId| match self.task_managers.get(worker) {
-                Some(known) if !known.pending.contains_key(id) => Answer::Here,
-                Some(_) if slots.is_connected(worker) => Answer::Due,
-                None if self.dead.contains(worker) || has_successor(worker) => Answer::Here,
-                _ => Answer::Unknown,
+                Some(known) if !known.pending.contains_key(id) => InventoryStatus::Here,
+                Some(_) if slots.is_connected(worker) => InventoryStatus::Due,
+                None if self.dead.contains(worker) || has_successor(worker) => InventoryStatus::Here,
+                _ => InventoryStatus::Unknown,
             };
             let is_ready = |id: &JobId, job: &ManagedJob| match &job.phase {
                 Phase::Reconciling(waiting) => waiting.is_over(self.now.ms, |worker| answer(id, worker)),
@@ -133,8 +133,8 @@ impl Dispatcher {
             && let Some(better) = lock(&self.slots).workers(&better)
         {
             let before: Vec<_> = details.slots.iter().cloned().map(Some).collect();
-            let moves = notes::moves(&before, &notes::ids(&better)).unwrap_or_default();
-            let moved = Note::new(Kind::AssignmentChanged).job(id).actor("leader");
+            let moves = journal_entries::moves(&before, &journal_entries::ids(&better)).unwrap_or_default();
+            let moved = JournalEntry::new(Kind::AssignmentChanged).job(id).actor("leader");
             let moved = moved.reason(format!("rebalanced across TaskManagers: {moves}"));
             self.effects.push(Effect::Record(moved));
             details.move_to(&better);
@@ -144,7 +144,7 @@ impl Dispatcher {
             // The master writes another one, whether or not anybody here hears of it.
             job.documents.spec = None;
         }
-        let order = StartOrder {
+        let order = StartRequest {
             job: id,
             master: job.master,
             recovered,
@@ -165,7 +165,7 @@ impl Dispatcher {
         &mut self,
         id: JobId,
         master: MasterId,
-        started: Result<Box<Started>, StartError>,
+        started: Result<Box<StartedJob>, StartError>,
     ) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
         let started = match started {
@@ -176,7 +176,7 @@ impl Dispatcher {
         let (before, after) = (job.rescale.current, started.parallelism);
         let undelivered = job.started(*started, self.now);
         if before != after && before != 0 {
-            let rescaled = Note::new(Kind::JobRescaled).job(id).actor("leader").subject(&job.name);
+            let rescaled = JournalEntry::new(Kind::JobRescaled).job(id).actor("leader").subject(&job.name);
             let reason = format!("from parallelism {before} to {after}");
             self.effects.push(Effect::Record(rescaled.reason(reason)));
         }
@@ -223,7 +223,7 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return 0 };
         let backoff = Backoff::again(job.backoff.as_ref(), reason);
         if job.backoff.as_ref().is_none_or(|before| before.reason != backoff.reason) {
-            let waits = Note::new(Kind::JobWaiting).job(id).actor("leader").subject(&job.name);
+            let waits = JournalEntry::new(Kind::JobWaiting).job(id).actor("leader").subject(&job.name);
             let waits = waits.reason(format!("{}; retrying", backoff.reason));
             self.effects.push(Effect::Record(waits));
         }
@@ -250,14 +250,14 @@ impl Dispatcher {
 }
 
 /// How the leader came to have a job.
-fn found(id: JobId, job: &RecoveredJob) -> Note {
+fn found(id: JobId, job: &RecoveredJob) -> JournalEntry {
     let note = match job.details {
-        None => Note::new(Kind::JobSubmitted),
+        None => JournalEntry::new(Kind::JobSubmitted),
         Some(_) => {
             let latest = job.completed();
             let latest = latest.map_or_else(|| "no checkpoint".into(), |id| format!("checkpoint {id}"));
             let reason = format!("submitted before this JobManager became leader; {latest} is complete");
-            Note::new(Kind::JobTakenOver).actor("leader").reason(reason)
+            JournalEntry::new(Kind::JobTakenOver).actor("leader").reason(reason)
         }
     };
     note.job(id).subject(&job.spec.name)

@@ -7,8 +7,8 @@ use streamkeeper_dataflow::executor::order::{Inventory, Report, WorkerId};
 
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
+use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterAction, MasterCommand, MasterId};
-use crate::jobmanager::job::notes;
 use crate::jobmanager::job::phase::Phase;
 use crate::rpc::message::FromTaskManager;
 
@@ -79,7 +79,7 @@ impl Dispatcher {
 
     fn on_report(&mut self, worker: &WorkerId, id: JobId, report: Report) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        self.effects.extend(notes::of_report(id, job, worker, &report).map(Effect::Record));
+        self.effects.extend(journal_entries::of_report(id, job, worker, &report).map(Effect::Record));
         job.graph.on_report(worker, &report, self.now);
         if let Report::Exited(task, Some(error)) = &report
             && job.upgrade.has_failed(*task)
@@ -101,7 +101,7 @@ impl Dispatcher {
     /// A master has TaskManagers do something.
     pub(super) fn on_action(&mut self, id: JobId, action: MasterAction) {
         if let Some(job) = self.jobs.get_mut(&id) {
-            self.effects.extend(notes::of_action(id, job, &action).map(Effect::Record));
+            self.effects.extend(journal_entries::of_action(id, job, &action).map(Effect::Record));
             job.graph.on_action(action, self.now);
         }
     }

@@ -9,32 +9,34 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::results;
 
-use super::operations::Asked;
+use super::operations::OperationKind;
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::job::messages::{MasterCommand, Purpose};
+use crate::jobmanager::job::messages::{MasterCommand, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 use crate::rpc::message::{Command, LogReply, LogRequest};
 
 impl Dispatcher {
     /// A user asks for something that goes on in the background; whether it has begun.
-    pub(super) fn ask(&mut self, id: &str, asked: Asked) -> bool {
-        let Asked::Trigger(job, trigger) = asked.clone() else { return self.operations.begin(id, asked) };
+    pub(super) fn ask(&mut self, id: &str, asked: OperationKind) -> bool {
+        let OperationKind::Trigger(job, trigger) = asked.clone() else {
+            return self.operations.begin(id, asked);
+        };
         let runs = self.jobs.get(&job).is_some_and(|job| matches!(job.phase, Phase::Running(_)));
         let begins = runs && self.operations.begin(id, asked);
         if begins {
-            let trigger = MasterCommand::Trigger(trigger, Purpose::Operation(id.to_owned()));
+            let trigger = MasterCommand::Trigger(trigger, TriggerPurpose::Operation(id.to_owned()));
             self.effects.push(Effect::Tell(job, trigger));
         }
         begins
     }
 
     /// A checkpoint or savepoint that somebody waits for is complete, or has failed.
-    pub(super) fn on_answered(&mut self, purpose: Purpose, outcome: Result<CheckpointId, String>) {
+    pub(super) fn on_answered(&mut self, purpose: TriggerPurpose, outcome: Result<CheckpointId, String>) {
         match purpose {
-            Purpose::Rescale(job, master) => self.on_rescale(job, master, outcome),
-            Purpose::Upgrade(job, master) => self.on_upgrade(job, master, outcome),
-            Purpose::Operation(id) => {
+            TriggerPurpose::Rescale(job, master) => self.on_rescale(job, master, outcome),
+            TriggerPurpose::Upgrade(job, master) => self.on_upgrade(job, master, outcome),
+            TriggerPurpose::Operation(id) => {
                 if let (Some(operation), Err(reason)) = (self.operations.get(&id), &outcome) {
                     self.effects.push(Effect::Record(operation.asked.failed(reason)));
                 }

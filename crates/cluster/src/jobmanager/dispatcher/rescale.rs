@@ -15,10 +15,10 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::job::messages::{MasterCommand, MasterId, Purpose};
+use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::job::rescale::RescaleStep;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 impl Dispatcher {
@@ -55,7 +55,7 @@ impl Dispatcher {
                 _ => tracing::info!("rescaling job {id} ({name}) from parallelism {current} to {wanted}"),
             }
             job.rescale.step = RescaleStep::Checkpoint(wanted);
-            let purpose = Purpose::Rescale(*id, job.master);
+            let purpose = TriggerPurpose::Rescale(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(Trigger::Rescale, purpose)));
         }
         for id in starved {
@@ -75,7 +75,8 @@ impl Dispatcher {
             }
             Err(reason) => {
                 job.rescale.failed(self.now.ms);
-                let stays = Note::new(Kind::JobRescaleFailed).job(id).actor("leader").subject(&job.name);
+                let stays =
+                    JournalEntry::new(Kind::JobRescaleFailed).job(id).actor("leader").subject(&job.name);
                 self.effects
                     .push(Effect::Record(stays.reason(format!("the job is unchanged for now: {reason}"))));
             }

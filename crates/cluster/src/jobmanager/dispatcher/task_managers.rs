@@ -13,7 +13,7 @@ use streamkeeper_dataflow::executor::order::WorkerId;
 use super::{Dispatcher, Effect, TaskManager};
 use crate::jobmanager::job::messages::MasterCommand;
 use crate::jobmanager::job::phase::Phase;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, Registration};
@@ -22,10 +22,10 @@ use crate::rpc::message::{Command, Registration};
 const BUSY_PERMILLE: u64 = 500;
 
 /// Memory is considered low when less than 1/N of it is free.
-const SCARCE_PART: u64 = 5;
+const LOW_MEMORY_DIVISOR: u64 = 5;
 
 /// How often the leader checks again whether slots should move.
-const LOOK_AGAIN_MS: u64 = 10_000;
+const REBALANCE_CHECK_INTERVAL_MS: u64 = 10_000;
 
 impl Dispatcher {
     /// A TaskManager says who it is, and which jobs it has; the inventories follow.
@@ -42,7 +42,7 @@ impl Dispatcher {
             (manager.registered(worker, slots), manager.jobs_on(&id))
         };
         let kind = if returned { Kind::TaskmanagerReturned } else { Kind::TaskmanagerRegistered };
-        self.record(Note::new(kind).subject(&id).reason(reason));
+        self.record(JournalEntry::new(kind).subject(&id).reason(reason));
         self.dead.remove(&id);
         if returned {
             // Orders may have been lost, also of jobs of which nothing runs there.
@@ -132,7 +132,7 @@ impl Dispatcher {
         }
         let mut better = lock(&self.slots).rebalance();
         if !std::mem::take(&mut self.has_grown) && !better.is_empty() && !self.is_any_short() {
-            self.rebalance_at = Some(self.now.ms + self.stabilization_ms.max(LOOK_AGAIN_MS));
+            self.rebalance_at = Some(self.now.ms + self.stabilization_ms.max(REBALANCE_CHECK_INTERVAL_MS));
             return;
         }
         for (id, job) in &mut self.jobs {
@@ -146,7 +146,7 @@ impl Dispatcher {
     fn is_any_short(&self) -> bool {
         let is_short = |known: &TaskManager| {
             let ProcessStatus { cores, load_permille, physical_bytes, free_bytes, .. } = known.process;
-            load_permille >= cores * BUSY_PERMILLE || free_bytes * SCARCE_PART <= physical_bytes
+            load_permille >= cores * BUSY_PERMILLE || free_bytes * LOW_MEMORY_DIVISOR <= physical_bytes
         };
         self.task_managers.values().any(is_short)
     }
@@ -157,7 +157,7 @@ impl Dispatcher {
     }
 
     fn lose(&mut self, worker: &WorkerId, why: &str) {
-        self.record(Note::new(Kind::TaskmanagerLost).subject(worker).reason(why));
+        self.record(JournalEntry::new(Kind::TaskmanagerLost).subject(worker).reason(why));
         self.task_managers.remove(worker);
         self.rebalance_at = self.rebalance_at.map(|_| self.now.ms + self.stabilization_ms);
         for (id, job) in &mut self.jobs {

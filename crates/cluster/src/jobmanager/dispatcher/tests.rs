@@ -10,20 +10,21 @@ use streamkeeper_dataflow::task::TaskId;
 
 use super::*;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
-use crate::jobmanager::job::known_documents::SpecInForce;
-use crate::jobmanager::job::start::Started;
+use crate::jobmanager::job::known_documents::ActiveSpec;
+use crate::jobmanager::job::start::StartedJob;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{FromTaskManager, Registration};
 
 const JOB: JobId = JobId([1; 16]);
 
 /// A dispatcher whose steps are told in a few words.
-struct Steps(Dispatcher, Now);
+struct Steps(Dispatcher, ClockReading);
 
 impl Steps {
     /// One with a job that was placed on these TaskManagers, of which none has registered.
     fn of_job_on(workers: &[&str]) -> Self {
-        let mut steps = Self(Dispatcher::new(Arc::default(), Arc::default(), 60_000), Now::default());
+        let mut steps =
+            Self(Dispatcher::new(Arc::default(), Arc::default(), 60_000), ClockReading::default());
         assert_eq!(steps.take(Event::Submitted(JOB, "a job".into())), ["recover 1"]);
         let details = AssignmentDetails {
             slots: workers.iter().map(|id| (*id).to_owned()).collect(),
@@ -86,9 +87,9 @@ impl Steps {
     }
 
     fn started(&mut self, master: MasterId) -> Vec<String> {
-        let started = Started {
+        let started = StartedJob {
             name: "a job".into(),
-            spec: SpecInForce { spec: Arc::default(), is_written: true },
+            spec: ActiveSpec { spec: Arc::default(), is_written: true },
             vertices: Vec::new(),
             max_parallelism: 8,
             parallelism: 1,

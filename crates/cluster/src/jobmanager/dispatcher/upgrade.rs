@@ -16,12 +16,12 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 
 use super::{Dispatcher, Effect};
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, Upgraded, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, with_upgraded};
 use crate::jobmanager::job::backoff::StartError;
-use crate::jobmanager::job::messages::{MasterCommand, MasterId, Purpose};
+use crate::jobmanager::job::messages::{MasterCommand, MasterId, TriggerPurpose};
 use crate::jobmanager::job::phase::Phase;
 use crate::jobmanager::job::upgrade::UpgradeStep;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 impl Dispatcher {
@@ -48,7 +48,7 @@ impl Dispatcher {
                 true => (Trigger::Checkpoint, UpgradeStep::Checkpoint(None)),
                 false => (Trigger::Savepoint(savepoint.clone()), UpgradeStep::Savepoint(savepoint)),
             };
-            let purpose = Purpose::Upgrade(*id, job.master);
+            let purpose = TriggerPurpose::Upgrade(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(trigger, purpose)));
         }
         for (id, reason) in refused {
@@ -65,7 +65,8 @@ impl Dispatcher {
         match (job.upgrade.step.clone(), outcome) {
             (UpgradeStep::Savepoint(savepoint), Ok(_)) => {
                 job.upgrade.step = UpgradeStep::Checkpoint(Some(savepoint));
-                let trigger = MasterCommand::Trigger(Trigger::Checkpoint, Purpose::Upgrade(id, master));
+                let trigger =
+                    MasterCommand::Trigger(Trigger::Checkpoint, TriggerPurpose::Upgrade(id, master));
                 self.effects.push(Effect::Tell(id, trigger));
             }
             (UpgradeStep::Checkpoint(savepoint), Ok(_)) => {
@@ -91,7 +92,7 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.upgrade.completed(latest) {
             tracing::info!("job {id} ({}) was upgraded to its new version", job.name);
-            let upgraded = Note::new(Kind::JobUpgraded).job(id).actor("leader").subject(&job.name);
+            let upgraded = JournalEntry::new(Kind::JobUpgraded).job(id).actor("leader").subject(&job.name);
             self.effects.push(Effect::Record(upgraded.reason("the new version has completed a checkpoint")));
         }
     }
@@ -127,7 +128,7 @@ impl Dispatcher {
             "the new version of job {id} ({}) failed; rolling back to the previous one: {reason}",
             job.name
         );
-        let back = Note::new(Kind::JobRolledBack).job(id).actor("leader").subject(&job.name);
+        let back = JournalEntry::new(Kind::JobRolledBack).job(id).actor("leader").subject(&job.name);
         self.effects.push(Effect::Record(back.reason(reason)));
         job.upgrade.roll_back(reason);
         job.status = JobStatus::Restarting;
@@ -138,9 +139,9 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(wanted) = &job.upgrade.wanted else { return };
         tracing::error!("job {id} ({}) was not upgraded: {reason}", job.name);
-        let stays = Note::new(Kind::JobUpgradeFailed).job(id).actor("leader").subject(&job.name);
+        let stays = JournalEntry::new(Kind::JobUpgradeFailed).job(id).actor("leader").subject(&job.name);
         self.effects.push(Effect::Record(stays.reason(reason)));
-        let upgraded = Upgraded::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
+        let upgraded = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
         {
             // Before it is written, lest the upgrade be tried once more.
             let mut status = lock(&job.documents.status);

@@ -21,7 +21,7 @@ const DISCARD: &str = "discard";
 
 /// A request to upgrade a job to a new spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct UpgradeRequest {
     /// Tells it from others; asking again for the same one does no harm.
     pub id: String,
     /// The version.
@@ -49,8 +49,8 @@ pub enum UpgradeState {
 
 /// The progress or outcome of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Upgraded {
-    /// Of [`Wanted::id`].
+pub struct UpgradeStatus {
+    /// Of [`UpgradeRequest::id`].
     pub id: String,
     /// Where it stands. In ZooKeeper a version on trial is in progress for ever: its first checkpoint says more.
     pub state: UpgradeState,
@@ -65,7 +65,7 @@ pub struct Upgraded {
     pub reason: Option<String>,
 }
 
-impl Upgraded {
+impl UpgradeStatus {
     /// Whether nothing more will become of it.
     pub fn has_ended(&self) -> bool {
         self.state != UpgradeState::InProgress
@@ -100,8 +100,8 @@ pub(crate) fn discards(desired: &Desired) -> bool {
 }
 
 /// The version that is wanted.
-pub(crate) fn version(desired: &Desired) -> Option<Wanted> {
-    Wanted::deserialize(desired.details.get(UPGRADE)?).ok()
+pub(crate) fn version(desired: &Desired) -> Option<UpgradeRequest> {
+    UpgradeRequest::deserialize(desired.details.get(UPGRADE)?).ok()
 }
 
 /// Whether what is wanted can be understood.
@@ -115,7 +115,7 @@ pub(crate) fn check(desired: &Desired) -> Result<(), String> {
         }
         _ => {}
     }
-    let version = desired.details.get(UPGRADE).map(Wanted::deserialize).transpose();
+    let version = desired.details.get(UPGRADE).map(UpgradeRequest::deserialize).transpose();
     version.map(drop).map_err(|error| format!("`{UPGRADE}`: {error}"))
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn with_parallelism(mut details: Value, parallelism: u32) -> Value {
 
 /// The details of `desired` with this version wanted. Until it is in force, the job is to run at `parallelism`: what came with an earlier
 /// version is not forgotten with that.
-pub(crate) fn with_version(details: Value, wanted: &Wanted, parallelism: u32) -> Value {
+pub(crate) fn with_version(details: Value, wanted: &UpgradeRequest, parallelism: u32) -> Value {
     let details = with(details, UPGRADE, serde_json::to_value(wanted).unwrap_or_default());
     with(details, PARALLELISM, parallelism.into())
 }
@@ -144,31 +144,33 @@ fn with(details: Value, key: &str, value: Value) -> Value {
 }
 
 /// What has become of the last upgrade, as the leader has written it.
-pub(crate) fn upgraded(status: &JobStatus) -> Option<Upgraded> {
-    Upgraded::deserialize(status.details.get(UPGRADE)?).ok()
+pub(crate) fn upgraded(status: &JobStatus) -> Option<UpgradeStatus> {
+    UpgradeStatus::deserialize(status.details.get(UPGRADE)?).ok()
 }
 
 /// A status that says what has become of an upgrade.
-pub(crate) fn with_upgraded(status: JobStatus, upgraded: &Upgraded) -> JobStatus {
+pub(crate) fn with_upgraded(status: JobStatus, upgraded: &UpgradeStatus) -> JobStatus {
     let upgraded = serde_json::to_value(upgraded).unwrap_or_default();
     JobStatus { details: with(status.details, UPGRADE, upgraded), ..status }
 }
 
 /// How the last upgrade of a job stands, by all of its documents; `None`: nobody wanted one.
-pub(crate) fn last_upgrade(job: &Job) -> Option<Upgraded> {
+pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
     let known = job.status.as_ref().and_then(|status| upgraded(&status.value));
     let wanted = job.desired.as_ref().and_then(|desired| version(&desired.value));
     let latest = job.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
     match (known, wanted) {
-        (known, Some(wanted)) if known.as_ref().is_none_or(|known| known.id != wanted.id) => Some(Upgraded {
-            id: wanted.id,
-            state: UpgradeState::InProgress,
-            savepoint: None,
-            restored: None,
-            reason: None,
-        }),
+        (known, Some(wanted)) if known.as_ref().is_none_or(|known| known.id != wanted.id) => {
+            Some(UpgradeStatus {
+                id: wanted.id,
+                state: UpgradeState::InProgress,
+                savepoint: None,
+                restored: None,
+                reason: None,
+            })
+        }
         (Some(known), _) if known.state == UpgradeState::InProgress && latest > known.restored => {
-            Some(Upgraded { state: UpgradeState::Completed, ..known })
+            Some(UpgradeStatus { state: UpgradeState::Completed, ..known })
         }
         (known, _) => known,
     }
@@ -183,7 +185,7 @@ mod tests {
 
     #[test]
     fn what_is_wanted_and_what_has_become_of_it_are_seen_in_the_documents() {
-        let wish = Wanted {
+        let wish = UpgradeRequest {
             id: "a".into(),
             spec: JobSpec::default(),
             parallelism: 3,
@@ -197,7 +199,7 @@ mod tests {
             Desired { details: with_parallelism(desired.details.clone(), 7), ..Desired::default() };
         assert_eq!(
             (version(&rescaled), parallelism(&rescaled)),
-            (Some(Wanted { parallelism: 0, ..wish }), 7)
+            (Some(UpgradeRequest { parallelism: 0, ..wish }), 7)
         );
         assert_eq!((version(&Desired::default()), parallelism(&Desired::default())), (None, 0));
 
@@ -205,7 +207,7 @@ mod tests {
         let mut job = Job { desired: versioned(desired), ..Job::default() };
         let state = |job: &Job| last_upgrade(job).map(|last| (last.id, last.state));
         assert_eq!(state(&job), Some(("a".into(), UpgradeState::InProgress)));
-        let mut begun = Upgraded::failed("a", UpgradeState::InProgress, None, "");
+        let mut begun = UpgradeStatus::failed("a", UpgradeState::InProgress, None, "");
         begun.restored = Some(5);
         job.status = Some(Versioned { value: with_upgraded(JobStatus::default(), &begun), version: 0 });
         for (latest, expected) in [(5, UpgradeState::InProgress), (6, UpgradeState::Completed)] {
@@ -214,7 +216,7 @@ mod tests {
             assert_eq!(state(&job), Some(("a".into(), expected)));
         }
         job.desired = None;
-        let refused = Upgraded::failed("a", UpgradeState::Refused, None, "no");
+        let refused = UpgradeStatus::failed("a", UpgradeState::Refused, None, "no");
         job.status = Some(Versioned { value: with_upgraded(JobStatus::default(), &refused), version: 0 });
         assert_eq!(last_upgrade(&job), Some(refused));
     }

@@ -8,7 +8,7 @@
 //! its state.
 
 pub(crate) mod desired;
-pub(crate) mod kept_spec;
+pub(crate) mod retained_spec;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 use streamkeeper_dataflow::graph::{JobGraph, VertexId};
 
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 
 /// A job's `status` document as stored in ZooKeeper. The job master writes it, and the dispatcher reads it.
 pub(crate) type SharedStatus = Arc<Mutex<JobStatus>>;
@@ -158,7 +158,7 @@ pub(crate) fn assignment(
     graph: &JobGraph,
     slots: &[Worker],
     attempts: &BTreeMap<VertexId, u32>,
-    place: &CheckpointPlace,
+    place: &JobCheckpointLocation,
     restored: Option<CheckpointId>,
     parallelism: u32,
     before: Option<&PreviousVersion>,
@@ -303,7 +303,7 @@ mod tests {
         );
     }
 
-    fn place() -> CheckpointPlace {
-        CheckpointPlace { directory: "/c".into(), lineage: "l".into() }
+    fn place() -> JobCheckpointLocation {
+        JobCheckpointLocation { directory: "/c".into(), lineage: "l".into() }
     }
 }

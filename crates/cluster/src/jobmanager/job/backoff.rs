@@ -10,10 +10,10 @@ use streamkeeper_dataflow::Error as RuntimeError;
 use crate::planner::PlanError;
 
 /// The first delay. Each later one is twice as long as the previous one.
-const FIRST_MS: u64 = 1_000;
+const INITIAL_BACKOFF_MS: u64 = 1_000;
 
 /// The longest delay.
-const MAX_MS: u64 = 30_000;
+const MAX_BACKOFF_MS: u64 = 30_000;
 
 /// Why a job master could not be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Backoff {
 
     pub(crate) fn pause_ms(&self) -> u64 {
         // Five doublings are more than the longest pause.
-        (FIRST_MS << (self.tries - 1).min(5)).min(MAX_MS)
+        (INITIAL_BACKOFF_MS << (self.tries - 1).min(5)).min(MAX_BACKOFF_MS)
     }
 }
 

@@ -1,14 +1,14 @@
 //! The leader's record of an execution: one attempt of a subtask. Performs no I/O.
 
-use streamkeeper_dataflow::calls::LastingCall;
+use streamkeeper_dataflow::calls::LongRunningCall;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::hot_key::HotKey;
 
 /// Minimum window over which rates are computed.
-const WINDOW_MS: u64 = 5_000;
+const RATE_WINDOW_MS: u64 = 5_000;
 
 /// A task that has reported nothing for this long is assumed not to have changed since.
-const SILENCE_MS: u64 = 2_000;
+const IDLE_TIMEOUT_MS: u64 = 2_000;
 
 /// One attempt of a subtask.
 #[derive(Debug, Clone)]
@@ -18,9 +18,9 @@ pub(crate) struct Execution {
     /// Its states, and since when each, in milliseconds since 1970; the last is the current one.
     pub(crate) since: Vec<(&'static str, i64)>,
     /// Its metrics.
-    pub(crate) samples: Samples,
+    pub(crate) samples: MetricSamples,
     /// What it has been doing for a while, and when that was told, by the clock that does not go back.
-    pub(crate) call: Option<(LastingCall, u64)>,
+    pub(crate) call: Option<(LongRunningCall, u64)>,
     /// The key that it gets most rows of.
     pub(crate) hot_key: Option<HotKey>,
     /// What its functions measure themselves.
@@ -34,7 +34,7 @@ impl Execution {
             worker,
             attempt,
             since,
-            samples: Samples::default(),
+            samples: MetricSamples::default(),
             call: None,
             hot_key: None,
             own: Vec::new(),
@@ -65,19 +65,19 @@ impl Execution {
     }
 }
 
-type Sample = (u64, Vec<i64>);
+type MetricSample = (u64, Vec<i64>);
 
 /// The latest metric values, and earlier ones from which rates are computed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Samples {
+pub(crate) struct MetricSamples {
     /// Rates are taken since then.
-    base: Option<Sample>,
+    base: Option<MetricSample>,
     /// The next base, once it is old enough: a report that comes late, just before the next one, must not leave a moment to divide by.
-    next_base: Option<Sample>,
-    latest: Option<Sample>,
+    next_base: Option<MetricSample>,
+    latest: Option<MetricSample>,
 }
 
-impl Samples {
+impl MetricSamples {
     /// The latest values; empty before there are any.
     pub(crate) fn values(&self) -> &[i64] {
         self.latest.as_ref().map_or(&[], |(_, values)| values)
@@ -85,7 +85,7 @@ impl Samples {
 
     /// Takes new values. `now`, here and below, is of the clock that does not go back.
     pub(crate) fn add(&mut self, values: Vec<i64>, now: u64) {
-        if self.next_base.as_ref().is_none_or(|(at, _)| now - at >= WINDOW_MS) {
+        if self.next_base.as_ref().is_none_or(|(at, _)| now - at >= RATE_WINDOW_MS) {
             self.base = self.next_base.replace((now, values.clone()));
         }
         self.latest = Some((now, values));
@@ -98,7 +98,7 @@ impl Samples {
             return vec![0.0; latest.len()];
         };
         // What is not told has not changed.
-        let end = if now.saturating_sub(*at) > SILENCE_MS { now } else { *at };
+        let end = if now.saturating_sub(*at) > IDLE_TIMEOUT_MS { now } else { *at };
         let seconds = (end - began).max(1) as f64 / 1000.0;
         latest.iter().zip(earlier).map(|(new, old)| new.wrapping_sub(*old).max(0) as f64 / seconds).collect()
     }
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn rates_are_of_the_last_seconds_and_fall_when_nothing_comes() {
-        let mut samples = Samples::default();
+        let mut samples = MetricSamples::default();
         assert!(samples.rates(0).is_empty());
         for second in 0..20i64 {
             samples.add(vec![second * 100, -second], second.unsigned_abs() * 1000);
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_report_that_comes_late_makes_no_peak() {
-        let mut samples = Samples::default();
+        let mut samples = MetricSamples::default();
         for now in [0, 1_000, 2_000, 3_000, 4_000, 5_995, 6_000, 7_000] {
             samples.add(vec![now as i64 / 1_000 * 40], now);
             assert!(samples.rates(now)[0] <= 40.0, "at {now} ms: {:?}", samples.rates(now));

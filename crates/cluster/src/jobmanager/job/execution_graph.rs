@@ -15,16 +15,18 @@ use streamkeeper_dataflow::task::TaskId;
 
 use super::execution::Execution;
 use super::messages::MasterAction;
-use crate::jobmanager::view::{CheckpointHistory, Failure, Failures, Handed, NoticeHistory, VertexShape};
+use crate::jobmanager::view::{
+    CheckpointHistory, CheckpointedSize, Failure, Failures, NoticeHistory, VertexDescription,
+};
 use crate::rpc::TaskProgress;
-use crate::time::Now;
+use crate::time::ClockReading;
 
 /// A job's tasks and their history. It outlives individual job masters.
 pub(crate) struct ExecutionGraph {
     /// When this leader came to have the job, in milliseconds since 1970.
     pub(crate) created_ms: i64,
     /// Empty before the job is planned.
-    pub(crate) vertices: Vec<Arc<VertexShape>>,
+    pub(crate) vertices: Vec<Arc<VertexDescription>>,
     pub(crate) max_parallelism: u16,
     /// `None` before the job is planned.
     pub(crate) settings: Option<JobSettings>,
@@ -37,7 +39,7 @@ pub(crate) struct ExecutionGraph {
 }
 
 impl ExecutionGraph {
-    pub(crate) fn new(now: Now) -> Self {
+    pub(crate) fn new(now: ClockReading) -> Self {
         Self {
             created_ms: now.unix_ms,
             vertices: Vec::new(),
@@ -52,7 +54,7 @@ impl ExecutionGraph {
     }
 
     /// Takes what a report says of tasks and checkpoints.
-    pub(crate) fn on_report(&mut self, worker: &WorkerId, report: &Report, now: Now) {
+    pub(crate) fn on_report(&mut self, worker: &WorkerId, report: &Report, now: ClockReading) {
         match report {
             Report::Running(task) => self.enter(worker, *task, "RUNNING", now),
             Report::Finished(task) => self.enter(worker, *task, "FINISHED", now),
@@ -86,7 +88,7 @@ impl ExecutionGraph {
                     let uids = shape.map_or(&[][..], |shape| &shape.operators);
                     let states = || states.iter().filter(|state| uids.contains(&state.uid));
                     let written = states().filter(|state| state.is_written_for(*checkpoint));
-                    let bytes = Handed {
+                    let bytes = CheckpointedSize {
                         bytes: states().map(|state| state.length).sum(),
                         written: written.map(|state| state.length).sum(),
                     };
@@ -109,7 +111,7 @@ impl ExecutionGraph {
     }
 
     /// Takes a task's metrics.
-    pub(crate) fn on_progress(&mut self, worker: &WorkerId, progress: TaskProgress, now: Now) {
+    pub(crate) fn on_progress(&mut self, worker: &WorkerId, progress: TaskProgress, now: ClockReading) {
         let TaskProgress { task, metrics, call, hot_key, own } = progress;
         let subtask = (task.vertex, task.subtask);
         let known = self.executions.get(&subtask).filter(|known| known.attempt == task.attempt);
@@ -126,7 +128,7 @@ impl ExecutionGraph {
     }
 
     /// Takes what the master has TaskManagers do.
-    pub(crate) fn on_action(&mut self, action: MasterAction, now: Now) {
+    pub(crate) fn on_action(&mut self, action: MasterAction, now: ClockReading) {
         let at = now.unix_ms;
         match action {
             MasterAction::Deploy { worker, tasks, restore, attempts } => {
@@ -155,12 +157,18 @@ impl ExecutionGraph {
     }
 
     /// Somebody of the job has said something, or says it again.
-    pub(crate) fn on_notice(&mut self, notice: &Notice, now: Now) {
+    pub(crate) fn on_notice(&mut self, notice: &Notice, now: ClockReading) {
         Arc::make_mut(&mut self.notices).add(notice, now.unix_ms);
     }
 
     /// Takes what a TaskManager has of the job.
-    pub(crate) fn on_inventory(&mut self, worker: &WorkerId, task: TaskId, state: &TaskState, now: Now) {
+    pub(crate) fn on_inventory(
+        &mut self,
+        worker: &WorkerId,
+        task: TaskId,
+        state: &TaskState,
+        now: ClockReading,
+    ) {
         let state = match state {
             TaskState::Running => "RUNNING",
             TaskState::Finished => "FINISHED",
@@ -171,7 +179,7 @@ impl ExecutionGraph {
     }
 
     /// A TaskManager is gone.
-    pub(crate) fn on_loss(&mut self, worker: &WorkerId, now: Now) {
+    pub(crate) fn on_loss(&mut self, worker: &WorkerId, now: ClockReading) {
         let mut any = false;
         for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_over()) {
             task.enter("FAILED", now.unix_ms);
@@ -189,7 +197,7 @@ impl ExecutionGraph {
 
     /// The job has ended, and its tasks with it, whether or not they could say so. Those that were told to leave have finished if the job
     /// has: a leader that took it over may not know yet.
-    pub(crate) fn on_end(&mut self, finished: bool, now: Now) {
+    pub(crate) fn on_end(&mut self, finished: bool, now: ClockReading) {
         for task in self.executions.values_mut() {
             match task.state() {
                 "CANCELED" if finished => task.finished_instead(),
@@ -200,7 +208,7 @@ impl ExecutionGraph {
     }
 
     /// A task is in this state. What is told of an earlier attempt is old.
-    fn enter(&mut self, worker: &WorkerId, task: TaskId, state: &'static str, now: Now) {
+    fn enter(&mut self, worker: &WorkerId, task: TaskId, state: &'static str, now: ClockReading) {
         let new = |created_ms| Execution::new(worker.clone(), task.attempt, created_ms);
         let created_ms = self.created_ms;
         let known = self.executions.entry((task.vertex, task.subtask)).or_insert_with(|| new(created_ms));

@@ -13,32 +13,32 @@ use crate::jobmanager::documents::{self, SharedStatus};
 
 /// The leader's cached copy of a job's documents.
 #[derive(Default)]
-pub(crate) struct KnownDocuments {
+pub(crate) struct CachedDocuments {
     /// As ZooKeeper showed them last.
     shown: Option<Arc<Job>>,
     /// What was wrong with them then.
     problems: Vec<String>,
     pub(crate) status: SharedStatus,
     /// What its master runs, or the last one did.
-    pub(crate) spec: Option<SpecInForce>,
+    pub(crate) spec: Option<ActiveSpec>,
 }
 
 /// The spec with which a job master was started.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct SpecInForce {
+pub(crate) struct ActiveSpec {
     pub(crate) spec: Arc<JobSpec>,
     /// It is in ZooKeeper; if not, it will be with the first placement.
     pub(crate) is_written: bool,
 }
 
-impl KnownDocuments {
+impl CachedDocuments {
     /// Takes them as ZooKeeper shows them. Gives what it showed before, unless that was the same.
-    pub(crate) fn see(&mut self, documents: &Arc<Job>) -> Option<Seen> {
+    pub(crate) fn see(&mut self, documents: &Arc<Job>) -> Option<DocumentsChange> {
         let before = self.shown.replace(documents.clone());
         match before {
             Some(before) if Arc::ptr_eq(&before, documents) => None,
-            Some(_) => Some(Seen::Changed),
-            None => Some(Seen::First),
+            Some(_) => Some(DocumentsChange::Changed),
+            None => Some(DocumentsChange::First),
         }
     }
 
@@ -58,14 +58,14 @@ impl KnownDocuments {
 
 /// Whether the leader sees a job's documents for the first time, or they have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum DocumentsChange {
     /// There were none before.
     First,
     /// They may have changed.
     Changed,
 }
 
-impl SpecInForce {
+impl ActiveSpec {
     /// Whether ZooKeeper shows something else in its place.
     fn is_spoilt(&self, documents: &Job) -> bool {
         let same = documents.spec.as_ref().is_some_and(|shown| shown.value == *self.spec);
@@ -94,7 +94,7 @@ mod tests {
             problems: BTreeMap::from([(JobPart::Spec, "it is no JSON".to_owned())]),
             ..shown(named("a"))
         };
-        let mut known = SpecInForce { spec: Arc::new(named("a")), is_written: true };
+        let mut known = ActiveSpec { spec: Arc::new(named("a")), is_written: true };
         assert!(!known.is_spoilt(&shown(named("a"))));
         assert!(known.is_spoilt(&shown(named("b"))) && known.is_spoilt(&damaged));
         assert!(!known.is_spoilt(&Job::default()), "the job is gone");

@@ -22,7 +22,7 @@ pub(crate) enum MasterCommand {
     /// Stop all tasks: the job ends.
     Cancel,
     /// Take a checkpoint or a savepoint.
-    Trigger(Trigger, Purpose),
+    Trigger(Trigger, TriggerPurpose),
     /// A TaskManager tells something.
     Report(WorkerId, Report),
     /// A TaskManager's blocked tasks, for stall detection.
@@ -45,7 +45,7 @@ impl MasterCommand {
 
 /// What a checkpoint or savepoint was triggered for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum TriggerPurpose {
     /// A user, who has asked for it under this id.
     Operation(String),
     /// A job that goes to another parallelism, or whose slots move.

@@ -15,14 +15,14 @@
 pub(crate) mod backoff;
 mod execution;
 mod execution_graph;
+pub(crate) mod journal_entries;
 pub(crate) mod known_documents;
 pub(crate) mod messages;
-pub(crate) mod notes;
 pub(crate) mod phase;
 pub(crate) mod rescale;
 pub(crate) mod start;
 pub(crate) mod upgrade;
-mod waits;
+mod wait_reasons;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,15 +33,15 @@ use streamkeeper_dataflow::job::JobStatus;
 
 use self::backoff::Backoff;
 use self::execution_graph::ExecutionGraph;
-use self::known_documents::{KnownDocuments, Seen};
+use self::known_documents::{CachedDocuments, DocumentsChange};
 use self::messages::{MasterCommand, MasterId};
-use self::phase::{Phase, Reconciling, Reported, Starting};
+use self::phase::{BufferedReports, Phase, ReconcilingJob, StartingJob};
 use self::rescale::{Rescale, RescaleStep};
-use self::start::{Started, has_live_tasks};
+use self::start::{StartedJob, has_live_tasks};
 use self::upgrade::Upgrade;
 use super::documents::RecoveredJob;
 use crate::lock::lock;
-use crate::time::Now;
+use crate::time::ClockReading;
 
 /// A job, with the data that is common to all phases.
 pub(crate) struct ManagedJob {
@@ -51,7 +51,7 @@ pub(crate) struct ManagedJob {
     pub(crate) phase: Phase,
     /// What its master says, or the one before it said.
     pub(crate) status: JobStatus,
-    pub(crate) documents: KnownDocuments,
+    pub(crate) documents: CachedDocuments,
     pub(crate) graph: ExecutionGraph,
     /// Somebody wants it to end.
     pub(crate) cancelled: bool,
@@ -73,13 +73,13 @@ pub(crate) struct ManagedJob {
 
 impl ManagedJob {
     /// A job that is to be recovered, for a master with this number.
-    pub(crate) fn new(master: MasterId, name: String, now: Now) -> Self {
+    pub(crate) fn new(master: MasterId, name: String, now: ClockReading) -> Self {
         Self {
             name,
             master,
-            phase: Phase::Recovering(Reported::default()),
+            phase: Phase::Recovering(BufferedReports::default()),
             status: JobStatus::Created,
-            documents: KnownDocuments::default(),
+            documents: CachedDocuments::default(),
             graph: ExecutionGraph::new(now),
             cancelled: false,
             cancelled_ms: 0,
@@ -100,7 +100,9 @@ impl ManagedJob {
             *until = 0;
         }
         // Until they are read, and when they cannot be, this is how it stands.
-        if let (Seen::First, Phase::Recovering(_), Some(status)) = (seen, &self.phase, &documents.status) {
+        if let (DocumentsChange::First, Phase::Recovering(_), Some(status)) =
+            (seen, &self.phase, &documents.status)
+        {
             lock(&self.documents.status).clone_from(&status.value);
         }
         true
@@ -109,25 +111,25 @@ impl ManagedJob {
     /// It is recovered anew, for a master with this number.
     pub(crate) fn recover(&mut self, master: MasterId) {
         self.master = master;
-        self.phase = Phase::Recovering(Reported::default());
+        self.phase = Phase::Recovering(BufferedReports::default());
         // Whether one that was to be written has been, is read.
         self.documents.spec.take_if(|spec| !spec.is_written);
     }
 
     /// Its documents are here: it waits for its TaskManagers.
-    pub(crate) fn reconcile(&mut self, recovered: RecoveredJob, now: Now) {
+    pub(crate) fn reconcile(&mut self, recovered: RecoveredJob, now: ClockReading) {
         let reported = self.phase.reported().map(std::mem::take).unwrap_or_default();
-        self.phase = Phase::Reconciling(Box::new(Reconciling { recovered, since_ms: now.ms, reported }));
+        self.phase = Phase::Reconciling(Box::new(ReconcilingJob { recovered, since_ms: now.ms, reported }));
     }
 
     /// It has waited long enough, and gets its master; gives what that begins with.
     pub(crate) fn start(&mut self) -> Option<(RecoveredJob, BTreeMap<WorkerId, Inventory>)> {
-        match std::mem::replace(&mut self.phase, Phase::Starting(Starting::default())) {
+        match std::mem::replace(&mut self.phase, Phase::Starting(StartingJob::default())) {
             Phase::Reconciling(waiting) => {
-                let Reconciling { recovered, reported, .. } = *waiting;
-                let Reported { inventories, undelivered } = reported;
+                let ReconcilingJob { recovered, reported, .. } = *waiting;
+                let BufferedReports { inventories, undelivered } = reported;
                 self.is_down = !has_live_tasks(&inventories);
-                self.phase = Phase::Starting(Starting { undelivered, ..Starting::default() });
+                self.phase = Phase::Starting(StartingJob { undelivered, ..StartingJob::default() });
                 Some((recovered, inventories))
             }
             other => {
@@ -138,10 +140,10 @@ impl ManagedJob {
     }
 
     /// Its master is here; gives what that is still to be told.
-    pub(crate) fn started(&mut self, started: Started, now: Now) -> Vec<MasterCommand> {
+    pub(crate) fn started(&mut self, started: StartedJob, now: ClockReading) -> Vec<MasterCommand> {
         let mut undelivered = Vec::new();
         if let Phase::Starting(starting) = &mut self.phase {
-            let Starting { undelivered: waiting, master } = std::mem::take(starting);
+            let StartingJob { undelivered: waiting, master } = std::mem::take(starting);
             undelivered = waiting;
             self.phase = Phase::Running(master);
         }
@@ -186,7 +188,7 @@ impl ManagedJob {
     }
 
     /// Takes what a TaskManager has of it.
-    pub(crate) fn take_inventory(&mut self, worker: &WorkerId, inventory: Inventory, now: Now) {
+    pub(crate) fn take_inventory(&mut self, worker: &WorkerId, inventory: Inventory, now: ClockReading) {
         for task in &inventory.tasks {
             self.graph.on_inventory(worker, task.task, &task.state, now);
         }

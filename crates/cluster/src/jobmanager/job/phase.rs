@@ -6,7 +6,7 @@
 //!     └────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! From `Starting` and `Running`, a job returns to `Recovering` whenever it needs a new job master. A job
+//! From `StartingJob` and `Running`, a job returns to `Recovering` whenever it needs a new job master. A job
 //! that is cancelled, or can never be started, ends from any phase.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,46 +21,46 @@ use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 
 /// How long a job waits for disconnected TaskManagers that may run its tasks.
-const UNCONNECTED_MS: u64 = 5_000;
+const DISCONNECTED_TIMEOUT_MS: u64 = 5_000;
 
 /// How long a job waits for connected TaskManagers. One that is restoring a large state responds only
 /// afterwards, and a job master that started without it would restart the restore.
-const CONNECTED_MS: u64 = 600_000;
+const CONNECTED_TIMEOUT_MS: u64 = 600_000;
 
 /// The lifecycle phase of a job.
 pub(crate) enum Phase {
     /// Its documents are being read from ZooKeeper.
-    Recovering(Reported),
+    Recovering(BufferedReports),
     /// It waits until its TaskManagers have said what they have of it.
-    Reconciling(Box<Reconciling>),
+    Reconciling(Box<ReconcilingJob>),
     /// It is planned, and its master starts.
-    Starting(Starting),
+    Starting(StartingJob),
     /// It has a master.
     Running(MasterState),
     /// It cannot be started just now, and is tried again at this time. Its TaskManagers will be asked anew for all that they have.
     Waiting(u64),
     /// Its result is being written.
-    Ending(Option<Unwritten>),
+    Ending(Option<PendingTermination>),
 }
 
 /// What TaskManagers have reported for a job that has no job master yet.
 #[derive(Default)]
-pub(crate) struct Reported {
+pub(crate) struct BufferedReports {
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
     /// What has happened since, for the master.
     pub(crate) undelivered: Vec<MasterCommand>,
 }
 
 /// A job whose documents were read, and that is waiting for the TaskManagers' task inventories.
-pub(crate) struct Reconciling {
+pub(crate) struct ReconcilingJob {
     pub(crate) recovered: RecoveredJob,
     pub(crate) since_ms: u64,
-    pub(crate) reported: Reported,
+    pub(crate) reported: BufferedReports,
 }
 
 /// A job whose job master is being started.
 #[derive(Default)]
-pub(crate) struct Starting {
+pub(crate) struct StartingJob {
     pub(crate) undelivered: Vec<MasterCommand>,
     pub(crate) master: MasterState,
 }
@@ -84,7 +84,7 @@ pub(crate) struct Termination {
 }
 
 /// A termination whose write ZooKeeper rejected. The job has not ended until it is stored.
-pub(crate) struct Unwritten {
+pub(crate) struct PendingTermination {
     pub(crate) termination: Box<Termination>,
     /// When it is tried again.
     pub(crate) retry_ms: u64,
@@ -92,7 +92,7 @@ pub(crate) struct Unwritten {
 
 /// Whether a TaskManager has reported its tasks of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum InventoryStatus {
     /// It has, or is dead.
     Here,
     /// It is connected, and will.
@@ -116,7 +116,7 @@ impl Phase {
     }
 
     /// What TaskManagers have said, as long as it is collected.
-    pub(crate) fn reported(&mut self) -> Option<&mut Reported> {
+    pub(crate) fn reported(&mut self) -> Option<&mut BufferedReports> {
         match self {
             Self::Recovering(reported) => Some(reported),
             Self::Reconciling(waiting) => Some(&mut waiting.reported),
@@ -135,7 +135,7 @@ impl Phase {
     /// What its master has said.
     pub(crate) fn master(&self) -> Option<&MasterState> {
         match self {
-            Self::Starting(Starting { master, .. }) | Self::Running(master) => Some(master),
+            Self::Starting(StartingJob { master, .. }) | Self::Running(master) => Some(master),
             Self::Recovering(_) | Self::Reconciling(_) | Self::Waiting(_) | Self::Ending(_) => None,
         }
     }
@@ -143,27 +143,28 @@ impl Phase {
     /// As [`Self::master`], to be changed.
     pub(crate) fn master_mut(&mut self) -> Option<&mut MasterState> {
         match self {
-            Self::Starting(Starting { master, .. }) | Self::Running(master) => Some(master),
+            Self::Starting(StartingJob { master, .. }) | Self::Running(master) => Some(master),
             Self::Recovering(_) | Self::Reconciling(_) | Self::Waiting(_) | Self::Ending(_) => None,
         }
     }
 }
 
-impl Reconciling {
+impl ReconcilingJob {
     /// Whether it has waited long enough; `answer` tells what is known of a TaskManager.
-    pub(crate) fn is_over(&self, now_ms: u64, answer: impl Fn(&WorkerId) -> Answer) -> bool {
+    pub(crate) fn is_over(&self, now_ms: u64, answer: impl Fn(&WorkerId) -> InventoryStatus) -> bool {
         let waited = now_ms.saturating_sub(self.since_ms);
         let slots: BTreeSet<_> = self.recovered.details.iter().flat_map(|details| &details.slots).collect();
         slots.into_iter().all(|worker| match answer(worker) {
-            Answer::Here => true,
-            Answer::Due => waited >= CONNECTED_MS,
-            Answer::Unknown => waited >= UNCONNECTED_MS,
+            InventoryStatus::Here => true,
+            InventoryStatus::Due => waited >= CONNECTED_TIMEOUT_MS,
+            InventoryStatus::Unknown => waited >= DISCONNECTED_TIMEOUT_MS,
         })
     }
 
     /// When it has waited long enough for some.
     pub(crate) fn next_due(&self, now_ms: u64) -> Option<u64> {
-        let ends = [UNCONNECTED_MS, CONNECTED_MS].into_iter().map(|wait| self.since_ms + wait);
+        let ends =
+            [DISCONNECTED_TIMEOUT_MS, CONNECTED_TIMEOUT_MS].into_iter().map(|wait| self.since_ms + wait);
         ends.into_iter().find(|due| *due > now_ms)
     }
 }
@@ -181,14 +182,14 @@ mod tests {
             AssignmentDetails { slots: vec!["a".into(), "b".into()], ..AssignmentDetails::default() };
         let (documents, spec) = (Job::default(), JobSpec::default());
         let recovered = RecoveredJob { documents, spec, details: Some(details) };
-        let job = Reconciling { recovered, since_ms: 1_000, reported: Reported::default() };
-        let over_at = |b: Answer| {
-            let answer = move |worker: &WorkerId| if worker == "a" { Answer::Here } else { b };
-            (0..=CONNECTED_MS).step_by(1_000).find(|waited| job.is_over(1_000 + waited, answer))
+        let job = ReconcilingJob { recovered, since_ms: 1_000, reported: BufferedReports::default() };
+        let over_at = |b: InventoryStatus| {
+            let answer = move |worker: &WorkerId| if worker == "a" { InventoryStatus::Here } else { b };
+            (0..=CONNECTED_TIMEOUT_MS).step_by(1_000).find(|waited| job.is_over(1_000 + waited, answer))
         };
-        assert_eq!(over_at(Answer::Here), Some(0));
-        assert_eq!(over_at(Answer::Unknown), Some(UNCONNECTED_MS));
-        assert_eq!(over_at(Answer::Due), Some(CONNECTED_MS));
+        assert_eq!(over_at(InventoryStatus::Here), Some(0));
+        assert_eq!(over_at(InventoryStatus::Unknown), Some(DISCONNECTED_TIMEOUT_MS));
+        assert_eq!(over_at(InventoryStatus::Due), Some(CONNECTED_TIMEOUT_MS));
         assert_eq!((job.next_due(1_000), job.next_due(6_000)), (Some(6_000), Some(601_000)));
     }
 }

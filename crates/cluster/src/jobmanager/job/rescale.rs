@@ -5,7 +5,7 @@
 use streamkeeper_dataflow::executor::order::WorkerId;
 
 /// Delay before a rescale is retried after its checkpoint failed.
-const RETRY_MS: u64 = 1_000;
+const RETRY_DELAY_MS: u64 = 1_000;
 
 /// The state of a job's rescale or rebalance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Rescale {
 
     /// The checkpoint has failed.
     pub(crate) fn failed(&mut self, now_ms: u64) {
-        self.step = RescaleStep::Retry(now_ms + RETRY_MS);
+        self.step = RescaleStep::Retry(now_ms + RETRY_DELAY_MS);
     }
 
     /// What was prepared is not done now: it begins anew.
@@ -107,7 +107,10 @@ mod tests {
         rescale.better_slots = Some(Vec::new());
         assert_eq!(rescale.due(4, 0), None);
         rescale.failed(10);
-        assert_eq!((rescale.due(4, 9 + RETRY_MS), rescale.due(4, 10 + RETRY_MS)), (None, Some(4)));
+        assert_eq!(
+            (rescale.due(4, 9 + RETRY_DELAY_MS), rescale.due(4, 10 + RETRY_DELAY_MS)),
+            (None, Some(4))
+        );
         rescale.step = RescaleStep::Planned(4);
         rescale.started(2);
         assert_eq!(rescale.due(4, 99), Some(0), "it could not be planned, and slots move all the same");

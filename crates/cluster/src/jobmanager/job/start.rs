@@ -7,15 +7,15 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Inventory, TaskState, WorkerId};
 
-use super::known_documents::SpecInForce;
+use super::known_documents::ActiveSpec;
 use super::messages::MasterId;
 use super::upgrade::NextVersion;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
-use crate::jobmanager::view::VertexShape;
+use crate::jobmanager::view::VertexDescription;
 
 /// A request to start a job master.
-pub(crate) struct StartOrder {
+pub(crate) struct StartRequest {
     pub(crate) job: JobId,
     pub(crate) master: MasterId,
     pub(crate) recovered: RecoveredJob,
@@ -30,10 +30,10 @@ pub(crate) struct StartOrder {
 }
 
 /// What is known about a job once its job master has started.
-pub(crate) struct Started {
+pub(crate) struct StartedJob {
     pub(crate) name: String,
-    pub(crate) spec: SpecInForce,
-    pub(crate) vertices: Vec<Arc<VertexShape>>,
+    pub(crate) spec: ActiveSpec,
+    pub(crate) vertices: Vec<Arc<VertexDescription>>,
     pub(crate) max_parallelism: u16,
     /// At which it runs.
     pub(crate) parallelism: u32,

@@ -8,14 +8,14 @@ use streamkeeper_coordination::jobs::JobStatus;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::task::TaskId;
 
-use crate::jobmanager::documents::desired::{UpgradeState, Upgraded, Wanted, upgraded};
+use crate::jobmanager::documents::desired::{UpgradeRequest, UpgradeState, UpgradeStatus, upgraded};
 
 /// How many times the savepoint and the checkpoint are attempted before the upgrade is abandoned.
-const TRIES: u32 = 5;
-const RETRY_MS: u64 = 1_000;
+const MAX_TRIGGER_ATTEMPTS: u32 = 5;
+const RETRY_DELAY_MS: u64 = 1_000;
 
 /// How many attempts of a version on trial may fail before the job rolls back.
-const ATTEMPTS: u32 = 3;
+const MAX_TRIAL_FAILURES: u32 = 3;
 
 /// The current step of an upgrade.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -36,7 +36,7 @@ pub(crate) enum UpgradeStep {
 #[derive(Debug)]
 pub(crate) enum NextVersion {
     /// A version that is wanted, at this parallelism; a savepoint of the old one is here.
-    Wanted(Box<Wanted>, u32, Option<PathBuf>),
+    Wanted(Box<UpgradeRequest>, u32, Option<PathBuf>),
     /// The version before, for this reason.
     Previous(String),
 }
@@ -44,7 +44,7 @@ pub(crate) enum NextVersion {
 /// The state of a job's upgrade.
 #[derive(Default)]
 pub(crate) struct Upgrade {
-    pub(crate) wanted: Option<Wanted>,
+    pub(crate) wanted: Option<UpgradeRequest>,
     pub(crate) step: UpgradeStep,
     tries: u32,
     not_before_ms: u64,
@@ -57,7 +57,7 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     /// Takes the version that is wanted.
-    pub(crate) fn want(&mut self, wanted: Option<Wanted>) {
+    pub(crate) fn want(&mut self, wanted: Option<UpgradeRequest>) {
         if self.wanted != wanted {
             (self.wanted, self.tries, self.not_before_ms) = (wanted, 0, 0);
         }
@@ -69,12 +69,12 @@ impl Upgrade {
     }
 
     /// What is wanted, if nothing has become of it yet by the job's `status`.
-    pub(crate) fn open(&self, status: &JobStatus) -> Option<&Wanted> {
+    pub(crate) fn open(&self, status: &JobStatus) -> Option<&UpgradeRequest> {
         self.wanted.as_ref().filter(|wanted| upgraded(status).is_none_or(|known| known.id != wanted.id))
     }
 
     /// What is to begin now.
-    pub(crate) fn due(&self, status: &JobStatus, now_ms: u64) -> Option<&Wanted> {
+    pub(crate) fn due(&self, status: &JobStatus, now_ms: u64) -> Option<&UpgradeRequest> {
         let is_due = self.step == UpgradeStep::Idle && self.not_before_ms <= now_ms;
         self.open(status).filter(|_| is_due)
     }
@@ -87,7 +87,7 @@ impl Upgrade {
 
     /// The parallelism that came with the version in force; 0: none did.
     pub(crate) fn parallelism(&self, status: &JobStatus) -> u32 {
-        let in_force = |known: &Upgraded| {
+        let in_force = |known: &UpgradeStatus| {
             matches!(known.state, UpgradeState::InProgress | UpgradeState::Completed)
                 && self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id)
         };
@@ -113,7 +113,7 @@ impl Upgrade {
     }
 
     /// The documents of the job have this outcome: what the next master was to do for it is done, though its end was not seen.
-    pub(crate) fn is_written(&mut self, known: &Upgraded) {
+    pub(crate) fn is_written(&mut self, known: &UpgradeStatus) {
         let is_done = match &self.step {
             UpgradeStep::Next(_) => self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id),
             UpgradeStep::Back(_) => known.state == UpgradeState::RolledBack,
@@ -146,7 +146,7 @@ impl Upgrade {
         }
         self.failed = Some(task.attempt);
         self.failures += 1;
-        self.failures >= ATTEMPTS && self.step == UpgradeStep::Idle
+        self.failures >= MAX_TRIAL_FAILURES && self.step == UpgradeStep::Idle
     }
 
     /// The trial has failed: the next master goes back.
@@ -158,8 +158,8 @@ impl Upgrade {
     pub(crate) fn failed(&mut self, now_ms: u64) -> bool {
         self.step = UpgradeStep::Idle;
         self.tries += 1;
-        self.not_before_ms = now_ms + RETRY_MS;
-        self.tries >= TRIES
+        self.not_before_ms = now_ms + RETRY_DELAY_MS;
+        self.tries >= MAX_TRIGGER_ATTEMPTS
     }
 }
 
@@ -170,25 +170,30 @@ mod tests {
     use super::*;
     use crate::jobmanager::documents::desired::with_upgraded;
 
-    fn wish(id: &str) -> Wanted {
-        Wanted { id: id.into(), spec: JobSpec::default(), parallelism: 3, savepoint_directory: "/s".into() }
+    fn wish(id: &str) -> UpgradeRequest {
+        UpgradeRequest {
+            id: id.into(),
+            spec: JobSpec::default(),
+            parallelism: 3,
+            savepoint_directory: "/s".into(),
+        }
     }
 
     #[test]
     fn an_upgrade_is_tried_a_few_times_and_settled_once() {
         let mut upgrade = Upgrade { wanted: Some(wish("a")), ..Upgrade::default() };
         let status = JobStatus::default();
-        for _ in 1..TRIES {
+        for _ in 1..MAX_TRIGGER_ATTEMPTS {
             assert!(upgrade.due(&status, 0).is_some());
             upgrade.step = UpgradeStep::Savepoint("/s/1".into());
             assert!(upgrade.due(&status, 0).is_none() && upgrade.is_busy());
             assert!(!upgrade.failed(10));
             assert!(upgrade.due(&status, 10).is_none(), "after a pause");
-            assert_eq!(upgrade.next_due(&status, 10), Some(10 + RETRY_MS));
+            assert_eq!(upgrade.next_due(&status, 10), Some(10 + RETRY_DELAY_MS));
             upgrade.not_before_ms = 0;
         }
         assert!(upgrade.failed(10), "it is given up");
-        let refused = with_upgraded(status, &Upgraded::failed("a", UpgradeState::Refused, None, "no"));
+        let refused = with_upgraded(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
         upgrade.want(Some(wish("b")));
         assert!(upgrade.due(&refused, 0).is_some());
@@ -197,7 +202,7 @@ mod tests {
     #[test]
     fn what_is_written_is_not_done_again() {
         let mut upgrade = Upgrade { wanted: Some(wish("b")), ..Upgrade::default() };
-        let outcome = |id, state| Upgraded::failed(id, state, None, "");
+        let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
         upgrade.step = UpgradeStep::Next(Some("/s/1".into()));
         upgrade.is_written(&outcome("a", UpgradeState::InProgress));
         assert!(upgrade.is_busy(), "that was the one before");
@@ -214,7 +219,7 @@ mod tests {
     fn a_parallelism_that_comes_with_a_version_counts_while_that_is_in_force() {
         let upgrade = Upgrade { wanted: Some(wish("a")), ..Upgrade::default() };
         let at = |id, state| {
-            let outcome = Upgraded::failed(id, state, None, "");
+            let outcome = UpgradeStatus::failed(id, state, None, "");
             upgrade.parallelism(&with_upgraded(JobStatus::default(), &outcome))
         };
         assert_eq!(upgrade.parallelism(&JobStatus::default()), 0);

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Inventory, Worker, WorkerId};
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::Begin;
+use streamkeeper_dataflow::job::StartMode;
 use streamkeeper_dataflow::job::workers::Adoption;
 
-use super::Context;
+use super::LeaderContext;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::{AssignmentDetails, RecoveredJob};
-use crate::jobmanager::job::notes;
-use crate::journal::{Kind, Note};
+use crate::jobmanager::job::journal_entries;
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 use crate::placement;
 
 /// Why a job master's plan differs from its predecessor's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replan {
+pub(super) enum ReplanReason {
     /// It does not, as far as is known.
     No,
     Parallelism,
@@ -29,8 +29,8 @@ pub(super) enum Replan {
 }
 
 /// How a job master starts, given the tasks that are already running.
-pub(super) struct Adopted {
-    pub(super) begin: Begin,
+pub(super) struct AdoptionPlan {
+    pub(super) begin: StartMode,
     /// TaskManagers whose tasks are of another plan, and stand still until the first placement.
     pub(super) standing: Vec<WorkerId>,
     /// TaskManagers whose tasks are of another plan, and are to stop.
@@ -41,24 +41,24 @@ pub(super) struct Adopted {
 
 /// Takes a job over as its documents and its TaskManagers tell of it; `restored` is the checkpoint that it began with.
 pub(super) fn adopt(
-    context: &Context,
+    context: &LeaderContext,
     job: JobId,
     recovered: &RecoveredJob,
     restored: Option<CheckpointId>,
     graph: &JobGraph,
     mut inventories: BTreeMap<WorkerId, Inventory>,
-    replan: Replan,
-) -> Adopted {
+    replan: ReplanReason,
+) -> AdoptionPlan {
     let pointer = recovered.documents.checkpoint.as_ref().map(|pointer| pointer.value.clone());
     let pointer = pointer.unwrap_or_default();
-    let version = replan == Replan::Version;
+    let version = replan == ReplanReason::Version;
     let others = forget_other_plans(graph.fingerprint(), version, pointer.latest(), &mut inventories);
-    let OtherPlans { standing, superfluous } = others;
+    let OutdatedTaskHosts { standing, superfluous } = others;
     let Some(known) = &recovered.details else {
-        let begin = restored.map_or(Begin::Fresh, Begin::Restore);
-        return Adopted { begin, standing, superfluous, replanned: None };
+        let begin = restored.map_or(StartMode::Fresh, StartMode::Restore);
+        return AdoptionPlan { begin, standing, superfluous, replanned: None };
     };
-    let is_other = replan != Replan::No || !standing.is_empty() || !superfluous.is_empty();
+    let is_other = replan != ReplanReason::No || !standing.is_empty() || !superfluous.is_empty();
     let replanned = is_other.then(|| known.attempts.values().copied().max().unwrap_or(0));
     let attempts = match replanned {
         // None of the new plan's vertices was there before.
@@ -70,12 +70,12 @@ pub(super) fn adopt(
         false => pointer.retained,
     };
     let adoption = Adoption { slots: slots(context, job, known, graph), attempts, inventories };
-    Adopted { begin: Begin::Adopt { retained, adoption }, standing, superfluous, replanned }
+    AdoptionPlan { begin: StartMode::Adopt { retained, adoption }, standing, superfluous, replanned }
 }
 
 /// The TaskManagers that have tasks of an earlier plan.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct OtherPlans {
+struct OutdatedTaskHosts {
     /// Their tasks stand still where this plan begins.
     standing: Vec<WorkerId>,
     /// Their tasks cannot go on.
@@ -89,8 +89,8 @@ fn forget_other_plans(
     version: bool,
     latest: Option<CheckpointId>,
     inventories: &mut BTreeMap<WorkerId, Inventory>,
-) -> OtherPlans {
-    let mut others = OtherPlans::default();
+) -> OutdatedTaskHosts {
+    let mut others = OutdatedTaskHosts::default();
     for (worker, inventory) in inventories.iter_mut().filter(|(_, i)| version || i.fingerprint != fingerprint)
     {
         let stands = latest.is_some() && inventory.tasks.iter().all(|task| task.standing == latest);
@@ -103,7 +103,12 @@ fn forget_other_plans(
 }
 
 /// Who ran which slot; at another parallelism, who has the state of most of what the slot's subtasks own.
-fn slots(context: &Context, job: JobId, known: &AssignmentDetails, graph: &JobGraph) -> Vec<Option<Worker>> {
+fn slots(
+    context: &LeaderContext,
+    job: JobId,
+    known: &AssignmentDetails,
+    graph: &JobGraph,
+) -> Vec<Option<Worker>> {
     let before = known.workers();
     let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
     if slots == before.len() {
@@ -114,8 +119,8 @@ fn slots(context: &Context, job: JobId, known: &AssignmentDetails, graph: &JobGr
     let slots: Vec<Option<Worker>> =
         best.into_iter().map(|slot| slot.map(|slot| before[slot].clone())).collect();
     let ids: Vec<_> = slots.iter().map(|slot| slot.as_ref().map(|worker| worker.id.clone())).collect();
-    if let Some(moves) = notes::moves(&notes::ids(&before), &ids) {
-        let moved = Note::new(Kind::AssignmentChanged).job(job).actor("leader");
+    if let Some(moves) = journal_entries::moves(&journal_entries::ids(&before), &ids) {
+        let moved = JournalEntry::new(Kind::AssignmentChanged).job(job).actor("leader");
         context.record(moved.reason(format!("moved to where the state is: {moves}")));
     }
     slots

@@ -18,18 +18,18 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files};
 
-use super::Context;
+use super::LeaderContext;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::services::Services;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::LineageOwner;
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 
 /// Whether TaskManagers have running or exited tasks of a job that is being started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tasks {
+pub(super) enum ExistingTasks {
     None,
     /// All have exited.
     Exited,
@@ -37,22 +37,22 @@ pub(super) enum Tasks {
 }
 
 /// The checkpoint location and storage of a job that is being started.
-pub(super) struct Checkpoints {
-    pub(super) place: CheckpointPlace,
+pub(super) struct JobCheckpoints {
+    pub(super) place: JobCheckpointLocation,
     pub(super) storage: Arc<CheckpointStorage>,
     /// The one that the job began with.
     pub(super) restored: Option<CheckpointId>,
 }
 
-impl Checkpoints {
+impl JobCheckpoints {
     /// Opens them. The latest is there, and fits the graph. If `tasks` do not run, its state is there too.
     pub(super) fn of(
-        context: &Context,
+        context: &LeaderContext,
         job: JobId,
         recovered: &RecoveredJob,
         graph: &JobGraph,
         settings: &JobSettings,
-        tasks: Tasks,
+        tasks: ExistingTasks,
     ) -> Result<Self, StartError> {
         let owner = context.owner(job, recovered.spec.submitted_ms);
         let configured = || directory(context, settings);
@@ -67,14 +67,16 @@ impl Checkpoints {
             // Nothing is in the old directory.
             Some(known)
                 if recovered.latest().is_none()
-                    && tasks == Tasks::None
+                    && tasks == ExistingTasks::None
                     && configured()? != known.directory =>
             {
                 Self::claim(context, &owner, configured()?, &known.lineage)?
             }
             Some(known) => {
-                let place =
-                    CheckpointPlace { directory: known.directory.clone(), lineage: known.lineage.clone() };
+                let place = JobCheckpointLocation {
+                    directory: known.directory.clone(),
+                    lineage: known.lineage.clone(),
+                };
                 let storage = context.services.storage(&place)?;
                 check_owner(context, &owner, &place)?;
                 Self { place, storage, restored: known.restored }
@@ -84,7 +86,7 @@ impl Checkpoints {
             let (storage, allow) = (&checkpoints.storage, settings.allow_non_restored_state);
             check_adoptable_from(graph, storage, checkpoint, allow).map_err(|e| e.to_string())?;
             // Tasks that run have their state, and their next checkpoint replaces lost files.
-            if tasks != Tasks::Running {
+            if tasks != ExistingTasks::Running {
                 check_state_files(graph, storage, checkpoint).map_err(|e| e.to_string())?;
             }
         }
@@ -93,7 +95,7 @@ impl Checkpoints {
 
     /// Claims an unused lineage in `directory`: the `preferred` one if it is free.
     fn claim(
-        context: &Context,
+        context: &LeaderContext,
         owner: &LineageOwner,
         directory: PathBuf,
         preferred: &str,
@@ -101,7 +103,7 @@ impl Checkpoints {
         let taken = directory.join(preferred);
         for lineage in [preferred.to_owned(), owner.alternative_lineage()] {
             let location = directory.join(&lineage).display().to_string();
-            let place = CheckpointPlace { directory: directory.clone(), lineage };
+            let place = JobCheckpointLocation { directory: directory.clone(), lineage };
             let storage = context.services.storage(&place)?;
             let failed = |reason| RuntimeError::CheckpointDirectory { location: location.clone(), reason };
             if !context.services.claim_new(&place, owner).map_err(failed)? {
@@ -112,7 +114,9 @@ impl Checkpoints {
                     "{} belongs to another job with the same id, so this job's checkpoints are in {location}",
                     taken.display()
                 );
-                context.record(Note::new(Kind::JobWarning).job(&owner.job).actor("leader").reason(reason));
+                context.record(
+                    JournalEntry::new(Kind::JobWarning).job(&owner.job).actor("leader").reason(reason),
+                );
             }
             return Ok(Self { place, storage, restored: None });
         }
@@ -124,7 +128,11 @@ impl Checkpoints {
 }
 
 /// Makes sure that no other job has claimed the lineage that a job's documents name.
-fn check_owner(context: &Context, owner: &LineageOwner, place: &CheckpointPlace) -> Result<(), StartError> {
+fn check_owner(
+    context: &LeaderContext,
+    owner: &LineageOwner,
+    place: &JobCheckpointLocation,
+) -> Result<(), StartError> {
     let location = place.directory.join(&place.lineage);
     match context.services.claim_existing(place, owner) {
         Ok(None) => Ok(()),
@@ -147,14 +155,15 @@ fn check_owner(context: &Context, owner: &LineageOwner, place: &CheckpointPlace)
 /// # Errors
 /// When it is nowhere.
 pub(super) fn find(
-    context: &Context,
+    context: &LeaderContext,
     recovered: &mut RecoveredJob,
     has_tasks: bool,
 ) -> Result<(), StartError> {
     let checkpoint = recovered.latest();
     if let (Some(known), Some(checkpoint)) = (&mut recovered.details, checkpoint) {
         let (services, own) = (&*context.services, &context.checkpoint_directory);
-        let said = CheckpointPlace { directory: known.directory.clone(), lineage: known.lineage.clone() };
+        let said =
+            JobCheckpointLocation { directory: known.directory.clone(), lineage: known.lineage.clone() };
         // Tasks that run write where they began to.
         let place = if has_tasks { said } else { current(services, own, said, checkpoint) };
         check(services, own, &place, checkpoint)?;
@@ -164,7 +173,7 @@ pub(super) fn find(
 }
 
 /// Where the checkpoints of a job go that has none.
-fn directory(context: &Context, settings: &JobSettings) -> Result<PathBuf, String> {
+fn directory(context: &LeaderContext, settings: &JobSettings) -> Result<PathBuf, String> {
     let directory = settings.checkpoint_directory.as_ref().unwrap_or(&context.checkpoint_directory);
     streamkeeper_files::path::absolute(directory).map_err(|e| format!("{}: {e}", directory.display()))
 }
@@ -173,10 +182,10 @@ fn directory(context: &Context, settings: &JobSettings) -> Result<PathBuf, Strin
 pub(super) fn current(
     services: &dyn Services,
     own: &Path,
-    said: CheckpointPlace,
+    said: JobCheckpointLocation,
     checkpoint: CheckpointId,
-) -> CheckpointPlace {
-    let here = CheckpointPlace { directory: own.to_path_buf(), lineage: said.lineage.clone() };
+) -> JobCheckpointLocation {
+    let here = JobCheckpointLocation { directory: own.to_path_buf(), lineage: said.lineage.clone() };
     let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&said)) {
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is(&ours.job, ours.submitted_ms),
         _ => false,
@@ -191,7 +200,7 @@ pub(super) fn current(
 pub(super) fn check(
     services: &dyn Services,
     own: &Path,
-    place: &CheckpointPlace,
+    place: &JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> Result<(), String> {
     if services.has(place, checkpoint) {
@@ -212,35 +221,40 @@ pub(super) fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jobmanager::services::Threads;
+    use crate::jobmanager::services::SystemServices;
 
     #[test]
     fn what_was_moved_or_copied_is_used_where_it_is_now() {
         let root = tempfile::tempdir().expect("a directory");
-        let place = |name: &str| CheckpointPlace { directory: root.path().join(name), lineage: "l".into() };
+        let place =
+            |name: &str| JobCheckpointLocation { directory: root.path().join(name), lineage: "l".into() };
         let complete = |name: &str| {
             let checkpoint: PathBuf = place(name).directory.join("l/chk-6");
             std::fs::create_dir_all(&checkpoint).expect("created");
             std::fs::write(checkpoint.join("_metadata"), "").expect("written");
         };
         let (own, said) = (root.path().join("new"), place("old"));
-        let reason = check(&Threads, &own, &said, 6).expect_err("it is nowhere");
+        let reason = check(&SystemServices, &own, &said, 6).expect_err("it is nowhere");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
         complete("old");
-        assert_eq!(current(&Threads, &own, said.clone(), 6), said, "a job may have a directory of its own");
-        assert_eq!(check(&Threads, &own, &said, 6), Ok(()));
+        assert_eq!(
+            current(&SystemServices, &own, said.clone(), 6),
+            said,
+            "a job may have a directory of its own"
+        );
+        assert_eq!(check(&SystemServices, &own, &said, 6), Ok(()));
         complete("new");
         assert_eq!(
-            current(&Threads, &own, said.clone(), 6),
+            current(&SystemServices, &own, said.clone(), 6),
             place("new"),
             "a copy leaves the original alone"
         );
-        assert_eq!(current(&Threads, &own, said.clone(), 7), said, "an old copy");
+        assert_eq!(current(&SystemServices, &own, said.clone(), 7), said, "an old copy");
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
             LineageOwner::new("l", submitted_ms, String::new())
                 .claim_existing(&place(name))
                 .expect("writable");
         }
-        assert_eq!(current(&Threads, &own, said.clone(), 6), said, "another job with the same id");
+        assert_eq!(current(&SystemServices, &own, said.clone(), 6), said, "another job with the same id");
     }
 }

@@ -13,17 +13,17 @@ use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
-use super::{Context, checkpoints};
+use super::{LeaderContext, checkpoints};
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, desired, kept_spec};
+use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, desired, retained_spec};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
-use crate::jobmanager::view::Checkpointing;
-use crate::journal::{Kind, Note};
+use crate::jobmanager::view::CheckpointSettingsView;
+use crate::journal::{JournalEntry, Kind};
 use crate::lineage_owner::{self, LineageOwner};
 use crate::lock::lock;
-use crate::planner::{CheckpointPlace, QUERY, is_query};
+use crate::planner::{JobCheckpointLocation, QUERY, is_query};
 use crate::time::now_ms;
 
 /// Maximum length of the error text in a job's result.
@@ -53,7 +53,7 @@ pub(crate) fn outcome(
 }
 
 /// Writes a job's result, says so, and then deletes the checkpoints that are not to outlive it.
-pub(crate) fn end(context: &Context, termination: Termination, status: &SharedStatus) {
+pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &SharedStatus) {
     let (event, left) = match write_result(context, &termination, status) {
         Ok(left) => (Event::Ended(termination.job), left),
         // Whoever leads now ends it.
@@ -68,10 +68,10 @@ pub(crate) fn end(context: &Context, termination: Termination, status: &SharedSt
 
 /// Returns the job's checkpoints, and whether they are retained.
 fn write_result(
-    context: &Context,
+    context: &LeaderContext,
     termination: &Termination,
     status: &SharedStatus,
-) -> Result<Option<(Left, bool)>, StoreError> {
+) -> Result<Option<(RemainingCheckpoints, bool)>, StoreError> {
     let Termination { job, state, error, settings } = termination;
     let id = job.to_string();
     let known = match context.store.read(&id) {
@@ -82,7 +82,7 @@ fn write_result(
         known => known?,
     };
     let owner = context.owner(*job, known.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
-    let left = Left::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
+    let left = RemainingCheckpoints::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
     let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
     let retained =
         !is_discarded && settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
@@ -94,14 +94,14 @@ fn write_result(
         _ => Kind::JobFailed,
     };
     let mut details =
-        settings.as_ref().map(|known| Checkpointing::from(known).to_details()).unwrap_or_default();
+        settings.as_ref().map(|known| CheckpointSettingsView::from(known).to_details()).unwrap_or_default();
     match is_query(&spec.details) {
         true => details[QUERY] = true.into(),
         false if is_discarded => {}
-        false => kept_spec::keep(&mut details, &spec, *state),
+        false => retained_spec::keep(&mut details, &spec, *state),
     }
     let error = error.as_deref().map(bounded);
-    let ended = Note::new(kind).job(job).subject(&spec.name).reason(error.unwrap_or_default());
+    let ended = JournalEntry::new(kind).job(job).subject(&spec.name).reason(error.unwrap_or_default());
     let result = JobResult {
         state: *state,
         name: spec.name,
@@ -147,7 +147,7 @@ fn retains(retention: Retention, state: JobState) -> bool {
 }
 
 /// The checkpoints that an ended job leaves.
-struct Left {
+struct RemainingCheckpoints {
     pointer: CheckpointPointer,
     /// The one that it began with, when it has completed none.
     restored: Option<CheckpointId>,
@@ -156,7 +156,7 @@ struct Left {
     is_unplaced: bool,
 }
 
-impl Left {
+impl RemainingCheckpoints {
     fn of(job: &Job, owner: LineageOwner) -> Self {
         let none = Self { pointer: CheckpointPointer::default(), restored: None, owner, is_unplaced: false };
         // Nobody knows what a damaged pointer named: a result without a lineage leaves all of it alone.
@@ -176,10 +176,10 @@ impl Left {
     }
 
     /// The documents may be of before the cluster's directory was moved.
-    fn found(mut self, context: &Context) -> Self {
+    fn found(mut self, context: &LeaderContext) -> Self {
         if let Some(latest) = self.pointer.latest() {
             let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-            let said = CheckpointPlace { directory: directory.into(), lineage: lineage.clone() };
+            let said = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
             let place = checkpoints::current(&*context.services, &context.checkpoint_directory, said, latest);
             self.pointer.directory = place.directory.display().to_string();
         }
@@ -187,7 +187,7 @@ impl Left {
     }
 
     /// Finds the lineage of a job that was never placed. It may hold an imported checkpoint.
-    fn or_claimed(mut self, context: &Context, settings: Option<&JobSettings>) -> Self {
+    fn or_claimed(mut self, context: &LeaderContext, settings: Option<&JobSettings>) -> Self {
         if !self.is_unplaced {
             return self;
         }
@@ -195,7 +195,7 @@ impl Left {
         let directory = configured.unwrap_or(&context.checkpoint_directory);
         let Ok(directory) = streamkeeper_files::path::absolute(directory) else { return self };
         for lineage in [self.owner.job.clone(), self.owner.alternative_lineage()] {
-            let place = CheckpointPlace { directory: directory.clone(), lineage };
+            let place = JobCheckpointLocation { directory: directory.clone(), lineage };
             if LineageOwner::read(&place).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
                 (self.pointer.directory, self.pointer.lineage) =
                     (directory.display().to_string(), place.lineage);
@@ -206,12 +206,12 @@ impl Left {
 
     /// Deletes the checkpoints unless they are retained, and frees the lineage if none stay. What cannot be deleted stays as
     /// garbage, which `gc` finds: the result names its directory.
-    fn clean_up(self, context: &Context, is_retained: bool) {
+    fn clean_up(self, context: &LeaderContext, is_retained: bool) {
         let CheckpointPointer { lineage, directory, retained, kept } = self.pointer;
         if lineage.is_empty() {
             return;
         }
-        let place = CheckpointPlace { directory: directory.into(), lineage };
+        let place = JobCheckpointLocation { directory: directory.into(), lineage };
         let failed = |error: &dyn std::fmt::Display| {
             let location = place.directory.join(&place.lineage);
             tracing::warn!(

@@ -26,13 +26,13 @@ use super::leader_store::LeaderStore;
 use super::services::Services;
 use super::slot_manager::SlotManager;
 use crate::job_id::JobId;
-use crate::journal::{Journal, Note};
+use crate::journal::{Journal, JournalEntry};
 use crate::lineage_owner::LineageOwner;
 use crate::planner::Planner;
 
 /// The services that all jobs of a leader share.
 #[derive(Clone)]
-pub(crate) struct Context {
+pub(crate) struct LeaderContext {
     pub(crate) store: Arc<dyn LeaderStore>,
     pub(crate) services: Arc<dyn Services>,
     pub(crate) connections: Arc<Connections>,
@@ -44,7 +44,7 @@ pub(crate) struct Context {
     pub(crate) journal: Journal,
 }
 
-impl Context {
+impl LeaderContext {
     /// Tells the leader's dispatcher.
     pub(crate) fn tell(&self, event: dispatcher::Event) {
         // Nobody listens once the JobManager has stopped.
@@ -57,7 +57,7 @@ impl Context {
     }
 
     /// Writes something down that the leader did or saw.
-    pub(crate) fn record(&self, note: Note) {
+    pub(crate) fn record(&self, note: JournalEntry) {
         self.journal.record(note);
     }
 }

@@ -3,19 +3,19 @@
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
 
-use super::Context;
+use super::LeaderContext;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::desired::{Upgraded, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgraded};
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::messages::MasterId;
 use crate::jobmanager::leader_store::StoreError;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 /// Reads a job's documents, for a master with this number.
-pub(crate) fn recover(context: &Context, job: JobId, master: MasterId) {
+pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {
     let recovered = match context.store.read(&job.to_string()) {
         // Whoever leads now sees to it.
         Err(StoreError::Deposed) => return,
@@ -30,10 +30,11 @@ pub(crate) fn recover(context: &Context, job: JobId, master: MasterId) {
 }
 
 /// Puts a job's spec back that a foreign hand has changed.
-pub(crate) fn restore_spec(context: &Context, job: JobId, spec: &JobSpec) {
+pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) {
     match context.store.put_back_spec(&job.to_string(), spec) {
         Ok(true) => {
-            let refused = Note::new(Kind::JobDocumentRefused).job(job).actor("leader").subject("spec");
+            let refused =
+                JournalEntry::new(Kind::JobDocumentRefused).job(job).actor("leader").subject("spec");
             let why = "it was modified directly in ZooKeeper, and has been restored: use `streamkeeper \
              upgrade` to change a job";
             context.record(refused.reason(why));
@@ -44,7 +45,12 @@ pub(crate) fn restore_spec(context: &Context, job: JobId, spec: &JobSpec) {
 }
 
 /// Writes what has become of an upgrade.
-pub(crate) fn write_upgraded(context: &Context, job: JobId, status: &SharedStatus, upgraded: &Upgraded) {
+pub(crate) fn write_upgraded(
+    context: &LeaderContext,
+    job: JobId,
+    status: &SharedStatus,
+    upgraded: &UpgradeStatus,
+) {
     let new = {
         let mut status = lock(status);
         *status = with_upgraded(status.clone(), upgraded);

@@ -8,25 +8,25 @@ use std::sync::Arc;
 use streamkeeper_dataflow::executor::metrics_of;
 use streamkeeper_dataflow::job::{MasterSetup, job_config};
 
-use super::Context;
-use super::adoption::{self, Adopted, Replan};
-use super::checkpoints::{self, Checkpoints, Tasks};
-use super::version::{self, Version};
+use super::LeaderContext;
+use super::adoption::{self, AdoptionPlan, ReplanReason};
+use super::checkpoints::{self, ExistingTasks, JobCheckpoints};
+use super::version::{self, JobVersion};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::backoff::StartError;
-use crate::jobmanager::job::start::{StartOrder, Started, has_live_tasks};
+use crate::jobmanager::job::start::{StartRequest, StartedJob, has_live_tasks};
 use crate::jobmanager::masters::StartedMaster;
 use crate::jobmanager::view::vertices::shapes;
-use crate::journal::JobNotes;
-use crate::planner::Planned;
+use crate::journal::JobJournal;
+use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;
 
 /// Plans a job and starts its master, or says why it cannot.
-pub(crate) fn start(context: &Context, order: StartOrder, fence: Arc<Fence>) {
+pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fence>) {
     let (job, id, is_placed) = (order.job, order.master, order.recovered.details.is_some());
     match try_start(context, order, fence) {
         Ok((master, started)) => {
@@ -42,33 +42,33 @@ pub(crate) fn start(context: &Context, order: StartOrder, fence: Arc<Fence>) {
 }
 
 fn try_start(
-    context: &Context,
-    order: StartOrder,
+    context: &LeaderContext,
+    order: StartRequest,
     fence: Arc<Fence>,
-) -> Result<(StartedMaster, Started), StartError> {
-    let StartOrder { job, master: id, mut recovered, inventories, parallelism, version, status, lacks } =
+) -> Result<(StartedMaster, StartedJob), StartError> {
+    let StartRequest { job, master: id, mut recovered, inventories, parallelism, version, status, lacks } =
         order;
     let tasks = match () {
-        () if has_live_tasks(&inventories) => Tasks::Running,
-        () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => Tasks::Exited,
-        () => Tasks::None,
+        () if has_live_tasks(&inventories) => ExistingTasks::Running,
+        () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => ExistingTasks::Exited,
+        () => ExistingTasks::None,
     };
-    checkpoints::find(context, &mut recovered, tasks != Tasks::None)?;
+    checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
-    let Version { spec, in_force, previous, unwritten, parallelism: scaled } = version;
+    let JobVersion { spec, in_force, previous, unwritten, parallelism: scaled } = version;
 
-    let Planned { name, graph, settings, config } = context.planner.plan(&spec)?;
+    let JobPlan { name, graph, settings, config } = context.planner.plan(&spec)?;
     let graph = Arc::new(graph);
-    let checkpoints = Checkpoints::of(context, job, &recovered, &graph, &settings, tasks)?;
-    let Checkpoints { place, storage, restored } = checkpoints;
+    let checkpoints = JobCheckpoints::of(context, job, &recovered, &graph, &settings, tasks)?;
+    let JobCheckpoints { place, storage, restored } = checkpoints;
 
     let replan = match (&unwritten, parallelism) {
-        (Some(_), _) => Replan::Version,
-        (None, Some(_)) => Replan::Parallelism,
-        (None, None) => Replan::No,
+        (Some(_), _) => ReplanReason::Version,
+        (None, Some(_)) => ReplanReason::Parallelism,
+        (None, None) => ReplanReason::No,
     };
     let adopted = adoption::adopt(context, job, &recovered, restored, &graph, inventories, replan);
-    let Adopted { begin, standing, superfluous, replanned } = adopted;
+    let AdoptionPlan { begin, standing, superfluous, replanned } = adopted;
     for worker in &superfluous {
         // A master that comes after this one has asked them what they have, and must hear it.
         fence.pass(|| context.connections.send(worker, Command::Close(job)));
@@ -112,7 +112,7 @@ fn try_start(
         graph,
     };
     let mut master = context.services.start_master(setup).map_err(|e| e.to_string())?;
-    let notes = JobNotes { job, journal: context.journal.clone() };
+    let notes = JobJournal { job, journal: context.journal.clone() };
     if let Some(guard) = context.planner.follow(&spec, master.reconfigurer(), notes) {
         master.keep(guard);
     }
@@ -121,7 +121,7 @@ fn try_start(
         0 => u32::try_from(highest).unwrap_or(u32::MAX),
         said => said,
     };
-    let started = Started {
+    let started = StartedJob {
         name,
         spec: in_force,
         vertices,

@@ -8,38 +8,38 @@ use std::sync::Arc;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
 
-use super::Context;
+use super::LeaderContext;
 use super::recover::write_upgraded;
 use crate::job_id::JobId;
-use crate::jobmanager::documents::desired::{UpgradeState, Upgraded, upgraded};
+use crate::jobmanager::documents::desired::{UpgradeState, UpgradeStatus, upgraded};
 use crate::jobmanager::documents::{PreviousVersion, RecoveredJob, SharedStatus};
 use crate::jobmanager::job::backoff::StartError;
-use crate::jobmanager::job::known_documents::SpecInForce;
+use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::upgrade::NextVersion;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
-use crate::planner::{CheckpointPlace, Planned};
+use crate::planner::{JobCheckpointLocation, JobPlan};
 
 /// The spec and parallelism that a job master runs.
-pub(super) struct Version {
+pub(super) struct JobVersion {
     /// As all processes plan it.
     pub(super) spec: JobSpec,
     /// Its parallelism, when that is not what the version says; 0: it is.
     pub(super) parallelism: u32,
     /// The version, as ZooKeeper has it, or will have it once the job is placed.
-    pub(super) in_force: SpecInForce,
+    pub(super) in_force: ActiveSpec,
     /// What goes on if it fails.
     pub(super) previous: Option<PreviousVersion>,
     /// To be written with the first placement, when it is another version.
-    pub(super) unwritten: Option<(JobSpec, Upgraded)>,
+    pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
 }
 
 /// A switch from the current version to another one.
-struct Switch {
+struct VersionSwitch {
     spec: JobSpec,
     parallelism: u32,
     previous: Option<PreviousVersion>,
-    upgraded: Upgraded,
+    upgraded: UpgradeStatus,
 }
 
 /// Decides what to run: `next` is another version that is wanted, `parallelism` another parallelism.
@@ -47,25 +47,25 @@ struct Switch {
 /// # Errors
 /// When it cannot be known just now whether the job can be planned at that.
 pub(super) fn choose(
-    context: &Context,
+    context: &LeaderContext,
     job: JobId,
     recovered: &RecoveredJob,
     status: &SharedStatus,
     next: Option<NextVersion>,
     parallelism: Option<u32>,
-) -> Result<Version, StartError> {
+) -> Result<JobVersion, StartError> {
     let mut version = match next.and_then(|next| switch(context, job, recovered, status, next)) {
-        Some(Switch { spec, parallelism, previous, upgraded }) => Version {
+        Some(VersionSwitch { spec, parallelism, previous, upgraded }) => JobVersion {
             spec: spec.clone(),
             parallelism,
-            in_force: SpecInForce { spec: Arc::new(spec.clone()), is_written: false },
+            in_force: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
             previous,
             unwritten: Some((spec, upgraded)),
         },
-        None => Version {
+        None => JobVersion {
             spec: recovered.spec.clone(),
             parallelism: recovered.details.as_ref().map_or(0, |details| details.parallelism),
-            in_force: SpecInForce { spec: Arc::new(recovered.spec.clone()), is_written: true },
+            in_force: ActiveSpec { spec: Arc::new(recovered.spec.clone()), is_written: true },
             previous: recovered.previous_version().cloned(),
             unwritten: None,
         },
@@ -79,7 +79,7 @@ pub(super) fn choose(
             Ok(_) => (version.spec, version.parallelism) = (other, wanted),
             Err(error) if error.may_pass => return Err(error.into()),
             Err(reason) => {
-                let refused = Note::new(Kind::JobRescaleFailed).job(job).actor("leader");
+                let refused = JournalEntry::new(Kind::JobRescaleFailed).job(job).actor("leader");
                 context.record(refused.subject(format!("parallelism {wanted}")).reason(reason));
             }
         }
@@ -89,21 +89,22 @@ pub(super) fn choose(
 
 /// The version to run in place of the one in force; `None`: that goes on.
 fn switch(
-    context: &Context,
+    context: &LeaderContext,
     job: JobId,
     recovered: &RecoveredJob,
     status: &SharedStatus,
     next: NextVersion,
-) -> Option<Switch> {
+) -> Option<VersionSwitch> {
     match next {
         NextVersion::Wanted(wanted, parallelism, savepoint) => {
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
             let fits = fits(context, recovered, &spec, parallelism);
             if let Err(reason) = fits.and_then(|()| commit(context, recovered)) {
                 tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
-                let stays = Note::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
+                let stays =
+                    JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
                 context.record(stays.reason(&reason));
-                let refused = Upgraded::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
+                let refused = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
                 write_upgraded(context, job, status, &refused);
                 return None;
             }
@@ -114,8 +115,8 @@ fn switch(
                 checkpoint: restored,
             };
             let state = UpgradeState::InProgress;
-            let upgraded = Upgraded { id: wanted.id, state, savepoint, restored, reason: None };
-            Some(Switch { spec, parallelism, previous: Some(previous), upgraded })
+            let upgraded = UpgradeStatus { id: wanted.id, state, savepoint, restored, reason: None };
+            Some(VersionSwitch { spec, parallelism, previous: Some(previous), upgraded })
         }
         NextVersion::Previous(reason) => {
             let Some(previous) = recovered.previous_version() else {
@@ -124,26 +125,31 @@ fn switch(
             };
             let known = upgraded(&lock(status));
             let (id, savepoint) = known.map_or_else(Default::default, |known| (known.id, known.savepoint));
-            let upgraded = Upgraded::failed(&id, UpgradeState::RolledBack, savepoint, reason);
+            let upgraded = UpgradeStatus::failed(&id, UpgradeState::RolledBack, savepoint, reason);
             let PreviousVersion { spec, parallelism, .. } = previous.clone();
-            Some(Switch { spec, parallelism, previous: None, upgraded })
+            Some(VersionSwitch { spec, parallelism, previous: None, upgraded })
         }
     }
 }
 
 /// Whether a version can go on from where the job is.
-fn fits(context: &Context, recovered: &RecoveredJob, spec: &JobSpec, parallelism: u32) -> Result<(), String> {
-    let Planned { graph, settings, .. } = context.planner.plan(&JobSpec { parallelism, ..spec.clone() })?;
+fn fits(
+    context: &LeaderContext,
+    recovered: &RecoveredJob,
+    spec: &JobSpec,
+    parallelism: u32,
+) -> Result<(), String> {
+    let JobPlan { graph, settings, .. } = context.planner.plan(&JobSpec { parallelism, ..spec.clone() })?;
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
     let allow = settings.allow_non_restored_state;
     check_next_version(&graph, &at.directory, &at.lineage, checkpoint, allow).map_err(|e| e.to_string())
 }
 
 /// Commits what the latest checkpoint holds, while it is known how: the next version may have other sinks.
-fn commit(context: &Context, recovered: &RecoveredJob) -> Result<(), String> {
+fn commit(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
-    let Planned { graph, .. } = context.planner.plan(&recovered.spec)?;
-    let place = CheckpointPlace { directory: at.directory.clone(), lineage: at.lineage.clone() };
+    let JobPlan { graph, .. } = context.planner.plan(&recovered.spec)?;
+    let place = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
     let storage = context.services.storage(&place).map_err(|e| e.to_string())?;
     commit_checkpoint(&graph, &storage, checkpoint).map_err(|e| e.to_string())
 }

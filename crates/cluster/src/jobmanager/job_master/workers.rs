@@ -10,34 +10,34 @@ use streamkeeper_dataflow::checkpoint::storage::{CheckpointStore, Pointer};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Deployment, Order, Worker, WorkerId};
 use streamkeeper_dataflow::graph::{JobGraph, VertexId};
-use streamkeeper_dataflow::job::workers::{Deposed, Workers};
-use streamkeeper_dataflow::notice::Tell;
+use streamkeeper_dataflow::job::workers::{LeadershipLost, Workers};
+use streamkeeper_dataflow::notice::NoticeListener;
 use streamkeeper_dataflow::task::TaskId;
 
-use super::Context;
+use super::LeaderContext;
 use crate::job_id::JobId;
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::desired::{Upgraded, with_upgraded};
+use crate::jobmanager::documents::desired::{UpgradeStatus, with_upgraded};
 use crate::jobmanager::documents::{self, PreviousVersion, SharedStatus};
 use crate::jobmanager::fence::Fence;
+use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::MasterAction;
-use crate::jobmanager::job::notes;
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
 use crate::jobmanager::view::WAITS_FOR_SLOTS;
-use crate::journal::{Kind, Note};
+use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 use crate::rpc::message::{Command, OpenJob};
 use crate::time::now_ms;
 
 /// The TaskManagers of one job master.
 pub(super) struct JobWorkers {
     pub(super) job: JobId,
-    pub(super) context: Context,
+    pub(super) context: LeaderContext,
     pub(super) fence: Arc<Fence>,
     pub(super) graph: Arc<JobGraph>,
     pub(super) open: OpenJob,
-    pub(super) place: CheckpointPlace,
+    pub(super) place: JobCheckpointLocation,
     /// The checkpoint that the job began with.
     pub(super) restored: Option<CheckpointId>,
     /// When it is not what the spec says; 0: it is.
@@ -45,7 +45,7 @@ pub(super) struct JobWorkers {
     /// What goes on if this version completes no checkpoint.
     pub(super) previous: Option<PreviousVersion>,
     /// A spec that is not in ZooKeeper yet, and what is told of it.
-    pub(super) unwritten: Option<(JobSpec, Upgraded)>,
+    pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
     /// They have tasks of another plan, which stand still until the first placement.
     pub(super) standing: Vec<WorkerId>,
     pub(super) status: SharedStatus,
@@ -94,7 +94,7 @@ impl JobWorkers {
     }
 
     /// Writes what has changed. An error that will not pass ends the job.
-    fn write(&self, update: JobUpdate) -> Result<bool, Deposed> {
+    fn write(&self, update: JobUpdate) -> Result<bool, LeadershipLost> {
         let status = update.status.clone();
         match self.context.store.update(update) {
             Ok(()) => {
@@ -103,7 +103,7 @@ impl JobWorkers {
                 }
                 Ok(true)
             }
-            Err(StoreError::Deposed) => Err(Deposed),
+            Err(StoreError::Deposed) => Err(LeadershipLost),
             Err(StoreError::Refused(error)) => {
                 self.context.tell(Event::Broken(self.job, error.to_string()));
                 Ok(false)
@@ -118,9 +118,9 @@ impl Workers for JobWorkers {
         needed: usize,
         current: &[Option<Worker>],
         attempts: &BTreeMap<VertexId, u32>,
-    ) -> Result<Option<Vec<Worker>>, Deposed> {
+    ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
         if self.fence.is_closed() {
-            return Err(Deposed);
+            return Err(LeadershipLost);
         }
         let ids: Vec<_> =
             current.iter().map(|worker| worker.as_ref().map(|worker| worker.id.clone())).collect();
@@ -132,7 +132,8 @@ impl Workers for JobWorkers {
             let free = lock(&self.context.slots).room(self.job);
             let reason = format!("{WAITS_FOR_SLOTS}: {needed} needed, {free} available");
             if lock(&self.lacks).replace(reason.clone()).is_none() {
-                self.context.record(Note::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
+                self.context
+                    .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
             }
             if let Some(status) = documents::starved(&before, now) {
                 self.write(update.status(status))?;
@@ -163,13 +164,13 @@ impl Workers for JobWorkers {
             return Ok(None);
         }
         self.unwritten = None;
-        if let Some(moves) = notes::moves(&ids, &notes::ids(&slots)) {
+        if let Some(moves) = journal_entries::moves(&ids, &journal_entries::ids(&slots)) {
             let why = match before.started_ms {
                 0 => "first placement: ",
                 _ if !self.standing.is_empty() => "in place, after a checkpoint: ",
                 _ => "restart: ",
             };
-            let moved = Note::new(Kind::AssignmentChanged).job(self.job).actor("leader");
+            let moved = JournalEntry::new(Kind::AssignmentChanged).job(self.job).actor("leader");
             self.context.record(moved.reason(format!("{why}{moves}")));
         }
         // Those that get tasks of this plan go on with what they have of the other.
@@ -193,7 +194,7 @@ impl Workers for JobWorkers {
         Some(self.job.to_string())
     }
 
-    fn notices(&self) -> Option<Tell> {
+    fn notices(&self) -> Option<NoticeListener> {
         let (job, context, fence) = (self.job, self.context.clone(), self.fence.clone());
         Some(Box::new(move |notice| {
             fence.pass(|| context.tell(Event::Action(job, MasterAction::Notice(notice))));
@@ -223,7 +224,7 @@ pub(super) struct PointerInZooKeeper {
     pub(super) job: JobId,
     pub(super) store: Arc<dyn LeaderStore>,
     pub(super) fence: Arc<Fence>,
-    pub(super) place: CheckpointPlace,
+    pub(super) place: JobCheckpointLocation,
 }
 
 impl CheckpointStore for PointerInZooKeeper {

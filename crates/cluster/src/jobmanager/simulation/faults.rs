@@ -1,11 +1,11 @@
 //! Fault injection for the simulation.
 
-use super::world::World;
+use super::world::Simulation;
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::event::Event;
 use crate::lock::lock;
 
-impl World {
+impl Simulation {
     /// What is dead is found to be so: by ZooKeeper, or by a leader.
     pub(super) fn bury(&mut self) {
         if self.dead.is_empty() {

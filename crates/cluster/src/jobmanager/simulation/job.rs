@@ -1,6 +1,6 @@
 //! The simulated job: a source with a range of numbers per split, and a transactional sink.
 //!
-//! The [`Ledger`] checks two invariants: everything committed is in a completed checkpoint, and no number is
+//! The [`CommitLedger`] checks two invariants: everything committed is in a completed checkpoint, and no number is
 //! committed twice.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +18,13 @@ use streamkeeper_dataflow::source::{Assignment, Source, SourceReader, Split, Spl
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::lock::lock;
-use crate::planner::{PlanError, Planned, Planner};
+use crate::planner::{JobPlan, PlanError, Planner};
 
 const SPLITS: u64 = 24;
 const PER_SPLIT: u64 = 8;
 
 /// The total count of numbers that the source emits.
-pub(super) const ALL: u64 = SPLITS * PER_SPLIT;
+pub(super) const TOTAL_NUMBERS: u64 = SPLITS * PER_SPLIT;
 
 /// Uids of the vertices, which are 0 and 1.
 pub(super) const SOURCE: &str = "numbers";
@@ -34,12 +34,12 @@ type Numbers = Records<u64>;
 
 /// The unread part of a split.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Range {
+pub(super) struct NumberRange {
     pub(super) next: u64,
     pub(super) end: u64,
 }
 
-impl Range {
+impl NumberRange {
     pub(super) fn of(split: &Split) -> Self {
         serde_json::from_slice(&split.payload).expect("a range")
     }
@@ -61,7 +61,7 @@ pub(super) struct Transaction {
 
 /// The transactions that are committed, and those that may be.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct CommitLedger {
     /// Transactions in completed checkpoints.
     pub(super) durable: BTreeMap<String, Transaction>,
     /// Committed ones.
@@ -73,7 +73,7 @@ pub(super) struct Ledger {
     pub(super) tells: bool,
 }
 
-impl Ledger {
+impl CommitLedger {
     pub(super) fn tell(&self, what: impl FnOnce() -> String) {
         if self.tells {
             println!("      {}", what());
@@ -83,12 +83,12 @@ impl Ledger {
 
 /// The job, and the ledger that all simulated processes share.
 #[derive(Clone)]
-pub(super) struct TheJob {
-    pub(super) ledger: Arc<Mutex<Ledger>>,
+pub(super) struct SimulatedJob {
+    pub(super) ledger: Arc<Mutex<CommitLedger>>,
     pub(super) parallelism: usize,
 }
 
-impl TheJob {
+impl SimulatedJob {
     pub(super) fn graph(&self) -> JobGraph {
         let mut graph = JobGraph::new(8);
         let from = graph.add_source(SOURCE, SOURCE, self.parallelism, Arc::new(self.clone()), None, vec![]);
@@ -114,21 +114,21 @@ impl TheJob {
     }
 }
 
-impl Planner for TheJob {
-    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
+impl Planner for SimulatedJob {
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         let mut config = Config::default();
         for (key, value) in &spec.configuration {
             config.set(key, value)?;
         }
         let mut settings = config.job();
         settings.buffer_timeout = Duration::ZERO;
-        Ok(Planned { name: spec.name.clone(), graph: self.graph(), settings, config: Arc::default() })
+        Ok(JobPlan { name: spec.name.clone(), graph: self.graph(), settings, config: Arc::default() })
     }
 }
 
-struct Ranges(Vec<Split>);
+struct RangeEnumerator(Vec<Split>);
 
-impl SplitEnumerator for Ranges {
+impl SplitEnumerator for RangeEnumerator {
     fn next_split(&mut self, _subtask: usize) -> Assignment {
         self.0.pop().map_or(Assignment::NoMoreSplits, Assignment::Split)
     }
@@ -147,14 +147,16 @@ fn modelled<T>() -> OperatorResult<T> {
     Err(OperatorError::fatal("a simulation has no tasks"))
 }
 
-impl Source<Numbers> for TheJob {
+impl Source<Numbers> for SimulatedJob {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         if let Some(bytes) = restored {
-            return Ok(Box::new(Ranges(serde_json::from_slice(bytes).map_err(OperatorError::fatal)?)));
+            return Ok(Box::new(RangeEnumerator(
+                serde_json::from_slice(bytes).map_err(OperatorError::fatal)?,
+            )));
         }
-        let range = |n: u64| Range { next: n * PER_SPLIT, end: (n + 1) * PER_SPLIT };
+        let range = |n: u64| NumberRange { next: n * PER_SPLIT, end: (n + 1) * PER_SPLIT };
         let splits = (0..SPLITS).map(|n| range(n).split(&format!("split-{n}"))).collect();
-        Ok(Box::new(Ranges(splits)))
+        Ok(Box::new(RangeEnumerator(splits)))
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Numbers>>> {
@@ -162,7 +164,7 @@ impl Source<Numbers> for TheJob {
     }
 }
 
-impl Sink<Numbers> for TheJob {
+impl Sink<Numbers> for SimulatedJob {
     fn writer(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<Numbers>>> {
         modelled()
     }
@@ -172,7 +174,7 @@ impl Sink<Numbers> for TheJob {
     }
 }
 
-impl Committer for TheJob {
+impl Committer for SimulatedJob {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         let mut ledger = lock(&self.ledger);
         for committable in committables {

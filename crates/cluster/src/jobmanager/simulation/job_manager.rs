@@ -16,57 +16,61 @@ use streamkeeper_dataflow::job::stepped::SteppedMaster;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 
-use super::job::TheJob;
+use super::job::SimulatedJob;
 use super::random::Random;
-use super::zookeeper::{Blocked, SimulatedStore, ZooKeeper};
+use super::zookeeper::{DeposedWrite, SimulatedStore, ZooKeeper};
 use crate::jobmanager::event::Event;
-use crate::jobmanager::follow::Following;
-use crate::jobmanager::io_executor::{IoExecutor, Work};
-use crate::jobmanager::main_thread::{MainThread, Setup};
+use crate::jobmanager::io_executor::{BlockingWork, IoExecutor};
+use crate::jobmanager::main_thread::{MainThread, MainThreadOptions};
 use crate::jobmanager::services::Services;
+use crate::jobmanager::watches::JobManagerWatches;
 use crate::lineage_owner::LineageOwner;
 use crate::lock::lock;
-use crate::planner::CheckpointPlace;
+use crate::planner::JobCheckpointLocation;
 use crate::rpc::Heartbeat;
 
 /// The clock, storage and queues that replace a JobManager's threads.
-pub(super) struct Here {
+pub(super) struct SimulatedRuntime {
     now: Arc<AtomicI64>,
     skew: i64,
     storage: Arc<CheckpointStorage>,
     pub(super) masters: Mutex<Vec<SteppedMaster>>,
-    work: Mutex<VecDeque<Receiver<Work>>>,
+    work: Mutex<VecDeque<Receiver<BlockingWork>>>,
 }
 
-impl Clock for Here {
+impl Clock for SimulatedRuntime {
     fn now_ms(&self) -> Timestamp {
         self.now.load(Ordering::Relaxed) + self.skew
     }
 }
 
 #[derive(Clone)]
-struct Simulated(Arc<Here>);
+struct SimulatedServices(Arc<SimulatedRuntime>);
 
-impl Services for Simulated {
+impl Services for SimulatedServices {
     fn io_executor(&self) -> IoExecutor {
         let (executor, work) = IoExecutor::simulated();
         lock(&self.0.work).push_back(work);
         executor
     }
 
-    fn storage(&self, _: &CheckpointPlace) -> Result<Arc<CheckpointStorage>, Error> {
+    fn storage(&self, _: &JobCheckpointLocation) -> Result<Arc<CheckpointStorage>, Error> {
         Ok(self.0.storage.clone())
     }
 
-    fn has(&self, _: &CheckpointPlace, _: CheckpointId) -> bool {
+    fn has(&self, _: &JobCheckpointLocation, _: CheckpointId) -> bool {
         true
     }
 
-    fn claim_new(&self, _: &CheckpointPlace, _: &LineageOwner) -> std::io::Result<bool> {
+    fn claim_new(&self, _: &JobCheckpointLocation, _: &LineageOwner) -> std::io::Result<bool> {
         Ok(true)
     }
 
-    fn claim_existing(&self, _: &CheckpointPlace, _: &LineageOwner) -> std::io::Result<Option<LineageOwner>> {
+    fn claim_existing(
+        &self,
+        _: &JobCheckpointLocation,
+        _: &LineageOwner,
+    ) -> std::io::Result<Option<LineageOwner>> {
         Ok(None)
     }
 
@@ -83,7 +87,7 @@ pub(super) struct JobManager {
     pub(super) thread: MainThread,
     pub(super) events: Sender<Event>,
     inbox: Receiver<Event>,
-    pub(super) here: Arc<Here>,
+    pub(super) here: Arc<SimulatedRuntime>,
     /// Its session in ZooKeeper goes on.
     pub(super) session: bool,
     /// It reaches ZooKeeper, and knows whether it does.
@@ -98,10 +102,16 @@ impl JobManager {
         now: Arc<AtomicI64>,
         skew: i64,
         storage: Arc<CheckpointStorage>,
-        job: &TheJob,
+        job: &SimulatedJob,
     ) -> Self {
-        let here = Arc::new(Here { now, skew, storage, masters: Mutex::default(), work: Mutex::default() });
-        let setup = Setup {
+        let here = Arc::new(SimulatedRuntime {
+            now,
+            skew,
+            storage,
+            masters: Mutex::default(),
+            work: Mutex::default(),
+        });
+        let setup = MainThreadOptions {
             journal: crate::journal::Journal::in_memory("simulated"),
             rpc_address: id.clone(),
             id: id.clone(),
@@ -110,10 +120,10 @@ impl JobManager {
             tls: Default::default(),
             checkpoint_directory: "/checkpoints".into(),
             stabilization: Duration::from_millis(300),
-            services: Arc::new(Simulated(here.clone())),
+            services: Arc::new(SimulatedServices(here.clone())),
         };
         let (events, inbox) = channel();
-        let (following, _) = Following::simulated();
+        let (following, _) = JobManagerWatches::simulated();
         let thread = MainThread::new(setup, Arc::new(job.clone()), events.clone(), Arc::default(), following);
         let (session, reachable, suspended, store) = (true, true, false, None);
         Self { id, thread, events, inbox, here, session, reachable, suspended, store }
@@ -168,7 +178,7 @@ impl JobManager {
     }
 
     /// A JobManager sees what ZooKeeper holds, and what has become of its leadership.
-    pub(super) fn see(&mut self, zookeeper: &Arc<Mutex<ZooKeeper>>, job: &TheJob) {
+    pub(super) fn see(&mut self, zookeeper: &Arc<Mutex<ZooKeeper>>, job: &SimulatedJob) {
         if !self.reachable {
             if self.store.is_some() && !std::mem::replace(&mut self.suspended, true) {
                 self.thread.simulated().turn(Some(Event::Election(ElectionEvent::Suspended)));
@@ -212,7 +222,7 @@ impl JobManager {
 /// Writes a checkpoint, unless that waits for the end of the process or of the master.
 fn write(master: &SteppedMaster) {
     if let Err(reason) = catch_unwind(AssertUnwindSafe(|| master.do_chore()))
-        && !reason.is::<Blocked>()
+        && !reason.is::<DeposedWrite>()
     {
         resume_unwind(reason);
     }

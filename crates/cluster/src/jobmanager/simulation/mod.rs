@@ -4,7 +4,7 @@
 //! These parts are real: the leader's thread ([`MainThread`](super::main_thread::MainThread)) with everything
 //! below it (dispatcher, slots, placement, documents), the job masters with their checkpoint coordinators,
 //! the writes to checkpoint storage, and the TaskManager's leader tracking
-//! ([`Link`](crate::taskmanager::link::Link)). These are modelled: ZooKeeper and the election (which
+//! ([`Link`](crate::taskmanager::link::LeaderLink)). These are modelled: ZooKeeper and the election (which
 //! `coordination` simulates separately), connections, clocks, and tasks.
 //!
 //! `zookeeper` and `job` check the invariants at each step: only the leader of the latest epoch writes, the
@@ -25,7 +25,7 @@ mod worker;
 mod world;
 mod zookeeper;
 
-use self::world::World;
+use self::world::Simulation;
 
 /// Enough seeds to catch each mutation of `tests/mutations.py` that this simulation covers.
 const SEEDS: u64 = 400;
@@ -34,7 +34,7 @@ const STEPS: usize = 4000;
 
 /// Runs a seed; gives what has come of it: epochs, checkpoints and attempts.
 fn simulate(seed: u64, tell: bool) -> [u64; 3] {
-    let mut world = World::new(seed, tell);
+    let mut world = Simulation::new(seed, tell);
     (0..STEPS).for_each(|_| world.step(true));
     world.settle();
     world.outcome()

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_dataflow::time::Clock;
 
-use super::wire::Wire;
+use super::wire::SimulatedConnection;
 use super::worker::SLOTS;
-use super::world::World;
+use super::world::Simulation;
 use crate::jobmanager::event::Event;
 use crate::lock::lock;
 use crate::rpc::connection::{self, Connection};
@@ -15,7 +15,7 @@ use crate::rpc::message::{Command, FromLeader};
 use crate::taskmanager::link;
 use crate::time::simulated::NOW;
 
-impl World {
+impl Simulation {
     fn is_cut(&self, jm: &str, tm: &str) -> bool {
         self.cuts.iter().any(|(a, b)| a == jm && b == tm)
     }
@@ -140,7 +140,7 @@ impl World {
         NOW.set(Some(jm.here.now_ms()));
         let (connection, to_tm) = Connection::simulated();
         let number = jm.thread.simulated().connected(epoch, tm.me.id.clone(), connection.clone())?;
-        self.wires.push(Wire {
+        self.wires.push(SimulatedConnection {
             jm: jm.id.clone(),
             tm: tm.me.id.clone(),
             attempt,

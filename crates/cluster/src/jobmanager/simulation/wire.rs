@@ -7,7 +7,7 @@ use crate::rpc::connection::Connection;
 use crate::rpc::message::FromTaskManager;
 
 /// A connection, with its messages in flight.
-pub(super) struct Wire {
+pub(super) struct SimulatedConnection {
     pub(super) jm: String,
     pub(super) tm: String,
     pub(super) attempt: u64,

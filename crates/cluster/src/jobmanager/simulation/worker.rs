@@ -1,4 +1,4 @@
-//! A simulated TaskManager: the real [`Link`], with models of its main thread, executor and tasks. A slot's
+//! A simulated TaskManager: the real [`LeaderLink`], with models of its main thread, executor and tasks. A slot's
 //! tasks are modelled as one unit: a reader and its downstream sink.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,9 +15,9 @@ use streamkeeper_dataflow::sink::Committer;
 use streamkeeper_dataflow::source::Assignment;
 use streamkeeper_dataflow::task::TaskId;
 
-use super::job::{Range, SINK, SOURCE, TheJob, Transaction};
+use super::job::{NumberRange, SINK, SOURCE, SimulatedJob, Transaction};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, OpenJob, Registration};
-use crate::taskmanager::link::{Effect, Event, Link};
+use crate::taskmanager::link::{Effect, Event, LeaderLink};
 
 /// A slot's snapshot: each state with its name.
 type Snapshot = Vec<(String, ModelState)>;
@@ -26,7 +26,7 @@ type Snapshot = Vec<(String, ModelState)>;
 pub(super) const SLOTS: usize = 2;
 
 /// A command to a slot's tasks. Commands are delivered in order.
-enum Mail {
+enum SlotCommand {
     /// Of a rescale's barrier if that is true.
     Trigger(u64, bool),
     Assign(Assignment),
@@ -43,11 +43,11 @@ struct Slot {
     no_more: bool,
     /// It stands still behind this checkpoint's barrier.
     standing: Option<u64>,
-    reader: Vec<(String, Range)>,
+    reader: Vec<(String, NumberRange)>,
     /// Ids of splits by the checkpoint whose barrier came before them.
     splits: BTreeMap<u64, Vec<String>>,
     triggered: u64,
-    mail: VecDeque<Mail>,
+    mail: VecDeque<SlotCommand>,
     numbers: Vec<u64>,
     pending: BTreeMap<u64, Transaction>,
 }
@@ -59,7 +59,7 @@ impl Slot {
         if let Assignment::Split(split) = &assignment {
             self.splits.entry(self.triggered).or_default().push(split.id.clone());
         }
-        self.mail.push_back(Mail::Assign(assignment));
+        self.mail.push_back(SlotCommand::Assign(assignment));
     }
 
     /// What is to be committed once a checkpoint is complete.
@@ -86,7 +86,7 @@ struct Executor {
 /// A simulated TaskManager.
 pub(super) struct TaskManager {
     pub(super) me: Worker,
-    pub(super) link: Link,
+    pub(super) link: LeaderLink,
     /// An attempt to reach a leader, and where.
     pub(super) connecting: Option<(u64, String)>,
     /// Connections that it closes, by attempt.
@@ -94,7 +94,7 @@ pub(super) struct TaskManager {
     /// What it sends, by the connection of an attempt.
     pub(super) out: Vec<(u64, FromTaskManager)>,
     executor: Option<Executor>,
-    job: TheJob,
+    job: SimulatedJob,
     storage: Arc<CheckpointStorage>,
 }
 
@@ -103,10 +103,10 @@ fn tasks(slot: usize, attempt: u32) -> [TaskId; 2] {
 }
 
 impl TaskManager {
-    pub(super) fn new(id: String, job: TheJob, storage: Arc<CheckpointStorage>, now: u64) -> Self {
+    pub(super) fn new(id: String, job: SimulatedJob, storage: Arc<CheckpointStorage>, now: u64) -> Self {
         Self {
             me: Worker { id, exchange_address: String::new() },
-            link: Link::new(Duration::from_secs(3600), now),
+            link: LeaderLink::new(Duration::from_secs(3600), now),
             connecting: None,
             closing: Vec::new(),
             out: Vec::new(),
@@ -206,7 +206,7 @@ impl TaskManager {
                 for slot in executor.slots.values_mut().filter(|slot| !slot.exited) {
                     slot.triggered = slot.triggered.max(barrier.checkpoint);
                     let stands = barrier.kind == BarrierKind::Rescale;
-                    slot.mail.push_back(Mail::Trigger(barrier.checkpoint, stands));
+                    slot.mail.push_back(SlotCommand::Trigger(barrier.checkpoint, stands));
                 }
             }
             Order::Assign(task, assignment) => {
@@ -220,7 +220,7 @@ impl TaskManager {
                     slot.splits = slot.splits.split_off(&checkpoint);
                     // As in an executor, only one that took part in it hears of it.
                     if executor.snapshots.contains_key(&checkpoint) {
-                        slot.mail.push_back(Mail::Completed(checkpoint));
+                        slot.mail.push_back(SlotCommand::Completed(checkpoint));
                     }
                 }
                 executor.complete(checkpoint);
@@ -259,12 +259,12 @@ impl TaskManager {
                 tasks(s, attempt).into_iter().for_each(|task| self.report(Report::Exited(task, None)));
             }
             0 | 1 => match slot.mail.pop_front() {
-                Some(Mail::Trigger(checkpoint, stands)) => self.pass(s, checkpoint, stands),
-                Some(Mail::Assign(Assignment::Split(split))) => {
-                    slot.reader.push((split.id.clone(), Range::of(&split)));
+                Some(SlotCommand::Trigger(checkpoint, stands)) => self.pass(s, checkpoint, stands),
+                Some(SlotCommand::Assign(Assignment::Split(split))) => {
+                    slot.reader.push((split.id.clone(), NumberRange::of(&split)));
                 }
-                Some(Mail::Assign(Assignment::NoMoreSplits)) => slot.no_more = true,
-                Some(Mail::Completed(checkpoint)) => {
+                Some(SlotCommand::Assign(Assignment::NoMoreSplits)) => slot.no_more = true,
+                Some(SlotCommand::Completed(checkpoint)) => {
                     let due = slot.due(checkpoint);
                     self.job.commit(&due).expect("committed");
                 }

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::time::Clock;
 
-use super::job::{ALL, Ledger, TheJob};
+use super::job::{CommitLedger, SimulatedJob, TOTAL_NUMBERS};
 use super::job_manager::JobManager;
 use super::random::Random;
-use super::wire::Wire;
+use super::wire::SimulatedConnection;
 use super::worker::TaskManager;
 use super::zookeeper::ZooKeeper;
 use crate::job_id::JobId;
@@ -21,17 +21,17 @@ const JOB_MANAGERS: usize = 3;
 const TASK_MANAGERS: usize = 3;
 
 /// Number of steps within which everything that can be committed must be.
-const PATIENCE: usize = 120_000;
+const MAX_SETTLE_STEPS: usize = 120_000;
 
-pub(super) struct World {
+pub(super) struct Simulation {
     pub(super) random: Random,
     pub(super) now: Arc<AtomicI64>,
     pub(super) zookeeper: Arc<Mutex<ZooKeeper>>,
     pub(super) storage: Arc<CheckpointStorage>,
-    pub(super) job: TheJob,
+    pub(super) job: SimulatedJob,
     pub(super) jms: Vec<JobManager>,
     pub(super) tms: Vec<TaskManager>,
-    pub(super) wires: Vec<Wire>,
+    pub(super) wires: Vec<SimulatedConnection>,
     /// Pairs of JobManager and TaskManager between which nothing gets through.
     pub(super) cuts: Vec<(String, String)>,
     /// TaskManagers that are dead.
@@ -45,13 +45,13 @@ pub(super) struct World {
     pub(super) steps: Cell<usize>,
 }
 
-impl World {
+impl Simulation {
     pub(super) fn new(seed: u64, tell: bool) -> Self {
         let mut random = Random(seed);
         let calm = 25 << random.below(5);
         let pace = [12, 50, 200][random.below(3)];
-        let job = TheJob {
-            ledger: Arc::new(Mutex::new(Ledger { tells: tell, ..Ledger::default() })),
+        let job = SimulatedJob {
+            ledger: Arc::new(Mutex::new(CommitLedger { tells: tell, ..CommitLedger::default() })),
             parallelism: 2 + random.below(3),
         };
         let id = JobId([7; 16]);
@@ -162,9 +162,9 @@ impl World {
         self.cuts.clear();
         lock(&self.job.ledger).away = 0;
         self.jms.iter_mut().for_each(|jm| jm.reachable = true);
-        for _ in 0..PATIENCE {
+        for _ in 0..MAX_SETTLE_STEPS {
             self.step(false);
-            if lock(&self.job.ledger).numbers.len() as u64 == ALL {
+            if lock(&self.job.ledger).numbers.len() as u64 == TOTAL_NUMBERS {
                 return;
             }
         }
@@ -177,7 +177,7 @@ impl World {
                 lock(&jm.here.masters).len()
             );
         }
-        panic!("{committed} of {ALL} numbers are committed, and no more: {:?}", self.outcome());
+        panic!("{committed} of {TOTAL_NUMBERS} numbers are committed, and no more: {:?}", self.outcome());
     }
 
     /// Epochs, the latest checkpoint, and attempts.

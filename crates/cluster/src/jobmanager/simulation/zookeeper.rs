@@ -17,14 +17,14 @@ use streamkeeper_coordination::membership::{TaskManagerDocument, TaskManagers};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::stepped::committables;
 
-use super::job::{TheJob, Transaction};
+use super::job::{SimulatedJob, Transaction};
 use crate::job_id::JobId;
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
 use crate::lock::lock;
 
 /// Marks a deposed leader's write, which blocks until the process learns of the deposal and aborts the work.
-pub(super) struct Blocked;
+pub(super) struct DeposedWrite;
 
 pub(super) struct ZooKeeper {
     pub(super) id: JobId,
@@ -39,7 +39,7 @@ pub(super) struct ZooKeeper {
 impl ZooKeeper {
     pub(super) fn new(id: JobId) -> Self {
         let mut job = Job::default();
-        put(&mut job.spec, TheJob::spec());
+        put(&mut job.spec, SimulatedJob::spec());
         put(&mut job.assignment, Assignment::default());
         put(&mut job.checkpoint, CheckpointPointer::default());
         Self { id, leader: LeaderDocument::default(), version: 0, job, members: BTreeMap::new(), writes: 0 }
@@ -72,7 +72,7 @@ fn put<T>(place: &mut Option<Versioned<T>>, value: T) {
 pub(super) struct SimulatedStore {
     pub(super) zookeeper: Arc<Mutex<ZooKeeper>>,
     pub(super) storage: Arc<CheckpointStorage>,
-    pub(super) job: TheJob,
+    pub(super) job: SimulatedJob,
     pub(super) epoch: u64,
     pub(super) version: i32,
     pub(super) revoked: AtomicBool,
@@ -162,7 +162,7 @@ impl LeaderStore for SimulatedStore {
             put(&mut zookeeper.job.checkpoint, pointer.clone());
         });
         if written.is_err() {
-            std::panic::resume_unwind(Box::new(Blocked));
+            std::panic::resume_unwind(Box::new(DeposedWrite));
         }
         written
     }

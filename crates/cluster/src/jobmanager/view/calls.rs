@@ -1,8 +1,8 @@
 //! Describes in words the long-running call that a task is in. Performs no I/O.
 
-use streamkeeper_dataflow::calls::{LastingCall, Purpose};
+use streamkeeper_dataflow::calls::{CallPurpose, LongRunningCall};
 
-use super::VertexShape;
+use super::VertexDescription;
 
 /// A task's long-running call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct CallView {
 
 impl CallView {
     /// `since`: how long ago it was told, in milliseconds.
-    pub(crate) fn new(call: LastingCall, since: u64, shape: &VertexShape) -> Self {
+    pub(crate) fn new(call: LongRunningCall, since: u64, shape: &VertexDescription) -> Self {
         let at = usize::from(call.operator);
         let name = shape.chain.get(at).map_or(&*shape.name, |operator| &*operator.name);
         let (is_source, is_sink) = (shape.is_source && at == 0, shape.is_sink && at + 1 == shape.chain.len());
@@ -25,16 +25,16 @@ impl CallView {
         let table = name.strip_suffix("[Source]").or(name.strip_suffix("[Sink]"));
         let table = table.map_or_else(|| name.to_owned(), |table| format!("table {table}"));
         let what = match call.purpose {
-            Purpose::Read if is_source => format!("reading from {table}"),
-            Purpose::Commit if is_sink => format!("committing to {table}"),
-            Purpose::Answer if is_sink => format!("waiting for {table} to accept more rows"),
+            CallPurpose::Read if is_source => format!("reading from {table}"),
+            CallPurpose::Commit if is_sink => format!("committing to {table}"),
+            CallPurpose::Answer if is_sink => format!("waiting for {table} to accept more rows"),
             _ if is_sink => format!("writing to {table}"),
-            Purpose::Answer => format!("waiting for a response in {name}"),
-            Purpose::Checkpoint => format!("preparing a checkpoint in {name}"),
-            Purpose::Commit => format!("committing in {name}"),
-            Purpose::Read | Purpose::Rows | Purpose::Time => format!("computing {name}"),
+            CallPurpose::Answer => format!("waiting for a response in {name}"),
+            CallPurpose::Checkpoint => format!("preparing a checkpoint in {name}"),
+            CallPurpose::Commit => format!("committing in {name}"),
+            CallPurpose::Read | CallPurpose::Rows | CallPurpose::Time => format!("computing {name}"),
         };
-        let is_outside = is_sink || matches!(call.purpose, Purpose::Commit | Purpose::Answer);
+        let is_outside = is_sink || matches!(call.purpose, CallPurpose::Commit | CallPurpose::Answer);
         Self { what, ms: call.ms.saturating_add(since), is_outside }
     }
 
@@ -46,26 +46,28 @@ impl CallView {
 
 #[cfg(test)]
 mod tests {
-    use super::super::OperatorShape;
+    use super::super::OperatorDescription;
     use super::*;
 
     #[test]
     fn it_is_said_in_what_a_task_hangs() {
         let names = ["clicks[Source]", "Calc", "totals[Sink]"];
-        let shape = VertexShape {
+        let shape = VertexDescription {
             name: names.join(" -> "),
             is_source: true,
             is_sink: true,
-            chain: names.map(|name| OperatorShape { name: name.into(), ..OperatorShape::default() }).into(),
-            ..VertexShape::default()
+            chain: names
+                .map(|name| OperatorDescription { name: name.into(), ..OperatorDescription::default() })
+                .into(),
+            ..VertexDescription::default()
         };
         let said = |operator, purpose| {
-            CallView::new(LastingCall { operator, purpose, ms: 59_000 }, 1_500, &shape).sentence()
+            CallView::new(LongRunningCall { operator, purpose, ms: 59_000 }, 1_500, &shape).sentence()
         };
-        assert_eq!(said(2, Purpose::Rows), "writing to table totals for 60 s");
-        assert_eq!(said(2, Purpose::Commit), "committing to table totals for 60 s");
-        assert_eq!(said(0, Purpose::Read), "reading from table clicks for 60 s");
-        assert_eq!(said(1, Purpose::Rows), "computing Calc for 60 s");
-        assert_eq!(said(9, Purpose::Rows), "computing clicks[Source] -> Calc -> totals[Sink] for 60 s");
+        assert_eq!(said(2, CallPurpose::Rows), "writing to table totals for 60 s");
+        assert_eq!(said(2, CallPurpose::Commit), "committing to table totals for 60 s");
+        assert_eq!(said(0, CallPurpose::Read), "reading from table clicks for 60 s");
+        assert_eq!(said(1, CallPurpose::Rows), "computing Calc for 60 s");
+        assert_eq!(said(9, CallPurpose::Rows), "computing clicks[Source] -> Calc -> totals[Sink] for 60 s");
     }
 }

@@ -13,7 +13,7 @@ const KEY: &str = "checkpointing";
 
 /// A job's checkpoint settings. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpointing {
+pub struct CheckpointSettingsView {
     /// `execution.checkpointing.interval`; `None`: never.
     pub interval_ms: Option<u64>,
     /// `execution.checkpointing.timeout`.
@@ -28,7 +28,7 @@ pub struct Checkpointing {
     pub deleted_on_cancellation: bool,
 }
 
-impl From<&JobSettings> for Checkpointing {
+impl From<&JobSettings> for CheckpointSettingsView {
     fn from(settings: &JobSettings) -> Self {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
@@ -42,7 +42,7 @@ impl From<&JobSettings> for Checkpointing {
     }
 }
 
-impl Checkpointing {
+impl CheckpointSettingsView {
     /// As a result's details have it.
     pub(crate) fn to_details(&self) -> Value {
         json!({ KEY: self })
@@ -62,9 +62,9 @@ mod tests {
 
     #[test]
     fn a_result_keeps_it() {
-        let settings = Checkpointing::from(&Config::default().job());
+        let settings = CheckpointSettingsView::from(&Config::default().job());
         let result = JobResult { details: settings.to_details(), ..JobResult::default() };
-        assert_eq!(Checkpointing::of_result(&result), Some(settings));
-        assert_eq!(Checkpointing::of_result(&JobResult::default()), None);
+        assert_eq!(CheckpointSettingsView::of_result(&result), Some(settings));
+        assert_eq!(CheckpointSettingsView::of_result(&JobResult::default()), None);
     }
 }

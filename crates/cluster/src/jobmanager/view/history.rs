@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
 use streamkeeper_dataflow::element::{BarrierKind, CheckpointId};
 use streamkeeper_dataflow::graph::VertexId;
-use streamkeeper_dataflow::task::Passage;
+use streamkeeper_dataflow::task::BarrierTimings;
 
 /// Number of checkpoints in the history: Flink's `web.checkpoints.history`.
 pub const MAX_CHECKPOINTS: usize = 10;
@@ -27,14 +27,14 @@ pub struct CheckpointHistory {
     /// How many times tasks have begun from one.
     pub restored: u64,
     /// From which they began last.
-    pub last_restored: Option<Restored>,
+    pub last_restored: Option<RestoredCheckpoint>,
     /// The latest, oldest first.
     pub checkpoints: VecDeque<CheckpointView>,
 }
 
 /// A checkpoint from which tasks were restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoredCheckpoint {
     /// Its id.
     pub id: CheckpointId,
     /// When that was.
@@ -55,18 +55,18 @@ pub struct CheckpointView {
     /// When it was triggered.
     pub triggered_ms: i64,
     /// What has become of it.
-    pub outcome: Outcome,
+    pub outcome: CheckpointOutcome,
     /// Subtasks that the barrier has passed.
-    pub passed: BTreeMap<Subtask, Passed>,
+    pub passed: BTreeMap<Subtask, BarrierPassage>,
     /// What tasks have handed in, by subtask.
-    pub acknowledged: BTreeMap<Subtask, Acknowledged>,
+    pub acknowledged: BTreeMap<Subtask, CheckpointAck>,
     /// Bytes of state by vertex and operator of its chain.
     pub operators: BTreeMap<(VertexId, usize), u64>,
 }
 
 /// The status of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CheckpointOutcome {
     /// Nothing yet.
     InProgress,
     /// It is durable since then.
@@ -77,25 +77,25 @@ pub enum Outcome {
 
 /// When and how a checkpoint barrier passed a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Passed {
+pub struct BarrierPassage {
     /// When that was told.
     pub at_ms: i64,
     /// What took how long.
-    pub passage: Passage,
+    pub passage: BarrierTimings,
 }
 
 /// A task's acknowledgement of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Acknowledged {
+pub struct CheckpointAck {
     /// When.
     pub at_ms: i64,
     /// What several subtasks of a vertex hand in together is divided evenly.
-    pub state: Handed,
+    pub state: CheckpointedSize,
 }
 
 /// The size of state in a checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Handed {
+pub struct CheckpointedSize {
     /// All bytes.
     pub bytes: u64,
     /// Those of them that no earlier checkpoint had.
@@ -104,7 +104,7 @@ pub struct Handed {
 
 /// The duration of each phase of a task's checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Times {
+pub struct CheckpointTimings {
     /// Until the barrier came on the first channel: rows were before it.
     pub waited: i64,
     /// Until it had come on all of them.
@@ -117,14 +117,14 @@ pub struct Times {
 
 impl CheckpointView {
     /// What took how long until a task had handed in its state, in milliseconds; of one that has not, until now.
-    pub fn times(&self, task: Subtask, now: i64) -> Times {
-        let Some(Passed { at_ms, passage }) = self.passed.get(&task) else {
-            return Times { waited: now - self.triggered_ms, ..Times::default() };
+    pub fn times(&self, task: Subtask, now: i64) -> CheckpointTimings {
+        let Some(BarrierPassage { at_ms, passage }) = self.passed.get(&task) else {
+            return CheckpointTimings { waited: now - self.triggered_ms, ..CheckpointTimings::default() };
         };
         let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let (aligned, captured) = (ms(passage.aligned_ms), ms(passage.captured_ms));
         let written = self.acknowledged.get(&task).map_or(now, |task| task.at_ms);
-        Times {
+        CheckpointTimings {
             waited: (at_ms - self.triggered_ms - aligned - captured).max(0),
             aligned,
             captured,
@@ -150,8 +150,8 @@ impl CheckpointView {
     /// From the trigger to the end, or to the latest acknowledgement.
     pub fn duration_ms(&self) -> i64 {
         let end = match &self.outcome {
-            Outcome::InProgress => self.latest_ack_ms(),
-            Outcome::Completed(at) | Outcome::Failed(at, _) => *at,
+            CheckpointOutcome::InProgress => self.latest_ack_ms(),
+            CheckpointOutcome::Completed(at) | CheckpointOutcome::Failed(at, _) => *at,
         };
         (end - self.triggered_ms).max(0)
     }
@@ -174,12 +174,12 @@ impl CheckpointHistory {
     }
 
     fn completed_where(&self, is: impl Fn(&CheckpointView) -> bool) -> Option<&CheckpointView> {
-        self.checkpoints.iter().rev().find(|c| matches!(c.outcome, Outcome::Completed(_)) && is(c))
+        self.checkpoints.iter().rev().find(|c| matches!(c.outcome, CheckpointOutcome::Completed(_)) && is(c))
     }
 
     /// The one that is being taken.
     pub fn in_progress(&self) -> Option<&CheckpointView> {
-        self.checkpoints.iter().rev().find(|checkpoint| checkpoint.outcome == Outcome::InProgress)
+        self.checkpoints.iter().rev().find(|checkpoint| checkpoint.outcome == CheckpointOutcome::InProgress)
     }
 
     /// One of them.
@@ -188,7 +188,7 @@ impl CheckpointHistory {
     }
 
     fn open(&mut self, id: CheckpointId) -> Option<&mut CheckpointView> {
-        self.checkpoints.iter_mut().find(|c| c.id == id && c.outcome == Outcome::InProgress)
+        self.checkpoints.iter_mut().find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)
     }
 
     /// Barriers are sent; more than one TaskManager gets them.
@@ -207,7 +207,7 @@ impl CheckpointHistory {
             kind,
             savepoint,
             triggered_ms: now,
-            outcome: Outcome::InProgress,
+            outcome: CheckpointOutcome::InProgress,
             passed: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             operators: BTreeMap::new(),
@@ -218,19 +218,25 @@ impl CheckpointHistory {
     }
 
     /// The barrier has passed a task.
-    pub(crate) fn passed(&mut self, id: CheckpointId, task: Subtask, passage: Passage, now: i64) {
+    pub(crate) fn passed(&mut self, id: CheckpointId, task: Subtask, passage: BarrierTimings, now: i64) {
         if let Some(checkpoint) = self.open(id) {
-            checkpoint.passed.insert(task, Passed { at_ms: now, passage });
+            checkpoint.passed.insert(task, BarrierPassage { at_ms: now, passage });
         }
     }
 
     /// Tasks of a vertex have handed in so much.
-    pub(crate) fn acknowledged(&mut self, id: CheckpointId, tasks: &[Subtask], state: Handed, now: i64) {
+    pub(crate) fn acknowledged(
+        &mut self,
+        id: CheckpointId,
+        tasks: &[Subtask],
+        state: CheckpointedSize,
+        now: i64,
+    ) {
         let Some(checkpoint) = self.open(id) else { return };
         let share = |bytes: u64| bytes / (tasks.len() as u64).max(1);
-        let state = Handed { bytes: share(state.bytes), written: share(state.written) };
+        let state = CheckpointedSize { bytes: share(state.bytes), written: share(state.written) };
         for task in tasks {
-            checkpoint.acknowledged.insert(*task, Acknowledged { at_ms: now, state });
+            checkpoint.acknowledged.insert(*task, CheckpointAck { at_ms: now, state });
         }
     }
 
@@ -244,16 +250,16 @@ impl CheckpointHistory {
     /// It is durable.
     pub(crate) fn completed(&mut self, id: CheckpointId, now: i64) {
         if let Some(checkpoint) = self.open(id) {
-            checkpoint.outcome = Outcome::Completed(now);
+            checkpoint.outcome = CheckpointOutcome::Completed(now);
             self.completed += 1;
         }
     }
 
     /// It is given up, with all before it.
     pub(crate) fn aborted(&mut self, id: CheckpointId, reason: &str, now: i64) {
-        let given_up = |c: &&mut CheckpointView| c.id <= id && c.outcome == Outcome::InProgress;
+        let given_up = |c: &&mut CheckpointView| c.id <= id && c.outcome == CheckpointOutcome::InProgress;
         for checkpoint in self.checkpoints.iter_mut().filter(given_up) {
-            checkpoint.outcome = Outcome::Failed(now, reason.to_owned());
+            checkpoint.outcome = CheckpointOutcome::Failed(now, reason.to_owned());
             self.failed += 1;
         }
     }
@@ -264,7 +270,7 @@ impl CheckpointHistory {
             return;
         }
         self.restored += 1;
-        self.last_restored = Some(Restored { id, at_ms: now, attempts: attempts.clone() });
+        self.last_restored = Some(RestoredCheckpoint { id, at_ms: now, attempts: attempts.clone() });
     }
 }
 
@@ -311,11 +317,11 @@ mod tests {
             let now = id as i64 * 100;
             history.triggered(id, BarrierKind::Checkpoint, None, now);
             history.triggered(id, BarrierKind::Checkpoint, None, now + 1);
-            history.acknowledged(id, &[(0, 0), (0, 1)], Handed { bytes: 7, written: 7 }, now + 5);
+            history.acknowledged(id, &[(0, 0), (0, 1)], CheckpointedSize { bytes: 7, written: 7 }, now + 5);
             if id % 2 == 0 {
                 history.completed(id, now + 9);
                 history.completed(id, now + 10);
-                history.acknowledged(id, &[(1, 0)], Handed { bytes: 7, written: 7 }, now + 11);
+                history.acknowledged(id, &[(1, 0)], CheckpointedSize { bytes: 7, written: 7 }, now + 11);
             } else {
                 history.aborted(id, "late", now + 9);
                 history.aborted(id, "late", now + 9);
@@ -334,14 +340,17 @@ mod tests {
     fn it_can_be_told_where_the_time_went() {
         let mut history = CheckpointHistory::default();
         history.triggered(1, BarrierKind::Checkpoint, None, 1_000);
-        let passage = Passage { aligned_ms: 300, captured_ms: 20 };
+        let passage = BarrierTimings { aligned_ms: 300, captured_ms: 20 };
         history.passed(1, (1, 0), passage, 1_500);
         let times = |history: &CheckpointHistory, task| history.in_progress().map(|c| c.times(task, 2_000));
-        let until_now = Times { waited: 180, aligned: 300, captured: 20, written: 500 };
+        let until_now = CheckpointTimings { waited: 180, aligned: 300, captured: 20, written: 500 };
         assert_eq!(times(&history, (1, 0)), Some(until_now));
-        assert_eq!(times(&history, (1, 1)), Some(Times { waited: 1_000, ..Times::default() }));
-        history.acknowledged(1, &[(1, 0)], Handed { bytes: 7, written: 7 }, 1_700);
-        assert_eq!(times(&history, (1, 0)), Some(Times { written: 200, ..until_now }));
+        assert_eq!(
+            times(&history, (1, 1)),
+            Some(CheckpointTimings { waited: 1_000, ..CheckpointTimings::default() })
+        );
+        history.acknowledged(1, &[(1, 0)], CheckpointedSize { bytes: 7, written: 7 }, 1_700);
+        assert_eq!(times(&history, (1, 0)), Some(CheckpointTimings { written: 200, ..until_now }));
     }
 
     #[test]
@@ -350,7 +359,7 @@ mod tests {
         history.triggered(1, BarrierKind::Checkpoint, None, 10);
         history.triggered(2, BarrierKind::Checkpoint, None, 20);
         history.aborted(2, "a task failed", 25);
-        let failed = Outcome::Failed(25, "a task failed".into());
+        let failed = CheckpointOutcome::Failed(25, "a task failed".into());
         assert!(history.checkpoints.iter().all(|checkpoint| checkpoint.outcome == failed));
         assert_eq!(history.failed, 2);
     }

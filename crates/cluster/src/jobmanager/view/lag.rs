@@ -6,10 +6,10 @@
 use super::{JobView, SubtaskView, VertexView};
 
 /// A watermark outside this range means that there is none yet, or that all input has ended.
-const WATERMARKS: std::ops::RangeInclusive<i64> = -8_640_000_000_000_000..=8_640_000_000_000_000;
+const VALID_WATERMARKS: std::ops::RangeInclusive<i64> = -8_640_000_000_000_000..=8_640_000_000_000_000;
 
 fn watermark(subtask: &SubtaskView, name: &str) -> Option<i64> {
-    subtask.metric(name).filter(|time| WATERMARKS.contains(time))
+    subtask.metric(name).filter(|time| VALID_WATERMARKS.contains(time))
 }
 
 /// How far its watermark is behind that of its input.
@@ -65,7 +65,7 @@ pub(crate) mod tests {
 
     use streamkeeper_coordination::jobs::{Job, JobState};
 
-    use super::super::{VertexShape, of_documents};
+    use super::super::{VertexDescription, of_documents};
     use super::*;
 
     /// Of each vertex its inputs, and the metrics of its subtasks.
@@ -74,14 +74,14 @@ pub(crate) mod tests {
     /// A job of such vertices.
     pub(crate) fn job_of(vertices: &[Vertex<'_>]) -> JobView {
         let vertex = |(index, (inputs, subtasks)): (usize, &Vertex<'_>)| {
-            let shape = VertexShape {
+            let shape = VertexDescription {
                 name: format!("v{index}"),
                 parallelism: subtasks.len(),
                 is_source: inputs.is_empty(),
                 is_unbounded: inputs.is_empty(),
                 is_sink: index + 1 == vertices.len(),
                 inputs: inputs.iter().map(|from| (*from, "HASH")).collect(),
-                ..VertexShape::default()
+                ..VertexDescription::default()
             };
             let subtask = |metrics: &&[(&'static str, i64)]| SubtaskView {
                 state: "RUNNING",

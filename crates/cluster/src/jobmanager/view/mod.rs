@@ -22,20 +22,20 @@ use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::hot_key::HotKey;
 
 pub use self::calls::CallView;
-pub use self::checkpointing::Checkpointing;
+pub use self::checkpointing::CheckpointSettingsView;
 pub use self::history::{
-    Acknowledged, CheckpointHistory, CheckpointView, Failure, Failures, Handed, MAX_CHECKPOINTS,
-    MAX_FAILURES, Outcome, Passed, Restored, Times,
+    BarrierPassage, CheckpointAck, CheckpointHistory, CheckpointOutcome, CheckpointTimings, CheckpointView,
+    CheckpointedSize, Failure, Failures, MAX_CHECKPOINTS, MAX_FAILURES, RestoredCheckpoint,
 };
 pub use self::metrics::OperatorView;
 pub use self::notices::{NoticeHistory, NoticeView};
-pub use self::vertices::{OperatorShape, VertexShape};
+pub use self::vertices::{OperatorDescription, VertexDescription};
 use super::documents;
 use super::documents::desired::last_upgrade;
-pub use super::documents::desired::{UpgradeState, Upgraded};
+pub use super::documents::desired::{UpgradeState, UpgradeStatus};
 use crate::planner;
 pub use crate::process::ProcessStatus;
-use crate::tables::Marker;
+use crate::tables::TableMarker;
 
 /// The prefix of the problem that a job reports when it lacks slots.
 pub(crate) const WAITS_FOR_SLOTS: &str = "waiting for slots";
@@ -86,7 +86,7 @@ pub struct JobView {
     /// Whether it gives its rows to whoever has submitted it.
     pub is_query: bool,
     /// The materialized table that it keeps, as long as it has not ended.
-    pub table: Option<Marker>,
+    pub table: Option<TableMarker>,
     /// Its state.
     pub state: JobState,
     /// When it was submitted.
@@ -116,13 +116,13 @@ pub struct JobView {
     /// The parallelism that is wanted of it.
     pub wanted_parallelism: u32,
     /// What has become of the last upgrade that was wanted of it.
-    pub upgrade: Option<Upgraded>,
+    pub upgrade: Option<UpgradeStatus>,
     /// The configuration that it was submitted with; empty when it has ended.
     pub configuration: BTreeMap<String, String>,
     /// How it is run; `None` when this JobManager does not lead, or has not planned it yet.
     pub settings: Option<JobSettings>,
     /// How it takes checkpoints; `None` when this JobManager does not lead, or has not planned it yet.
-    pub checkpointing: Option<Checkpointing>,
+    pub checkpointing: Option<CheckpointSettingsView>,
     /// Its checkpoints since this JobManager leads.
     pub history: Arc<CheckpointHistory>,
     /// What has failed since this JobManager leads.
@@ -141,7 +141,7 @@ pub struct JobView {
 #[derive(Debug, Clone, PartialEq)]
 pub struct VertexView {
     /// What it is.
-    pub shape: Arc<VertexShape>,
+    pub shape: Arc<VertexDescription>,
     /// Its subtasks.
     pub subtasks: Vec<SubtaskView>,
 }
@@ -239,10 +239,10 @@ impl VertexView {
 
     /// The state that stands for all of its subtasks: what is wrong first, then what is not yet done.
     pub fn state(&self) -> &'static str {
-        const ORDER: [&str; 7] =
+        const STATE_PRECEDENCE: [&str; 7] =
             ["FAILED", "CANCELING", "CANCELED", "CREATED", "DEPLOYING", "INITIALIZING", "RUNNING"];
         let has = |state: &&&str| self.subtasks.iter().any(|subtask| subtask.state == **state);
-        ORDER.iter().find(has).copied().unwrap_or("FINISHED")
+        STATE_PRECEDENCE.iter().find(has).copied().unwrap_or("FINISHED")
     }
 }
 
@@ -282,7 +282,7 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         id: id.to_owned(),
         name: spec.map(|s| s.name.clone()).or(result.map(|r| r.name.clone())).unwrap_or_default(),
         is_query: spec.map(|s| &s.details).or(result.map(|r| &r.details)).is_some_and(planner::is_query),
-        table: spec.and_then(Marker::of),
+        table: spec.and_then(TableMarker::of),
         state: result.map(|r| r.state).or(status.map(|s| s.state)).unwrap_or_default(),
         submitted_ms: spec.map(|s| s.submitted_ms).or(result.map(|r| r.submitted_ms)).unwrap_or(0),
         started_ms: status.map(|s| s.started_ms).or(result.map(|r| r.started_ms)).unwrap_or(0),
@@ -290,7 +290,7 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         since_ms: status.map_or(0, |s| s.since_ms),
         restarts: status.map(|s| s.restarts).or(result.map(|r| r.restarts)).unwrap_or(0),
         error: result.and_then(|r| r.error.clone()).or(status.and_then(|s| s.error.clone())),
-        can_rerun: result.is_some_and(documents::kept_spec::is_kept),
+        can_rerun: result.is_some_and(documents::retained_spec::is_kept),
         problems: documents::problems(job),
         checkpoints: pointer
             .or(result.map(|r| &r.checkpoint))
@@ -310,7 +310,7 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         upgrade: last_upgrade(job),
         configuration: spec.map(|s| s.configuration.clone()).unwrap_or_default(),
         settings: None,
-        checkpointing: result.and_then(Checkpointing::of_result),
+        checkpointing: result.and_then(CheckpointSettingsView::of_result),
         history: Arc::default(),
         failures: Arc::default(),
         next_try_ms: 0,
@@ -319,3 +319,34 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         vertices: Vec::new(),
     }
 }
+
+#[deprecated(note = "renamed to `BarrierPassage`")]
+#[doc(hidden)]
+pub use self::BarrierPassage as Passed;
+#[deprecated(note = "renamed to `CheckpointAck`")]
+#[doc(hidden)]
+pub use self::CheckpointAck as Acknowledged;
+#[deprecated(note = "renamed to `CheckpointOutcome`")]
+#[doc(hidden)]
+pub use self::CheckpointOutcome as Outcome;
+#[deprecated(note = "renamed to `CheckpointSettingsView`")]
+#[doc(hidden)]
+pub use self::CheckpointSettingsView as Checkpointing;
+#[deprecated(note = "renamed to `CheckpointTimings`")]
+#[doc(hidden)]
+pub use self::CheckpointTimings as Times;
+#[deprecated(note = "renamed to `CheckpointedSize`")]
+#[doc(hidden)]
+pub use self::CheckpointedSize as Handed;
+#[deprecated(note = "renamed to `OperatorDescription`")]
+#[doc(hidden)]
+pub use self::OperatorDescription as OperatorShape;
+#[deprecated(note = "renamed to `RestoredCheckpoint`")]
+#[doc(hidden)]
+pub use self::RestoredCheckpoint as Restored;
+#[deprecated(note = "renamed to `UpgradeStatus`")]
+#[doc(hidden)]
+pub use self::UpgradeStatus as Upgraded;
+#[deprecated(note = "renamed to `VertexDescription`")]
+#[doc(hidden)]
+pub use self::VertexDescription as VertexShape;

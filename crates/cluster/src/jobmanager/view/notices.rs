@@ -16,7 +16,7 @@ const MAX_NOTICES: usize = 4 * MAX_TEXTS;
 const MAX_SOURCES: usize = 256;
 
 /// The text under which losses are counted once the list is full.
-const OTHERS: &str = "more data losses occurred than are listed here: see the log";
+const OVERFLOW_TEXT: &str = "more data losses occurred than are listed here: see the log";
 
 /// One notice, with its number of occurrences.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl NoticeHistory {
     /// Whether this was said before.
     pub(crate) fn has(&self, notice: &Notice) -> bool {
         let among_others = || {
-            let others = self.find(Kind::RowsLost, OTHERS)?;
+            let others = self.find(Kind::RowsLost, OVERFLOW_TEXT)?;
             self.0[others].sources.get(&number(notice))
         };
         self.find(notice.kind, &notice.text).is_some() || among_others().is_some()
@@ -83,7 +83,7 @@ impl NoticeHistory {
             match warnings.min_by_key(|at| self.0[*at].last_ms) {
                 Some(oldest) => drop(self.0.remove(oldest)),
                 None if !kind.is_loss() => return,
-                None => (kind, text, source) = (Kind::RowsLost, OTHERS, number(notice)),
+                None => (kind, text, source) = (Kind::RowsLost, OVERFLOW_TEXT, number(notice)),
             }
         }
         let at = self.find(kind, text).unwrap_or_else(|| {

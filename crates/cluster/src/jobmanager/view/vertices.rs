@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use streamkeeper_dataflow::config::secret::hidden;
-use streamkeeper_dataflow::graph::{Chained, JobGraph, Vertex};
+use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
 
 /// The static description of a job vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct VertexShape {
+pub struct VertexDescription {
     /// 32 hexadecimal digits: always the same for an operator with the same uid at its head.
     pub id: String,
     /// The same digits for all vertices that share slots.
@@ -25,14 +25,14 @@ pub struct VertexShape {
     /// Uids of its operators.
     pub operators: Vec<String>,
     /// The operators that its name names, in order.
-    pub chain: Vec<OperatorShape>,
+    pub chain: Vec<OperatorDescription>,
     /// Its inputs: index of the vertex, name of the exchange.
     pub inputs: Vec<(usize, &'static str)>,
 }
 
 /// The static description of an operator in a vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OperatorShape {
+pub struct OperatorDescription {
     /// 32 hexadecimal digits: always the same for an operator with the same uid.
     pub id: String,
     /// Its name; the second of a name in a vertex has its number behind it.
@@ -43,12 +43,12 @@ pub struct OperatorShape {
     pub uids: Vec<String>,
 }
 
-impl OperatorShape {
+impl OperatorDescription {
     /// What it does, or its name, cut to what a sentence can hold.
     pub fn in_short(&self) -> String {
-        const MOST: usize = 100;
+        const MAX_CHARS: usize = 100;
         let text = if self.does.is_empty() { &self.name } else { &self.does };
-        match text.char_indices().nth(MOST) {
+        match text.char_indices().nth(MAX_CHARS) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text.clone(),
         }
@@ -61,8 +61,8 @@ fn digits(text: &str) -> String {
 }
 
 /// What the vertices of a graph are.
-pub(crate) fn shapes(graph: &JobGraph) -> Vec<Arc<VertexShape>> {
-    let shape = |vertex: &Vertex| VertexShape {
+pub(crate) fn shapes(graph: &JobGraph) -> Vec<Arc<VertexDescription>> {
+    let shape = |vertex: &Vertex| VertexDescription {
         id: digits(&vertex.uid),
         slot_sharing_group: digits("default"),
         name: vertex.name.clone(),
@@ -77,14 +77,14 @@ pub(crate) fn shapes(graph: &JobGraph) -> Vec<Arc<VertexShape>> {
     graph.vertices.iter().map(shape).map(Arc::new).collect()
 }
 
-fn chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorShape> {
+fn chain(graph: &JobGraph, vertex: &Vertex) -> Vec<OperatorDescription> {
     let operators = vertex.chain.iter().enumerate();
-    let shape = |(index, operator): (usize, &Chained)| {
+    let shape = |(index, operator): (usize, &ChainedOperator)| {
         let repeated = vertex.chain[..index].iter().any(|earlier| earlier.name == operator.name);
         let name = if repeated { format!("{}[{index}]", operator.name) } else { operator.name.clone() };
         let does = graph.descriptions.get(&operator.uid).map(|does| hidden(does).into_owned());
         let uids = vertex.uids_of(index).to_vec();
-        OperatorShape { id: digits(&operator.uid), name, does: does.unwrap_or_default(), uids }
+        OperatorDescription { id: digits(&operator.uid), name, does: does.unwrap_or_default(), uids }
     };
     operators.map(shape).collect()
 }

@@ -6,7 +6,7 @@
 
 /// A page that was returned to the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Given {
+pub(super) struct ServedPage {
     /// The position of its first batch, and how many it has.
     pub(super) from: u64,
     pub(super) batches: usize,
@@ -15,13 +15,13 @@ pub(super) struct Given {
 
 /// The page that a token refers to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Page {
+pub(super) enum PageRequest {
     /// What there is from this position on, of at most so many rows.
     Next {
         from: u64,
         most: u64,
     },
-    Again(Given),
+    Again(ServedPage),
     End,
 }
 
@@ -29,7 +29,7 @@ pub(super) enum Page {
 pub(super) struct Cursor {
     /// That of the first page that was not given.
     token: u64,
-    last: Given,
+    last: ServedPage,
     /// How many more rows there may be.
     left: u64,
     has_end: bool,
@@ -44,11 +44,11 @@ impl Cursor {
 
     /// # Errors
     /// Says which pages there are.
-    pub(super) fn page(&self, token: u64) -> Result<Page, String> {
+    pub(super) fn page(&self, token: u64) -> Result<PageRequest, String> {
         match self.token.checked_sub(token) {
-            Some(0) if token > 0 && (self.has_end || self.left == 0) => Ok(Page::End),
-            Some(0) => Ok(Page::Next { from: self.position(), most: self.left }),
-            Some(1) => Ok(Page::Again(self.last)),
+            Some(0) if token > 0 && (self.has_end || self.left == 0) => Ok(PageRequest::End),
+            Some(0) => Ok(PageRequest::Next { from: self.position(), most: self.left }),
+            Some(1) => Ok(PageRequest::Again(self.last)),
             _ => Err(format!(
                 "Invalid page token {token}: the next page is {}, and only the page before it can be \
                  fetched again.",
@@ -59,7 +59,7 @@ impl Cursor {
 
     /// The next page was given, with so many batches and rows.
     pub(super) fn gave(&mut self, batches: usize, rows: u64, has_end: bool) {
-        self.last = Given { from: self.position(), batches, rows };
+        self.last = ServedPage { from: self.position(), batches, rows };
         self.token += 1;
         self.left = self.left.saturating_sub(rows);
         self.has_end = has_end;
@@ -90,23 +90,26 @@ mod tests {
         let mut cursor = Cursor::new(None);
         assert!(cursor.page(1).is_err());
         cursor.gave(0, 0, false);
-        assert_eq!((cursor.page(1), cursor.empty_pages()), (Ok(Page::Next { from: 0, most: u64::MAX }), 1));
+        assert_eq!(
+            (cursor.page(1), cursor.empty_pages()),
+            (Ok(PageRequest::Next { from: 0, most: u64::MAX }), 1)
+        );
         cursor.gave(2, 10, false);
-        assert_eq!(cursor.page(1), Ok(Page::Again(Given { from: 0, batches: 2, rows: 10 })));
+        assert_eq!(cursor.page(1), Ok(PageRequest::Again(ServedPage { from: 0, batches: 2, rows: 10 })));
         assert!(cursor.page(0).is_err() && cursor.page(3).is_err() && cursor.page(u64::MAX).is_err());
-        assert!(matches!(cursor.page(2), Ok(Page::Next { from: 2, .. })));
+        assert!(matches!(cursor.page(2), Ok(PageRequest::Next { from: 2, .. })));
         assert_eq!(cursor.behind_end(), None);
         cursor.gave(1, 5, true);
-        assert_eq!((cursor.page(3), cursor.behind_end()), (Ok(Page::End), Some(4)));
+        assert_eq!((cursor.page(3), cursor.behind_end()), (Ok(PageRequest::End), Some(4)));
     }
 
     #[test]
     fn rows_end_at_their_limit_behind_a_first_page() {
         let mut cursor = Cursor::new(Some(7));
         cursor.gave(1, 5, false);
-        assert_eq!(cursor.page(1), Ok(Page::Next { from: 1, most: 2 }));
+        assert_eq!(cursor.page(1), Ok(PageRequest::Next { from: 1, most: 2 }));
         cursor.gave(1, 2, false);
-        assert_eq!((cursor.page(2), cursor.behind_end()), (Ok(Page::End), None));
-        assert_eq!(Cursor::new(Some(0)).page(0), Ok(Page::Next { from: 0, most: 0 }));
+        assert_eq!((cursor.page(2), cursor.behind_end()), (Ok(PageRequest::End), None));
+        assert_eq!(Cursor::new(Some(0)).page(0), Ok(PageRequest::Next { from: 0, most: 0 }));
     }
 }

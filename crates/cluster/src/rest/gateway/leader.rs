@@ -13,30 +13,30 @@ use serde_json::Value;
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_zookeeper::block_on;
 
-use super::super::api::{Act, Api, Call, JSON, Reply, RestError};
+use super::super::api::{ApiState, JSON, Reply, RestError, RestHandler, RestRequest};
 use super::super::{results, savepoints};
-use super::operation::{Fetched, Jobs};
+use super::operation::{FetchedBatches, JobAccess};
 use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
 /// Timeout of a request to the leader. A thread blocks meanwhile.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum size of the leader's response: the largest row, in Base64.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Batches are added to a page until it reaches this size.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Sends requests to the leader on behalf of one client request.
-pub(super) struct Asking<'a>(pub(super) &'a Api, pub(super) &'a Call);
+pub(super) struct LeaderClient<'a>(pub(super) &'a ApiState, pub(super) &'a RestRequest);
 
-impl Jobs for Asking<'_> {
+impl JobAccess for LeaderClient<'_> {
     fn handle(&self) -> &JobManagerHandle {
         &self.0.handle
     }
 
-    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError> {
+    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<FetchedBatches, RestError> {
         fetch(self.0, self.1, job, attempt, from)
     }
 
@@ -45,9 +45,15 @@ impl Jobs for Asking<'_> {
     }
 }
 
-fn fetch(api: &Api, call: &Call, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError> {
+fn fetch(
+    api: &ApiState,
+    call: &RestRequest,
+    job: JobId,
+    attempt: Option<u32>,
+    from: u64,
+) -> Result<FetchedBatches, RestError> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct ResultsResponse {
         state: JobState,
         attempt: Option<u32>,
         batches: Vec<String>,
@@ -57,14 +63,15 @@ fn fetch(api: &Api, call: &Call, job: JobId, attempt: Option<u32>, from: u64) ->
     let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
     let path = format!("/v1/streamkeeper/jobs/{job}/results?from={from}&max-bytes={PAGE_BYTES}{attempt}");
     let answer = ask(api, call.with(&path, &[("jobid", &job.to_string())], None)?, &path, results::fetch)?;
-    let Answer { state, attempt, batches, ended, error } = serde_json::from_value(answer).map_err(damaged)?;
+    let ResultsResponse { state, attempt, batches, ended, error } =
+        serde_json::from_value(answer).map_err(damaged)?;
     let batches =
         batches.iter().map(|batch| STANDARD.decode(batch)).collect::<Result<_, _>>().map_err(damaged)?;
-    Ok(Fetched { state, attempt, batches, has_end: ended, error })
+    Ok(FetchedBatches { state, attempt, batches, has_end: ended, error })
 }
 
 /// Lets a job end with a savepoint; gives the id of that request.
-pub(super) fn stop(api: &Api, call: &Call, job: JobId, body: Value) -> Result<String, RestError> {
+pub(super) fn stop(api: &ApiState, call: &RestRequest, job: JobId, body: Value) -> Result<String, RestError> {
     let path = format!("/jobs/{job}/stop");
     let answer =
         ask(api, call.with(&path, &[("jobid", &job.to_string())], Some(&body))?, &path, savepoints::stop)?;
@@ -72,7 +79,12 @@ pub(super) fn stop(api: &Api, call: &Call, job: JobId, body: Value) -> Result<St
     id.map(|id| id.to_string()).ok_or_else(|| damaged("it has no request id"))
 }
 
-fn savepoint(api: &Api, call: &Call, job: JobId, trigger: &str) -> Result<Option<String>, RestError> {
+fn savepoint(
+    api: &ApiState,
+    call: &RestRequest,
+    job: JobId,
+    trigger: &str,
+) -> Result<Option<String>, RestError> {
     let path = format!("/jobs/{job}/savepoints/{trigger}");
     let call = call.with(&path, &[("jobid", &job.to_string()), ("triggerid", trigger)], None)?;
     let operation = &ask(api, call, &path, savepoints::savepoint_status)?["operation"];
@@ -93,7 +105,7 @@ fn away(reason: impl std::fmt::Display) -> RestError {
 }
 
 /// The answer to a request for `path`, which `act` gives where it leads. One with a body is a POST.
-fn ask(api: &Api, call: Call, path: &str, act: Act) -> Result<Value, RestError> {
+fn ask(api: &ApiState, call: RestRequest, path: &str, act: RestHandler) -> Result<Value, RestError> {
     let (leads, leader) = api.handle.leadership()?;
     if leads {
         return match act(api, &call)? {
@@ -112,11 +124,12 @@ fn ask(api: &Api, call: Call, path: &str, act: Act) -> Result<Value, RestError> 
     let answered = async {
         let answer = api.way(None).send(request, &leader.rest_address).await?;
         let status = answer.status();
-        let body = axum::body::to_bytes(answer.into_body(), MAX_ANSWER_BYTES).await;
+        let body = axum::body::to_bytes(answer.into_body(), MAX_RESPONSE_BYTES).await;
         Ok((status, body.map_err(|error| error.to_string())?))
     };
-    let answered: Result<_, String> = block_on(async { tokio::time::timeout(PATIENCE, answered).await })
-        .unwrap_or_else(|_| Err(format!("no response within {} s", PATIENCE.as_secs())));
+    let answered: Result<_, String> =
+        block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, answered).await })
+            .unwrap_or_else(|_| Err(format!("no response within {} s", REQUEST_TIMEOUT.as_secs())));
     let (status, body) = answered.map_err(|reason| away(format!("{}: {reason}", leader.leader)))?;
     let answer: Value = serde_json::from_slice(&body).map_err(damaged)?;
     match answer["errors"][0].as_str() {

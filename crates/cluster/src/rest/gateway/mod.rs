@@ -23,13 +23,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use self::leader::Asking;
+use self::leader::LeaderClient;
 use self::operation::Operation;
 use self::sessions::{Session, end};
-use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::api::{ApiState, Reply, RestError, RestRequest, unresolved};
 use super::cluster::FLINK_VERSION;
 use super::scripts::console;
-use crate::console::{Outcome, RowFormat, Settings};
+use crate::console::{RowFormat, Settings, StatementOutcome};
 use crate::lock::lock;
 
 /// The accepted path prefixes. All versions behave the same.
@@ -53,25 +53,25 @@ pub(super) fn is_of(path: &str) -> bool {
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Opening {
+struct OpenSessionRequest {
     properties: Option<Settings>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase")]
-struct Statement {
+struct ExecuteStatementRequest {
     statement: String,
     execution_config: Option<Settings>,
     execution_timeout: Option<i64>,
 }
 
 #[derive(Deserialize, Default)]
-struct Completion {
+struct CompleteStatementRequest {
     statement: String,
     position: usize,
 }
 
-fn body<T: DeserializeOwned + Default>(call: &Call) -> Result<T, RestError> {
+fn body<T: DeserializeOwned + Default>(call: &RestRequest) -> Result<T, RestError> {
     if call.body.is_empty() {
         return Ok(T::default());
     }
@@ -79,12 +79,12 @@ fn body<T: DeserializeOwned + Default>(call: &Call) -> Result<T, RestError> {
         .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))
 }
 
-fn session(api: &Api, call: &Call) -> Result<Arc<Session>, RestError> {
+fn session(api: &ApiState, call: &RestRequest) -> Result<Arc<Session>, RestError> {
     api.sessions.of(call.param("session"), call.user.as_deref())
 }
 
-fn statement(call: &Call) -> Result<(String, Settings), RestError> {
-    let Statement { statement, execution_config, execution_timeout } = body(call)?;
+fn statement(call: &RestRequest) -> Result<(String, Settings), RestError> {
+    let ExecuteStatementRequest { statement, execution_config, execution_timeout } = body(call)?;
     if execution_timeout.is_some_and(|timeout| timeout > 0) {
         return Err(RestError::bad_request(
             "executionTimeout is not supported, as in Flink: cancel the operation.",
@@ -94,32 +94,32 @@ fn statement(call: &Call) -> Result<(String, Settings), RestError> {
 }
 
 /// `GET /info`.
-pub(super) fn info(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn info(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "productName": "Streamkeeper", "version": FLINK_VERSION }).into())
 }
 
 /// `GET /api_versions`.
-pub(super) fn versions(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn versions(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     Ok(json!({ "versions": VERSIONS.map(|version| version[1..].to_uppercase()) }).into())
 }
 
 /// `POST /sessions`.
-pub(super) fn open(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let Opening { properties } = body(call)?;
+pub(super) fn open(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let OpenSessionRequest { properties } = body(call)?;
     let sql = console(api)?.session(&properties.unwrap_or_default()).map_err(RestError::bad_request)?;
     let handle = api.sessions.open(call.user.clone(), sql, Instant::now())?;
     Ok(json!({ "sessionHandle": handle }).into())
 }
 
 /// `GET /sessions/:session`.
-pub(super) fn settings(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn settings(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, call)?;
     let settings = lock(&session.sql).settings();
     Ok(json!({ "properties": settings }).into())
 }
 
 /// `DELETE /sessions/:session`: its queries end, and its other jobs run on.
-pub(super) fn close(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn close(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let session = session(api, call)?;
     api.sessions.remove(call.param("session"));
     end(&api.handle, &session);
@@ -127,17 +127,17 @@ pub(super) fn close(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `POST /sessions/:session/heartbeat`.
-pub(super) fn heartbeat(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn heartbeat(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     session(api, call)?;
     Ok(json!({}).into())
 }
 
 /// `POST /sessions/:session/configure-session`: a statement without a result, of which an error is the answer.
-pub(super) fn configure(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn configure(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (session, (text, settings)) = (session(api, call)?, statement(call)?);
     let mut sql = lock(&session.sql);
     let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
-    if !matches!(outcome, Outcome::Done) {
+    if !matches!(outcome, StatementOutcome::Done) {
         return Err(RestError::bad_request(
             "Only SET, RESET, USE, and CREATE, ALTER and DROP without a query can configure a \
              session: execute other statements instead.",
@@ -148,14 +148,14 @@ pub(super) fn configure(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET /sessions/:session/complete-statement`, which has a body.
-pub(super) fn complete(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let (session, Completion { statement, position }) = (session(api, call)?, body(call)?);
+pub(super) fn complete(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let (session, CompleteStatementRequest { statement, position }) = (session(api, call)?, body(call)?);
     let candidates = lock(&session.sql).complete(&statement, position, &*api.handle.catalog()?);
     Ok(json!({ "candidates": candidates }).into())
 }
 
 /// `POST /sessions/:session/statements`. What is wrong with the statement is told by its operation.
-pub(super) fn execute(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn execute(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let (session, (text, settings)) = (session(api, call)?, statement(call)?);
     // The next statement finds what this one has changed.
     let mut sql = lock(&session.sql);
@@ -167,15 +167,15 @@ pub(super) fn execute(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `GET …/operations/:operation/status`.
-pub(super) fn status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn status(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, call)?.operation(call.param("operation"))?;
     let mut operation = lock(&operation);
-    operation.follow(&Asking(api, call));
+    operation.follow(&LeaderClient(api, call));
     Ok(json!({ "status": operation.status() }).into())
 }
 
 /// `POST …/operations/:operation/cancel`.
-pub(super) fn cancel(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn cancel(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, call)?.operation(call.param("operation"))?;
     let mut operation = lock(&operation);
     operation.cancel(&api.handle)?;
@@ -183,14 +183,14 @@ pub(super) fn cancel(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 /// `DELETE …/operations/:operation/close`.
-pub(super) fn close_operation(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn close_operation(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, call)?.take_operation(call.param("operation"))?;
     lock(&operation).close(&api.handle);
     Ok(json!({ "status": "CLOSED" }).into())
 }
 
 /// `GET …/operations/:operation/result/:token?rowFormat=`.
-pub(super) fn result(api: &Api, call: &Call) -> Result<Reply, RestError> {
+pub(super) fn result(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let operation = session(api, call)?.operation(call.param("operation"))?;
     let format = match call.query("rowFormat") {
         None => RowFormat::Json,
@@ -198,12 +198,12 @@ pub(super) fn result(api: &Api, call: &Call) -> Result<Reply, RestError> {
         Some(name) if name.eq_ignore_ascii_case("PLAIN_TEXT") => RowFormat::PlainText,
         Some(other) => return Err(unresolved("query", "rowFormat", other)),
     };
-    let asked = page::Asked { path: &call.path, token: call.parse("token")?, format };
-    lock(&operation).page(&Asking(api, call), &asked)
+    let asked = page::PageAddress { path: &call.path, token: call.parse("token")?, format };
+    lock(&operation).page(&LeaderClient(api, call), &asked)
 }
 
 /// `POST /sessions/:session/scripts`.
-pub(super) fn deploy(_: &Api, _: &Call) -> Result<Reply, RestError> {
+pub(super) fn deploy(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
     let message =
         "Deploying a script in application mode is not supported: execute its statements in the session.";
     Err(RestError::new(StatusCode::NOT_IMPLEMENTED, message))

@@ -11,33 +11,33 @@ use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::super::reply::{Reply, RestError};
-use super::cursor::{Cursor, Page};
-use super::page::{Asked, Head, Table};
-use crate::console::Rows;
+use super::cursor::{Cursor, PageRequest};
+use super::page::{PageAddress, ResultHeader, ResultTable};
+use crate::console::RowSerializer;
 use crate::error::Error;
 use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
 /// How long a job's status may be unavailable before the client gets an error. It is longer than the failover
 /// from a leader whose host is down.
-const PATIENCE: Duration = Duration::from_secs(60);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The initial and the maximum delay of an empty response, because clients poll again immediately.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+const EMPTY_RESPONSE_DELAY: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// Access to the cluster's jobs on behalf of one client request.
-pub(super) trait Jobs {
+pub(super) trait JobAccess {
     fn handle(&self) -> &JobManagerHandle;
 
     /// The batches of a query from a position on. Those before it are forgotten then.
-    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError>;
+    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<FetchedBatches, RestError>;
 
     /// Where the savepoint of a request is; `None`: it is still being taken.
     fn savepoint(&self, job: JobId, trigger: &str) -> Result<Option<String>, RestError>;
 }
 
 /// A query's batches, or the reason why there are none.
-pub(super) struct Fetched {
+pub(super) struct FetchedBatches {
     pub(super) state: JobState,
     pub(super) attempt: Option<u32>,
     pub(super) batches: Vec<Vec<u8>>,
@@ -47,7 +47,7 @@ pub(super) struct Fetched {
 }
 
 /// The job event that completes a statement.
-pub(super) enum Awaited {
+pub(super) enum AwaitedEvent {
     Finish,
     /// In whatever way.
     End,
@@ -55,9 +55,9 @@ pub(super) enum Awaited {
     Savepoint(String),
 }
 
-enum State {
-    Done(Table),
-    Awaits(JobId, Awaited),
+enum OperationState {
+    Done(ResultTable),
+    Awaits(JobId, AwaitedEvent),
     Query(Query),
     Failed(StatusCode, String),
     Canceled,
@@ -65,7 +65,7 @@ enum State {
 
 struct Query {
     job: JobId,
-    rows: Box<dyn Rows>,
+    rows: Box<dyn RowSerializer>,
     cursor: Cursor,
     attempt: Option<u32>,
     /// Its end was given.
@@ -74,16 +74,16 @@ struct Query {
 
 /// Since when a job's status has been unavailable.
 #[derive(Default)]
-struct Silence(Option<Instant>);
+struct UnavailableSince(Option<Instant>);
 
-impl Silence {
+impl UnavailableSince {
     /// `None`: there is no answer yet. A leader that is new, or slow, may not know the job for a moment.
     fn bear<T>(&mut self, answer: Result<T, RestError>) -> Result<Option<T>, RestError> {
         match answer {
             Err(error)
                 if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&error.status) =>
             {
-                if self.0.get_or_insert_with(Instant::now).elapsed() < PATIENCE {
+                if self.0.get_or_insert_with(Instant::now).elapsed() < UNAVAILABLE_TIMEOUT {
                     Ok(None)
                 } else {
                     Err(error)
@@ -98,29 +98,29 @@ impl Silence {
 }
 
 pub(super) struct Operation {
-    state: State,
-    silence: Silence,
+    state: OperationState,
+    silence: UnavailableSince,
 }
 
 impl Operation {
-    fn new(state: State) -> Self {
-        Self { state, silence: Silence::default() }
+    fn new(state: OperationState) -> Self {
+        Self { state, silence: UnavailableSince::default() }
     }
 
-    pub(super) fn done(table: Table) -> Self {
-        Self::new(State::Done(table))
+    pub(super) fn done(table: ResultTable) -> Self {
+        Self::new(OperationState::Done(table))
     }
 
     pub(super) fn failed(error: RestError) -> Self {
-        Self::new(State::Failed(error.status, error.message))
+        Self::new(OperationState::Failed(error.status, error.message))
     }
 
-    pub(super) fn awaits(job: JobId, what: Awaited) -> Self {
-        Self::new(State::Awaits(job, what))
+    pub(super) fn awaits(job: JobId, what: AwaitedEvent) -> Self {
+        Self::new(OperationState::Awaits(job, what))
     }
 
-    pub(super) fn query(job: JobId, rows: Box<dyn Rows>, limit: Option<u64>) -> Self {
-        Self::new(State::Query(Query {
+    pub(super) fn query(job: JobId, rows: Box<dyn RowSerializer>, limit: Option<u64>) -> Self {
+        Self::new(OperationState::Query(Query {
             job,
             rows,
             cursor: Cursor::new(limit),
@@ -132,68 +132,73 @@ impl Operation {
     /// As in Flink, a query is FINISHED as soon as its rows can be asked for.
     pub(super) fn status(&self) -> &'static str {
         match self.state {
-            State::Done(_) | State::Query(_) => "FINISHED",
-            State::Awaits(..) => "RUNNING",
-            State::Failed(..) => "ERROR",
-            State::Canceled => "CANCELED",
+            OperationState::Done(_) | OperationState::Query(_) => "FINISHED",
+            OperationState::Awaits(..) => "RUNNING",
+            OperationState::Failed(..) => "ERROR",
+            OperationState::Canceled => "CANCELED",
         }
     }
 
     pub(super) fn is_over(&self) -> bool {
-        !matches!(self.state, State::Awaits(..) | State::Query(Query { is_over: false, .. }))
+        !matches!(
+            self.state,
+            OperationState::Awaits(..) | OperationState::Query(Query { is_over: false, .. })
+        )
     }
 
     /// Of what it keeps for its client.
     pub(super) fn bytes(&self) -> usize {
         match &self.state {
-            State::Done(table) => table.bytes(),
-            State::Failed(_, message) => message.len(),
+            OperationState::Done(table) => table.bytes(),
+            OperationState::Failed(_, message) => message.len(),
             _ => 0,
         }
     }
 
     /// Ends its query, or the job that it waits for. What is done stays so.
     pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
-        if let State::Query(Query { job, is_over: false, .. }) | State::Awaits(job, Awaited::Finish) =
-            self.state
+        if let OperationState::Query(Query { job, is_over: false, .. })
+        | OperationState::Awaits(job, AwaitedEvent::Finish) = self.state
         {
             cancel(handle, job)?;
-            self.state = State::Canceled;
+            self.state = OperationState::Canceled;
         }
         Ok(())
     }
 
     /// Nobody will ask for it again.
     pub(super) fn close(&mut self, handle: &JobManagerHandle) {
-        if let State::Query(query) = &mut self.state {
+        if let OperationState::Query(query) = &mut self.state {
             query.end(handle);
         }
     }
 
     /// Looks whether what it waits for has happened.
-    pub(super) fn follow(&mut self, jobs: &dyn Jobs) {
-        let State::Awaits(job, what) = &self.state else { return };
+    pub(super) fn follow(&mut self, jobs: &dyn JobAccess) {
+        let OperationState::Awaits(job, what) = &self.state else { return };
         match self.silence.bear(awaited(jobs, *job, what)) {
-            Ok(Some(Some(table))) => self.state = State::Done(table),
+            Ok(Some(Some(table))) => self.state = OperationState::Done(table),
             Ok(_) => {}
             Err(error) => *self = Self::failed(error),
         }
     }
 
-    pub(super) fn page(&mut self, jobs: &dyn Jobs, asked: &Asked<'_>) -> Result<Reply, RestError> {
+    pub(super) fn page(&mut self, jobs: &dyn JobAccess, asked: &PageAddress<'_>) -> Result<Reply, RestError> {
         self.follow(jobs);
         let query = match &mut self.state {
-            State::Done(table) => return table.page(asked),
-            State::Awaits(..) => return Ok(Reply::Later(PAUSE.1, Box::new(asked.not_ready()))),
-            State::Failed(status, message) => return Err(RestError::new(*status, message.clone())),
-            State::Canceled => {
+            OperationState::Done(table) => return table.page(asked),
+            OperationState::Awaits(..) => {
+                return Ok(Reply::Later(EMPTY_RESPONSE_DELAY.1, Box::new(asked.not_ready())));
+            }
+            OperationState::Failed(status, message) => return Err(RestError::new(*status, message.clone())),
+            OperationState::Canceled => {
                 return Err(RestError::new(StatusCode::CONFLICT, "The operation was cancelled."));
             }
-            State::Query(query) => query,
+            OperationState::Query(query) => query,
         };
         let (from, most) = match query.cursor.page(asked.token).map_err(RestError::bad_request)? {
-            Page::Next { from, most } => (from, most),
-            Page::Again(given) => {
+            PageRequest::Next { from, most } => (from, most),
+            PageRequest::Again(given) => {
                 let mut batches = Vec::new();
                 if given.batches > 0 {
                     batches = jobs.fetch(query.job, query.attempt, given.from)?.batches;
@@ -204,14 +209,14 @@ impl Operation {
                     query.write(batches.get(..given.batches).ok_or_else(gone)?, given.rows, asked)?;
                 return Ok(reply);
             }
-            Page::End => return Ok(query.finish(jobs, asked)),
+            PageRequest::End => return Ok(query.finish(jobs, asked)),
         };
         let fetched = self.silence.bear(jobs.fetch(query.job, query.attempt, from));
         let (batches, has_end) = match fetched.and_then(|fetched| query.take(fetched)) {
             Ok(taken) => taken,
             Err(error) => {
                 query.end(jobs.handle());
-                self.state = State::Failed(error.status, error.message.clone());
+                self.state = OperationState::Failed(error.status, error.message.clone());
                 return Err(error);
             }
         };
@@ -220,19 +225,22 @@ impl Operation {
         query.cursor.gave(batches.len(), rows, has_end);
         Ok(match query.cursor.empty_pages() {
             0 => reply,
-            pages => Reply::Later(PAUSE.0.saturating_mul(pages).min(PAUSE.1), Box::new(reply)),
+            pages => Reply::Later(
+                EMPTY_RESPONSE_DELAY.0.saturating_mul(pages).min(EMPTY_RESPONSE_DELAY.1),
+                Box::new(reply),
+            ),
         })
     }
 }
 
 impl Query {
-    fn head(&self) -> Head<'_> {
-        Head { columns: self.rows.columns(), job: Some(self.job), is_query: true, has_content: true }
+    fn head(&self) -> ResultHeader<'_> {
+        ResultHeader { columns: self.rows.columns(), job: Some(self.job), is_query: true, has_content: true }
     }
 
     /// The batches of an answer and whether the end follows them, or why no more will come.
-    fn take(&mut self, fetched: Option<Fetched>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
-        let Some(Fetched { state, attempt, batches, has_end, error }) = fetched else {
+    fn take(&mut self, fetched: Option<FetchedBatches>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
+        let Some(FetchedBatches { state, attempt, batches, has_end, error }) = fetched else {
             return Ok((Vec::new(), false));
         };
         self.attempt = attempt;
@@ -248,7 +256,12 @@ impl Query {
         Err(RestError::new(StatusCode::CONFLICT, message))
     }
 
-    fn write(&self, batches: &[Vec<u8>], most: u64, asked: &Asked<'_>) -> Result<(Reply, u64), RestError> {
+    fn write(
+        &self,
+        batches: &[Vec<u8>],
+        most: u64,
+        asked: &PageAddress<'_>,
+    ) -> Result<(Reply, u64), RestError> {
         let mut rows = Vec::new();
         let count =
             self.rows.write(batches, most, asked.format, &mut rows).map_err(RestError::bad_request)?;
@@ -256,7 +269,7 @@ impl Query {
     }
 
     /// The client has all rows. The job finishes when it hears of that; one whose input goes on, or that cannot be told, is cancelled.
-    fn finish(&mut self, jobs: &dyn Jobs, asked: &Asked<'_>) -> Reply {
+    fn finish(&mut self, jobs: &dyn JobAccess, asked: &PageAddress<'_>) -> Reply {
         let behind = self.cursor.behind_end().filter(|_| !self.is_over);
         self.is_over |= behind.is_some_and(|from| jobs.fetch(self.job, self.attempt, from).is_ok());
         self.end(jobs.handle());
@@ -285,29 +298,29 @@ pub(super) fn cancel(handle: &JobManagerHandle, job: JobId) -> Result<(), RestEr
 }
 
 /// The result of a statement that waits for a job; `None`: it goes on waiting.
-fn awaited(jobs: &dyn Jobs, job: JobId, what: &Awaited) -> Result<Option<Table>, RestError> {
+fn awaited(jobs: &dyn JobAccess, job: JobId, what: &AwaitedEvent) -> Result<Option<ResultTable>, RestError> {
     let view = jobs
         .handle()
         .job(job)?
         .ok_or_else(|| RestError::not_found(format!("Job {job} is no longer known.")))?;
     let failed = |message| Err(RestError::new(StatusCode::CONFLICT, message));
     match (what, view.state) {
-        (Awaited::Savepoint(trigger), state) => match jobs.savepoint(job, trigger) {
+        (AwaitedEvent::Savepoint(trigger), state) => match jobs.savepoint(job, trigger) {
             Err(error) if error.status == StatusCode::NOT_FOUND => failed(format!(
                 "The leader has changed, so it is unknown whether the savepoint was taken: job {job} \
                  is {state}. Check the job's events."
             )),
             // A job that goes on from it must not find this one running.
-            path => {
-                Ok(path?.filter(|_| state.is_terminal()).map(|path| Table::value("savepoint path", path)))
-            }
+            path => Ok(path?
+                .filter(|_| state.is_terminal())
+                .map(|path| ResultTable::value("savepoint path", path))),
         },
-        (Awaited::End, state) => Ok(state.is_terminal().then(Table::ok)),
-        (Awaited::Finish, JobState::Finished) => Ok(Some(Table::job(job))),
-        (Awaited::Finish, JobState::Failed) => {
+        (AwaitedEvent::End, state) => Ok(state.is_terminal().then(ResultTable::ok)),
+        (AwaitedEvent::Finish, JobState::Finished) => Ok(Some(ResultTable::job(job))),
+        (AwaitedEvent::Finish, JobState::Failed) => {
             failed(format!("Job {job} failed: {}", view.error.unwrap_or_default()))
         }
-        (Awaited::Finish, JobState::Canceled) => failed(format!("Job {job} was cancelled.")),
-        (Awaited::Finish, _) => Ok(None),
+        (AwaitedEvent::Finish, JobState::Canceled) => failed(format!("Job {job} was cancelled.")),
+        (AwaitedEvent::Finish, _) => Ok(None),
     }
 }

@@ -9,7 +9,7 @@ use crate::console::{Row, RowFormat};
 use crate::job_id::JobId;
 
 /// The page and row format that a request asks for.
-pub(super) struct Asked<'a> {
+pub(super) struct PageAddress<'a> {
     /// It ends with the token.
     pub(super) path: &'a str,
     pub(super) token: u64,
@@ -17,7 +17,7 @@ pub(super) struct Asked<'a> {
 }
 
 /// The fields that all pages of a result share.
-pub(super) struct Head<'a> {
+pub(super) struct ResultHeader<'a> {
     pub(super) columns: &'a Value,
     pub(super) job: Option<JobId>,
     pub(super) is_query: bool,
@@ -25,7 +25,7 @@ pub(super) struct Head<'a> {
     pub(super) has_content: bool,
 }
 
-impl Asked<'_> {
+impl PageAddress<'_> {
     fn uri(&self, token: u64) -> Value {
         let before = self.path.rsplit_once('/').map_or(self.path, |(before, _)| before);
         let format = if self.format == RowFormat::Json { "JSON" } else { "PLAIN_TEXT" };
@@ -38,7 +38,7 @@ impl Asked<'_> {
     }
 
     /// `rows`: an array; `None`: the result has ended.
-    pub(super) fn page(&self, head: &Head<'_>, rows: Option<&[u8]>) -> Reply {
+    pub(super) fn page(&self, head: &ResultHeader<'_>, rows: Option<&[u8]>) -> Reply {
         let job = head.job.map(|job| format!(r#""jobID":"{job}","#)).unwrap_or_default();
         let next =
             rows.map(|_| format!(r#""nextResultUri":{},"#, self.uri(self.token + 1))).unwrap_or_default();
@@ -56,7 +56,7 @@ impl Asked<'_> {
 
 /// The SQL type of a column whose values are given as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ColumnKind {
     Text,
     Boolean,
     /// In UTC, with a blank between date and time.
@@ -64,27 +64,28 @@ pub(super) enum Kind {
 }
 
 /// A result that is complete immediately, and fits on one page.
-pub(super) struct Table {
-    columns: Vec<(String, Kind)>,
+pub(super) struct ResultTable {
+    columns: Vec<(String, ColumnKind)>,
     rows: Vec<Row>,
     job: Option<JobId>,
     has_content: bool,
 }
 
-impl Table {
-    pub(super) fn of_kinds(columns: &[(&str, Kind)], rows: Vec<Row>) -> Self {
+impl ResultTable {
+    pub(super) fn of_kinds(columns: &[(&str, ColumnKind)], rows: Vec<Row>) -> Self {
         let columns = columns.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect();
         Self { columns, rows, job: None, has_content: true }
     }
 
     /// That of SHOW or DESCRIBE.
     pub(super) fn new(names: &[String], rows: Vec<Row>) -> Self {
-        let kind = |name: &str| if matches!(name, "null" | "used") { Kind::Boolean } else { Kind::Text };
+        let kind =
+            |name: &str| if matches!(name, "null" | "used") { ColumnKind::Boolean } else { ColumnKind::Text };
         Self::of_kinds(&names.iter().map(|name| (name.as_str(), kind(name))).collect::<Vec<_>>(), rows)
     }
 
     pub(super) fn value(name: &str, text: String) -> Self {
-        Self::of_kinds(&[(name, Kind::Text)], vec![vec![Some(text)]])
+        Self::of_kinds(&[(name, ColumnKind::Text)], vec![vec![Some(text)]])
     }
 
     pub(super) fn ok() -> Self {
@@ -103,24 +104,26 @@ impl Table {
             .sum()
     }
 
-    pub(super) fn page(&self, asked: &Asked<'_>) -> Result<Reply, RestError> {
-        let column = |(name, kind): &(String, Kind)| {
+    pub(super) fn page(&self, asked: &PageAddress<'_>) -> Result<Reply, RestError> {
+        let column = |(name, kind): &(String, ColumnKind)| {
             let described = match kind {
-                Kind::Text => json!({ "type": "VARCHAR", "nullable": true, "length": i32::MAX }),
-                Kind::Boolean => json!({ "type": "BOOLEAN", "nullable": true }),
-                Kind::Instant => {
+                ColumnKind::Text => json!({ "type": "VARCHAR", "nullable": true, "length": i32::MAX }),
+                ColumnKind::Boolean => json!({ "type": "BOOLEAN", "nullable": true }),
+                ColumnKind::Instant => {
                     json!({ "type": "TIMESTAMP_WITH_LOCAL_TIME_ZONE", "nullable": true, "precision": 3 })
                 }
             };
             json!({ "name": name, "logicalType": described, "comment": null })
         };
         let columns = self.columns.iter().map(column).collect();
-        let head = Head { columns: &columns, job: self.job, is_query: false, has_content: self.has_content };
-        let value = |(text, (_, kind)): (&Option<String>, &(String, Kind))| match (text, kind, asked.format) {
-            (Some(text), Kind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
-            (Some(text), Kind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
-            _ => json!(text),
-        };
+        let head =
+            ResultHeader { columns: &columns, job: self.job, is_query: false, has_content: self.has_content };
+        let value =
+            |(text, (_, kind)): (&Option<String>, &(String, ColumnKind))| match (text, kind, asked.format) {
+                (Some(text), ColumnKind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
+                (Some(text), ColumnKind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
+                _ => json!(text),
+            };
         let row = |row: &Row| json!({ "kind": "INSERT", "fields": row.iter().zip(&self.columns).map(value).collect::<Value>() });
         match asked.token {
             0 => {

@@ -17,20 +17,20 @@ use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
 
-/// Maximum number of operations per session. Beyond it, or beyond [`MAX_KEPT_BYTES`] of results, the oldest
+/// Maximum number of operations per session. Beyond it, or beyond [`MAX_RESULT_BYTES`] of results, the oldest
 /// finished operations are evicted.
 const MAX_OPERATIONS: usize = 64;
-const MAX_KEPT_BYTES: usize = 1 << 20;
+const MAX_RESULT_BYTES: usize = 1 << 20;
 
 /// A client's state between requests.
 pub(crate) struct Session {
     user: Option<String>,
     pub(super) sql: Mutex<Box<dyn console::Session>>,
     /// The oldest first.
-    operations: Mutex<VecDeque<Kept>>,
+    operations: Mutex<VecDeque<OperationEntry>>,
 }
 
-struct Kept {
+struct OperationEntry {
     handle: String,
     operation: Arc<Mutex<Operation>>,
     bytes: usize,
@@ -124,11 +124,12 @@ impl Sessions {
         loop {
             let mut operations = lock(&session.operations);
             let is_full = operations.len() >= MAX_OPERATIONS;
-            if !is_full && operations.iter().map(|kept| kept.bytes).sum::<usize>() <= MAX_KEPT_BYTES {
+            if !is_full && operations.iter().map(|kept| kept.bytes).sum::<usize>() <= MAX_RESULT_BYTES {
                 return Ok(());
             }
             // One that is locked is being asked for.
-            let is_over = |kept: &Kept| kept.operation.try_lock().is_ok_and(|operation| operation.is_over());
+            let is_over =
+                |kept: &OperationEntry| kept.operation.try_lock().is_ok_and(|operation| operation.is_over());
             let oldest =
                 operations.iter().position(|kept| is_over(kept) || self.is_idle(kept.asked.elapsed()));
             let oldest = oldest.and_then(|at| operations.remove(at));
@@ -153,7 +154,7 @@ impl Session {
     pub(super) fn keep(&self, operation: Operation) -> String {
         let (handle, bytes) = (new_handle(), operation.bytes());
         let operation = Arc::new(Mutex::new(operation));
-        lock(&self.operations).push_back(Kept {
+        lock(&self.operations).push_back(OperationEntry {
             handle: handle.clone(),
             operation,
             bytes,

@@ -9,23 +9,24 @@ use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_files::path::uri;
 
-use super::super::api::{Api, Call, RestError};
+use super::super::api::{ApiState, RestError, RestRequest};
 use super::leader;
-use super::operation::{Awaited, Operation, cancel};
-use super::page::{Kind, Table};
-use crate::console::{Outcome, Session, Settings, StatementError};
+use super::operation::{AwaitedEvent, Operation, cancel};
+use super::page::{ColumnKind, ResultTable};
+use crate::console::{Session, Settings, StatementError, StatementOutcome};
 use crate::job_id::JobId;
-use crate::journal::{self, Note};
+use crate::journal::{self, JournalEntry};
 
 /// How long to wait until a submitted job appears in the job list, and the polling interval.
-const SHOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
+const VISIBILITY_TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) =
+    (Duration::from_secs(5), Duration::from_millis(2));
 
 pub(super) fn plan(
-    api: &Api,
+    api: &ApiState,
     session: &mut dyn Session,
     text: &str,
     settings: &Settings,
-) -> Result<(Outcome, Vec<Change>), RestError> {
+) -> Result<(StatementOutcome, Vec<Change>), RestError> {
     let refused = |StatementError { message, place, is_unfinished }| {
         let place =
             place.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
@@ -37,21 +38,23 @@ pub(super) fn plan(
 }
 
 pub(super) fn carry_out(
-    api: &Api,
-    call: &Call,
-    outcome: Outcome,
+    api: &ApiState,
+    call: &RestRequest,
+    outcome: StatementOutcome,
     changes: Vec<Change>,
 ) -> Result<Operation, RestError> {
-    if !matches!(outcome, Outcome::Job { .. }) {
+    if !matches!(outcome, StatementOutcome::Job { .. }) {
         change_catalog(api, call, &changes)?;
     }
     Ok(match outcome {
-        Outcome::Done => Operation::done(Table::ok()),
-        Outcome::Table(names, rows) => Operation::done(Table::new(&names, rows)),
-        Outcome::Text(text) => Operation::done(Table::value("result", text)),
-        Outcome::Jobs => Operation::done(jobs(api)?),
-        Outcome::Query { spec, rows, limit } => Operation::query(submit(api, call, spec)?, rows, limit),
-        Outcome::Job { spec, is_awaited } => {
+        StatementOutcome::Done => Operation::done(ResultTable::ok()),
+        StatementOutcome::Table(names, rows) => Operation::done(ResultTable::new(&names, rows)),
+        StatementOutcome::Text(text) => Operation::done(ResultTable::value("result", text)),
+        StatementOutcome::Jobs => Operation::done(jobs(api)?),
+        StatementOutcome::Query { spec, rows, limit } => {
+            Operation::query(submit(api, call, spec)?, rows, limit)
+        }
+        StatementOutcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
             // A job that is refused leaves no table, and a table that is refused no job.
             if let Err(error) = change_catalog(api, call, &changes) {
@@ -60,29 +63,29 @@ pub(super) fn carry_out(
             }
             await_shown(api, job);
             if is_awaited {
-                Operation::awaits(job, Awaited::Finish)
+                Operation::awaits(job, AwaitedEvent::Finish)
             } else {
-                Operation::done(Table::job(job))
+                Operation::done(ResultTable::job(job))
             }
         }
-        Outcome::Cancel(job) => {
+        StatementOutcome::Cancel(job) => {
             let job: JobId = job.parse().map_err(RestError::bad_request)?;
             api.handle.cancel(job)?;
             note(api, call, "cancel", job);
-            Operation::awaits(job, Awaited::End)
+            Operation::awaits(job, AwaitedEvent::End)
         }
-        Outcome::Stop { job, directory, drain } => {
+        StatementOutcome::Stop { job, directory, drain } => {
             let job: JobId = job.parse().map_err(RestError::bad_request)?;
             let directory = directory.map_or(Value::Null, |path| uri(&path.to_string_lossy()).into());
             let trigger =
                 leader::stop(api, call, job, json!({ "targetDirectory": directory, "drain": drain }))?;
             note(api, call, "stop", job);
-            Operation::awaits(job, Awaited::Savepoint(trigger))
+            Operation::awaits(job, AwaitedEvent::Savepoint(trigger))
         }
     })
 }
 
-fn change_catalog(api: &Api, call: &Call, changes: &[Change]) -> Result<(), RestError> {
+fn change_catalog(api: &ApiState, call: &RestRequest, changes: &[Change]) -> Result<(), RestError> {
     if !changes.is_empty() {
         api.handle.change_catalog(changes)?;
         note(api, call, "catalog change", "");
@@ -91,12 +94,12 @@ fn change_catalog(api: &Api, call: &Call, changes: &[Change]) -> Result<(), Rest
 }
 
 /// Writes down who has asked for it, as for other requests.
-fn note(api: &Api, call: &Call, what: &str, job: impl std::fmt::Display) {
-    let note = Note::new(journal::Kind::Request).actor(format!("client {}", call.client));
+fn note(api: &ApiState, call: &RestRequest, what: &str, job: impl std::fmt::Display) {
+    let note = JournalEntry::new(journal::Kind::Request).actor(format!("client {}", call.client));
     api.handle.journal().record(note.job(job).subject(what).reason("in a SQL Gateway session"));
 }
 
-fn submit(api: &Api, call: &Call, spec: JobSpec) -> Result<JobId, RestError> {
+fn submit(api: &ApiState, call: &RestRequest, spec: JobSpec) -> Result<JobId, RestError> {
     let job = JobId::random();
     api.handle.submit(job, spec)?;
     note(api, call, "submit", job);
@@ -104,16 +107,16 @@ fn submit(api: &Api, call: &Call, spec: JobSpec) -> Result<JobId, RestError> {
 }
 
 /// The next statement may be `SHOW JOBS`. The job is submitted, however this ends.
-fn await_shown(api: &Api, job: JobId) {
+fn await_shown(api: &ApiState, job: JobId) {
     let began = Instant::now();
     while api.handle.job(job).is_ok_and(|job| job.is_none_or(|job| job.submitted_ms == 0))
-        && began.elapsed() < SHOWN.0
+        && began.elapsed() < VISIBILITY_TIMEOUT_AND_POLL_INTERVAL.0
     {
-        std::thread::sleep(SHOWN.1);
+        std::thread::sleep(VISIBILITY_TIMEOUT_AND_POLL_INTERVAL.1);
     }
 }
 
-fn jobs(api: &Api) -> Result<Table, RestError> {
+fn jobs(api: &ApiState) -> Result<ResultTable, RestError> {
     let mut jobs = api.handle.view()?.jobs;
     jobs.sort_by_key(|job| job.submitted_ms);
     let rows = jobs.into_iter().map(|job| {
@@ -122,10 +125,10 @@ fn jobs(api: &Api) -> Result<Table, RestError> {
         vec![Some(job.id), Some(job.name), Some(job.state.to_string()), start]
     });
     let columns = [
-        ("job id", Kind::Text),
-        ("job name", Kind::Text),
-        ("status", Kind::Text),
-        ("start time", Kind::Instant),
+        ("job id", ColumnKind::Text),
+        ("job name", ColumnKind::Text),
+        ("status", ColumnKind::Text),
+        ("start time", ColumnKind::Instant),
     ];
-    Ok(Table::of_kinds(&columns, rows.collect()))
+    Ok(ResultTable::of_kinds(&columns, rows.collect()))
 }

@@ -19,7 +19,7 @@ use streamkeeper_cluster::network::TlsSettings;
 use streamkeeper_cluster::{
     Error, Heartbeat, JobId, JobManager, JobManagerHandle, JobManagerOptions, TaskManager, TaskManagerOptions,
 };
-use streamkeeper_coordination::jobs::{JobState, Submitted};
+use streamkeeper_coordination::jobs::{JobState, SubmitOutcome};
 use streamkeeper_coordination::layout::Layout;
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
 use streamkeeper_keeper::storage::sim::SimDisk;
@@ -193,7 +193,7 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
     let handle = manager.handle();
     cluster.numbers.allow(ALL / 3);
     wait_for("a leader", || leads(&handle));
-    assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), Submitted::New);
+    assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), SubmitOutcome::New);
     let running = wait_for_tasks(&handle);
     wait_for_checkpoint(&handle);
     for vertex in placement(&running) {
@@ -203,7 +203,7 @@ fn a_job_runs_on_two_task_managers_and_finishes() {
     }
     let view = handle.view().unwrap();
     assert_eq!(view.task_managers.iter().map(|t| (t.slots, t.free_slots)).collect::<Vec<_>>(), [(2, 0); 2]);
-    assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), Submitted::AlreadyThere);
+    assert_eq!(handle.submit(JOB, spec("numbers", 4)).unwrap(), SubmitOutcome::AlreadyThere);
     let ended = finish(&cluster, &handle);
     assert_eq!((ended.restarts, ended.error, ended.name.as_str()), (0, None, "numbers"));
     let again = handle.submit(JOB, spec("numbers", 4)).unwrap_err().to_string();
@@ -406,7 +406,7 @@ fn small_jobs_spread_over_a_new_task_manager_and_then_stay() {
     wait_for("a leader", || leads(&handle));
     let jobs = [1, 2, 3, 4].map(|n| JobId([n; 16]));
     for job in jobs {
-        assert_eq!(handle.submit(job, spec("numbers", 1)).unwrap(), Submitted::New);
+        assert_eq!(handle.submit(job, spec("numbers", 1)).unwrap(), SubmitOutcome::New);
     }
     let views = || jobs.map(|job| handle.job(job).unwrap().unwrap());
     let all_run = || views().iter().all(|job| job.state == JobState::Running && !job.checkpoints.is_empty());

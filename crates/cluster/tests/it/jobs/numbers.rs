@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use streamkeeper_cluster::{PlanError, Planned, Planner};
+use streamkeeper_cluster::{JobPlan, PlanError, Planner};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::config::Config;
@@ -108,7 +108,7 @@ impl Numbers {
 /// `query` has a client that fetches its rows, `wrong` cannot be planned, `fails` does so when it starts, `unlike` has other state; everything else is the job, with the parallelism
 /// of its spec.
 impl Planner for Numbers {
-    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
         if let Some(error) = &*self.unplannable.lock().unwrap() {
             return Err(error.clone());
         }
@@ -120,7 +120,7 @@ impl Planner for Numbers {
             config.set(key, value)?;
         }
         let graph = self.graph(&spec.name, spec.parallelism as usize);
-        Ok(Planned { name: spec.name.clone(), graph, settings: config.job(), config: Arc::default() })
+        Ok(JobPlan { name: spec.name.clone(), graph, settings: config.job(), config: Arc::default() })
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_cluster::{UpgradeState, Upgraded, Wanted};
+use streamkeeper_cluster::{UpgradeRequest, UpgradeState, UpgradeStatus};
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::checkpoint::savepoint;
 
@@ -11,13 +11,13 @@ use super::*;
 
 const IGNORE: &str = "execution.state-recovery.ignore-unclaimed-state";
 
-fn wish(cluster: &TestCluster, id: &str, spec: JobSpec) -> Wanted {
+fn wish(cluster: &TestCluster, id: &str, spec: JobSpec) -> UpgradeRequest {
     let savepoint_directory = cluster.directory.path().join("savepoints");
-    Wanted { id: id.into(), spec, parallelism: 0, savepoint_directory }
+    UpgradeRequest { id: id.into(), spec, parallelism: 0, savepoint_directory }
 }
 
 /// How an upgrade ends.
-fn outcome(handle: &JobManagerHandle, id: &str) -> Upgraded {
+fn outcome(handle: &JobManagerHandle, id: &str) -> UpgradeStatus {
     let look = || job(handle).and_then(|job| job.upgrade).filter(|last| last.id == id && last.has_ended());
     wait_for(&format!("the end of upgrade {id}"), || look().is_some());
     look().unwrap()
@@ -47,7 +47,7 @@ fn a_job_goes_on_with_another_version_and_at_its_parallelism() {
     assert_eq!((now.name.as_str(), now.parallelism, now.id.as_str()), ("second", 2, &*JOB.to_string()));
     assert!(!handle.upgrade(JOB, wish(&cluster, "b", spec("second", 1))).unwrap(), "it runs so already");
 
-    let third = Wanted { parallelism: 3, ..wish(&cluster, "c", spec("third", 1)) };
+    let third = UpgradeRequest { parallelism: 3, ..wish(&cluster, "c", spec("third", 1)) };
     assert!(handle.upgrade(JOB, third).unwrap());
     assert_eq!(outcome(&handle, "c").state, UpgradeState::Completed);
     let now = wait_for_tasks(&handle);
@@ -79,13 +79,15 @@ fn what_does_not_fit_is_refused_and_nothing_stops() {
     let large = JobSpec { statements: vec!["x".repeat(200 << 10)], ..spec("second", 2) };
     assert!(refused(large).contains("at most 196608 bytes"));
     // There it is too late to be refused at once.
-    let nowhere =
-        Wanted { savepoint_directory: "/proc/nowhere".into(), ..wish(&cluster, "y", spec("second", 2)) };
+    let nowhere = UpgradeRequest {
+        savepoint_directory: "/proc/nowhere".into(),
+        ..wish(&cluster, "y", spec("second", 2))
+    };
     assert!(handle.upgrade(JOB, nowhere).unwrap());
     let done = outcome(&handle, "y");
     assert_eq!(done.state, UpgradeState::Refused);
     assert!(done.reason.as_ref().is_some_and(|reason| reason.contains("/proc/nowhere")), "{done:?}");
-    let slots = Wanted { parallelism: 4, ..wish(&cluster, "z", spec("second", 2)) };
+    let slots = UpgradeRequest { parallelism: 4, ..wish(&cluster, "z", spec("second", 2)) };
     assert!(handle.upgrade(JOB, slots).unwrap());
     assert_eq!(
         outcome(&handle, "z").reason.as_deref(),

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use streamkeeper_cluster::journal::{ClusterEvent, Kind, Query};
+use streamkeeper_cluster::journal::{ClusterEvent, EventFilter, Kind};
 use streamkeeper_cluster::{JobManager, JobManagerHandle};
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_coordination::layout::{JobPart, Layout};
@@ -49,7 +49,7 @@ fn goes_on(cluster: &TestCluster, handle: &JobManagerHandle, before: &Placement)
 
 /// How many events tell of a document that is not valid, and are like this.
 fn refused(handle: &JobManagerHandle, like: impl Fn(&ClusterEvent) -> bool) -> usize {
-    let events = handle.journal().select(&Query::default());
+    let events = handle.journal().select(&EventFilter::default());
     events.iter().filter(|event| event.kind == Kind::JobDocumentRefused && like(event)).count()
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use streamkeeper_cluster::RestOptions;
 use streamkeeper_cluster::access::audit::AuditOptions;
-use streamkeeper_cluster::access::{Access, AccessSettings};
+use streamkeeper_cluster::access::{AccessSettings, Authenticator};
 
 use super::client::{Answer, send_with};
 use super::leader::Served;
@@ -21,7 +21,7 @@ const ROLES: [&str; 3] = ["see", "operate", "administer"];
 fn options(directory: &Path, name: &str) -> RestOptions {
     let users = directory.join("users");
     std::fs::write(&users, ROLES.map(|role| format!("{role}:{role}:{KEPT}\n")).concat()).unwrap();
-    let access = Access::new(AccessSettings { users: Some(users), tokens: None }).unwrap().unwrap();
+    let access = Authenticator::new(AccessSettings { users: Some(users), tokens: None }).unwrap().unwrap();
     let audit = AuditOptions { path: directory.join(name), max_bytes: 1 << 20, kept: 1 };
     RestOptions { access: Some(Arc::new(access)), audit: Some(audit), ..RestOptions::default() }
 }

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::channel::Signal;
 
 /// The captured tables of a database, and their change log (WAL or binlog).
-pub(crate) trait Log: Send + Sync + 'static {
+pub(crate) trait ChangeLogReader: Send + Sync + 'static {
     /// How far they were read, as checkpoints have it.
     type Progress: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send;
 
@@ -22,7 +22,8 @@ pub(crate) trait Log: Send + Sync + 'static {
     const NAME: &str;
 
     /// Connects, and reads on from `told`, which follows what is sent, until nobody wants more.
-    fn attempt(&self, told: &mut Self::Progress, outlet: &Outlet<Self::Progress>) -> OperatorResult<()>;
+    fn attempt(&self, told: &mut Self::Progress, outlet: &ChangeSender<Self::Progress>)
+    -> OperatorResult<()>;
 
     /// How often an attempt is repeated that has come no further.
     fn retries(&self) -> u32;
@@ -33,7 +34,7 @@ pub(crate) trait Log: Send + Sync + 'static {
     /// Until the tables are read there is more of them, however long the database takes.
     fn has_unread(progress: &Self::Progress) -> bool;
 
-    /// For a server that keeps its log until it is [told](Wishes::confirmed): from where on it is needed.
+    /// For a server that keeps its log until it is [told](ReaderSignals::confirmed): from where on it is needed.
     fn needed_from(_: &Self::Progress) -> u64 {
         0
     }
@@ -52,13 +53,13 @@ pub(crate) struct Event<P> {
 
 /// Signals from the source reader to its background thread: the confirmed position, and whether to stop.
 #[derive(Default)]
-pub(crate) struct Wishes {
+pub(crate) struct ReaderSignals {
     /// Complete checkpoints need nothing of the log before this place.
     pub(crate) confirmed: AtomicU64,
     pub(crate) is_gone: AtomicBool,
 }
 
-impl Wishes {
+impl ReaderSignals {
     /// Whether nobody wants more.
     pub(crate) fn are_over(&self) -> bool {
         self.is_gone.load(Ordering::Relaxed)
@@ -66,15 +67,15 @@ impl Wishes {
 }
 
 /// The channel through which the background thread emits rows.
-pub(crate) struct Outlet<P> {
+pub(crate) struct ChangeSender<P> {
     pub(crate) events: SyncSender<OperatorResult<Event<P>>>,
     pub(crate) waker: Arc<Signal>,
-    pub(crate) wishes: Arc<Wishes>,
+    pub(crate) wishes: Arc<ReaderSignals>,
     /// No earlier attempt of the job can still be there.
     pub(crate) is_first: bool,
 }
 
-impl<P: Clone> Outlet<P> {
+impl<P: Clone> ChangeSender<P> {
     /// Waits for room. False: nobody wants it any more.
     pub(crate) fn send(&self, batch: Option<RecordBatch>, progress: &P) -> bool {
         let is_sent = self.events.send(Ok(Event { batch, progress: progress.clone() })).is_ok();
@@ -106,7 +107,7 @@ impl<P: Clone> Outlet<P> {
 }
 
 /// Reads on from `told`, until it fails for good or nobody wants more.
-pub(super) fn run<L: Log>(log: &L, mut told: L::Progress, outlet: Outlet<L::Progress>) {
+pub(super) fn run<L: ChangeLogReader>(log: &L, mut told: L::Progress, outlet: ChangeSender<L::Progress>) {
     let mut attempts = 0;
     loop {
         let before = told.clone();

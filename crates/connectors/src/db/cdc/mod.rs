@@ -8,20 +8,20 @@ mod follow;
 mod rows;
 mod source;
 
-use streamkeeper_formats::declared::{Declared, flag};
+use streamkeeper_formats::declared::{OptionSpec, flag};
 
-use crate::api::connector::Given;
-pub(crate) use follow::{Log, Outlet, Wishes};
-pub(crate) use rows::{Rows, Wanted, metadata_type};
+use crate::api::connector::OptionMap;
+pub(crate) use follow::{ChangeLogReader, ChangeSender, ReaderSignals};
+pub(crate) use rows::{CdcProjection, ChangeBatchBuilder, metadata_type};
 pub(crate) use source::CdcSource;
 
 /// The append-only option, shared by both CDC connectors.
-pub(crate) const APPEND_ONLY: Declared = flag(
+pub(crate) const APPEND_ONLY: OptionSpec = flag(
     "scan.read-changelog-as-append-only.enabled",
     "`false`",
     "emits every change as an insert; the `row_kind` metadata column has the original kind",
 );
 
-pub(crate) fn is_append_only(given: &Given) -> bool {
+pub(crate) fn is_append_only(given: &OptionMap) -> bool {
     given.get(APPEND_ONLY.name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }

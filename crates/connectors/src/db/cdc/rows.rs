@@ -11,7 +11,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_formats::column::Column;
-use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
@@ -52,7 +52,7 @@ pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
 
 /// The physical and metadata columns to read from each change.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
+pub(crate) struct CdcProjection {
     /// Those of the table, and behind them what else.
     pub(crate) columns: Vec<Field>,
     metadata: Vec<(Metadata, Field)>,
@@ -65,10 +65,10 @@ pub(crate) struct Wanted {
     /// Whether [`UNCHANGED_COLUMN`] is: whoever gets the rows knows the ones before.
     pub(crate) marks_unchanged: bool,
     /// What becomes of times that a column does not hold.
-    pub(crate) infinity: Infinity,
+    pub(crate) infinity: InfinityMode,
 }
 
-impl Wanted {
+impl CdcProjection {
     pub(crate) fn new(
         table: &TableDescriptor,
         request: &ScanRequest,
@@ -96,14 +96,14 @@ impl Wanted {
         let place = |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
         let output = places.into_iter().map(place).collect();
         let database = database.map(str::to_owned);
-        let (marks_unchanged, infinity) = (false, Infinity::default());
+        let (marks_unchanged, infinity) = (false, InfinityMode::default());
         Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
     }
 }
 
 /// Builds record batches from change events.
-pub(crate) struct Rows {
-    pub(crate) wanted: Arc<Wanted>,
+pub(crate) struct ChangeBatchBuilder {
+    pub(crate) wanted: Arc<CdcProjection>,
     pub(crate) columns: Vec<Column>,
     kinds: Vec<i8>,
     /// Milliseconds since the epoch.
@@ -116,8 +116,8 @@ pub(crate) struct Rows {
     schema: SchemaRef,
 }
 
-impl Rows {
-    pub(crate) fn new(wanted: Arc<Wanted>) -> Self {
+impl ChangeBatchBuilder {
+    pub(crate) fn new(wanted: Arc<CdcProjection>) -> Self {
         let fields = wanted.output.iter().map(|at| match at.checked_sub(wanted.columns.len()) {
             None => wanted.columns[*at].clone(),
             Some(at) => wanted.metadata[at].1.clone(),
@@ -152,7 +152,7 @@ impl Rows {
             || self.columns.iter().map(Column::num_bytes).sum::<usize>() >= MAX_BATCH_BYTES
     }
 
-    /// Where a value of the row goes that [`Rows::end`] ends.
+    /// Where a value of the row goes that [`ChangeBatchBuilder::end`] ends.
     pub(crate) fn column(&mut self, column: usize) -> (&mut Column, &Field) {
         (&mut self.columns[column], &self.wanted.columns[column])
     }

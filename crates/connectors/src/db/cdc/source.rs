@@ -13,7 +13,7 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::follow::{Event, Log, Outlet, Wishes, run};
+use super::follow::{ChangeLogReader, ChangeSender, Event, ReaderSignals, run};
 use crate::split_queue::SplitQueue;
 use streamkeeper_dataflow::notice::Notices;
 
@@ -26,7 +26,7 @@ fn encode(progress: &impl serde::Serialize) -> OperatorResult<Split> {
     Ok(Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK })
 }
 
-impl<L: Log> Source<RecordBatch> for CdcSource<L> {
+impl<L: ChangeLogReader> Source<RecordBatch> for CdcSource<L> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         Ok(Box::new(match restored {
             Some(stored) => SplitQueue::restored(stored)?,
@@ -49,36 +49,36 @@ impl<L: Log> Source<RecordBatch> for CdcSource<L> {
     }
 }
 
-struct Reader<L: Log> {
+struct Reader<L: ChangeLogReader> {
     log: Arc<L>,
     context: OperatorContext,
-    following: Option<Following<L::Progress>>,
+    following: Option<ReaderThreadHandle<L::Progress>>,
     /// What each needs of the log.
     checkpoints: VecDeque<(CheckpointId, u64)>,
     /// The same of the newest that are complete.
     complete: VecDeque<u64>,
 }
 
-struct Following<P> {
+struct ReaderThreadHandle<P> {
     /// All that was returned.
     progress: P,
     events: Receiver<OperatorResult<Event<P>>>,
-    wishes: Arc<Wishes>,
+    wishes: Arc<ReaderSignals>,
 }
 
-impl<P> Drop for Following<P> {
+impl<P> Drop for ReaderThreadHandle<P> {
     fn drop(&mut self) {
         self.wishes.is_gone.store(true, Ordering::Relaxed);
     }
 }
 
-impl<L: Log> SourceReader<RecordBatch> for Reader<L> {
+impl<L: ChangeLogReader> SourceReader<RecordBatch> for Reader<L> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let progress: L::Progress = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a CDC split: {e}", split.id)))?;
         let (send, events) = sync_channel(4);
-        let wishes = Arc::new(Wishes::default());
-        let outlet = Outlet {
+        let wishes = Arc::new(ReaderSignals::default());
+        let outlet = ChangeSender {
             events: send,
             waker: Arc::clone(&self.context.waker),
             wishes: wishes.clone(),
@@ -92,7 +92,7 @@ impl<L: Log> SourceReader<RecordBatch> for Reader<L> {
                 run(&*log, from, outlet);
             })
             .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
-        self.following = Some(Following { progress, events, wishes });
+        self.following = Some(ReaderThreadHandle { progress, events, wishes });
         Ok(())
     }
 

@@ -8,15 +8,15 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::mysql::quoted as mysql_quoted;
 use crate::api::catalog::{Change, ExternalCatalog, ExternalTable, only_options};
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
-use crate::db::{Failure, Role};
+use crate::db::{DatabaseError, TargetServerType};
 
 type Rows = Vec<Vec<Option<String>>>;
 
 /// MySQL's system databases.
-const MYSQL_OWN: [&str; 4] = ["information_schema", "mysql", "performance_schema", "sys"];
+const MYSQL_SYSTEM_DATABASES: [&str; 4] = ["information_schema", "mysql", "performance_schema", "sys"];
 /// Tables, also partitioned and foreign ones, and views.
 const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_namespace AS s ON s.oid = t.relnamespace \
                                AND t.relkind IN ('r', 'p', 'f', 'v', 'm')";
@@ -31,7 +31,7 @@ struct JdbcCatalog {
 }
 
 /// Makes sure that the server has the default database.
-pub(crate) fn open_catalog(options: &Given) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
+pub(crate) fn open_catalog(options: &OptionMap) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
     only_options(options, &["base-url", "default-database", "username", "password"])?;
     let missing = |name: &str| ConnectorError::invalid(format!("the option '{name}' is missing"));
     let required = |name: &str| options.get(name).ok_or_else(|| missing(name));
@@ -116,13 +116,13 @@ impl JdbcCatalog {
     }
 }
 
-fn mysql_rows(address: &mysql::Address, query: &str) -> Result<Rows, Failure> {
+fn mysql_rows(address: &mysql::Address, query: &str) -> Result<Rows, DatabaseError> {
     let text = |value: mysql::Value<'_>| match value {
         mysql::Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
         mysql::Value::Bits(number) => number.to_string(),
     };
     let mut rows = Vec::new();
-    mysql::Connection::open(address, Role::Any)?.run(query.as_bytes(), &mut |row| {
+    mysql::Connection::open(address, TargetServerType::Any)?.run(query.as_bytes(), &mut |row| {
         rows.push(row.map(|value| value.map(text)).collect());
         true
     })?;
@@ -140,7 +140,7 @@ impl ExternalCatalog for JdbcCatalog {
             return self.names(&self.default_database, query);
         }
         let mut names = self.names(&self.default_database, "SHOW DATABASES")?;
-        names.retain(|name| !MYSQL_OWN.contains(&name.as_str()));
+        names.retain(|name| !MYSQL_SYSTEM_DATABASES.contains(&name.as_str()));
         Ok(names)
     }
 

@@ -9,14 +9,14 @@ use std::fmt;
 
 use arrow::array::Array;
 use serde::{Deserialize, Serialize};
-use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_types::filter::{Comparison, Filter};
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::write_decimal_plain;
 use streamkeeper_types::text::time::{TimestampFormat, from_epoch, write_date, write_timestamp};
 
 /// The range of epoch days in which timestamps are written and read unchanged.
-/// [`Infinity`](streamkeeper_formats::infinity::Infinity) maps those outside it.
+/// [`Infinity`](streamkeeper_formats::infinity::InfinityMode) maps those outside it.
 const USUAL_DAYS: std::ops::Range<i64> = -719_161..2_932_896;
 /// The corresponding range for a column of 64-bit nanosecond timestamps.
 const USUAL_NANOSECOND_DAYS: std::ops::Range<i64> = -106_000..106_000;
@@ -47,13 +47,13 @@ pub(super) struct Condition {
 }
 
 /// A column's type and collation in the database.
-pub(super) struct Stored<'a> {
+pub(super) struct DatabaseColumnType<'a> {
     pub(super) data_type: &'a str,
     pub(super) collation: Option<&'a str>,
 }
 
 /// SQL expressions for a column, and for the lower and upper bound of the values that may equal a constant.
-pub(super) struct Range {
+pub(super) struct SqlBounds {
     /// What is compared.
     pub(super) column: String,
     /// From where to where the values are that are read as the constant.
@@ -61,7 +61,7 @@ pub(super) struct Range {
     pub(super) high: String,
 }
 
-impl Range {
+impl SqlBounds {
     pub(super) fn of(column: String, value: impl Into<String>) -> Self {
         let value = value.into();
         Self { column, low: value.clone(), high: value }
@@ -104,8 +104,8 @@ impl Condition {
         Some(Self { column, comparison: filter.comparison, constant })
     }
 
-    /// For [`Range`]s: the condition in SQL.
-    pub(super) fn sql(&self, Range { column, low, high }: Range) -> String {
+    /// For [`SqlBounds`]s: the condition in SQL.
+    pub(super) fn sql(&self, SqlBounds { column, low, high }: SqlBounds) -> String {
         match self.comparison {
             Comparison::Equal if low == high => format!("{column} = {low}"),
             Comparison::Equal => format!("{column} BETWEEN {low} AND {high}"),
@@ -131,20 +131,20 @@ impl Constant {
             String::from_utf8(text).ok()
         };
         Some(match &column.cells {
-            Cells::TinyInt(c) => Self::Integer(i64::from(c.value(0))),
-            Cells::SmallInt(c) => Self::Integer(i64::from(c.value(0))),
-            Cells::Int(c) => Self::Integer(i64::from(c.value(0))),
-            Cells::BigInt(c) => Self::Integer(c.value(0)),
-            Cells::Decimal(c, scale) => Self::Decimal(
+            TypedArray::TinyInt(c) => Self::Integer(i64::from(c.value(0))),
+            TypedArray::SmallInt(c) => Self::Integer(i64::from(c.value(0))),
+            TypedArray::Int(c) => Self::Integer(i64::from(c.value(0))),
+            TypedArray::BigInt(c) => Self::Integer(c.value(0)),
+            TypedArray::Decimal(c, scale) => Self::Decimal(
                 text(&|out| write_decimal_plain(c.value(0), *scale, out))?,
                 text(&|out| write_decimal_plain(1, *scale, out))?,
             ),
-            Cells::Double(c) if c.value(0).is_finite() => Self::Double(c.value(0)),
-            Cells::Boolean(c) => Self::Boolean(c.value(0)),
-            Cells::Date(c) if USUAL_DAYS.contains(&i64::from(c.value(0))) => {
+            TypedArray::Double(c) if c.value(0).is_finite() => Self::Double(c.value(0)),
+            TypedArray::Boolean(c) => Self::Boolean(c.value(0)),
+            TypedArray::Date(c) if USUAL_DAYS.contains(&i64::from(c.value(0))) => {
                 Self::Date(text(&|out| write_date(i64::from(c.value(0)), out))?)
             }
-            Cells::Timestamp(values, per_second, is_instant) => {
+            TypedArray::Timestamp(values, per_second, is_instant) => {
                 let (value, per_second) = (values[0], *per_second);
                 let usual = if per_second > 1_000_000 { USUAL_NANOSECOND_DAYS } else { USUAL_DAYS };
                 if !usual.contains(&from_epoch(value, per_second).0) {
@@ -153,7 +153,7 @@ impl Constant {
                 let text = text(&|out| write_timestamp(value, per_second, TimestampFormat::Sql, false, out))?;
                 if *is_instant { Self::Instant(text) } else { Self::Timestamp(text) }
             }
-            Cells::Text(c) if !c.value(0).contains('\0') => Self::Text(c.value(0).to_owned()),
+            TypedArray::Text(c) if !c.value(0).contains('\0') => Self::Text(c.value(0).to_owned()),
             _ => return None,
         })
     }
@@ -177,7 +177,7 @@ pub(super) mod tests {
         let columns = [Field::new("c", DataType::string())];
         [Comparison::Equal, Comparison::Less].map(|comparison| {
             let filter = Filter { column: 0, comparison, value: value.clone() };
-            let stored = Stored { data_type, collation: Some("utf8mb4_general_ci") };
+            let stored = DatabaseColumnType { data_type, collation: Some("utf8mb4_general_ci") };
             let condition = Condition::of(&filter, &columns);
             let told = condition.and_then(|condition| {
                 Some(condition.sql(dialect.range(&condition.column, &stored, &condition.constant)?))

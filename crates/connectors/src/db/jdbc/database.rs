@@ -7,7 +7,7 @@ use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::{BATCH_ROWS, Decoder, shorten};
 use streamkeeper_formats::csv::{CsvDecoder, CsvOptions};
-use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -17,7 +17,7 @@ use super::dialect::{Dialect, Session};
 use super::mysql::MySql;
 use crate::api::table::TableDescriptor;
 use crate::column_types::is_supported;
-use crate::db::Failure;
+use crate::db::DatabaseError;
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
 
@@ -26,17 +26,17 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// A table in a database, with the dialect used to access it.
 #[derive(Clone)]
-pub(super) struct Database {
+pub(super) struct JdbcTable {
     pub(super) dialect: Arc<dyn Dialect>,
     /// For a person, without a password.
     pub(super) place: String,
     /// Its name, in quotes.
     pub(super) table: String,
     /// What becomes of times that a column does not hold.
-    infinity: Infinity,
+    infinity: InfinityMode,
 }
 
-impl Database {
+impl JdbcTable {
     pub(super) fn from_options(
         table: &TableDescriptor,
         options: &Options<'_>,
@@ -70,7 +70,7 @@ impl Database {
                 table.name, column.name, column.data_type
             )));
         }
-        Ok(Self { dialect, place: hidden(url), table: name, infinity: Infinity::of(options)? })
+        Ok(Self { dialect, place: hidden(url), table: name, infinity: InfinityMode::of(options)? })
     }
 
     pub(super) fn connect(&self) -> OperatorResult<Box<dyn Session>> {
@@ -78,12 +78,12 @@ impl Database {
     }
 
     /// To a server that takes rows.
-    pub(super) fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
+    pub(super) fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
         self.dialect.connect_to_write()
     }
 
     /// What to make of a failure: that of a lost or busy server passes, that of the statement or its rows does not.
-    pub(super) fn failure(&self, what: &str, failure: Failure) -> OperatorError {
+    pub(super) fn failure(&self, what: &str, failure: DatabaseError) -> OperatorError {
         failure.during(format_args!("{}, table {}: {what}", self.place, self.table))
     }
 
@@ -92,7 +92,7 @@ impl Database {
         columns.iter().map(|column| self.dialect.selected(column)).collect::<Vec<_>>().join(", ")
     }
 
-    /// The rows of a query for [`Database::selected`], in batches of the first `wanted` columns, until nobody `takes` them.
+    /// The rows of a query for [`JdbcTable::selected`], in batches of the first `wanted` columns, until nobody `takes` them.
     pub(super) fn read(
         &self,
         session: &mut dyn Session,

@@ -4,15 +4,15 @@ use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
-use super::condition::{Constant, Range, Stored};
-use crate::db::Failure;
+use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use crate::db::DatabaseError;
 
 /// The SQL dialect of a database, together with the address of one server.
 pub(super) trait Dialect: Send + Sync {
-    fn connect(&self) -> Result<Box<dyn Session>, Failure>;
+    fn connect(&self) -> Result<Box<dyn Session>, DatabaseError>;
 
     /// To a server that takes rows, if there are several.
-    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure>;
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError>;
 
     /// A name, whatever is in it.
     fn quoted(&self, name: &str) -> String;
@@ -27,7 +27,7 @@ pub(super) trait Dialect: Send + Sync {
     fn columns(&self, table: &str) -> String;
 
     /// Where the values are that are read as this constant. `None`: the database may think otherwise of them than a query does.
-    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range>;
+    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds>;
 
     /// Rows as [`Session::write`] takes them, a line each.
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
@@ -42,7 +42,7 @@ pub(super) trait Session: Send {
         query: &str,
         columns: &[Field],
         take: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), Failure>;
+    ) -> Result<(), DatabaseError>;
 
     /// What to ask for the rows of a table that have one of these keys: the values of some columns, a row each.
     fn question(
@@ -50,25 +50,25 @@ pub(super) trait Session: Send {
         table: &str,
         selected: &str,
         keys: (&[Field], &RecordBatch),
-    ) -> Result<Question, Failure>;
+    ) -> Result<LookupQuery, DatabaseError>;
 
     /// Shows the tables from now on as they are at this moment, and gives a name by which other sessions [see](Session::see) the same, as long
     /// as this one is there. `None`: the database has no such thing.
-    fn share(&mut self) -> Result<Option<String>, Failure> {
+    fn share(&mut self) -> Result<Option<String>, DatabaseError> {
         Ok(None)
     }
 
     /// Shows the tables from now on as they were when this name was given, and rows that no query orders in the order in which they are stored.
-    fn see(&mut self, _shared: Option<&str>) -> Result<(), Failure> {
+    fn see(&mut self, _shared: Option<&str>) -> Result<(), DatabaseError> {
         Ok(())
     }
 
     /// Writes rows in one transaction.
-    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure>;
+    fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError>;
 }
 
 /// A query that looks up the rows of a set of keys.
-pub(super) struct Question {
+pub(super) struct LookupQuery {
     pub(super) query: String,
     /// Before what was selected comes which of the keys a row has, from 0. Otherwise those count that are equal to it.
     pub(super) has_places: bool,
@@ -78,7 +78,7 @@ pub(super) struct Question {
 
 /// The table that a sink writes to. All names are quoted.
 #[derive(Debug, Clone)]
-pub(super) struct Target {
+pub(super) struct JdbcWriteTarget {
     pub(super) name: String,
     pub(super) columns: Vec<String>,
     pub(super) keys: Vec<String>,

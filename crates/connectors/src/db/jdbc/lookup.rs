@@ -8,19 +8,19 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::datatypes::Int64Type;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_formats::declared::{Declared, choice, flag, needless, only, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::database::Database;
-use super::dialect::{Question, Session};
-use super::sink::PAUSE;
-use crate::api::lookup::{AskedTable, Cache, LookupSource, LookupTable, Matches};
+use super::database::JdbcTable;
+use super::dialect::{LookupQuery, Session};
+use super::sink::RETRY_DELAY;
+use crate::api::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable, Matches};
 use crate::api::table::{ScanRequest, TableDescriptor};
-use crate::reloaded::{RELOAD, Reloaded, is_of_copy};
+use crate::full_cache::{RELOAD, ReloadingLookupSource, is_of_copy};
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     choice(
         "lookup.cache",
         &["NONE", "PARTIAL", "FULL"],
@@ -60,21 +60,21 @@ pub(super) const OPTIONS: &[Declared] = &[
 
 struct JdbcLookup {
     /// For keys that the database cannot be asked for, and those who want it.
-    copy: Reloaded,
-    asked: Option<(Asked, Cache)>,
+    copy: ReloadingLookupSource,
+    asked: Option<(KeyLookupConfig, Cache)>,
 }
 
 #[derive(Clone)]
-struct Asked {
-    database: Database,
+struct KeyLookupConfig {
+    database: JdbcTable,
     columns: Vec<Field>,
     /// How many of them are wanted: one is read at least, so that rows can be counted.
     wanted: usize,
     retries: u32,
 }
 
-struct Asking {
-    asked: Asked,
+struct KeyLookupClient {
+    asked: KeyLookupConfig,
     keys: Vec<Field>,
     session: Option<Box<dyn Session>>,
 }
@@ -84,8 +84,8 @@ pub(super) fn table_lookup(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<Arc<dyn LookupSource>, ConnectorError> {
-    let copy = Reloaded::new(&super::CONNECTOR, table, request)?;
-    let database = Database::from_options(table, options)?;
+    let copy = ReloadingLookupSource::new(&super::CONNECTOR, table, request)?;
+    let database = JdbcTable::from_options(table, options)?;
     let seconds = |name: &str| -> Result<Option<Duration>, ConnectorError> {
         Ok(Some(options.duration(name, Duration::ZERO)?).filter(|duration| !duration.is_zero()))
     };
@@ -134,7 +134,7 @@ pub(super) fn table_lookup(
     let retries = options.number("lookup.max-retries")?.unwrap_or(3);
     let read = if request.projection.is_empty() { &[0] } else { request.projection.as_slice() };
     let columns = read.iter().map(|at| table.columns[*at].clone()).collect();
-    let asked = Asked { database, columns, wanted: request.projection.len(), retries };
+    let asked = KeyLookupConfig { database, columns, wanted: request.projection.len(), retries };
     Ok(Arc::new(JdbcLookup { copy, asked: cache.map(|cache| (asked, cache)) }))
 }
 
@@ -143,16 +143,16 @@ impl LookupSource for JdbcLookup {
         self.copy.follow(context)
     }
 
-    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         let (asked, cache) = self.asked.as_ref()?;
         let keys: Vec<Field> = keys.iter().map(|at| asked.columns[*at].clone()).collect();
-        Some((Box::new(Asking { asked: asked.clone(), keys, session: None }), cache.clone()))
+        Some((Box::new(KeyLookupClient { asked: asked.clone(), keys, session: None }), cache.clone()))
     }
 }
 
-impl Asking {
+impl KeyLookupClient {
     fn answer(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<Matches>> {
-        let Asked { database, columns, wanted, .. } = &self.asked;
+        let KeyLookupConfig { database, columns, wanted, .. } = &self.asked;
         let mut session = match self.session.take() {
             Some(session) => session,
             None => database.connect()?,
@@ -162,7 +162,7 @@ impl Asking {
         while asked < keys.num_rows() {
             let rest = keys.slice(asked, keys.num_rows() - asked);
             let question = session.question(&database.table, &selected, (&self.keys, &rest));
-            let Question { query, has_places, keys } =
+            let LookupQuery { query, has_places, keys } =
                 question.map_err(|e| database.failure("cannot read", e))?;
             let place = Field::new("place", TypeKind::BigInt.into());
             let columns: Vec<Field> =
@@ -189,7 +189,7 @@ impl Asking {
     }
 }
 
-impl AskedTable for Asking {
+impl KeyLookupTable for KeyLookupClient {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         Ok(self.matches(keys)?.into_iter().map(|(batch, _)| batch).collect())
     }
@@ -201,7 +201,7 @@ impl AskedTable for Asking {
                 Err(error) if error.is_recoverable() && attempt < self.asked.retries => {
                     attempt += 1;
                     tracing::warn!("{error}; retrying");
-                    std::thread::sleep(PAUSE * attempt);
+                    std::thread::sleep(RETRY_DELAY * attempt);
                 }
                 answer => return answer,
             }

@@ -13,17 +13,17 @@
 
 mod catalog;
 mod condition;
+mod copy_text;
 mod database;
 mod dialect;
-mod lines;
 mod lookup;
 mod mysql;
 mod mysql_lookup;
 mod mysql_writer;
-mod parts;
 mod postgres;
 mod postgres_lookup;
 mod postgres_writer;
+mod scan_partitions;
 mod sink;
 mod source;
 
@@ -33,14 +33,14 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_formats::csv::CsvOptions;
-use streamkeeper_formats::declared::{Declared, ignored, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, ignored, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 pub(crate) use self::catalog::open_catalog;
-use self::database::Database;
-use self::parts::Parts;
+use self::database::JdbcTable;
+use self::scan_partitions::ScanPartitioning;
 use self::sink::JdbcSink;
 use self::source::JdbcSource;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
@@ -72,7 +72,7 @@ fn csv() -> CsvOptions {
     CsvOptions { null_literal: Some(NULL.into()), scientific: false, ..CsvOptions::default() }
 }
 
-const OPTIONS: &[Declared] = &[
+const OPTIONS: &[OptionSpec] = &[
     text(
         "url",
         "required",
@@ -112,12 +112,12 @@ fn table_source(
     request: &ScanRequest,
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
-    let database = Database::from_options(table, options)?;
+    let database = JdbcTable::from_options(table, options)?;
     let bound =
         |name: &str| options.number::<i64>(name)?.map_or_else(|| options.required(name).map(|_| 0), Ok);
     let parts = match options.get("scan.partition.column") {
         None => None,
-        Some(column) => Some(Parts {
+        Some(column) => Some(ScanPartitioning {
             column: column.to_owned(),
             count: match options.number("scan.partition.num")? {
                 Some(count @ 1..=MAX_PARTS) => count,
@@ -141,7 +141,7 @@ fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
-    let database = Database::from_options(table, options)?;
+    let database = JdbcTable::from_options(table, options)?;
     let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
     let interval = options.duration("sink.buffer-flush.interval", Duration::from_secs(1))?;
     let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);

@@ -2,19 +2,19 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_text::base64;
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::number::{parse_f64, write_decimal_plain, write_f32, write_f64, write_i64};
 use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
 
-use super::condition::{Constant, Range, Stored};
-use super::dialect::{Dialect, Question, Rows, Session, Target};
+use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::mysql_lookup::{Collations, collations, question};
 use super::{NULL, mysql_writer};
 use crate::db::mysql::client::{Address, Connection, Value};
-use crate::db::{Failure, Role};
+use crate::db::{DatabaseError, TargetServerType};
 
 /// The MySQL dialect. Like the JDBC drivers, it reads a `timestamp` in the server's time zone. If any column
 /// is TIMESTAMP_LTZ, the session uses UTC, so that every instant has an unambiguous text.
@@ -28,9 +28,9 @@ impl MySql {
         Self(address)
     }
 
-    fn open(&self, role: Role) -> Result<Box<dyn Session>, Failure> {
+    fn open(&self, role: TargetServerType) -> Result<Box<dyn Session>, DatabaseError> {
         let connection = Connection::open(&self.0, role)?;
-        Ok(Box::new(Connected { connection, zero_is_null: self.0.zero_is_null, collations: None }))
+        Ok(Box::new(MySqlSession { connection, zero_is_null: self.0.zero_is_null, collations: None }))
     }
 }
 
@@ -39,12 +39,12 @@ pub(super) fn quoted(name: &str) -> String {
 }
 
 impl Dialect for MySql {
-    fn connect(&self) -> Result<Box<dyn Session>, Failure> {
-        self.open(Role::Any)
+    fn connect(&self) -> Result<Box<dyn Session>, DatabaseError> {
+        self.open(TargetServerType::Any)
     }
 
-    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
-        self.open(Role::PreferPrimary)
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
+        self.open(TargetServerType::PreferPrimary)
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -65,16 +65,20 @@ impl Dialect for MySql {
         format!("SHOW FULL COLUMNS FROM {table}")
     }
 
-    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range> {
+    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds> {
         let is = |types: &[&str]| types.iter().any(|name| stored.data_type.starts_with(name));
         let is_number = is(&["tinyint", "smallint", "mediumint", "int", "bigint", "decimal"]);
         let name = quoted(column);
         Some(match constant {
-            Constant::Integer(value) if is_number => Range::of(name, value.to_string()),
-            Constant::Decimal(value, next) if is_number => {
-                Range { column: name, low: format!("{value} - {next}"), high: format!("{value} + {next}") }
+            Constant::Integer(value) if is_number => SqlBounds::of(name, value.to_string()),
+            Constant::Decimal(value, next) if is_number => SqlBounds {
+                column: name,
+                low: format!("{value} - {next}"),
+                high: format!("{value} + {next}"),
+            },
+            Constant::Date(value) if stored.data_type == "date" => {
+                SqlBounds::of(name, format!("DATE '{value}'"))
             }
-            Constant::Date(value) if stored.data_type == "date" => Range::of(name, format!("DATE '{value}'")),
             // What the server's time zone makes of the others is not known.
             Constant::Timestamp(value) if is(&["datetime"]) => moments(name, value),
             Constant::Instant(value) if is(&["datetime", "timestamp"]) => moments(name, value),
@@ -87,36 +91,36 @@ impl Dialect for MySql {
                 }
                 let mut literal = Vec::new();
                 write_text_literal(value.as_bytes(), &mut literal);
-                Range::of(name, String::from_utf8(literal).ok()?)
+                SqlBounds::of(name, String::from_utf8(literal).ok()?)
             }
             _ => return None,
         })
     }
 
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
-        Box::new(Literals(columns.len()))
+        Box::new(SqlTupleEncoder(columns.len()))
     }
 }
 
-fn moments(column: String, from: &str) -> Range {
+fn moments(column: String, from: &str) -> SqlBounds {
     let low = format!("TIMESTAMP '{from}'");
-    Range { column, high: format!("{low} + INTERVAL 1000 MICROSECOND"), low }
+    SqlBounds { column, high: format!("{low} + INTERVAL 1000 MICROSECOND"), low }
 }
 
-struct Connected {
+struct MySqlSession {
     connection: Connection,
     zero_is_null: bool,
     /// Of the table that is looked up in.
     collations: Option<Collations>,
 }
 
-impl Session for Connected {
+impl Session for MySqlSession {
     fn select(
         &mut self,
         query: &str,
         columns: &[Field],
         take: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DatabaseError> {
         let (mut line, zero_is_null) = (Vec::new(), self.zero_is_null);
         self.connection.run(query.as_bytes(), &mut |row| {
             line.clear();
@@ -135,15 +139,16 @@ impl Session for Connected {
         table: &str,
         selected: &str,
         keys: (&[Field], &RecordBatch),
-    ) -> Result<Question, Failure> {
+    ) -> Result<LookupQuery, DatabaseError> {
         let collations = match &mut self.collations {
             Some(collations) => collations,
             none => none.insert(collations(&mut self.connection, table)?),
         };
-        question(collations, (table, selected), keys).map_err(|error| Failure::settings(error.to_string()))
+        question(collations, (table, selected), keys)
+            .map_err(|error| DatabaseError::settings(error.to_string()))
     }
 
-    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
+    fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
         mysql_writer::write(&mut self.connection, table, rows)
     }
 }
@@ -203,9 +208,9 @@ fn write_text(text: &[u8], line: &mut Vec<u8>) {
 }
 
 /// Encodes rows with this number of columns as SQL tuples, such as `(1,'a')`.
-pub(super) struct Literals(pub(super) usize);
+pub(super) struct SqlTupleEncoder(pub(super) usize);
 
-impl Encoder for Literals {
+impl Encoder for SqlTupleEncoder {
     fn encode_rows(
         &mut self,
         batch: &RecordBatch,
@@ -234,32 +239,32 @@ impl Encoder for Literals {
     }
 }
 
-pub(super) fn write_literal(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+pub(super) fn write_literal(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
     let mut quote = |write: &dyn Fn(&mut Vec<u8>)| {
         out.push(b'\'');
         write(out);
         out.push(b'\'');
     };
     match cells {
-        Cells::Date(c) => quote(&|out| write_date(i64::from(c.value(row)), out)),
-        Cells::Time(c) => quote(&|out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
-        Cells::Timestamp(values, per_second, _) => {
+        TypedArray::Date(c) => quote(&|out| write_date(i64::from(c.value(row)), out)),
+        TypedArray::Time(c) => quote(&|out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
+        TypedArray::Timestamp(values, per_second, _) => {
             quote(&|out| write_timestamp(values[row], *per_second, TimestampFormat::Sql, false, out));
         }
-        Cells::Text(c) => write_text_literal(c.value(row).as_bytes(), out),
-        Cells::Binary(c) => write_hex(c.value(row), out),
-        Cells::Boolean(c) => out.push(if c.value(row) { b'1' } else { b'0' }),
-        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
-        Cells::BigInt(c) => write_i64(c.value(row), out),
-        Cells::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
-        Cells::Float(c) if c.value(row).is_finite() => write_f32(c.value(row), out),
-        Cells::Double(c) if c.value(row).is_finite() => write_f64(c.value(row), out),
-        Cells::Float(_) | Cells::Double(_) => {
+        TypedArray::Text(c) => write_text_literal(c.value(row).as_bytes(), out),
+        TypedArray::Binary(c) => write_hex(c.value(row), out),
+        TypedArray::Boolean(c) => out.push(if c.value(row) { b'1' } else { b'0' }),
+        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
+        TypedArray::Float(c) if c.value(row).is_finite() => write_f32(c.value(row), out),
+        TypedArray::Double(c) if c.value(row).is_finite() => write_f64(c.value(row), out),
+        TypedArray::Float(_) | TypedArray::Double(_) => {
             return Err(OperatorError::fatal("MySQL does not support NaN or infinity"));
         }
-        Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {
+        TypedArray::List(..) | TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
             return Err(OperatorError::fatal("cannot write a value of this type to MySQL"));
         }
     }
@@ -307,7 +312,7 @@ mod tests {
         ];
         let batch = RecordBatch::try_from_iter(columns).expect("columns");
         let (mut out, mut ends) = (Vec::new(), Vec::new());
-        Literals(3).encode_rows(&batch, &mut out, &mut ends).expect("all have a form");
+        SqlTupleEncoder(3).encode_rows(&batch, &mut out, &mut ends).expect("all have a form");
         assert_eq!(String::from_utf8_lossy(&out), "(-1,'it''s',x'00ff')\n(NULL,_utf8mb4 x'5c0a',x'')\n");
     }
 

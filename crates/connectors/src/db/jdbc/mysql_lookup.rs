@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::cells::{Column, TypedArray};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
-use super::dialect::Question;
-use super::mysql::{Literals, quoted, write_literal};
-use crate::db::Failure;
+use super::dialect::LookupQuery;
+use super::mysql::{SqlTupleEncoder, quoted, write_literal};
+use crate::db::DatabaseError;
 use crate::db::mysql::client::{Connection, Value};
 
 /// Maximum number of SELECTs in one query. MySQL 8 processes them recursively, with a stack of only 280 KB in
 /// some distributions.
-const MOST_SELECTS: usize = 200;
+const MAX_SELECTS: usize = 200;
 
 /// The collations of a table's string columns, by lower-case column name.
 pub(super) type Collations = BTreeMap<String, String>;
 
-pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Collations, Failure> {
+pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Collations, DatabaseError> {
     let mut found = Collations::new();
     connection.run(format!("SHOW FULL COLUMNS FROM {table}").as_bytes(), &mut |row| {
         let mut texts = row.map(|value| match value {
@@ -41,7 +41,7 @@ pub(super) fn question(
     collations: &Collations,
     (table, selected): (&str, &str),
     (fields, rows): (&[Field], &RecordBatch),
-) -> OperatorResult<Question> {
+) -> OperatorResult<LookupQuery> {
     let columns: Vec<Column<'_>> =
         rows.columns().iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
     // Of each text its collation; others are compared as numbers.
@@ -49,21 +49,23 @@ pub(super) fn question(
         .iter()
         .zip(&columns)
         .map(|(field, column)| match &column.cells {
-            Cells::Text(_) => {
+            TypedArray::Text(_) => {
                 collations.get(&field.name.to_lowercase()).map(|collation| Some(collation.as_str()))
             }
-            Cells::TinyInt(_) | Cells::SmallInt(_) | Cells::Int(_) | Cells::BigInt(_) => Some(None),
+            TypedArray::TinyInt(_) | TypedArray::SmallInt(_) | TypedArray::Int(_) | TypedArray::BigInt(_) => {
+                Some(None)
+            }
             _ => None,
         })
         .collect();
     let has_texts = compared.as_ref().is_some_and(|compared| compared.iter().any(Option::is_some));
     let Some(compared) = compared.filter(|_| has_texts) else {
         let query = format!("SELECT {selected} FROM {table} WHERE {}", is_one_of(fields, rows)?);
-        return Ok(Question { query, has_places: false, keys: rows.num_rows() });
+        return Ok(LookupQuery { query, has_places: false, keys: rows.num_rows() });
     };
     // Names that no table has.
     let names: Vec<String> = (0..fields.len()).map(|at| format!("`streamkeeper's key {at}`")).collect();
-    let (mut selects, keys) = (Vec::new(), rows.num_rows().min(MOST_SELECTS));
+    let (mut selects, keys) = (Vec::new(), rows.num_rows().min(MAX_SELECTS));
     for row in 0..keys {
         selects.extend_from_slice(if row > 0 { b" UNION ALL SELECT " } else { b"SELECT " });
         selects.extend_from_slice(row.to_string().as_bytes());
@@ -89,7 +91,7 @@ pub(super) fn question(
         String::from_utf8_lossy(&selects),
         same.collect::<Vec<_>>().join(" AND ")
     );
-    Ok(Question { query, has_places: true, keys })
+    Ok(LookupQuery { query, has_places: true, keys })
 }
 
 /// A text as one of the column's character set, which is how the name of a collation begins. One that the set does not have is equal to none.
@@ -110,7 +112,7 @@ fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
 /// The condition that the columns of `fields` have the values of one of the rows.
 fn is_one_of(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
     let (mut lines, mut ends) = (Vec::new(), Vec::new());
-    Literals(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
+    SqlTupleEncoder(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
     ends.iter().for_each(|end| lines[*end] = b',');
     lines.pop();
     let names: Vec<String> = fields.iter().map(|field| quoted(&field.name)).collect();

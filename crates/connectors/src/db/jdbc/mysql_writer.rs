@@ -3,17 +3,21 @@
 //! A column's collation may treat keys as equal that differ here. So a deletion is never reordered with the
 //! rows before or after it.
 
-use super::dialect::{Change, Rows, Target};
-use super::lines::shown;
-use crate::db::Failure;
+use super::copy_text::shown;
+use super::dialect::{Change, JdbcWriteTarget, Rows};
+use crate::db::DatabaseError;
 use crate::db::mysql::client::Connection;
 
 /// Maximum size of one message, not counting its last row. No server is configured with a lower limit.
 const MESSAGE_BYTES: usize = 900 << 10;
 
 /// Writes rows in one transaction.
-pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
-    let Target { name, columns, keys } = table;
+pub(super) fn write(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    rows: Rows<'_>,
+) -> Result<(), DatabaseError> {
+    let JdbcWriteTarget { name, columns, keys } = table;
     let insert = format!("INSERT INTO {name} ({}) VALUES ", columns.join(", "));
     // Where there is nothing but the key, it is there already.
     let others: Vec<&String> = columns.iter().filter(|column| !keys.contains(column)).collect();
@@ -21,7 +25,7 @@ pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>)
     let updates: Vec<String> = updated.iter().map(|column| format!("{column} = VALUES({column})")).collect();
     let update = format!(" ON DUPLICATE KEY UPDATE {}", updates.join(", "));
     let delete = format!("DELETE FROM {name} WHERE ({}) IN (", keys.join(", "));
-    let mut message = Message { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
+    let mut message = StatementBatch { bytes: b"BEGIN;".to_vec(), statements: vec![Statement::default()] };
     match rows {
         Rows::Added { lines, .. } => {
             for line in lines.split_inclusive(|byte| *byte == b'\n') {
@@ -47,7 +51,7 @@ pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>)
 
 /// Statements that are sent together. Each ends with `;`, except the one being built.
 #[derive(Default)]
-struct Message<'a> {
+struct StatementBatch<'a> {
     bytes: Vec<u8>,
     statements: Vec<Statement<'a>>,
 }
@@ -59,7 +63,7 @@ struct Statement<'a> {
     rows: Vec<&'a [u8]>,
 }
 
-impl<'a> Message<'a> {
+impl<'a> StatementBatch<'a> {
     /// Adds a row to the last statement, or to a new one if that is another.
     fn add(&mut self, around: (&'a str, &'a str), line: &'a [u8]) {
         if self.statements.last().is_none_or(|last| last.around != around || last.rows.is_empty()) {
@@ -82,7 +86,11 @@ impl<'a> Message<'a> {
         }
     }
 
-    fn send_if_full(&mut self, connection: &mut Connection, table: &Target) -> Result<(), Failure> {
+    fn send_if_full(
+        &mut self,
+        connection: &mut Connection,
+        table: &JdbcWriteTarget,
+    ) -> Result<(), DatabaseError> {
         if self.bytes.len() <= MESSAGE_BYTES {
             return Ok(());
         }
@@ -91,7 +99,7 @@ impl<'a> Message<'a> {
         self.send(connection, table)
     }
 
-    fn send(&mut self, connection: &mut Connection, table: &Target) -> Result<(), Failure> {
+    fn send(&mut self, connection: &mut Connection, table: &JdbcWriteTarget) -> Result<(), DatabaseError> {
         let Self { bytes, statements } = std::mem::take(self);
         let (mut done, mut wrong) = (0, None);
         let run = connection.run_all(&bytes, &mut |records| {
@@ -103,15 +111,19 @@ impl<'a> Message<'a> {
         });
         match (run, wrong) {
             (Ok(()), None) => Ok(()),
-            (Ok(()), Some(message)) => Err(Failure::settings(message)),
+            (Ok(()), Some(message)) => Err(DatabaseError::settings(message)),
             (Err(failure), _) => Err(located(failure, table, statements.get(done))),
         }
     }
 }
 
 /// The failure with the row that it is about, if it says `Data too long for column 'name' at row 3`.
-fn located(failure: Failure, table: &Target, statement: Option<&Statement<'_>>) -> Failure {
-    let Some(statement) = statement.filter(|_| !failure.may_pass) else { return failure };
+fn located(
+    failure: DatabaseError,
+    table: &JdbcWriteTarget,
+    statement: Option<&Statement<'_>>,
+) -> DatabaseError {
+    let Some(statement) = statement.filter(|_| !failure.is_transient) else { return failure };
     let digits = failure.message.bytes().rev().take_while(u8::is_ascii_digit).count();
     let number = failure.message[failure.message.len() - digits..].parse::<usize>().ok();
     let row = match (number, statement.rows.as_slice()) {
@@ -123,7 +135,7 @@ fn located(failure: Failure, table: &Target, statement: Option<&Statement<'_>>) 
     let columns = if statement.around.0.starts_with("INSERT") { &table.columns } else { &table.keys };
     let values = row.strip_prefix(b"(").and_then(|row| row.strip_suffix(b")\n")).unwrap_or(row);
     let message = format!("{}, which is {}", failure.message, shown(columns, values));
-    Failure { message, ..failure }
+    DatabaseError { message, ..failure }
 }
 
 #[cfg(test)]
@@ -132,7 +144,7 @@ mod tests {
 
     #[test]
     fn statements_keep_the_order_of_changes() {
-        let mut message = Message::default();
+        let mut message = StatementBatch::default();
         for (around, line) in [
             (("I ", " U"), "(1)\n"),
             (("I ", " U"), "(2)\n"),
@@ -151,17 +163,20 @@ mod tests {
 
     #[test]
     fn the_row_of_an_error_is_shown() {
-        let table = Target {
+        let table = JdbcWriteTarget {
             name: "`t`".into(),
             columns: vec!["`id`".into(), "`v`".into()],
             keys: vec!["`id`".into()],
         };
         let rows = vec![&b"(1,'a')\n"[..], b"(2,'abc')\n"];
         let statement = Statement { around: ("INSERT INTO", ""), rows };
-        let failure =
-            located(Failure::settings("Data too long for column 'v' at row 2"), &table, Some(&statement));
+        let failure = located(
+            DatabaseError::settings("Data too long for column 'v' at row 2"),
+            &table,
+            Some(&statement),
+        );
         assert_eq!(failure.message, "Data too long for column 'v' at row 2, which is (id, v) = (2,'abc')");
-        let failure = located(Failure::settings("Column 'v' cannot be null"), &table, Some(&statement));
+        let failure = located(DatabaseError::settings("Column 'v' cannot be null"), &table, Some(&statement));
         assert_eq!(failure.message, "Column 'v' cannot be null");
     }
 }

@@ -4,21 +4,21 @@ use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::condition::{Constant, Range, Stored};
-use super::dialect::{Dialect, Question, Rows, Session, Target};
-use super::lines::Lines;
+use super::condition::{Constant, DatabaseColumnType, SqlBounds};
+use super::copy_text::CopyTextEncoder;
+use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::postgres_lookup::{Types, question, types};
 use super::{NULL, postgres_writer};
-use crate::db::Failure;
+use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
 
 impl Dialect for Address {
-    fn connect(&self) -> Result<Box<dyn Session>, Failure> {
-        Ok(Box::new(Connected::from(Connection::open(self)?)))
+    fn connect(&self) -> Result<Box<dyn Session>, DatabaseError> {
+        Ok(Box::new(PostgresSession::from(Connection::open(self)?)))
     }
 
-    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
-        Ok(Box::new(Connected::from(Connection::open_to_write(self)?)))
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, DatabaseError> {
+        Ok(Box::new(PostgresSession::from(Connection::open_to_write(self)?)))
     }
 
     fn quoted(&self, name: &str) -> String {
@@ -57,42 +57,44 @@ impl Dialect for Address {
         )
     }
 
-    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range> {
+    fn range(&self, column: &str, stored: &DatabaseColumnType<'_>, constant: &Constant) -> Option<SqlBounds> {
         let (name, stored) = (quoted(column), stored.data_type);
         let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
         let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
         let millisecond = "INTERVAL '1 millisecond'";
         Some(match constant {
-            Constant::Integer(value) if is_number => Range::of(name, value.to_string()),
-            Constant::Decimal(value, next) if is_number => {
-                Range { column: name, low: format!("{value} - {next}"), high: format!("{value} + {next}") }
-            }
+            Constant::Integer(value) if is_number => SqlBounds::of(name, value.to_string()),
+            Constant::Decimal(value, next) if is_number => SqlBounds {
+                column: name,
+                low: format!("{value} - {next}"),
+                high: format!("{value} + {next}"),
+            },
             Constant::Double(value) if stored == "double precision" => {
-                Range::of(name, format!("'{value:e}'::float8"))
+                SqlBounds::of(name, format!("'{value:e}'::float8"))
             }
-            Constant::Boolean(value) if stored == "boolean" => Range::of(name, value.to_string()),
-            Constant::Date(value) if stored == "date" => Range::of(name, format!("DATE '{value}'")),
+            Constant::Boolean(value) if stored == "boolean" => SqlBounds::of(name, value.to_string()),
+            Constant::Date(value) if stored == "date" => SqlBounds::of(name, format!("DATE '{value}'")),
             Constant::Timestamp(value) if is_time("without time zone") => {
                 let low = format!("TIMESTAMP '{value}'");
-                Range { column: name, high: format!("{low} + {millisecond}"), low }
+                SqlBounds { column: name, high: format!("{low} + {millisecond}"), low }
             }
             Constant::Instant(value) if is_time("with time zone") => {
                 let low = format!("TIMESTAMPTZ '{value}+00'");
-                Range { column: name, high: format!("{low} + {millisecond}"), low }
+                SqlBounds { column: name, high: format!("{low} + {millisecond}"), low }
             }
             Constant::Text(value) => match stored {
-                "text" => Range::of(name, literal(value)),
-                _ if stored.starts_with("character varying") => Range::of(name, literal(value)),
+                "text" => SqlBounds::of(name, literal(value)),
+                _ if stored.starts_with("character varying") => SqlBounds::of(name, literal(value)),
                 // With an index, unlike its text.
-                "uuid" if is_uuid(value) => Range::of(name, format!("{}::uuid", literal(value))),
-                _ => Range::of(format!("{name}::text"), literal(value)),
+                "uuid" if is_uuid(value) => SqlBounds::of(name, format!("{}::uuid", literal(value))),
+                _ => SqlBounds::of(format!("{name}::text"), literal(value)),
             },
             _ => return None,
         })
     }
 
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
-        Box::new(Lines::new(columns))
+        Box::new(CopyTextEncoder::new(columns))
     }
 }
 
@@ -103,7 +105,7 @@ fn is_uuid(text: &str) -> bool {
     text.len() == 36 && text.bytes().enumerate().all(is_right)
 }
 
-struct Connected {
+struct PostgresSession {
     connection: Connection,
     /// Of the table that is looked up in.
     types: Option<Types>,
@@ -111,20 +113,20 @@ struct Connected {
     takes_no_copy: bool,
 }
 
-impl From<Connection> for Connected {
+impl From<Connection> for PostgresSession {
     fn from(connection: Connection) -> Self {
         Self { connection, types: None, takes_no_copy: false }
     }
 }
 
-impl Session for Connected {
-    fn share(&mut self) -> Result<Option<String>, Failure> {
+impl Session for PostgresSession {
+    fn share(&mut self) -> Result<Option<String>, DatabaseError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL idle_in_transaction_session_timeout = 0; \
                      SELECT pg_export_snapshot()";
         Ok(self.connection.query(begin)?.into_iter().flatten().flatten().next())
     }
 
-    fn see(&mut self, shared: Option<&str>) -> Result<(), Failure> {
+    fn see(&mut self, shared: Option<&str>) -> Result<(), DatabaseError> {
         let shared =
             shared.map_or_else(String::new, |name| format!("SET TRANSACTION SNAPSHOT {}; ", literal(name)));
         // Otherwise a scan begins where another one is, or several processes do it.
@@ -141,7 +143,7 @@ impl Session for Connected {
         query: &str,
         _: &[Field],
         take: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DatabaseError> {
         self.connection.copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv, NULL '{NULL}')"))?;
         while let Some(row) = self.connection.copied()? {
             if !take(&row) {
@@ -156,7 +158,7 @@ impl Session for Connected {
         table: &str,
         selected: &str,
         keys: (&[Field], &RecordBatch),
-    ) -> Result<Question, Failure> {
+    ) -> Result<LookupQuery, DatabaseError> {
         let types = match &mut self.types {
             Some(types) => types,
             none => none.insert(types(&mut self.connection, table)?),
@@ -164,7 +166,7 @@ impl Session for Connected {
         question(types, (table, selected), keys)
     }
 
-    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
+    fn write(&mut self, table: &JdbcWriteTarget, rows: Rows<'_>) -> Result<(), DatabaseError> {
         if let (Rows::Added { lines, .. }, true) = (rows, self.takes_no_copy) {
             return postgres_writer::insert(&mut self.connection, table, lines);
         }

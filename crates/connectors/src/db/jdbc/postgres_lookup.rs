@@ -7,16 +7,16 @@ use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::dialect::Question;
-use super::lines::{Lines, write_item};
-use crate::db::Failure;
+use super::copy_text::{CopyTextEncoder, write_item};
+use super::dialect::LookupQuery;
+use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// A table's column types by column name, without length or scale: a key that is too long for a column
 /// matches no row instead of raising an error.
 pub(super) type Types = BTreeMap<String, String>;
 
-pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, Failure> {
+pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, DatabaseError> {
     // Of a domain, that which it is made of. Whole numbers are compared whatever their size.
     let query = format!(
         "SELECT a.attname, CASE WHEN t.oid IN (21, 23) THEN 'bigint' ELSE format_type(t.oid, -1) END FROM pg_attribute AS a JOIN pg_type AS d ON \
@@ -35,10 +35,10 @@ pub(super) fn question(
     types: &Types,
     (table, selected): (&str, &str),
     (fields, rows): (&[Field], &RecordBatch),
-) -> Result<Question, Failure> {
+) -> Result<LookupQuery, DatabaseError> {
     let mut lines = Vec::new();
-    let encoded = Lines::of_keys(fields).encode(rows, &mut lines);
-    encoded.map_err(|error| Failure::settings(error.to_string()))?;
+    let encoded = CopyTextEncoder::of_keys(fields).encode(rows, &mut lines);
+    encoded.map_err(|error| DatabaseError::settings(error.to_string()))?;
     let types: Vec<&str> = fields
         .iter()
         .map(|field| {
@@ -68,7 +68,7 @@ pub(super) fn question(
         "SELECT \"streamkeeper's place\" - 1, {selected} FROM {table} JOIN unnest({arrays}) WITH ORDINALITY AS \"streamkeeper's keys\" \
          ({names}, \"streamkeeper's place\") ON {same}"
     );
-    Ok(Question { query, has_places: true, keys: rows.num_rows() })
+    Ok(LookupQuery { query, has_places: true, keys: rows.num_rows() })
 }
 
 /// The type in which values of a column and of this kind can be compared.

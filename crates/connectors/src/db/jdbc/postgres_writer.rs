@@ -5,9 +5,9 @@
 //! keys are compared as the column compares them; among equal keys the last wins. This needs no temporary
 //! table and no session state, so it works through a pooler such as PgBouncer.
 
-use super::dialect::{Change, Rows, Target};
-use super::lines::{shown, text, write_element};
-use crate::db::Failure;
+use super::copy_text::{shown, text, write_element};
+use super::dialect::{Change, JdbcWriteTarget, Rows};
+use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The SQLSTATE for invalid text representation, such as a row with too few or too many values.
@@ -26,7 +26,11 @@ struct Layout {
 }
 
 /// Writes rows in one transaction.
-pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
+pub(super) fn write(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    rows: Rows<'_>,
+) -> Result<(), DatabaseError> {
     match rows {
         Rows::Added { lines, count } => add(connection, table, lines, count),
         Rows::Changed(changes) => {
@@ -41,13 +45,13 @@ pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>)
                 written => written.map(drop),
             };
             let Err(failure) = written else { return Ok(()) };
-            if failure.may_pass {
+            if failure.is_transient {
                 return Err(failure);
             }
             connection.settle()?;
             if failure.is(MALFORMED_ROW) && self::layout(connection, table)? != layout {
                 // Somebody has added a column.
-                return Err(Failure { may_pass: true, ..failure });
+                return Err(DatabaseError { is_transient: true, ..failure });
             }
             Err(located(connection, table, changes, failure))
         }
@@ -55,18 +59,27 @@ pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>)
 }
 
 /// Whether a table takes rows by `INSERT` only: a view, or one with policies for the user, which say who sees which rows.
-pub(super) fn refuses_copy(failure: &Failure) -> bool {
+pub(super) fn refuses_copy(failure: &DatabaseError) -> bool {
     ["42809", "0A000"].iter().any(|code| failure.is(code))
 }
 
 /// Adds rows where `COPY` is refused.
-pub(super) fn insert(connection: &mut Connection, table: &Target, lines: &[u8]) -> Result<(), Failure> {
+pub(super) fn insert(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    lines: &[u8],
+) -> Result<(), DatabaseError> {
     let rows = lines.split_inclusive(|byte| *byte == b'\n');
     let rows: Vec<Change<'_>> = rows.map(|row| Change { key: &[], row: Some(row) }).collect();
     write(connection, table, Rows::Changed(&rows))
 }
 
-fn add(connection: &mut Connection, table: &Target, lines: &[u8], count: usize) -> Result<(), Failure> {
+fn add(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    lines: &[u8],
+    count: usize,
+) -> Result<(), DatabaseError> {
     let taken = connection.copy_in(&copy(table), std::iter::once(lines)).map_err(|failure| {
         let row = |line: usize| lines.split_inclusive(|byte| *byte == b'\n').nth(line);
         with_place(failure, table, row)
@@ -74,20 +87,20 @@ fn add(connection: &mut Connection, table: &Target, lines: &[u8], count: usize) 
     if taken == count as u64 || has_triggers(connection, table)? {
         return Ok(());
     }
-    Err(Failure::settings(format!("the server accepted only {taken} of {count} rows")))
+    Err(DatabaseError::settings(format!("the server accepted only {taken} of {count} rows")))
 }
 
 /// A trigger may put a row elsewhere, or leave it out.
-fn has_triggers(connection: &mut Connection, table: &Target) -> Result<bool, Failure> {
+fn has_triggers(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<bool, DatabaseError> {
     let query = format!("SELECT relhastriggers FROM pg_class WHERE oid = {}::regclass", literal(&table.name));
     Ok(connection.query(&query)?.into_iter().flatten().flatten().any(|value| value == "t"))
 }
 
-fn copy(Target { name, columns, .. }: &Target) -> String {
+fn copy(JdbcWriteTarget { name, columns, .. }: &JdbcWriteTarget) -> String {
     format!("COPY {name} ({}) FROM STDIN", columns.join(", "))
 }
 
-fn layout(connection: &mut Connection, table: &Target) -> Result<Layout, Failure> {
+fn layout(connection: &mut Connection, table: &JdbcWriteTarget) -> Result<Layout, DatabaseError> {
     let query = format!(
         "SELECT a.attname, format('%I.%I', n.nspname, c.relname) FROM pg_attribute AS a JOIN pg_class AS c ON c.oid = a.attrelid JOIN pg_namespace \
          AS n ON n.oid = c.relnamespace WHERE c.oid = {}::regclass AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
@@ -108,7 +121,7 @@ fn literals(line: &[u8]) -> Vec<String> {
 }
 
 /// Statements for one change after the other.
-fn one_by_one(Target { name, columns, keys }: &Target, changes: &[Change<'_>]) -> String {
+fn one_by_one(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, changes: &[Change<'_>]) -> String {
     let on_conflict = on_conflict(columns, keys);
     let one = |change: &Change<'_>| match change.row {
         Some(row) => {
@@ -136,7 +149,11 @@ fn on_conflict(columns: &[String], keys: &[String]) -> String {
 }
 
 /// What is to be run, with its values.
-fn statements(table: &Target, layout: &Layout, changes: &[Change<'_>]) -> Vec<(String, Vec<Vec<u8>>)> {
+fn statements(
+    table: &JdbcWriteTarget,
+    layout: &Layout,
+    changes: &[Change<'_>],
+) -> Vec<(String, Vec<Vec<u8>>)> {
     let places = |of: &[String]| -> Vec<Option<usize>> {
         layout.columns.iter().map(|column| of.iter().position(|name| name == column)).collect()
     };
@@ -175,7 +192,7 @@ fn statements(table: &Target, layout: &Layout, changes: &[Change<'_>]) -> Vec<(S
 }
 
 /// Of keys that are equal the last change counts. What is gone was deleted before.
-fn merge(Target { name, columns, keys }: &Target, layout: &Layout) -> String {
+fn merge(JdbcWriteTarget { name, columns, keys }: &JdbcWriteTarget, layout: &Layout) -> String {
     let list = |names: &[String]| names.join(", ");
     let (written, by) = (list(&given(columns, layout)), list(&given(keys, layout)));
     let (last, order) = match keys.is_empty() {
@@ -192,7 +209,7 @@ fn merge(Target { name, columns, keys }: &Target, layout: &Layout) -> String {
     )
 }
 
-fn delete(Target { name, keys, .. }: &Target, layout: &Layout) -> String {
+fn delete(JdbcWriteTarget { name, keys, .. }: &JdbcWriteTarget, layout: &Layout) -> String {
     let same = keys.iter().zip(given(keys, layout)).map(|(key, given)| format!("t.{key} = g.{given}"));
     let same = same.collect::<Vec<_>>().join(" AND ");
     format!(
@@ -221,12 +238,17 @@ fn given(columns: &[String], layout: &Layout) -> Vec<String> {
 
 /// The failure with the column and the row that it is about. `COPY` says where it has found a value that does not fit, also if it is told to write
 /// nothing.
-fn located(connection: &mut Connection, table: &Target, changes: &[Change<'_>], failure: Failure) -> Failure {
+fn located(
+    connection: &mut Connection,
+    table: &JdbcWriteTarget,
+    changes: &[Change<'_>],
+    failure: DatabaseError,
+) -> DatabaseError {
     // Data exceptions; others come with their row, or from a trigger.
     if !failure.code.as_ref().is_some_and(|code| code.starts_with("22")) {
         let context = failure.context.as_deref().and_then(|context| context.lines().next());
         let context = context.map_or_else(String::new, |context| format!(" ({context})"));
-        return Failure { message: failure.message.clone() + &context, ..failure };
+        return DatabaseError { message: failure.message.clone() + &context, ..failure };
     }
     let rows = || changes.iter().filter_map(|change| change.row);
     match connection.copy_in(&(copy(table) + " WHERE FALSE"), rows()) {
@@ -236,12 +258,16 @@ fn located(connection: &mut Connection, table: &Target, changes: &[Change<'_>], 
 }
 
 /// Adds what `COPY` says of the place, `COPY people, line 2, column name: "Annabel"`, with the row instead of its number.
-fn with_place<'a>(failure: Failure, table: &Target, row: impl Fn(usize) -> Option<&'a [u8]>) -> Failure {
+fn with_place<'a>(
+    failure: DatabaseError,
+    table: &JdbcWriteTarget,
+    row: impl Fn(usize) -> Option<&'a [u8]>,
+) -> DatabaseError {
     let Some(context) = &failure.context else { return failure };
     let Some((line, rest)) = place(context) else { return failure };
     let Some(row) = line.checked_sub(1).and_then(row) else { return failure };
     let message = format!("{}{rest}, in the row {}", failure.message, shown(&table.columns, row));
-    Failure { message, ..failure }
+    DatabaseError { message, ..failure }
 }
 
 /// The number of the line and what follows it, in whatever language.
@@ -269,7 +295,7 @@ mod tests {
     #[test]
     fn only_what_is_needed_is_run() {
         let names = |names: &[&str]| names.iter().map(|name| quoted(name)).collect::<Vec<_>>();
-        let table = Target { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
+        let table = JdbcWriteTarget { name: quoted("t"), columns: names(&["v", "k"]), keys: names(&["k"]) };
         let layout = Layout { row: "public.t".into(), columns: names(&["k", "other", "v"]) };
         let run = |changes: &[Change<'_>]| {
             let text = |value: Vec<u8>| String::from_utf8(value).expect("it is text");
@@ -286,7 +312,7 @@ mod tests {
         assert_eq!(run(&[gone]), [[format!("{{{second}}}")]]);
         let both = [vec![format!("{{{second}}}")], vec![format!("{{{first},{second}}}"), "{f,t}".to_owned()]];
         assert_eq!(run(&[row, gone]), both);
-        let added = one_by_one(&Target { keys: Vec::new(), ..table.clone() }, &[row]);
+        let added = one_by_one(&JdbcWriteTarget { keys: Vec::new(), ..table.clone() }, &[row]);
         assert_eq!(added, "INSERT INTO \"t\" (\"v\", \"k\") VALUES ('a', '1');");
         let row = Change { key: b"it's\\n\n", row: Some(b"\\N\tit's\\n\n") };
         let told = "INSERT INTO \"t\" (\"v\", \"k\") VALUES (NULL, 'it''s\n') ON CONFLICT (\"k\") DO UPDATE SET \"v\" = EXCLUDED.\"v\";\

@@ -17,21 +17,21 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_formats::codec::Encoder;
 use streamkeeper_types::schema::Field;
 
-use super::database::Database;
-use super::dialect::{Change, Rows, Session, Target};
+use super::database::JdbcTable;
+use super::dialect::{Change, JdbcWriteTarget, Rows, Session};
 use crate::api::table::{SinkRequest, TableDescriptor};
-use crate::db::Failure;
+use crate::db::DatabaseError;
 
 /// The delay before the first retry. It grows linearly, so that the default number of retries takes as long
 /// as in Flink.
-pub(super) const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes per flush.
 const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Clone)]
 pub(super) struct JdbcSink {
-    database: Database,
+    database: JdbcTable,
     columns: Vec<Field>,
     keys: Vec<usize>,
     /// The columns that are written: of the others the table keeps what it has, or has for new rows.
@@ -41,12 +41,12 @@ pub(super) struct JdbcSink {
     max_rows: usize,
     interval: Duration,
     retries: u32,
-    target: Target,
+    target: JdbcWriteTarget,
 }
 
 impl JdbcSink {
     pub(super) fn new(
-        database: Database,
+        database: JdbcTable,
         table: &TableDescriptor,
         request: &SinkRequest,
         (max_rows, interval, retries): (usize, Duration, u32),
@@ -57,7 +57,7 @@ impl JdbcSink {
         let names = |columns: &[usize]| {
             columns.iter().map(|at| database.dialect.quoted(&table.columns[*at].name)).collect()
         };
-        let target = Target {
+        let target = JdbcWriteTarget {
             name: database.table.clone(),
             columns: names(&written),
             keys: names(&table.primary_key),
@@ -125,7 +125,7 @@ impl Writer {
             }
             attempt += 1;
             tracing::warn!("{error}; retrying");
-            std::thread::sleep(PAUSE * attempt);
+            std::thread::sleep(RETRY_DELAY * attempt);
         }
         self.added.clear();
         self.changed.clear();
@@ -133,12 +133,12 @@ impl Writer {
         Ok(())
     }
 
-    fn write_all(&mut self) -> Result<(), Failure> {
+    fn write_all(&mut self) -> Result<(), DatabaseError> {
         let session = match &mut self.session {
             Some(session) => session,
             none => {
                 let session = self.sink.database.connect_to_write();
-                none.insert(session.map_err(|failure| Failure { is_certain: true, ..failure })?)
+                none.insert(session.map_err(|failure| DatabaseError { is_certain: true, ..failure })?)
             }
         };
         if self.sink.keys.is_empty() {

@@ -19,10 +19,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::condition::{Condition, Constant, Stored};
-use super::database::Database;
+use super::condition::{Condition, Constant, DatabaseColumnType};
+use super::database::JdbcTable;
 use super::dialect::Session;
-use super::parts::{Part, Parts, Shared};
+use super::scan_partitions::{ScanPartition, ScanPartitioning, SharedSnapshotEnumerator};
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
@@ -42,8 +42,8 @@ struct StoredColumn {
 }
 
 impl StoredColumn {
-    fn stored(&self) -> Stored<'_> {
-        Stored { data_type: &self.data_type, collation: self.collation.as_deref() }
+    fn stored(&self) -> DatabaseColumnType<'_> {
+        DatabaseColumnType { data_type: &self.data_type, collation: self.collation.as_deref() }
     }
 }
 
@@ -55,7 +55,7 @@ fn is_comparable(kind: &TypeKind) -> bool {
 
 #[derive(Clone)]
 pub(super) struct JdbcSource {
-    database: Database,
+    database: JdbcTable,
     /// The columns that are read: one at least, so that rows can be counted. Those that are asked for come first.
     columns: Vec<Field>,
     /// How many of them are asked for.
@@ -74,10 +74,10 @@ pub(super) struct JdbcSource {
 
 impl JdbcSource {
     pub(super) fn new(
-        database: Database,
+        database: JdbcTable,
         table: &TableDescriptor,
         request: &ScanRequest,
-        parts: Option<Parts>,
+        parts: Option<ScanPartitioning>,
     ) -> Result<Self, ConnectorError> {
         let projection = request.projection.as_slice();
         let has_keys = !table.primary_key.is_empty()
@@ -174,7 +174,7 @@ impl JdbcSource {
     }
 
     /// The query for the rows of a part that were not read yet, and whether it finds them by their number.
-    fn query(&self, part: &Part, stored: &Columns, wants: &[Condition]) -> (String, bool) {
+    fn query(&self, part: &ScanPartition, stored: &Columns, wants: &[Condition]) -> (String, bool) {
         let dialect = &self.database.dialect;
         let condition = |wanted: &Condition| {
             let stored = stored.get(&wanted.column)?.stored();
@@ -203,10 +203,10 @@ impl Source<RecordBatch> for JdbcSource {
         let (shared, session) = shared.unzip();
         let split = |(i, condition): (usize, &String)| {
             let (condition, wanted, shared) = (condition.clone(), self.wanted(), shared.clone());
-            encode(&i.to_string(), &Part { condition, read: 0, last: Vec::new(), wanted, shared })
+            encode(&i.to_string(), &ScanPartition { condition, read: 0, last: Vec::new(), wanted, shared })
         };
         let splits = self.parts.iter().enumerate().map(split).collect::<OperatorResult<_>>()?;
-        Ok(Box::new(Shared::new(SplitQueue(splits), session, parallelism)))
+        Ok(Box::new(SharedSnapshotEnumerator::new(SplitQueue(splits), session, parallelism)))
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -223,7 +223,7 @@ impl Source<RecordBatch> for JdbcSource {
     }
 }
 
-fn encode(id: &str, part: &Part) -> OperatorResult<Split> {
+fn encode(id: &str, part: &ScanPartition) -> OperatorResult<Split> {
     let payload = serde_json::to_vec(part).map_err(OperatorError::fatal)?;
     Ok(Split { id: id.to_owned(), payload, watermark: MIN_WATERMARK })
 }
@@ -231,13 +231,13 @@ fn encode(id: &str, part: &Part) -> OperatorResult<Split> {
 struct Reader {
     source: JdbcSource,
     context: OperatorContext,
-    waiting: VecDeque<(String, Part)>,
-    current: Option<(String, Part, Receiver<OperatorResult<RecordBatch>>)>,
+    waiting: VecDeque<(String, ScanPartition)>,
+    current: Option<(String, ScanPartition, Receiver<OperatorResult<RecordBatch>>)>,
 }
 
 impl SourceReader<RecordBatch> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let mut part: Part = serde_json::from_slice(&split.payload)
+        let mut part: ScanPartition = serde_json::from_slice(&split.payload)
             .map_err(|e| OperatorError::fatal(format!("split {} is not a JDBC split: {e}", split.id)))?;
         if part.read == 0 {
             part.wanted = self.source.wanted();
@@ -301,7 +301,7 @@ impl SourceReader<RecordBatch> for Reader {
 impl JdbcSource {
     fn read(
         &self,
-        part: &Part,
+        part: &ScanPartition,
         batches: &SyncSender<OperatorResult<RecordBatch>>,
         wake: &dyn Fn(),
     ) -> OperatorResult<()> {
@@ -375,14 +375,14 @@ impl JdbcSource {
     }
 
     /// One that shows the table as this part has to be read.
-    fn session(&self, part: &Part) -> OperatorResult<Box<dyn Session>> {
+    fn session(&self, part: &ScanPartition) -> OperatorResult<Box<dyn Session>> {
         let failed = |e| self.database.failure("cannot read", e);
         let (place, table) = (&self.database.place, &self.database.table);
         if let Some(shared) = &part.shared {
             let mut session = self.database.connect()?;
             match session.see(Some(shared)) {
                 Ok(()) => return Ok(session),
-                Err(failure) if failure.may_pass => return Err(failed(failure)),
+                Err(failure) if failure.is_transient => return Err(failed(failure)),
                 // It ends with the session that has given it.
                 Err(_) => notice::warn(format_args!(
                     "{place}, table {table}: a partition is read from the current data: the snapshot \
@@ -399,7 +399,7 @@ impl JdbcSource {
 
     /// How the table's columns are stored.
     fn stored(&self, session: &mut dyn Session) -> OperatorResult<Columns> {
-        let Database { dialect, table, .. } = &self.database;
+        let JdbcTable { dialect, table, .. } = &self.database;
         let told =
             ["name", "type", "collation", "null", "key"].map(|name| Field::new(name, DataType::string()));
         let mut stored = Columns::new();
@@ -445,7 +445,7 @@ mod tests {
             options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let options = Options::new("t", "jdbc", &options);
         options.declare("", super::super::CONNECTOR.options);
-        let database = Database::from_options(&table, &options).expect("it is fine");
+        let database = JdbcTable::from_options(&table, &options).expect("it is fine");
         let request = ScanRequest { projection: vec![2], ..ScanRequest::default() };
         let source = JdbcSource::new(database, &table, &request, None).expect("it is fine");
         let batch = RecordBatch::try_from_iter([
@@ -453,8 +453,10 @@ mod tests {
             ("id", Arc::new(arrow::array::Int64Array::from(vec![3, 7]))),
         ]);
         let last = source.last(&batch.expect("columns"));
-        let part = Part { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
-        let part: Part = serde_json::from_slice(&serde_json::to_vec(&part).expect("text")).expect("a part");
+        let part =
+            ScanPartition { condition: "TRUE".into(), read: 2, last, wanted: String::new(), shared: None };
+        let part: ScanPartition =
+            serde_json::from_slice(&serde_json::to_vec(&part).expect("text")).expect("a part");
         let stored = |name: &str| -> Columns {
             let column = |(name, data_type): (&str, &str)| {
                 let is_of_key = name != "v";
@@ -474,7 +476,7 @@ mod tests {
         let mut other = stored("text");
         other.values_mut().for_each(|column| column.is_of_key = column.data_type == "bigint");
         assert_eq!(source.query(&part, &other, &[]), by_number, "the database has another key");
-        let earlier = Part { last: Vec::new(), ..part.clone() };
+        let earlier = ScanPartition { last: Vec::new(), ..part.clone() };
         assert_eq!(source.query(&earlier, &stored("text"), &[]), by_number);
         let count = JdbcSource::new(source.database.clone(), &table, &ScanRequest::default(), None)
             .expect("it is fine");

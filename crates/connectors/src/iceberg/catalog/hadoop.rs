@@ -17,14 +17,14 @@ use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
 use super::super::table::Table;
 use super::super::uuid;
 use super::Catalog;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// Suffixes of metadata files. New files use the first.
-const ENDS: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
+const METADATA_SUFFIXES: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
 /// Marker file that represents a database, because S3 has no empty directories.
 const MARKER: &str = ".database";
 
-pub(super) struct Hadoop {
+pub(super) struct HadoopCatalog {
     warehouse: String,
     storage: Storage,
 }
@@ -32,11 +32,11 @@ pub(super) struct Hadoop {
 /// The number of the metadata in a file.
 fn version_of(file: &str) -> Option<u64> {
     let name = file.rsplit('/').next()?.strip_prefix('v')?;
-    ENDS.iter().find_map(|end| name.strip_suffix(end)?.parse().ok())
+    METADATA_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)?.parse().ok())
 }
 
-impl Hadoop {
-    pub(super) fn new(options: &Given, base: &[String], base_dir: &Path) -> Result<Self, String> {
+impl HadoopCatalog {
+    pub(super) fn new(options: &OptionMap, base: &[String], base_dir: &Path) -> Result<Self, String> {
         let given = options.get("warehouse").filter(|given| !given.is_empty());
         let given = given.ok_or(
             "the option 'warehouse' is missing: set it to the directory that contains the databases",
@@ -66,7 +66,7 @@ impl Hadoop {
     }
 
     fn file(&self, table: &str, version: u64) -> OperatorResult<Option<String>> {
-        for file in ENDS.map(|end| format!("{table}/metadata/v{version}{end}")) {
+        for file in METADATA_SUFFIXES.map(|end| format!("{table}/metadata/v{version}{end}")) {
             if self.storage.has(&file)? {
                 return Ok(Some(file));
             }
@@ -92,7 +92,7 @@ impl Hadoop {
     }
 
     fn write(&self, table: &str, version: u64, document: &serde_json::Value) -> OperatorResult<bool> {
-        let [plain, packed] = ENDS.map(|end| format!("{table}/metadata/v{version}{end}"));
+        let [plain, packed] = METADATA_SUFFIXES.map(|end| format!("{table}/metadata/v{version}{end}"));
         Ok(!self.storage.has(&packed)? && self.storage.write_new(&plain, document.to_string().into())?)
     }
 
@@ -110,7 +110,7 @@ impl Hadoop {
     }
 }
 
-impl Catalog for Hadoop {
+impl Catalog for HadoopCatalog {
     fn databases(&self) -> OperatorResult<Vec<String>> {
         self.storage.list(&self.warehouse, Kind::Directory)
     }
@@ -119,7 +119,7 @@ impl Catalog for Hadoop {
         self.storage.has_directory(&self.directory(&[database])?)
     }
 
-    fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()> {
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()> {
         if !properties.is_empty() {
             return Err(OperatorError::fatal(
                 "a Hadoop catalog does not support database comments or options",

@@ -11,18 +11,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{Declared, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, needless, secret, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use self::hadoop::Hadoop;
-use self::rest::Rest;
+use self::hadoop::HadoopCatalog;
+use self::rest::RestCatalog;
 use super::format::metadata::{NewTable, Update};
 use super::table::Table;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 use crate::api::table::TableDescriptor;
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "catalog-type",
         "required",
@@ -72,7 +72,7 @@ pub(super) trait Catalog: Send + Sync {
     fn has_database(&self, database: &str) -> OperatorResult<bool>;
 
     /// There may be one already.
-    fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()>;
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()>;
 
     /// Refuses one that is not empty.
     fn drop_database(&self, database: &str) -> OperatorResult<()>;
@@ -93,7 +93,7 @@ pub(super) trait Catalog: Send + Sync {
 }
 
 /// The catalog of these options. Nobody is asked anything yet.
-pub(super) fn of(options: &Given, base_dir: &Path) -> Result<Arc<dyn Catalog>, String> {
+pub(super) fn of(options: &OptionMap, base_dir: &Path) -> Result<Arc<dyn Catalog>, String> {
     let get = |name: &str| options.get(name).map(String::as_str);
     let kind = match get("catalog-impl") {
         Some("org.apache.iceberg.rest.RESTCatalog") => "rest".to_owned(),
@@ -109,8 +109,8 @@ pub(super) fn of(options: &Given, base_dir: &Path) -> Result<Arc<dyn Catalog>, S
     let base =
         get("base-namespace").into_iter().flat_map(|base| base.split('.')).map(str::to_owned).collect();
     match kind.as_str() {
-        "rest" => Ok(Arc::new(Rest::new(options, base)?)),
-        "hadoop" => Ok(Arc::new(Hadoop::new(options, &base, base_dir)?)),
+        "rest" => Ok(Arc::new(RestCatalog::new(options, base)?)),
+        "hadoop" => Ok(Arc::new(HadoopCatalog::new(options, &base, base_dir)?)),
         "hive" => {
             Err("'catalog-type' = 'hive', which is Flink's default, is not supported: there is no Hive \
              metastore client. Use 'catalog-type' = 'rest', which a metastore serves since Hive 4.1, \
@@ -123,7 +123,7 @@ pub(super) fn of(options: &Given, base_dir: &Path) -> Result<Arc<dyn Catalog>, S
 
 /// Identifies the Iceberg table behind a SQL table: its catalog, database and name.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct IcebergTableRef {
     catalog: Arc<dyn Catalog>,
     pub(super) database: String,
     pub(super) name: String,
@@ -131,7 +131,7 @@ pub(super) struct Place {
     pub(super) schema: Option<i32>,
 }
 
-impl Place {
+impl IcebergTableRef {
     pub(super) fn of(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
         let wrong = |why| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
         let catalog = of(&options.rest(), &table.base_dir).map_err(wrong)?;
@@ -187,7 +187,7 @@ impl Place {
         if self.schema.is_none() {
             let new = new().map_err(|why| OperatorError::fatal(format!("{}: {why}", self.description())))?;
             if !self.catalog.has_database(&self.database)? {
-                self.catalog.create_database(&self.database, &Given::new())?;
+                self.catalog.create_database(&self.database, &OptionMap::new())?;
             }
             self.catalog.create(&self.database, &self.name, &new)?;
         }

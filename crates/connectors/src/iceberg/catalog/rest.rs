@@ -6,32 +6,32 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_net::answer::{Answer, Meaning};
 use streamkeeper_net::blocking::{Body, Client, Method, Request, Server};
-use streamkeeper_net::client::{ClientSettings, Unanswered, trusting};
+use streamkeeper_net::client::{ClientSettings, RequestError, trusting};
 use streamkeeper_net::form;
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
 
 use super::super::format::metadata::{Metadata, NewTable, Update, texts};
 use super::super::format::schema::items;
 use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
 use super::super::table::Table;
 use super::Catalog;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Delays before the retries of a read-only request. Requests that change something are sent only once.
-const PAUSES_MS: [u64; 4] = [100, 300, 1000, 2000];
+const RETRY_DELAYS_MS: [u64; 4] = [100, 300, 1000, 2000];
 /// Maximum number of pages in a paginated listing.
 const MAX_PAGES: usize = 10_000;
 
-pub(super) struct Rest {
+pub(super) struct RestCatalog {
     client: Client,
     /// Without a password.
     uri: String,
     base: Vec<String>,
-    given: Given,
+    given: OptionMap,
     /// The same with what the server says, once it was asked.
-    configured: OnceLock<Given>,
+    configured: OnceLock<OptionMap>,
     /// The one that was last given for the credential.
     token: Mutex<Option<String>>,
 }
@@ -41,8 +41,8 @@ fn encoded(name: &str) -> String {
     form::encoded(name).replace('+', "%20")
 }
 
-impl Rest {
-    pub(super) fn new(options: &Given, base: Vec<String>) -> Result<Self, String> {
+impl RestCatalog {
+    pub(super) fn new(options: &OptionMap, base: Vec<String>) -> Result<Self, String> {
         let get = |name: &str| options.get(name).map(|value| value.to_ascii_lowercase());
         let kind = get("rest.auth.type").filter(|kind| !matches!(kind.as_str(), "none" | "oauth2"));
         if let Some(kind) =
@@ -70,30 +70,32 @@ impl Rest {
         })
     }
 
-    fn unanswered(&self, error: &Unanswered) -> OperatorError {
+    fn unanswered(&self, error: &RequestError) -> OperatorError {
         let text = format!("no response from the Iceberg catalog at {}: {}", self.uri, error.reason);
-        if error.may_pass() { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+        if error.is_transient() { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
     }
 
-    fn refused(&self, what: &str, answer: &Answer) -> OperatorError {
+    fn refused(&self, what: &str, answer: &BufferedResponse) -> OperatorError {
         let said: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         let said = match said["error"]["message"].as_str() {
-            Some(message) => Answer { body: message.to_owned().into(), ..answer.clone() }.said(),
+            Some(message) => BufferedResponse { body: message.to_owned().into(), ..answer.clone() }.said(),
             None => answer.said(),
         };
         let text = format!("the Iceberg catalog at {} failed to {what}: {said}", self.uri);
         match answer.meaning() {
-            Meaning::Again(_) => OperatorError::recoverable(text),
-            Meaning::Refused => OperatorError::fatal(format!("{text}; check 'token' or 'credential'")),
-            Meaning::Done | Meaning::Wrong => OperatorError::fatal(text),
+            ResponseClass::Again(_) => OperatorError::recoverable(text),
+            ResponseClass::Refused => OperatorError::fatal(format!("{text}; check 'token' or 'credential'")),
+            ResponseClass::Done | ResponseClass::Wrong => OperatorError::fatal(text),
         }
     }
 
     /// What an answer says, if it is a yes.
-    fn document(&self, what: &str, answer: &Answer) -> OperatorResult<Value> {
+    fn document(&self, what: &str, answer: &BufferedResponse) -> OperatorResult<Value> {
         match answer.meaning() {
-            Meaning::Done if answer.body.is_empty() => Ok(Value::Null),
-            Meaning::Done => serde_json::from_slice(&answer.body).map_err(|_| self.refused(what, answer)),
+            ResponseClass::Done if answer.body.is_empty() => Ok(Value::Null),
+            ResponseClass::Done => {
+                serde_json::from_slice(&answer.body).map_err(|_| self.refused(what, answer))
+            }
             _ => Err(self.refused(what, answer)),
         }
     }
@@ -104,8 +106,8 @@ impl Rest {
         url: &str,
         token: Option<&str>,
         (kind, body): (&str, &str),
-    ) -> OperatorResult<Answer> {
-        let mut pauses = PAUSES_MS.iter().filter(|_| method == Method::GET);
+    ) -> OperatorResult<BufferedResponse> {
+        let mut pauses = RETRY_DELAYS_MS.iter().filter(|_| method == Method::GET);
         loop {
             let mut request = Request::builder().method(method).uri(url).header("content-type", kind);
             for (name, value) in self.configured.get().unwrap_or(&self.given) {
@@ -118,12 +120,12 @@ impl Rest {
             }
             let request = request.body(Body::from(body.to_owned()));
             let request =
-                request.map_err(|error| Unanswered::wrong(format!("cannot build the request: {error}")));
+                request.map_err(|error| RequestError::wrong(format!("cannot build the request: {error}")));
             let answer = request.and_then(|request| self.client.ask(request));
-            let may_pass = answer
+            let is_transient = answer
                 .as_ref()
-                .map_or_else(Unanswered::may_pass, |a| matches!(a.meaning(), Meaning::Again(_)));
-            match pauses.next().filter(|_| may_pass) {
+                .map_or_else(RequestError::is_transient, |a| matches!(a.meaning(), ResponseClass::Again(_)));
+            match pauses.next().filter(|_| is_transient) {
                 Some(pause) => std::thread::sleep(Duration::from_millis(*pause)),
                 None => return answer.map_err(|error| self.unanswered(&error)),
             }
@@ -163,7 +165,7 @@ impl Rest {
         Ok(token.clone())
     }
 
-    fn ask_at(&self, method: &Method, url: &str, body: &Value) -> OperatorResult<Answer> {
+    fn ask_at(&self, method: &Method, url: &str, body: &Value) -> OperatorResult<BufferedResponse> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let send =
             |is_stale| self.send(method, url, self.token(is_stale)?.as_deref(), ("application/json", &body));
@@ -172,7 +174,7 @@ impl Rest {
         if is_stale { send(true) } else { Ok(answer) }
     }
 
-    fn configured(&self) -> OperatorResult<&Given> {
+    fn configured(&self) -> OperatorResult<&OptionMap> {
         if let Some(configured) = self.configured.get() {
             return Ok(configured);
         }
@@ -185,7 +187,7 @@ impl Rest {
         Ok(self.configured.get_or_init(|| all.collect()))
     }
 
-    fn ask(&self, method: &Method, path: &str, body: &Value) -> OperatorResult<Answer> {
+    fn ask(&self, method: &Method, path: &str, body: &Value) -> OperatorResult<BufferedResponse> {
         let prefix = self.configured()?.get("prefix").map(|prefix| prefix.trim_matches('/'));
         let prefix = prefix.filter(|prefix| !prefix.is_empty()).map(|prefix| format!("/{prefix}"));
         self.ask_at(method, &format!("{}/v1{}/{path}", self.uri, prefix.unwrap_or_default()), body)
@@ -240,7 +242,7 @@ impl Rest {
     }
 }
 
-impl Catalog for Rest {
+impl Catalog for RestCatalog {
     fn databases(&self) -> OperatorResult<Vec<String>> {
         let parent =
             (!self.base.is_empty()).then(|| format!("?parent={}", encoded(&self.base.join("\u{1f}"))));
@@ -252,7 +254,7 @@ impl Catalog for Rest {
         Ok(self.get("load the namespace", &self.namespace(database))?.is_some())
     }
 
-    fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()> {
+    fn create_database(&self, database: &str, properties: &OptionMap) -> OperatorResult<()> {
         let body = json!({"namespace": self.levels(database), "properties": properties});
         self.post("create the namespace", "namespaces", &body).map(drop)
     }

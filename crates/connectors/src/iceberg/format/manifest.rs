@@ -9,7 +9,7 @@ use streamkeeper_formats::avro::container::{self, Datum};
 
 use super::literal::{Literal, Partition, unscaled};
 use super::metadata::{Metadata, Snapshot};
-use super::partition::Spec;
+use super::partition::PartitionSpec;
 use super::schema::Type;
 
 /// Whether a file holds data, position deletes or equality deletes.
@@ -25,7 +25,7 @@ pub(crate) enum Content {
 
 /// A data or delete file. It is stored in checkpoints, so the field order must not change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct File {
+pub(crate) struct ContentFile {
     pub(crate) content: Content,
     pub(crate) path: String,
     pub(crate) format: String,
@@ -64,12 +64,12 @@ pub(crate) struct Entry {
     /// How old its rows are, for deletes; and how old the file is.
     pub(crate) sequence: i64,
     pub(crate) file_sequence: Option<i64>,
-    pub(crate) file: File,
+    pub(crate) file: ContentFile,
 }
 
 /// The bounds of one partition field over all files of a manifest.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Summary {
+pub(crate) struct PartitionFieldSummary {
     has_null: bool,
     has_nan: Option<bool>,
     pub(crate) lower: Option<Vec<u8>>,
@@ -89,7 +89,7 @@ pub(crate) struct Manifest {
     pub(crate) snapshot: i64,
     /// Files and rows that are added, existing and deleted; the first version need not tell.
     counts: [Option<i64>; 6],
-    pub(crate) partitions: Vec<Summary>,
+    pub(crate) partitions: Vec<PartitionFieldSummary>,
     key_metadata: Option<Vec<u8>>,
 }
 
@@ -123,7 +123,7 @@ fn list<T>(value: &Datum<'_>, item: impl Fn(&Datum<'_>) -> Option<T>) -> Vec<T> 
 pub(crate) fn read_list(bytes: &[u8]) -> Result<Vec<Manifest>, String> {
     let boolean = |value: &Datum<'_>| if let Datum::Boolean(value) = value { Some(*value) } else { None };
     let summary = |field: &Datum<'_>| {
-        Some(Summary {
+        Some(PartitionFieldSummary {
             has_null: boolean(field.get("contains_null")).unwrap_or(true),
             has_nan: boolean(field.get("contains_nan")),
             lower: blob(field.get("lower_bound")),
@@ -180,7 +180,7 @@ impl Manifest {
                 snapshot: record.get("snapshot_id").long().unwrap_or(self.snapshot),
                 sequence: record.get("sequence_number").long().unwrap_or(self.sequence),
                 file_sequence: record.get("file_sequence_number").long().or(inherited),
-                file: File::of(record.get("data_file"), self.spec, &types)?,
+                file: ContentFile::of(record.get("data_file"), self.spec, &types)?,
             });
             Ok(())
         })
@@ -239,7 +239,7 @@ impl Manifest {
     }
 }
 
-fn summary(entries: &[Entry], at: usize, data_type: &Type) -> Summary {
+fn summary(entries: &[Entry], at: usize, data_type: &Type) -> PartitionFieldSummary {
     let values = || entries.iter().filter_map(|entry| entry.file.partition.get(at));
     let ordered = || values().filter(|value| **value != Literal::Null && !value.is_nan());
     // Java orders the halves of a UUID as numbers with a sign.
@@ -253,7 +253,7 @@ fn summary(entries: &[Entry], at: usize, data_type: &Type) -> Summary {
         ),
         _ => value.clone(),
     };
-    Summary {
+    PartitionFieldSummary {
         has_null: values().any(|value| *value == Literal::Null),
         has_nan: Some(values().any(Literal::is_nan)),
         lower: ordered().min_by(|a, b| key(a).compare(&key(b))).map(|value| value.to_bound(data_type)),
@@ -264,7 +264,7 @@ fn summary(entries: &[Entry], at: usize, data_type: &Type) -> Summary {
 /// The file that lists the manifests of a snapshot.
 pub(crate) fn write_list(snapshot: &Snapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
     let bytes = |bytes: &Option<Vec<u8>>| bytes.clone().map_or(Datum::Null, Datum::Bytes);
-    let summary = |summary: &Summary| {
+    let summary = |summary: &PartitionFieldSummary| {
         Datum::Record(vec![
             ("contains_null", Datum::Boolean(summary.has_null)),
             ("contains_nan", summary.has_nan.map_or(Datum::Null, Datum::Boolean)),
@@ -297,7 +297,7 @@ pub(crate) fn write_list(snapshot: &Snapshot, manifests: &[Manifest]) -> Result<
     container::write(&list_schema().to_string(), &metadata, manifests.iter().map(record))
 }
 
-impl File {
+impl ContentFile {
     fn of(record: &Datum<'_>, spec: i32, types: &[Type]) -> Result<Self, String> {
         let value = |((_, value), data_type): (&(&str, Datum<'_>), &Type)| match (value, data_type) {
             (Datum::Null, _) => Some(Literal::Null),
@@ -394,7 +394,7 @@ fn decimal_bytes(precision: u8) -> usize {
 }
 
 /// The fields of a partition under names that Avro allows.
-fn avro_names(spec: &Spec) -> Vec<String> {
+fn avro_names(spec: &PartitionSpec) -> Vec<String> {
     let character = |(at, c): (usize, char)| match c {
         '0'..='9' if at == 0 => format!("_{c}"),
         _ if c.is_ascii_alphanumeric() || c == '_' => c.to_string(),
@@ -446,7 +446,7 @@ fn avro_type(id: i32, data_type: &Type) -> Result<Value, String> {
     })
 }
 
-fn entry_schema(spec: &Spec, names: &[String], types: &[Type]) -> Result<Value, String> {
+fn entry_schema(spec: &PartitionSpec, names: &[String], types: &[Type]) -> Result<Value, String> {
     let partition = spec.fields.iter().zip(names).zip(types);
     let partition =
         partition.map(|((field, name), of)| Ok(optional(field.id, name, avro_type(field.id, of)?)));

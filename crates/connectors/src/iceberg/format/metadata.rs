@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Value, json};
 
-use super::partition::{FIRST_FIELD_ID, PartitionField, Spec, Transform};
+use super::partition::{FIRST_FIELD_ID, PartitionField, PartitionSpec, Transform};
 use super::schema::{Column, Schema, Type, int, items};
 use crate::api::catalog::ExternalTable;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// The name of the main branch.
 pub(crate) const MAIN: &str = "main";
@@ -23,7 +23,7 @@ pub(crate) struct Snapshot {
     pub(crate) sequence: i64,
     pub(crate) time_ms: i64,
     pub(crate) manifest_list: String,
-    pub(crate) summary: Given,
+    pub(crate) summary: OptionMap,
 }
 
 #[derive(Debug, Clone)]
@@ -35,9 +35,9 @@ pub(crate) struct Metadata {
     pub(crate) schema: Schema,
     pub(crate) schemas: Vec<Schema>,
     /// By which new files are partitioned.
-    pub(crate) spec: Spec,
-    pub(crate) specs: Vec<Spec>,
-    pub(crate) properties: Given,
+    pub(crate) spec: PartitionSpec,
+    pub(crate) specs: Vec<PartitionSpec>,
+    pub(crate) properties: OptionMap,
     pub(crate) snapshots: HashMap<i64, Snapshot>,
     document: Value,
 }
@@ -48,7 +48,7 @@ pub(crate) enum Update<'a> {
     /// A branch goes on with this snapshot.
     Snapshot(&'a str, &'a Snapshot),
     /// Properties are set, and others removed.
-    Properties(&'a Given, &'a [String]),
+    Properties(&'a OptionMap, &'a [String]),
 }
 
 /// The definition of a table to create.
@@ -56,13 +56,13 @@ pub(crate) enum Update<'a> {
 pub(crate) struct NewTable {
     pub(crate) schema: Schema,
     last_column: i32,
-    pub(crate) spec: Spec,
-    pub(crate) properties: Given,
+    pub(crate) spec: PartitionSpec,
+    pub(crate) properties: OptionMap,
     pub(crate) location: Option<String>,
 }
 
 /// The texts in an object.
-pub(crate) fn texts(object: &Value) -> Given {
+pub(crate) fn texts(object: &Value) -> OptionMap {
     let entries = object.as_object().into_iter().flatten();
     entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
@@ -103,10 +103,10 @@ impl Metadata {
             all => all.iter().map(Schema::parse).collect::<Result<_, _>>()?,
         };
         let specs = match items(&document["partition-specs"]) {
-            [] => vec![Spec::parse(0, &document["partition-spec"])?],
+            [] => vec![PartitionSpec::parse(0, &document["partition-spec"])?],
             all => all
                 .iter()
-                .map(|spec| Spec::parse(int(spec, "spec-id")?, &spec["fields"]))
+                .map(|spec| PartitionSpec::parse(int(spec, "spec-id")?, &spec["fields"]))
                 .collect::<Result<_, _>>()?,
         };
         let (schema, spec) =
@@ -177,7 +177,7 @@ impl Metadata {
         items(&self.document["snapshot-log"]).iter().rfind(is_before)?["snapshot-id"].as_i64()
     }
 
-    pub(crate) fn spec_of(&self, id: i32) -> Result<&Spec, String> {
+    pub(crate) fn spec_of(&self, id: i32) -> Result<&PartitionSpec, String> {
         self.specs.iter().find(|spec| spec.id == id).ok_or_else(|| format!("there is no partition spec {id}"))
     }
 
@@ -187,7 +187,7 @@ impl Metadata {
     }
 
     /// The types of the values of a partition.
-    pub(crate) fn partition_types(&self, spec: &Spec) -> Vec<Type> {
+    pub(crate) fn partition_types(&self, spec: &PartitionSpec) -> Vec<Type> {
         let of = |field: &PartitionField| {
             let unknown = Type::Other("unknown".to_owned());
             field.transform.result(self.column(field.source).map_or(&unknown, |column| &column.data_type))
@@ -275,7 +275,7 @@ impl NewTable {
         }
         properties.extend(table.comment.clone().map(|comment| ("comment".to_owned(), comment)));
         let location = properties.remove("location");
-        Ok(Self { schema, last_column, spec: Spec { id: 0, fields }, properties, location })
+        Ok(Self { schema, last_column, spec: PartitionSpec { id: 0, fields }, properties, location })
     }
 
     /// Its first document.

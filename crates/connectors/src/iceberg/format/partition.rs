@@ -13,7 +13,7 @@ const HOUR_MICROS: i64 = 3_600_000_000;
 
 /// A current or former partition spec of a table.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Spec {
+pub(crate) struct PartitionSpec {
     pub(crate) id: i32,
     pub(crate) fields: Vec<PartitionField>,
 }
@@ -41,7 +41,7 @@ pub(crate) enum Transform {
     Other(String),
 }
 
-impl Spec {
+impl PartitionSpec {
     pub(crate) fn parse(id: i32, fields: &Value) -> Result<Self, String> {
         let field = |(id, field): (i32, &Value)| {
             Ok(PartitionField {

@@ -6,20 +6,20 @@ use arrow::datatypes::{DataType, TimeUnit};
 use streamkeeper_types::filter::{Comparison, Filter};
 
 use super::literal::{Literal, literals, of_bound};
-use super::manifest::{File, Manifest};
-use super::partition::{Spec, Transform};
+use super::manifest::{ContentFile, Manifest};
+use super::partition::{PartitionSpec, Transform};
 use super::schema::{Column, Type};
 
 /// A filter on one column: matching values are not NULL and lie within these bounds.
 #[derive(Debug, Clone)]
-pub(crate) struct Range {
+pub(crate) struct ColumnRange {
     column: i32,
     data_type: Type,
     low: Option<Literal<'static>>,
     high: Option<Literal<'static>>,
 }
 
-impl Range {
+impl ColumnRange {
     /// Of a filter on this column; `None`: it is of no use.
     pub(crate) fn of(filter: &Filter, column: &Column) -> Option<Self> {
         let value = literals(&filter.value)?.first()?.owned();
@@ -65,7 +65,7 @@ impl Range {
     }
 
     /// Whether wanted rows may be in the files of a manifest.
-    pub(crate) fn may_be_listed(&self, manifest: &Manifest, spec: &Spec) -> bool {
+    pub(crate) fn may_be_listed(&self, manifest: &Manifest, spec: &PartitionSpec) -> bool {
         let mut fields =
             spec.fields.iter().zip(&manifest.partitions).filter(|(field, _)| field.source == self.column);
         fields.all(|(field, summary)| {
@@ -76,7 +76,7 @@ impl Range {
     }
 
     /// Whether wanted rows may be in a file.
-    pub(crate) fn may_be_in(&self, file: &File, spec: &Spec) -> bool {
+    pub(crate) fn may_be_in(&self, file: &ContentFile, spec: &PartitionSpec) -> bool {
         let mut fields =
             spec.fields.iter().zip(&file.partition).filter(|(field, _)| field.source == self.column);
         let in_partition = fields.all(|(field, value)| match (&field.transform, value) {
@@ -115,18 +115,20 @@ mod tests {
         for transform in [Transform::Identity, Transform::Hour, Transform::Day, Transform::Bucket(4)] {
             let field =
                 PartitionField { id: 1000, name: "p".into(), source: 1, transform: transform.clone() };
-            let (spec, mut left_out) = (Spec { id: 0, fields: vec![field] }, 0);
+            let (spec, mut left_out) = (PartitionSpec { id: 0, fields: vec![field] }, 0);
             for (comparison, holds) in comparisons {
                 for (asked_ms, stored_ms) in
                     times.iter().flat_map(|asked| times.map(|stored| (*asked, stored)))
                 {
                     let value = Arc::new(TimestampMillisecondArray::from(vec![asked_ms]));
-                    let range = Range::of(&Filter { column: 0, comparison, value }, &column).expect("of use");
+                    let range =
+                        ColumnRange::of(&Filter { column: 0, comparison, value }, &column).expect("of use");
                     for micros in [0, 999] {
                         let stored = Literal::Long(stored_ms * 1_000 + micros);
                         let partition =
                             vec![transform.apply(&stored, &Type::Timestamp).expect("one").owned()];
-                        let is_read = range.may_be_in(&File { partition, ..File::default() }, &spec);
+                        let is_read =
+                            range.may_be_in(&ContentFile { partition, ..ContentFile::default() }, &spec);
                         assert!(
                             is_read || !holds(&stored_ms, &asked_ms),
                             "{transform:?} {comparison:?} {asked_ms}"

@@ -14,37 +14,37 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Content, File};
+use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, position_columns};
 use super::super::table::Table;
-use super::plan::{Task, check_readable};
-use super::rows::{Chunk, Rows};
+use super::plan::{FileScanTask, check_readable};
+use super::rows::{Chunk, DataFileReader};
 
 /// Maximum memory for the equality-delete keys that a reader holds. Each key also counts a fixed overhead.
 const MAX_KEY_BYTES: usize = 2 << 30;
 const ENTRY_BYTES: usize = 48;
 
 /// The partition spec and partition to which a delete file applies; `None` for a global delete.
-type Scope = Option<(i32, Partition)>;
+type DeleteScope = Option<(i32, Partition)>;
 
 pub(super) struct Deletes {
     pub(super) snapshot: i64,
     /// Each with its sequence number.
-    files: HashMap<Scope, Vec<(i64, File)>>,
-    of_all: Loaded,
-    of_partition: Option<(Scope, Loaded)>,
+    files: HashMap<DeleteScope, Vec<(i64, ContentFile)>>,
+    of_all: LoadedDeletes,
+    of_partition: Option<(DeleteScope, LoadedDeletes)>,
 }
 
 #[derive(Default)]
-struct Loaded {
+struct LoadedDeletes {
     /// By the path of a file of rows and the sequence number of the deletes.
     places: HashMap<String, Vec<(i64, RoaringTreemap)>>,
-    keys: Vec<Keys>,
+    keys: Vec<EqualityDeleteSet>,
     bytes: usize,
 }
 
 /// Equality deletes on one set of columns: each key with the sequence number of its latest delete.
-struct Keys {
+struct EqualityDeleteSet {
     columns: Vec<(Field, Column)>,
     converter: RowConverter,
     deleted: HashMap<Box<[u8]>, i64>,
@@ -53,46 +53,59 @@ struct Keys {
 
 impl Deletes {
     pub(super) fn of(table: &Table, snapshot: i64) -> OperatorResult<Self> {
-        let mut files: HashMap<Scope, Vec<_>> = HashMap::new();
+        let mut files: HashMap<DeleteScope, Vec<_>> = HashMap::new();
         for manifest in table.manifests(table.snapshot(snapshot)?)?.iter().filter(|m| m.has_deletes) {
             let spec = table.metadata.spec_of(manifest.spec).map_err(|why| table.wrong(why))?;
             table.live(manifest, |entry| {
-                let File { content, path, format, partition, equality_ids, key_metadata, .. } = entry.file;
+                let ContentFile { content, path, format, partition, equality_ids, key_metadata, .. } =
+                    entry.file;
                 let scope = (spec.is_partitioned() || content == Content::PositionDeletes)
                     .then_some((spec.id, partition));
-                let file = File { content, path, format, equality_ids, key_metadata, ..File::default() };
+                let file = ContentFile {
+                    content,
+                    path,
+                    format,
+                    equality_ids,
+                    key_metadata,
+                    ..ContentFile::default()
+                };
                 files.entry(scope).or_default().push((entry.sequence, file));
             })?;
         }
-        let of_all = Loaded::of(table, files.get(&None), 0)?;
+        let of_all = LoadedDeletes::of(table, files.get(&None), 0)?;
         Ok(Self { snapshot, files, of_all, of_partition: None })
     }
 
     /// Goes to the partition of a task.
-    pub(super) fn turn_to(&mut self, table: &Table, task: &Task) -> OperatorResult<()> {
+    pub(super) fn turn_to(&mut self, table: &Table, task: &FileScanTask) -> OperatorResult<()> {
         let is_of_it =
             |(spec, partition): &(i32, Partition)| *spec == task.spec && *partition == task.partition;
         if !self.of_partition.as_ref().is_some_and(|(scope, _)| scope.as_ref().is_some_and(is_of_it)) {
             let scope = Some((task.spec, task.partition.clone()));
             self.of_partition = None;
-            let loaded = Loaded::of(table, self.files.get(&scope), self.of_all.bytes)?;
+            let loaded = LoadedDeletes::of(table, self.files.get(&scope), self.of_all.bytes)?;
             self.of_partition = Some((scope, loaded));
         }
         Ok(())
     }
 
-    fn keys(&self, task: &Task) -> impl Iterator<Item = &Keys> {
+    fn keys(&self, task: &FileScanTask) -> impl Iterator<Item = &EqualityDeleteSet> {
         let of_partition = self.of_partition.iter().flat_map(|(_, loaded)| &loaded.keys);
         self.of_all.keys.iter().chain(of_partition).filter(|keys| keys.newest > task.sequence)
     }
 
     /// The columns that have to be read of a task's file to tell which rows are gone.
-    pub(super) fn columns(&self, task: &Task) -> Vec<(Field, Column)> {
+    pub(super) fn columns(&self, task: &FileScanTask) -> Vec<(Field, Column)> {
         self.keys(task).flat_map(|keys| keys.columns.clone()).collect()
     }
 
     /// Which rows stay, of a chunk that has these columns behind its first `width`.
-    pub(super) fn kept(&self, task: &Task, chunk: &Chunk, mut width: usize) -> OperatorResult<BooleanArray> {
+    pub(super) fn kept(
+        &self,
+        task: &FileScanTask,
+        chunk: &Chunk,
+        mut width: usize,
+    ) -> OperatorResult<BooleanArray> {
         let mut kept = vec![true; chunk.rows];
         let places =
             self.of_partition.iter().filter_map(|(_, loaded)| loaded.places.get(&task.path)).flatten();
@@ -110,9 +123,9 @@ impl Deletes {
     }
 }
 
-impl Loaded {
+impl LoadedDeletes {
     /// `bytes`: what other keys take.
-    fn of(table: &Table, files: Option<&Vec<(i64, File)>>, bytes: usize) -> OperatorResult<Self> {
+    fn of(table: &Table, files: Option<&Vec<(i64, ContentFile)>>, bytes: usize) -> OperatorResult<Self> {
         let mut loaded = Self { bytes, ..Self::default() };
         for (sequence, file) in files.into_iter().flatten() {
             check_readable(table, file)?;
@@ -124,8 +137,8 @@ impl Loaded {
         Ok(loaded)
     }
 
-    fn add_places(&mut self, table: &Table, file: &File, sequence: i64) -> OperatorResult<()> {
-        let mut rows = Rows::whole(table, &file.path, &with_fields(table, position_columns())?)?;
+    fn add_places(&mut self, table: &Table, file: &ContentFile, sequence: i64) -> OperatorResult<()> {
+        let mut rows = DataFileReader::whole(table, &file.path, &with_fields(table, position_columns())?)?;
         let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
         while let Some(Chunk { columns, .. }) = rows.next()? {
             if columns.iter().any(|column| column.null_count() > 0) {
@@ -146,15 +159,17 @@ impl Loaded {
         Ok(())
     }
 
-    fn add_keys(&mut self, table: &Table, file: &File, sequence: i64) -> OperatorResult<()> {
-        let is_same = |keys: &Keys| keys.columns.iter().map(|(_, column)| &column.id).eq(&file.equality_ids);
+    fn add_keys(&mut self, table: &Table, file: &ContentFile, sequence: i64) -> OperatorResult<()> {
+        let is_same = |keys: &EqualityDeleteSet| {
+            keys.columns.iter().map(|(_, column)| &column.id).eq(&file.equality_ids)
+        };
         let at = self.keys.iter().position(is_same).unwrap_or(self.keys.len());
         if at == self.keys.len() {
-            self.keys.push(Keys::new(table, file)?);
+            self.keys.push(EqualityDeleteSet::new(table, file)?);
         }
         let keys = &mut self.keys[at];
         keys.newest = keys.newest.max(sequence);
-        let mut rows = Rows::whole(table, &file.path, &keys.columns)?;
+        let mut rows = DataFileReader::whole(table, &file.path, &keys.columns)?;
         while let Some(chunk) = rows.next()? {
             for key in &keys.converter.convert_columns(&chunk.columns)? {
                 if let Some(known) = keys.deleted.get_mut(key.data()) {
@@ -175,8 +190,8 @@ impl Loaded {
     }
 }
 
-impl Keys {
-    fn new(table: &Table, file: &File) -> OperatorResult<Self> {
+impl EqualityDeleteSet {
+    fn new(table: &Table, file: &ContentFile) -> OperatorResult<Self> {
         let schemas = || [&table.metadata.schema].into_iter().chain(table.metadata.schemas.iter().rev());
         let column =
             |id: &i32| schemas().flat_map(|schema| &schema.columns).find(|column| column.id == *id).cloned();

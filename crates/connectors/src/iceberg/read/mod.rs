@@ -8,11 +8,11 @@
 //! Invariant: the snapshot to read, or the one after which a stream starts, is chosen once and stored in the
 //! splits.
 
-mod choice;
 mod deletes;
 mod plan;
 mod reader;
 mod rows;
+mod snapshot_selection;
 pub(super) mod snapshots;
 
 use std::sync::Arc;
@@ -22,21 +22,21 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
-use streamkeeper_formats::declared::{Declared, choice, flag, needless, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
-use self::choice::Choice;
 use self::plan::Scan;
-use self::reader::{Follow, Reader, Work};
+use self::reader::{IcebergSplit, Reader, StreamingSplit};
+use self::snapshot_selection::SnapshotSelection;
 use self::snapshots::Snapshots;
-use super::catalog::Place;
+use super::catalog::IcebergTableRef;
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     text("snapshot-id", "current snapshot", "reads this snapshot"),
     text(
         "as-of-timestamp",
@@ -49,7 +49,11 @@ pub(super) const OPTIONS: &[Declared] = &[
     text("end-snapshot-id", "current snapshot", "last snapshot of an incremental read; or use `end-tag`"),
     flag("streaming", "false", "reads new appends continuously (unbounded)"),
     text("monitor-interval", "60 s", "how often a streaming read polls for new snapshots"),
-    choice("starting-strategy", choice::STRATEGIES, "the snapshot at which a streaming read starts"),
+    choice(
+        "starting-strategy",
+        snapshot_selection::STRATEGIES,
+        "the snapshot at which a streaming read starts",
+    ),
     text(
         "start-snapshot-timestamp",
         "none",
@@ -62,9 +66,9 @@ pub(super) const OPTIONS: &[Declared] = &[
 ];
 
 /// The parameters of a scan: table, snapshots, projection and filters.
-struct Wish {
-    place: Place,
-    choice: Choice,
+struct IcebergScanConfig {
+    place: IcebergTableRef,
+    choice: SnapshotSelection,
     /// All that are declared, and which of them are read.
     columns: Vec<Field>,
     projection: Vec<usize>,
@@ -76,7 +80,7 @@ struct Wish {
     in_order: bool,
 }
 
-struct IcebergSource(Arc<Wish>);
+struct IcebergSource(Arc<IcebergScanConfig>);
 
 pub(super) fn table_source(
     table: &TableDescriptor,
@@ -84,7 +88,7 @@ pub(super) fn table_source(
     options: &Options<'_>,
 ) -> Result<ScanTable, ConnectorError> {
     options.refuse("watermark-column", "declare a WATERMARK, in a TEMPORARY table that is LIKE this one")?;
-    let place = Place::of(table, options)?;
+    let place = IcebergTableRef::of(table, options)?;
     if let Some(of) = place.name.strip_suffix(snapshots::END) {
         let wanted = request.projection.iter().map(|at| table.columns[*at].clone()).collect();
         let source = Arc::new(Snapshots::new(place.beside(&place.database, of), wanted));
@@ -92,9 +96,9 @@ pub(super) fn table_source(
     }
     let streams = options.bool("streaming", false)?;
     let interval = options.duration("monitor-interval", Duration::from_secs(60))?;
-    let wish = Wish {
+    let wish = IcebergScanConfig {
         place,
-        choice: Choice::of(&table.name, options, streams)?,
+        choice: SnapshotSelection::of(&table.name, options, streams)?,
         columns: table.columns.clone(),
         projection: request.projection.clone(),
         filters: request.filters.clone(),
@@ -118,16 +122,18 @@ impl Source<RecordBatch> for IcebergSource {
         let scan = Scan::new(wish)?;
         let table = &scan.table;
         let span = wish.choice.span(&table.metadata).map_err(|why| table.wrong(why))?;
-        let works: Vec<Work> = match wish.interval {
+        let works: Vec<IcebergSplit> = match wish.interval {
             Some(_) => {
                 let shares = if wish.in_order { 1 } else { parallelism as u64 };
-                (0..shares).map(|share| Work::Follow(Follow::new(span, share, shares))).collect()
+                (0..shares)
+                    .map(|share| IcebergSplit::Follow(StreamingSplit::new(span, share, shares)))
+                    .collect()
             }
             None => {
                 let tasks = scan.tasks_of(span)?.into_iter();
                 tasks
                     .flat_map(|task| task.parts(wish.split_bytes))
-                    .map(|task| Work::File(task, None))
+                    .map(|task| IcebergSplit::File(task, None))
                     .collect()
             }
         };

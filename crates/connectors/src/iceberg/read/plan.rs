@@ -9,13 +9,13 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Entry, File, Status};
+use super::super::format::manifest::{ContentFile, Entry, Status};
 use super::super::format::metadata::Snapshot;
-use super::super::format::prune::Range;
+use super::super::format::prune::ColumnRange;
 use super::super::format::schema::Column;
 use super::super::table::Table;
-use super::Wish;
-use super::choice::Span;
+use super::IcebergScanConfig;
+use super::snapshot_selection::SnapshotRange;
 
 /// Maximum number of files per query. Each file stays in the checkpoints until it has been read.
 const MAX_FILES: usize = 1_000_000;
@@ -24,7 +24,7 @@ const MAX_PARTS: u64 = 1_000;
 
 /// A data file, or part of one, to read. It is stored in checkpoints, so the field order must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Task {
+pub(super) struct FileScanTask {
     pub(super) path: String,
     bytes: u64,
     pub(super) spec: i32,
@@ -43,10 +43,10 @@ pub(super) struct Scan {
     pub(super) columns: Vec<(Field, Column)>,
     /// By indices into `columns`.
     pub(super) filters: Vec<Filter>,
-    ranges: Vec<Range>,
+    ranges: Vec<ColumnRange>,
 }
 
-impl Task {
+impl FileScanTask {
     pub(super) fn parts(self, most_bytes: u64) -> impl Iterator<Item = Self> {
         let count = self.bytes.div_ceil(most_bytes).clamp(1, MAX_PARTS) as usize;
         (0..count).map(move |at| Self { part: (at, count), ..self.clone() })
@@ -59,7 +59,7 @@ impl Task {
 }
 
 /// Refuses a file that cannot be read.
-pub(super) fn check_readable(table: &Table, file: &File) -> OperatorResult<()> {
+pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResult<()> {
     let why = match file.format.to_ascii_uppercase().as_str() {
         "PARQUET" if file.key_metadata.is_none() => return Ok(()),
         "PARQUET" => "is encrypted, which is not supported".to_owned(),
@@ -76,7 +76,7 @@ pub(super) fn check_readable(table: &Table, file: &File) -> OperatorResult<()> {
 
 impl Scan {
     /// Loads the table.
-    pub(super) fn new(wish: &Wish) -> OperatorResult<Self> {
+    pub(super) fn new(wish: &IcebergScanConfig) -> OperatorResult<Self> {
         let table = wish.place.load()?;
         let schema = table.schema(wish.place.schema);
         let fields = wish.projection.iter().map(|at| &wish.columns[*at]);
@@ -90,16 +90,16 @@ impl Scan {
         };
         let filters: Vec<Filter> = wish.filters.iter().filter_map(of_read).collect();
         let ranges =
-            filters.iter().filter_map(|filter| Range::of(filter, &columns[filter.column].1)).collect();
+            filters.iter().filter_map(|filter| ColumnRange::of(filter, &columns[filter.column].1)).collect();
         Ok(Self { table, columns, filters, ranges })
     }
 
-    pub(super) fn tasks_of(&self, span: Span) -> OperatorResult<Vec<Task>> {
+    pub(super) fn tasks_of(&self, span: SnapshotRange) -> OperatorResult<Vec<FileScanTask>> {
         let mut tasks = Vec::new();
         match span {
-            Span::Whole(None) => {}
-            Span::Whole(Some(id)) => tasks = self.tasks(self.table.snapshot(id)?, true)?,
-            Span::Between(from, to) => {
+            SnapshotRange::Whole(None) => {}
+            SnapshotRange::Whole(Some(id)) => tasks = self.tasks(self.table.snapshot(id)?, true)?,
+            SnapshotRange::Between(from, to) => {
                 for snapshot in self.table.metadata.between(from, to).map_err(|why| self.table.wrong(why))? {
                     tasks.extend(self.tasks(snapshot, false)?);
                     self.check_count(&tasks)?;
@@ -110,7 +110,7 @@ impl Scan {
     }
 
     /// The files that a snapshot has, or else those that it has appended.
-    pub(super) fn tasks(&self, snapshot: &Snapshot, is_whole: bool) -> OperatorResult<Vec<Task>> {
+    pub(super) fn tasks(&self, snapshot: &Snapshot, is_whole: bool) -> OperatorResult<Vec<FileScanTask>> {
         let table = &self.table;
         if !is_whole && snapshot.operation() != "append" {
             // One that replaces files leaves the rows as they are.
@@ -140,9 +140,9 @@ impl Scan {
                     && self.ranges.iter().all(|range| range.may_be_in(&file, spec))
                 {
                     readable = check_readable(table, &file);
-                    let File { path, bytes, spec, partition, .. } = file;
+                    let ContentFile { path, bytes, spec, partition, .. } = file;
                     let deletes = has_deletes.then_some(snapshot.id);
-                    tasks.push(Task {
+                    tasks.push(FileScanTask {
                         path,
                         bytes: bytes.unsigned_abs(),
                         spec,
@@ -159,7 +159,7 @@ impl Scan {
         Ok(tasks)
     }
 
-    fn check_count(&self, tasks: &[Task]) -> OperatorResult<()> {
+    fn check_count(&self, tasks: &[FileScanTask]) -> OperatorResult<()> {
         match tasks.len() {
             ..=MAX_FILES => Ok(()),
             _ => Err(self.table.wrong(format!(

@@ -17,22 +17,22 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Wish;
-use super::choice::Span;
+use super::IcebergScanConfig;
 use super::deletes::Deletes;
-use super::plan::{Scan, Task};
-use super::rows::Rows;
+use super::plan::{FileScanTask, Scan};
+use super::rows::DataFileReader;
+use super::snapshot_selection::SnapshotRange;
 
 /// The payload of a split. It is stored in checkpoints, so the order of variants and fields must not change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum Work {
+pub(super) enum IcebergSplit {
     /// With the position in it, once it is begun.
-    File(Task, Option<u64>),
-    Follow(Follow),
+    File(FileScanTask, Option<u64>),
+    Follow(StreamingSplit),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Follow {
+pub(super) struct StreamingSplit {
     share: u64,
     shares: u64,
     /// The last snapshot that was read to its end.
@@ -40,20 +40,20 @@ pub(super) struct Follow {
     /// The one that is being read, and whether all its files are, or those that it has appended.
     within: Option<(i64, bool)>,
     /// The last of these files that was begun, and the position in it.
-    at: Option<(Task, u64)>,
+    at: Option<(FileScanTask, u64)>,
 }
 
-impl Follow {
-    pub(super) fn new(span: Span, share: u64, shares: u64) -> Self {
+impl StreamingSplit {
+    pub(super) fn new(span: SnapshotRange, share: u64, shares: u64) -> Self {
         let (behind, within) = match span {
-            Span::Whole(snapshot) => (None, snapshot.map(|id| (id, true))),
-            Span::Between(behind, _) => (behind, None),
+            SnapshotRange::Whole(snapshot) => (None, snapshot.map(|id| (id, true))),
+            SnapshotRange::Between(behind, _) => (behind, None),
         };
         Self { share, shares, behind, within, at: None }
     }
 }
 
-impl Work {
+impl IcebergSplit {
     /// `table`: its UUID.
     pub(super) fn split(&self, id: String, table: &str) -> OperatorResult<Split> {
         let payload = postcard::to_allocvec(&(table, self));
@@ -63,31 +63,31 @@ impl Work {
 }
 
 pub(super) struct Reader {
-    files: Files,
-    splits: VecDeque<Active>,
+    files: DataFileOpener,
+    splits: VecDeque<ActiveSplit>,
 }
 
 /// Opens data files for all splits of a reader.
-struct Files {
-    wish: Arc<Wish>,
+struct DataFileOpener {
+    wish: Arc<IcebergScanConfig>,
     schema: SchemaRef,
     /// As the table was when it was last looked at.
     scan: Option<Scan>,
     deletes: Option<Deletes>,
 }
 
-struct Active {
+struct ActiveSplit {
     id: String,
     table: String,
-    work: Work,
-    rows: Option<Rows>,
+    work: IcebergSplit,
+    rows: Option<DataFileReader>,
     /// Of a stream: the files that are left of its snapshot, once they are known; the snapshots behind that; and when to look for more.
-    tasks: Option<VecDeque<Task>>,
+    tasks: Option<VecDeque<FileScanTask>>,
     snapshots: VecDeque<i64>,
     due_ms: Timestamp,
 }
 
-enum Step {
+enum SplitPoll {
     Rows(RecordBatch),
     /// Something was done that gave no rows.
     On,
@@ -95,7 +95,7 @@ enum Step {
     End,
 }
 
-impl Files {
+impl DataFileOpener {
     fn scan(&mut self, table: &str) -> OperatorResult<&Scan> {
         let scan = match self.scan.take() {
             Some(scan) => scan,
@@ -108,8 +108,8 @@ impl Files {
     /// The next rows of a task that are not deleted, which may be none; `None` at its end.
     fn read(
         &mut self,
-        (table, task): (&str, &Task),
-        rows: &mut Option<Rows>,
+        (table, task): (&str, &FileScanTask),
+        rows: &mut Option<DataFileReader>,
         position: Option<u64>,
     ) -> OperatorResult<Option<RecordBatch>> {
         let (known, schema) = (self.deletes.take(), self.schema.clone());
@@ -127,7 +127,7 @@ impl Files {
             None => {
                 let mut columns = scan.columns.clone();
                 columns.extend(deletes.iter().flat_map(|deletes| deletes.columns(task)));
-                rows.insert(Rows::of_task(&scan.table, task, (&columns, &scan.filters), position)?)
+                rows.insert(DataFileReader::of_task(&scan.table, task, (&columns, &scan.filters), position)?)
             }
         };
         self.deletes = deletes;
@@ -144,21 +144,21 @@ impl Files {
     }
 }
 
-impl Active {
-    fn step(&mut self, files: &mut Files, now_ms: Timestamp) -> OperatorResult<Step> {
+impl ActiveSplit {
+    fn step(&mut self, files: &mut DataFileOpener, now_ms: Timestamp) -> OperatorResult<SplitPoll> {
         let follow = match &mut self.work {
-            Work::Follow(follow) => follow,
-            Work::File(task, position) => {
+            IcebergSplit::Follow(follow) => follow,
+            IcebergSplit::File(task, position) => {
                 let batch = files.read((&self.table, task), &mut self.rows, *position)?;
-                *position = self.rows.as_ref().map(Rows::position);
-                return Ok(batch.map_or(Step::End, Step::Rows));
+                *position = self.rows.as_ref().map(DataFileReader::position);
+                return Ok(batch.map_or(SplitPoll::End, SplitPoll::Rows));
             }
         };
         let Some((snapshot, is_whole)) = follow.within else {
             follow.within = self.snapshots.pop_front().map(|id| (id, false));
             if follow.within.is_none() {
                 if now_ms < self.due_ms {
-                    return Ok(Step::Wait(self.due_ms));
+                    return Ok(SplitPoll::Wait(self.due_ms));
                 }
                 let interval = files.wish.interval.ok_or_else(|| {
                     OperatorError::fatal(
@@ -170,7 +170,7 @@ impl Active {
                     now_ms.saturating_add(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1));
                 self.snapshots = files.snapshots_behind(&self.table, follow.behind)?;
             }
-            return Ok(Step::On);
+            return Ok(SplitPoll::On);
         };
         let Some(tasks) = &mut self.tasks else {
             let scan = files.scan(&self.table)?;
@@ -180,11 +180,11 @@ impl Active {
                     && follow.at.as_ref().is_none_or(|(at, _)| at.order() <= task.order())
             });
             self.tasks = Some(tasks.into());
-            return Ok(Step::On);
+            return Ok(SplitPoll::On);
         };
         let Some(task) = tasks.front() else {
             (follow.behind, follow.within, follow.at, self.tasks) = (Some(snapshot), None, None, None);
-            return Ok(Step::On);
+            return Ok(SplitPoll::On);
         };
         let position =
             follow.at.as_ref().filter(|(at, _)| at.path == task.path).map(|(_, position)| *position);
@@ -194,11 +194,11 @@ impl Active {
             self.rows = None;
             tasks.pop_front();
         }
-        Ok(batch.map_or(Step::On, Step::Rows))
+        Ok(batch.map_or(SplitPoll::On, SplitPoll::Rows))
     }
 }
 
-impl Files {
+impl DataFileOpener {
     /// Looks at the table anew. The columns stay those that they were, whatever they are called now.
     fn snapshots_behind(&mut self, uuid: &str, behind: Option<i64>) -> OperatorResult<VecDeque<i64>> {
         if let Some(scan) = &mut self.scan {
@@ -217,9 +217,9 @@ impl Files {
 }
 
 impl Reader {
-    pub(super) fn new(wish: Arc<Wish>) -> Self {
+    pub(super) fn new(wish: Arc<IcebergScanConfig>) -> Self {
         let fields: Vec<Field> = wish.projection.iter().map(|at| wish.columns[*at].clone()).collect();
-        let files = Files { schema: to_arrow_schema(&fields), wish, scan: None, deletes: None };
+        let files = DataFileOpener { schema: to_arrow_schema(&fields), wish, scan: None, deletes: None };
         Self { files, splits: VecDeque::new() }
     }
 }
@@ -229,14 +229,14 @@ impl SourceReader<RecordBatch> for Reader {
         let (table, work) = postcard::from_bytes(&split.payload).map_err(|e| {
             OperatorError::fatal(format!("the checkpoint contains a split that is not an Iceberg split: {e}"))
         })?;
-        if matches!(work, Work::File(..)) && self.files.wish.interval.is_some() {
+        if matches!(work, IcebergSplit::File(..)) && self.files.wish.interval.is_some() {
             return Err(OperatorError::fatal(
                 "the job's state is from a bounded read, but the table is now read with 'streaming' \
                  = 'true': start the job without its state",
             ));
         }
         let (rows, tasks, snapshots) = (None, None, VecDeque::new());
-        self.splits.push_back(Active {
+        self.splits.push_back(ActiveSplit {
             id: split.id,
             table,
             work,
@@ -255,14 +255,17 @@ impl SourceReader<RecordBatch> for Reader {
             let step = active.step(&mut self.files, now_ms)?;
             let split = active.id.clone();
             // A split has its turn to the end of a file or snapshot, so that few files are open.
-            if active.rows.is_none() && active.tasks.is_none() && matches!(active.work, Work::Follow(_)) {
+            if active.rows.is_none()
+                && active.tasks.is_none()
+                && matches!(active.work, IcebergSplit::Follow(_))
+            {
                 self.splits.rotate_left(1);
             }
             match step {
-                Step::Rows(batch) if batch.num_rows() > 0 => return Ok(Poll::Batch { split, batch }),
-                Step::Rows(_) | Step::On => return Ok(Poll::WaitUntil(now_ms)),
-                Step::Wait(until) => due_ms = Some(due_ms.map_or(until, |due| due.min(until))),
-                Step::End => {
+                SplitPoll::Rows(batch) if batch.num_rows() > 0 => return Ok(Poll::Batch { split, batch }),
+                SplitPoll::Rows(_) | SplitPoll::On => return Ok(Poll::WaitUntil(now_ms)),
+                SplitPoll::Wait(until) => due_ms = Some(due_ms.map_or(until, |due| due.min(until))),
+                SplitPoll::End => {
                     self.splits.pop_front();
                     return Ok(Poll::SplitEnd(split));
                 }
@@ -273,8 +276,8 @@ impl SourceReader<RecordBatch> for Reader {
 
     fn has_unread(&self, split: &str) -> bool {
         self.splits.iter().filter(|active| active.id == split).any(|active| match &active.work {
-            Work::File(..) => true,
-            Work::Follow(follow) => follow.within.is_some() || !active.snapshots.is_empty(),
+            IcebergSplit::File(..) => true,
+            IcebergSplit::Follow(follow) => follow.within.is_some() || !active.snapshots.is_empty(),
         })
     }
 

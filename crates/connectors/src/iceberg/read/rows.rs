@@ -11,7 +11,7 @@ use parquet::arrow::{PARQUET_FIELD_ID_META_KEY, parquet_to_arrow_schema};
 use serde_json::Value;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_formats::codec::BATCH_ROWS;
-use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, Wanted, held};
+use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, ParquetScanConfig, held};
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
@@ -20,7 +20,7 @@ use super::super::format::partition::Transform;
 use super::super::format::schema::{Column, items};
 use super::super::storage::shown;
 use super::super::table::Table;
-use super::plan::Task;
+use super::plan::FileScanTask;
 
 /// A column name that occurs in no file.
 const ABSENT: &str = "\0";
@@ -32,7 +32,7 @@ pub(super) struct Chunk {
     pub(super) first: u64,
 }
 
-pub(super) struct Rows {
+pub(super) struct DataFileReader {
     rows: ParquetRows,
     /// Of each column its type, and the value of all rows if only the partition tells it.
     columns: Vec<(ArrowType, Option<ArrayRef>)>,
@@ -40,12 +40,12 @@ pub(super) struct Rows {
 
 /// The fields at one nesting level of a file's schema, and the table's name mapping for that level.
 #[derive(Clone, Copy)]
-struct Level<'a> {
+struct SchemaLevel<'a> {
     fields: &'a [FieldRef],
     mapping: &'a Value,
 }
 
-impl<'a> Level<'a> {
+impl<'a> SchemaLevel<'a> {
     /// Files that were added to a table, not written for it, have no ids.
     fn find(self, column: &Column) -> Option<&'a FieldRef> {
         let id = |field: &FieldRef| field.metadata().get(PARQUET_FIELD_ID_META_KEY)?.parse::<i32>().ok();
@@ -84,7 +84,7 @@ impl<'a> Level<'a> {
             _ => &[],
         };
         let (level, columns) =
-            (Level { fields, mapping: &self.mapped(column)["fields"] }, column.data_type.inner());
+            (SchemaLevel { fields, mapping: &self.mapped(column)["fields"] }, column.data_type.inner());
         let part = |at: usize, declared: &DataType| match columns.get(at).zip(fields.get(at)) {
             Some((column, found)) => level.within(declared, column, found).map(Box::new),
             None => Ok(Box::new(declared.clone())),
@@ -106,7 +106,7 @@ impl<'a> Level<'a> {
     }
 }
 
-impl Rows {
+impl DataFileReader {
     /// All rows of a file of deletes.
     pub(super) fn whole(table: &Table, location: &str, columns: &[(Field, Column)]) -> OperatorResult<Self> {
         Self::open(table, location, (columns, &[]), None)
@@ -115,7 +115,7 @@ impl Rows {
     /// The rows of a task from a position on, less some that no filter lets pass.
     pub(super) fn of_task(
         table: &Table,
-        task: &Task,
+        task: &FileScanTask,
         wanted: (&[(Field, Column)], &[Filter]),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
@@ -126,7 +126,7 @@ impl Rows {
         table: &Table,
         location: &str,
         (columns, filters): (&[(Field, Column)], &[Filter]),
-        task: Option<(&Task, Option<u64>)>,
+        task: Option<(&FileScanTask, Option<u64>)>,
     ) -> OperatorResult<Self> {
         let wrong = |why: &dyn std::fmt::Display| table.wrong(format!("{location}: {why}"));
         let file = ParquetFile::open(&table.storage.path(location)?).map_err(|error| shown(&error))?;
@@ -135,7 +135,8 @@ impl Rows {
             table.metadata.property("schema.name-mapping.default").map(serde_json::from_str::<Value>);
         let mapping =
             mapping.transpose().map_err(|error| wrong(&format!("invalid name mapping: {error}")))?;
-        let level = Level { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
+        let level =
+            SchemaLevel { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
         let (mut stored, mut made) = (Vec::new(), Vec::new());
         for (declared, column) in columns {
             let field = level.field(declared, column).map_err(|why| wrong(&why))?;
@@ -148,8 +149,11 @@ impl Rows {
         let ((part, parts), position) = task.map_or(((0, 1), None), |(task, position)| (task.part, position));
         let groups = file.row_group_bytes().count();
         let groups = (part * groups / parts.max(1), Some((part + 1) * groups / parts.max(1)));
-        let wanted =
-            Wanted { columns: stored, options: ParquetOptions::for_all(), filters: filters.to_vec() };
+        let wanted = ParquetScanConfig {
+            columns: stored,
+            options: ParquetOptions::for_all(),
+            filters: filters.to_vec(),
+        };
         let rows =
             ParquetRows::of(file, Arc::new(wanted), groups, position).map_err(|error| shown(&error))?;
         Ok(Self { rows, columns: made })
@@ -176,7 +180,7 @@ impl Rows {
 }
 
 /// The value that all rows of a partition have in a column.
-fn of_partition(table: &Table, task: &Task, column: &Column) -> Option<ArrayRef> {
+fn of_partition(table: &Table, task: &FileScanTask, column: &Column) -> Option<ArrayRef> {
     let fields = table.metadata.spec_of(task.spec).ok()?.fields.iter();
     let mut values = fields.zip(&task.partition);
     let (_, value): (_, &Literal<'_>) =

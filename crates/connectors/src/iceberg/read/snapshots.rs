@@ -14,7 +14,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::parquet::held;
 use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
-use super::super::catalog::Place;
+use super::super::catalog::IcebergTableRef;
 use super::super::format::metadata::Snapshot;
 use crate::split_queue::SplitQueue;
 
@@ -22,7 +22,7 @@ use crate::split_queue::SplitQueue;
 pub(crate) const END: &str = "$snapshots";
 
 /// The payload of the only split after its rows have been emitted.
-const GIVEN: &[u8] = b"given";
+const EMITTED: &[u8] = b"given";
 
 /// Its columns, as Iceberg has them.
 pub(crate) fn columns() -> [Field; 6] {
@@ -41,13 +41,13 @@ pub(crate) fn columns() -> [Field; 6] {
 #[derive(Clone)]
 pub(super) struct Snapshots {
     /// Of the table whose snapshots they are.
-    place: Place,
+    place: IcebergTableRef,
     wanted: Vec<Field>,
     split: Option<Split>,
 }
 
 impl Snapshots {
-    pub(super) fn new(place: Place, wanted: Vec<Field>) -> Self {
+    pub(super) fn new(place: IcebergTableRef, wanted: Vec<Field>) -> Self {
         Self { place, wanted, split: None }
     }
 
@@ -112,11 +112,11 @@ impl SourceReader<RecordBatch> for Snapshots {
 
     fn poll(&mut self, _: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
         let Some(split) = self.split.take() else { return Ok(Poll::NeedSplit) };
-        let batch = if split.payload == GIVEN { None } else { Some(self.rows()?) };
+        let batch = if split.payload == EMITTED { None } else { Some(self.rows()?) };
         let Some(batch) = batch.filter(|batch| batch.num_rows() > 0) else {
             return Ok(Poll::SplitEnd(split.id));
         };
-        self.split = Some(Split { payload: GIVEN.to_vec(), ..split });
+        self.split = Some(Split { payload: EMITTED.to_vec(), ..split });
         Ok(Poll::Batch { split: END.to_owned(), batch })
     }
 

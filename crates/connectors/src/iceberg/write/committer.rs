@@ -19,14 +19,14 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::super::format::manifest::{Content, File};
+use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::metadata::{Snapshot, Update};
 use super::super::table::Table;
 use super::super::uuid;
-use super::snapshot::Draft;
-use super::writer::Round;
-use super::{Target, check_writable};
-use crate::api::connector::Given;
+use super::snapshot::PendingSnapshot;
+use super::writer::WriteRound;
+use super::{IcebergWriteTarget, check_writable};
+use crate::api::connector::OptionMap;
 
 /// Snapshot summary keys: the commit id, the id of the sink and run, and the checkpoint id.
 const COMMIT: &str = "streamkeeper.commit-id";
@@ -37,7 +37,7 @@ const CHECKPOINT: &str = "streamkeeper.checkpoint-id";
 /// the job restarts.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
-const MAX_PAUSE_MS: u64 = 2_000;
+const MAX_RETRY_DELAY_MS: u64 = 2_000;
 const FRESH: Duration = Duration::from_secs(60);
 
 /// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
@@ -52,18 +52,18 @@ struct Commit {
     table: String,
     branch: String,
     overwrites: bool,
-    files: Vec<File>,
+    files: Vec<ContentFile>,
 }
 
 #[derive(Clone)]
 pub(super) struct IcebergSink {
-    target: Arc<Target>,
+    target: Arc<IcebergWriteTarget>,
     /// The commits that were prepared here within [`FRESH`], and when. Others may have been made so long ago that no snapshot tells of it.
     fresh: Arc<Mutex<HashMap<String, Instant>>>,
 }
 
 /// Collects the write rounds of all writers.
-struct Gatherer {
+struct RoundCollector {
     sink: IcebergSink,
     stream: String,
     /// As they came.
@@ -90,7 +90,7 @@ impl Sink<RecordBatch> for IcebergSink {
         rounds.retain(|round| round != OVERWRITTEN);
         let (sink, stream) = (self.clone(), format!("{}/{}", context.lineage, context.uid));
         let metrics = context.metrics.clone();
-        Ok(Box::new(Gatherer { sink, stream, rounds, is_finished: false, has_overwritten, metrics }))
+        Ok(Box::new(RoundCollector { sink, stream, rounds, is_finished: false, has_overwritten, metrics }))
     }
 
     fn committer(&self) -> Option<Arc<dyn Committer>> {
@@ -99,9 +99,9 @@ impl Sink<RecordBatch> for IcebergSink {
 }
 
 /// The files of each snapshot, in order.
-fn snapshots(rounds: Vec<Round>) -> Vec<Vec<File>> {
-    let (mut snapshots, mut last) = (Vec::<Vec<File>>::new(), HashMap::new());
-    for Round { subtask, files, .. } in rounds {
+fn snapshots(rounds: Vec<WriteRound>) -> Vec<Vec<ContentFile>> {
+    let (mut snapshots, mut last) = (Vec::<Vec<ContentFile>>::new(), HashMap::new());
+    for WriteRound { subtask, files, .. } in rounds {
         let deletes = files.iter().any(|file| file.content == Content::EqualityDeletes);
         let at = *last.entry(subtask).and_modify(|at| *at += usize::from(deletes)).or_insert(0);
         snapshots.resize_with(snapshots.len().max(at + 1), Vec::new);
@@ -110,7 +110,7 @@ fn snapshots(rounds: Vec<Round>) -> Vec<Vec<File>> {
     snapshots
 }
 
-impl SinkWriter<RecordBatch> for Gatherer {
+impl SinkWriter<RecordBatch> for RoundCollector {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let rounds = batch.columns().first().and_then(|rounds| rounds.as_binary_opt::<i32>());
         for round in rounds
@@ -120,7 +120,7 @@ impl SinkWriter<RecordBatch> for Gatherer {
             .iter()
             .flatten()
         {
-            let files = decoded::<Round>(round)?.files;
+            let files = decoded::<WriteRound>(round)?.files;
             let rows: i64 =
                 files.iter().filter(|file| file.content == Content::Data).map(|file| file.records).sum();
             // People ask how many rows a sink has written. The report itself was counted as one.
@@ -131,13 +131,16 @@ impl SinkWriter<RecordBatch> for Gatherer {
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        let Target { overwrites, branch, place, .. } = &*self.sink.target;
+        let IcebergWriteTarget { overwrites, branch, place, .. } = &*self.sink.target;
         if *overwrites && (!self.is_finished || self.has_overwritten) {
             return Ok(Vec::new());
         }
         self.has_overwritten = *overwrites;
-        let rounds =
-            self.rounds.drain(..).map(|round| decoded(&round)).collect::<OperatorResult<Vec<Round>>>()?;
+        let rounds = self
+            .rounds
+            .drain(..)
+            .map(|round| decoded(&round))
+            .collect::<OperatorResult<Vec<WriteRound>>>()?;
         let table = rounds.first().map(|round| round.table.clone()).unwrap_or_default();
         let mut snapshots = snapshots(rounds);
         if *overwrites && snapshots.is_empty() {
@@ -193,7 +196,7 @@ impl Commit {
                 return Ok(true);
             }
         }
-        for File { path, .. } in &self.files {
+        for ContentFile { path, .. } in &self.files {
             if table.storage.has(path)? {
                 continue;
             }
@@ -215,7 +218,7 @@ impl Commit {
 }
 
 impl IcebergSink {
-    pub(super) fn new(target: Arc<Target>) -> Self {
+    pub(super) fn new(target: Arc<IcebergWriteTarget>) -> Self {
         Self { target, fresh: Arc::default() }
     }
 
@@ -226,7 +229,7 @@ impl IcebergSink {
     }
 
     /// True when the commit is made. `refused`: the snapshot before, which the catalog has not taken.
-    fn try_commit(&self, commit: &Commit, refused: &mut Option<Draft>) -> OperatorResult<bool> {
+    fn try_commit(&self, commit: &Commit, refused: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
         let target = &self.target;
         let place = target.place.beside(&commit.place.0, &commit.place.1);
         let table = place.load()?;
@@ -246,13 +249,14 @@ impl IcebergSink {
         }
         check_writable(&table, &commit.branch)?;
         let options = target.declared.options.iter();
-        let mut summary: Given = options
+        let mut summary: OptionMap = options
             .filter_map(|(key, value)| Some((key.strip_prefix("snapshot-property.")?.into(), value.clone())))
             .collect();
         let own =
             [(COMMIT, &commit.id), (STREAM, &commit.stream), (CHECKPOINT, &commit.checkpoint.to_string())];
         summary.extend(own.map(|(key, value)| (key.to_owned(), value.clone())));
-        let draft = Draft::write(&table, &commit.branch, (&commit.files, commit.overwrites), summary)?;
+        let draft =
+            PendingSnapshot::write(&table, &commit.branch, (&commit.files, commit.overwrites), summary)?;
         let is_made = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?;
         *refused = Some(draft);
         Ok(is_made)
@@ -282,7 +286,7 @@ impl Committer for IcebergSink {
                     Err(error) => return Err(error),
                 }
                 // By chance, so that those who have met do not meet again.
-                let most_ms = MAX_PAUSE_MS.min(20 << (conflicts + 2 * failures).min(10));
+                let most_ms = MAX_RETRY_DELAY_MS.min(20 << (conflicts + 2 * failures).min(10));
                 std::thread::sleep(Duration::from_millis(most_ms / 4 + uuid()? as u64 % (most_ms * 3 / 4)));
             }
         }
@@ -301,10 +305,10 @@ mod tests {
 
     #[test]
     fn deletes_of_a_later_round_come_in_a_later_snapshot() {
-        let round = |subtask, path: &str, content| Round {
+        let round = |subtask, path: &str, content| WriteRound {
             subtask,
             table: String::new(),
-            files: vec![File { path: path.to_owned(), content, ..File::default() }],
+            files: vec![ContentFile { path: path.to_owned(), content, ..ContentFile::default() }],
         };
         let rounds = vec![
             round(0, "a", Content::EqualityDeletes),
@@ -313,7 +317,7 @@ mod tests {
             round(1, "d", Content::EqualityDeletes),
             round(0, "e", Content::Data),
         ];
-        let paths = |files: Vec<File>| files.into_iter().map(|file| file.path).collect::<String>();
+        let paths = |files: Vec<ContentFile>| files.into_iter().map(|file| file.path).collect::<String>();
         assert_eq!(snapshots(rounds).into_iter().map(paths).collect::<Vec<_>>(), ["abd", "ce"]);
     }
 }

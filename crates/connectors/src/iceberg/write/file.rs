@@ -17,15 +17,15 @@ use parquet::file::statistics::Statistics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::literal::{Literal, of_bound};
-use super::super::format::manifest::{Content, File};
+use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
-use super::stored::field;
+use super::storage_types::field;
 
 /// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
 /// enough have accumulated.
-const WAITING_BYTES: usize = 2 << 20;
-const WAITING_BATCHES: usize = 16;
+const MAX_BUFFERED_BYTES: usize = 2 << 20;
+const MAX_BUFFERED_BATCHES: usize = 16;
 
 /// The schema and writer properties shared by files of one kind.
 pub(super) struct Layout {
@@ -91,9 +91,9 @@ impl OpenFile {
         }
         self.waiting.push(batch.clone());
         self.waiting_bytes += batch.get_array_memory_size();
-        if self.waiting_bytes > WAITING_BYTES {
+        if self.waiting_bytes > MAX_BUFFERED_BYTES {
             self.writer = Some(Box::new(self.begin()?));
-        } else if self.waiting.len() >= WAITING_BATCHES {
+        } else if self.waiting.len() >= MAX_BUFFERED_BATCHES {
             let all = concat_batches(&self.layout.arrow, &self.waiting)?;
             (self.waiting_bytes, self.waiting) = (all.get_array_memory_size(), vec![all]);
         }
@@ -126,7 +126,7 @@ impl OpenFile {
     }
 
     /// Stores it. What is said of it lacks its partition.
-    pub(super) fn close(mut self, storage: &Storage) -> OperatorResult<File> {
+    pub(super) fn close(mut self, storage: &Storage) -> OperatorResult<ContentFile> {
         let mut writer = match self.writer.take() {
             Some(writer) => *writer,
             None => self.begin()?,
@@ -140,7 +140,7 @@ impl OpenFile {
             .row_groups()
             .iter()
             .filter_map(|group| Some(group.columns().first()?.byte_range().0 as i64));
-        let mut file = File {
+        let mut file = ContentFile {
             content: *content,
             path: self.location.to_string(),
             format: "PARQUET".to_owned(),
@@ -148,7 +148,7 @@ impl OpenFile {
             bytes: bytes.len() as i64,
             split_offsets: starts.collect(),
             equality_ids: keys.collect(),
-            ..File::default()
+            ..ContentFile::default()
         };
         add_metrics(&mut file, &footer, schema);
         storage.write(&self.location, bytes)?;
@@ -157,7 +157,7 @@ impl OpenFile {
 }
 
 /// Of the columns that have one value a row.
-fn add_metrics(file: &mut File, footer: &ParquetMetaData, schema: &Schema) {
+fn add_metrics(file: &mut ContentFile, footer: &ParquetMetaData, schema: &Schema) {
     for (leaf, described) in footer.file_metadata().schema_descr().columns().iter().enumerate() {
         let info = described.self_type().get_basic_info();
         let column = (info.has_id() && described.max_rep_level() == 0).then(|| schema.find(info.id()));

@@ -11,7 +11,7 @@
 mod committer;
 mod file;
 mod snapshot;
-mod stored;
+mod storage_types;
 mod writer;
 
 use std::sync::Arc;
@@ -21,20 +21,20 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::config::secret::is_secret;
 use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_formats::declared::{Declared, choice, flag, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use self::committer::IcebergSink;
 use self::writer::Writer;
-use super::catalog::{Place, is_of_catalog};
+use super::catalog::{IcebergTableRef, is_of_catalog};
 use super::format::metadata::{MAIN, NewTable};
 use super::table::Table;
 use crate::api::catalog::ExternalTable;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     flag(
         "upsert-enabled",
         "`write.upsert.enabled`, else false",
@@ -61,8 +61,8 @@ pub(super) const OPTIONS: &[Declared] = &[
 ];
 
 /// The table and branch that a statement writes to, and the write mode.
-struct Target {
-    place: Place,
+struct IcebergWriteTarget {
+    place: IcebergTableRef,
     /// The table as it is declared, with all options.
     declared: ExternalTable,
     changelog: bool,
@@ -71,7 +71,7 @@ struct Target {
 }
 
 /// Refuses another format than Parquet.
-pub(super) fn check_format(options: &Given) -> Result<(), String> {
+pub(super) fn check_format(options: &OptionMap) -> Result<(), String> {
     match options.get("write-format").or(options.get("write.format.default")) {
         Some(format) if !format.eq_ignore_ascii_case("parquet") => Err(format!(
             "{} files are not supported: set 'write.format.default' or 'write-format' to 'parquet'",
@@ -81,7 +81,7 @@ pub(super) fn check_format(options: &Given) -> Result<(), String> {
     }
 }
 
-fn is_upsert(options: &Given) -> bool {
+fn is_upsert(options: &OptionMap) -> bool {
     options
         .get("upsert-enabled")
         .or(options.get("write.upsert.enabled"))
@@ -106,7 +106,7 @@ pub(super) fn keys(table: &TableDescriptor) -> Option<Vec<usize>> {
     Some(if by_partition { partition } else { key }).filter(|columns| !columns.is_empty()).cloned()
 }
 
-impl Target {
+impl IcebergWriteTarget {
     fn of(
         table: &TableDescriptor,
         request: &SinkRequest,
@@ -137,7 +137,7 @@ impl Target {
         };
         let branch = options.get("branch").unwrap_or(MAIN).to_owned();
         Ok(Arc::new(Self {
-            place: Place::of(table, options)?,
+            place: IcebergTableRef::of(table, options)?,
             declared,
             changelog: request.changelog,
             overwrites,
@@ -181,7 +181,7 @@ pub(super) fn table_writers(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<OperatorFactory<RecordBatch, RecordBatch>, ConnectorError> {
-    let target = Target::of(table, request, options)?;
+    let target = IcebergWriteTarget::of(table, request, options)?;
     Ok(Arc::new(move || Box::new(Writer::new(target.clone()))))
 }
 
@@ -190,7 +190,7 @@ pub(super) fn table_sink(
     request: &SinkRequest,
     options: &Options<'_>,
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
-    let target = Target::of(table, request, options)?;
+    let target = IcebergWriteTarget::of(table, request, options)?;
     let description = target.place.description();
     Ok((Arc::new(IcebergSink::new(target)), description))
 }

@@ -9,11 +9,11 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{Content, Entry, File, Manifest, Status, write_list};
+use super::super::format::manifest::{Content, ContentFile, Entry, Manifest, Status, write_list};
 use super::super::format::metadata::{MAIN, Snapshot};
 use super::super::table::Table;
 use super::super::uuid;
-use crate::api::connector::Given;
+use crate::api::connector::OptionMap;
 
 /// Small manifests of one kind are merged when there are this many, so that the manifest list does not grow
 /// with each commit.
@@ -23,7 +23,7 @@ const SMALL_BYTES: i64 = 1 << 20;
 const MAX_ENTRIES: usize = 50_000;
 
 /// A snapshot whose manifests are written, but which is not yet committed.
-pub(super) struct Draft {
+pub(super) struct PendingSnapshot {
     pub(super) snapshot: Snapshot,
     directory: String,
     manifests: Vec<Manifest>,
@@ -72,13 +72,13 @@ pub(super) fn check_one_spec(table: &Table, branch: &str) -> OperatorResult<()> 
     Ok(())
 }
 
-impl Draft {
+impl PendingSnapshot {
     /// A snapshot that adds files. One that overwrites takes away all others of their partitions.
     pub(super) fn write(
         table: &Table,
         branch: &str,
-        (files, overwrites): (&[File], bool),
-        summary: Given,
+        (files, overwrites): (&[ContentFile], bool),
+        summary: OptionMap,
     ) -> OperatorResult<Self> {
         let (metadata, parent, name) = (&table.metadata, parent(table, branch)?, uuid()?);
         let directory =
@@ -131,7 +131,7 @@ impl Draft {
     }
 
     /// `side`: 0 for a file that is added, 1 for one that is removed.
-    fn count(&mut self, file: &File, side: usize) {
+    fn count(&mut self, file: &ContentFile, side: usize) {
         let (files, rows) = match file.content {
             Content::Data => (0, 1),
             Content::PositionDeletes => (2, 3),
@@ -187,7 +187,12 @@ impl Draft {
     }
 
     /// Keeps the files of these manifests that are in other partitions than the new ones.
-    fn replace(&mut self, table: &Table, manifests: Vec<Manifest>, new: &[File]) -> OperatorResult<()> {
+    fn replace(
+        &mut self,
+        table: &Table,
+        manifests: Vec<Manifest>,
+        new: &[ContentFile],
+    ) -> OperatorResult<()> {
         let spec = new.first().map_or(Ok(&table.metadata.spec), |file| table.metadata.spec_of(file.spec));
         let is_partitioned = spec.map_err(|why| table.wrong(why))?.is_partitioned();
         let replaced: HashSet<(i32, &Partition)> =

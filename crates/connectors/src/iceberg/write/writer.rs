@@ -22,14 +22,14 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
 
 use super::super::format::literal::{Literal, Partition, literals};
-use super::super::format::manifest::{Content, File};
+use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::partition::Transform;
 use super::super::format::schema::{Column, Type, position_columns};
 use super::super::table::Table;
 use super::super::uuid;
 use super::file::{Layout, OpenFile};
-use super::stored::stored;
-use super::{Target, check_format, is_upsert};
+use super::storage_types::stored;
+use super::{IcebergWriteTarget, check_format, is_upsert};
 
 /// Maximum file size. A file is buffered in memory until it is closed.
 const MAX_FILE_BYTES: usize = 128 << 20;
@@ -48,39 +48,39 @@ const UPDATE_AFTER: i8 = 2;
 /// The files that one subtask reports to the committer. It is stored in checkpoints, so the field order must
 /// not change.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Round {
+pub(super) struct WriteRound {
     pub(super) subtask: usize,
     /// The UUID of the table.
     pub(super) table: String,
-    pub(super) files: Vec<File>,
+    pub(super) files: Vec<ContentFile>,
 }
 
 pub(super) struct Writer {
-    target: Arc<Target>,
-    open: Option<Open>,
+    target: Arc<IcebergWriteTarget>,
+    open: Option<OpenTableWriter>,
 }
 
-struct Open {
-    shared: Shared,
+struct OpenTableWriter {
+    shared: SharedWriterState,
     changelog: bool,
-    partitions: HashMap<Partition, Files>,
+    partitions: HashMap<Partition, PartitionWriter>,
 }
 
 /// Writer state shared by all partitions.
-struct Shared {
+struct SharedWriterState {
     table: Table,
     subtask: usize,
     rows: Arc<Layout>,
-    keys: Option<Keys>,
+    keys: Option<EqualityKeyConfig>,
     /// Of each field of a partition, the way to its column through structs, and that column's type.
     sources: Vec<(Vec<usize>, Type)>,
     file_bytes: usize,
     /// Of the round.
-    closed: Vec<File>,
+    closed: Vec<ContentFile>,
     key_bytes: usize,
 }
 
-struct Keys {
+struct EqualityKeyConfig {
     columns: Vec<usize>,
     converter: RowConverter,
     equality: Arc<Layout>,
@@ -91,7 +91,7 @@ struct Keys {
 
 /// The open files and tracked keys of one partition.
 #[derive(Default)]
-struct Files {
+struct PartitionWriter {
     rows: Option<OpenFile>,
     equality: Option<OpenFile>,
     /// The keys of the round.
@@ -108,19 +108,20 @@ struct Key {
 }
 
 impl Writer {
-    pub(super) fn new(target: Arc<Target>) -> Self {
+    pub(super) fn new(target: Arc<IcebergWriteTarget>) -> Self {
         Self { target, open: None }
     }
 
-    fn opened(&mut self) -> OperatorResult<&mut Open> {
+    fn opened(&mut self) -> OperatorResult<&mut OpenTableWriter> {
         self.open.as_mut().ok_or_else(|| OperatorError::fatal("the writer was used before it was opened"))
     }
 }
 
 impl Operator<RecordBatch, RecordBatch> for Writer {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        let shared = Shared::new(&self.target, context.subtask)?;
-        self.open = Some(Open { shared, changelog: self.target.changelog, partitions: HashMap::new() });
+        let shared = SharedWriterState::new(&self.target, context.subtask)?;
+        self.open =
+            Some(OpenTableWriter { shared, changelog: self.target.changelog, partitions: HashMap::new() });
         Ok(())
     }
 
@@ -139,14 +140,14 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let Open { shared, partitions, .. } = self.opened()?;
+        let OpenTableWriter { shared, partitions, .. } = self.opened()?;
         partitions.drain().try_for_each(|(partition, files)| files.end(shared, &partition))?;
         shared.key_bytes = 0;
         let files = std::mem::take(&mut shared.closed);
         if files.is_empty() {
             return Ok(());
         }
-        let round = Round { subtask: shared.subtask, table: shared.table.metadata.uuid.clone(), files };
+        let round = WriteRound { subtask: shared.subtask, table: shared.table.metadata.uuid.clone(), files };
         let round = postcard::to_allocvec(&round).map_err(OperatorError::fatal)?;
         out.emit(RecordBatch::try_from_iter([(
             "round",
@@ -159,7 +160,7 @@ impl Operator<RecordBatch, RecordBatch> for Writer {
     }
 }
 
-impl Open {
+impl OpenTableWriter {
     fn write(&mut self, given: &RecordBatch) -> OperatorResult<()> {
         let shared = &mut self.shared;
         let layout = shared.rows.clone();
@@ -220,10 +221,10 @@ impl Open {
     }
 }
 
-impl Files {
+impl PartitionWriter {
     fn add(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedWriterState,
         partition: &Partition,
         batch: &RecordBatch,
         rows: Vec<u32>,
@@ -234,12 +235,12 @@ impl Files {
 
     fn change(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedWriterState,
         partition: &Partition,
         (batch, keys): (&RecordBatch, &Rows),
         changes: impl Iterator<Item = (u32, i8)>,
     ) -> OperatorResult<()> {
-        let Some(Keys { columns, equality, upserts, .. }) = &shared.keys else { return Ok(()) };
+        let Some(EqualityKeyConfig { columns, equality, upserts, .. }) = &shared.keys else { return Ok(()) };
         let file = match self.rows.take() {
             Some(file) => file,
             None => shared.begin(partition, &shared.rows)?,
@@ -271,7 +272,7 @@ impl Files {
         self.add(shared, partition, batch, added)
     }
 
-    fn end(mut self, shared: &mut Shared, partition: &Partition) -> OperatorResult<()> {
+    fn end(mut self, shared: &mut SharedWriterState, partition: &Partition) -> OperatorResult<()> {
         shared.close(partition, self.rows)?;
         shared.close(partition, self.equality)?;
         let Some(layout) = shared.keys.as_ref().map(|keys| keys.positions.clone()) else { return Ok(()) };
@@ -298,8 +299,8 @@ fn way_to(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
     })
 }
 
-impl Shared {
-    fn new(target: &Target, subtask: usize) -> OperatorResult<Self> {
+impl SharedWriterState {
+    fn new(target: &IcebergWriteTarget, subtask: usize) -> OperatorResult<Self> {
         let table = target.open()?;
         let (metadata, declared) = (&table.metadata, &target.declared);
         let mut options = metadata.properties.clone();
@@ -353,7 +354,7 @@ impl Shared {
             let types = equality.arrow.fields().iter().map(|field| SortField::new(field.data_type().clone()));
             let converter = RowConverter::new(types.collect())?;
             let positions = Layout::new(Content::PositionDeletes, position_columns(), codec)?;
-            keys = Some(Keys { columns: key, converter, equality, positions, upserts });
+            keys = Some(EqualityKeyConfig { columns: key, converter, equality, positions, upserts });
         }
         let file_bytes = option(["target-file-size-bytes", "write.target-file-size-bytes"])
             .and_then(|size| size.parse().ok());
@@ -442,7 +443,7 @@ impl Shared {
     fn close(&mut self, partition: &Partition, file: Option<OpenFile>) -> OperatorResult<()> {
         if let Some(file) = file.filter(|file| file.rows > 0) {
             let file = file.close(&self.table.storage)?;
-            self.closed.push(File {
+            self.closed.push(ContentFile {
                 spec: self.table.metadata.spec.id,
                 partition: partition.clone(),
                 ..file

@@ -1,6 +1,6 @@
 use super::*;
 use crate::batch::Records;
-use crate::checkpoint::increment::Increments;
+use crate::checkpoint::increment::IncrementTracker;
 use crate::checkpoint::manifest::tests::manifest;
 use crate::checkpoint::parts::PART_BYTES;
 use crate::error::OperatorResult;
@@ -185,7 +185,7 @@ fn state_is_found_whatever_its_writer_and_its_directory_are_called() {
 fn files_of_earlier_checkpoints_stay_while_others_name_them() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
-    let mut increments = Increments::default();
+    let mut increments = IncrementTracker::default();
     let mut take = |checkpoint: CheckpointId, builds_on: CheckpointId, bytes: usize| {
         let begun = increments.begin(checkpoint, builds_on);
         let history = increments.history(checkpoint, begun.since.map(|_| builds_on), vec![("rows", vec![0])]);

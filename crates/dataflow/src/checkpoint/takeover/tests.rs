@@ -49,11 +49,11 @@ fn owner(backend: &Backend) -> CheckpointStorage {
     owner
 }
 
-fn named(checkpoint: CheckpointId) -> Resume {
-    Resume::Named { checkpoint, keep: false }
+fn named(checkpoint: CheckpointId) -> ResumePoint {
+    ResumePoint::Named { checkpoint, keep: false }
 }
 
-fn outcome(storage: &CheckpointStorage, resume: Resume) -> Result<CheckpointId, String> {
+fn outcome(storage: &CheckpointStorage, resume: ResumePoint) -> Result<CheckpointId, String> {
     match storage.take_over(resume).expect("readable") {
         Takeover::Owned(manifest) => Ok(manifest.checkpoint),
         Takeover::Fork(reason) => Err(reason),
@@ -65,7 +65,7 @@ fn a_live_owner_or_a_newer_checkpoint_means_a_fork() {
     for backend in Backend::all() {
         let owner = owner(&backend);
         assert!(backend.open().has_live_owner().expect("readable"));
-        for (resume, reason) in [(Resume::Latest, "alive"), (named(2), "alive"), (named(1), "newer")] {
+        for (resume, reason) in [(ResumePoint::Latest, "alive"), (named(2), "alive"), (named(1), "newer")] {
             let forked = outcome(&backend.open(), resume);
             assert!(forked.as_ref().is_err_and(|why| why.contains(reason)), "{resume:?}: {forked:?}");
         }
@@ -86,7 +86,7 @@ fn a_takeover_deletes_garbage_and_never_reuses_its_numbers() {
         // The second successor follows one that died before its first checkpoint.
         for _ in 0..2 {
             let successor = backend.open();
-            assert_eq!(outcome(&successor, Resume::Latest), Ok(2));
+            assert_eq!(outcome(&successor, ResumePoint::Latest), Ok(2));
             assert_eq!(successor.checkpoint_ids().expect("listed"), [2].into());
             assert_eq!(successor.last_checkpoint_id().expect("listed"), 3);
         }
@@ -98,7 +98,7 @@ fn a_named_checkpoint_above_the_pointer_becomes_the_latest() {
     let backend = Backend::Directory(tempfile::tempdir().expect("temp dir"));
     owner(&backend).release();
     let successor = backend.open();
-    assert_eq!(outcome(&successor, Resume::Named { checkpoint: 3, keep: true }), Ok(3));
+    assert_eq!(outcome(&successor, ResumePoint::Named { checkpoint: 3, keep: true }), Ok(3));
     assert_eq!(successor.load(), Ok(Some(Pointer { kept: vec![3], ..pointer(&[1, 2, 3]) })));
 }
 
@@ -108,7 +108,7 @@ fn an_owner_that_lost_its_lease_is_fenced() {
         let old = owner(&backend);
         old.ownership.drop_lease();
         let new = backend.open();
-        assert_eq!(outcome(&new, Resume::Latest), Ok(2));
+        assert_eq!(outcome(&new, ResumePoint::Latest), Ok(2));
         write(&new, 4, "new").expect("it is the owner");
         new.publish(&pointer(&[4])).expect("it is the owner");
 

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::deploy::items;
-use super::{ENUMERATOR, Master, Stop, Task};
+use super::{ENUMERATOR, Master, StopReason, Task};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::Event;
-use crate::checkpoint::storage::Restored;
+use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::error::Error;
 use crate::executor::order::{Order, TaskInventory, TaskState, WorkerId};
 use crate::graph::VertexId;
@@ -21,14 +21,14 @@ use crate::source::{Assignment, SplitEnumerator};
 use crate::state::StateSegment;
 
 impl Master {
-    pub(super) fn adopt(&mut self, adoption: Adoption) -> Option<Stop> {
+    pub(super) fn adopt(&mut self, adoption: Adoption) -> Option<StopReason> {
         let highest = adoption.highest_checkpoint();
         let latest = match self.latest {
             None => None,
             Some(checkpoint) => {
                 match self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$')) {
                     Ok(latest) => Some(latest),
-                    Err(error) => return Some(Stop::Failed(error)),
+                    Err(error) => return Some(StopReason::Failed(error)),
                 }
             }
         };
@@ -38,9 +38,9 @@ impl Master {
         }
         if latest.as_ref().is_some_and(|latest| latest.manifest.kind.ends_job()) {
             return Some(match self.commit_last() {
-                Err(error) if !error.is_recoverable() => Stop::Failed(error),
+                Err(error) if !error.is_recoverable() => StopReason::Failed(error),
                 // No region has been adopted: so it is committed again before the end.
-                Ok(()) | Err(_) => Stop::Finished,
+                Ok(()) | Err(_) => StopReason::Finished,
             });
         }
         self.broadcast(&Order::Aborted(highest.max(self.latest.unwrap_or(0))));
@@ -163,7 +163,7 @@ impl Master {
     fn adopt_vertex(
         &mut self,
         v: VertexId,
-        latest: Option<&Restored>,
+        latest: Option<&RestoredCheckpoint>,
         adoption: &Adoption,
     ) -> Result<(), Error> {
         let graph = self.graph.clone();

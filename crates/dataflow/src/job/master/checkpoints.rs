@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use super::lost::least_retained;
-use super::{ENUMERATOR, Flight, Master, MasterEvent, Stop};
+use super::lost_commits::least_retained;
+use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
-use crate::checkpoint::references::References;
+use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
 use crate::element::{Barrier, BarrierKind, CheckpointId};
@@ -25,7 +25,7 @@ use crate::task::TaskId;
 use crate::time::Timestamp;
 
 /// The outcome of writing a checkpoint.
-pub(in crate::job) enum Written {
+pub(in crate::job) enum WriteOutcome {
     /// The job can restart from `retained` now. `bytes` is what was written for this checkpoint.
     Checkpoint { bytes: u64, retained: Vec<CheckpointId>, needs_full: bool },
     /// The job restarts from the same checkpoints as before.
@@ -41,13 +41,13 @@ const MASTER: &str = "master";
 const MAX_LOSS_RETRIES: u32 = 3;
 
 impl Master {
-    pub(super) fn coordinate(&mut self, event: Event) -> Option<Stop> {
+    pub(super) fn coordinate(&mut self, event: Event) -> Option<StopReason> {
         let now = self.clock.steady_ms();
         let effects = self.coordinator.step(event, now);
         self.apply(effects, now)
     }
 
-    fn apply(&mut self, effects: Vec<Effect>, now: Timestamp) -> Option<Stop> {
+    fn apply(&mut self, effects: Vec<Effect>, now: Timestamp) -> Option<StopReason> {
         let mut stop = None;
         for effect in effects {
             match effect {
@@ -61,7 +61,7 @@ impl Master {
                     }
                     self.broadcast(&Order::Aborted(checkpoint));
                     if let Some(error) = self.storage.fenced() {
-                        return Some(Stop::Failed(error));
+                        return Some(StopReason::Failed(error));
                     }
                 }
                 Effect::Completed(barrier) if barrier.kind == BarrierKind::Savepoint => {
@@ -70,7 +70,7 @@ impl Master {
                 Effect::Completed(barrier) => {
                     self.broadcast(&Order::Completed(barrier.checkpoint));
                     if barrier.kind.ends_job() {
-                        stop = Some(Stop::Finished);
+                        stop = Some(StopReason::Finished);
                     }
                 }
                 Effect::Answered(request, answer) => self.answer(request, answer),
@@ -97,7 +97,7 @@ impl Master {
             });
             snapshots.push((self.graph.vertices[*v].uid.clone(), write));
         }
-        self.flight = Some(Flight {
+        self.flight = Some(PendingCheckpoint {
             barrier: barrier.clone(),
             started: now,
             snapshots,
@@ -124,7 +124,7 @@ impl Master {
         checkpoint: CheckpointId,
         tasks: &[TaskId],
         states: Vec<StateEntry>,
-    ) -> Option<Stop> {
+    ) -> Option<StopReason> {
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
         }
@@ -168,7 +168,9 @@ impl Master {
                 let of_savepoint = savepoint.as_deref().map(savepoint::storage).transpose()?;
                 let target = of_savepoint.as_ref().unwrap_or(&*storage);
                 let mut stored_bytes = match target.references(&manifest.states)? {
-                    References::Broken(error) if savepoint.is_none() => return Ok(Written::FilesLost(error)),
+                    ReferenceCheck::Broken(error) if savepoint.is_none() => {
+                        return Ok(WriteOutcome::FilesLost(error));
+                    }
                     references => references.intact()?,
                 };
                 let own = target.write_state(checkpoint, MASTER, snapshots)?;
@@ -180,7 +182,7 @@ impl Master {
                     Some(path) => {
                         let (bytes, last) = savepoint::write_manifest(path, &manifest)?;
                         if !last.kind.ends_job() {
-                            return Ok(Written::Savepoint { bytes });
+                            return Ok(WriteOutcome::Savepoint { bytes });
                         }
                         storage.write_manifest(&last)?;
                         bytes
@@ -188,7 +190,7 @@ impl Master {
                 };
                 let retained = publish(&storage, &*pointer, (retained, kept), checkpoint, num_retained)?;
                 let needs_full = needs_full_checkpoint(&manifest, stored_bytes);
-                Ok(Written::Checkpoint { bytes, retained, needs_full })
+                Ok(WriteOutcome::Checkpoint { bytes, retained, needs_full })
             };
             let written = write_all();
             // A master that is gone does not need to know.
@@ -208,16 +210,16 @@ impl Master {
     pub(super) fn on_written(
         &mut self,
         checkpoint: CheckpointId,
-        result: Result<Written, Error>,
-    ) -> Option<Stop> {
+        result: Result<WriteOutcome, Error>,
+    ) -> Option<StopReason> {
         if let Some(writing) = self.writing.take() {
             writing.join();
         }
         self.note_written(checkpoint, &result);
         let event = match result {
             Err(error) => Event::WriteFailed(checkpoint, error.to_string()),
-            Ok(Written::FilesLost(error)) => return self.on_files_lost(checkpoint, &error),
-            Ok(Written::Checkpoint { bytes, .. } | Written::Savepoint { bytes }) => {
+            Ok(WriteOutcome::FilesLost(error)) => return self.on_files_lost(checkpoint, &error),
+            Ok(WriteOutcome::Checkpoint { bytes, .. } | WriteOutcome::Savepoint { bytes }) => {
                 let started = self.flight.take().map_or(0, |f| f.started);
                 self.metrics.last_checkpoint_duration.set(self.clock.steady_ms() - started);
                 self.metrics.last_checkpoint_size.set(bytes as i64);
@@ -231,7 +233,7 @@ impl Master {
 
     /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a restart would need
     /// that file; so only repeated losses count as failed checkpoints.
-    fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<Stop> {
+    fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<StopReason> {
         self.needs_full = true;
         // The text is the same each time, because a job has a limited number of different notices.
         self.notices.warn(format_args!(
@@ -249,16 +251,16 @@ impl Master {
     }
 
     /// Knows what a restart begins with now.
-    pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<Written, Error>) {
+    pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<WriteOutcome, Error>) {
         match result {
-            Err(_) | Ok(Written::FilesLost(_)) => {}
-            Ok(Written::Checkpoint { retained, needs_full, .. }) => {
+            Err(_) | Ok(WriteOutcome::FilesLost(_)) => {}
+            Ok(WriteOutcome::Checkpoint { retained, needs_full, .. }) => {
                 (self.needs_full, self.losses) = (*needs_full, 0);
                 self.latest = Some(checkpoint);
                 self.retained.clone_from(retained);
                 self.savepoint = None;
             }
-            Ok(Written::Savepoint { .. }) => {
+            Ok(WriteOutcome::Savepoint { .. }) => {
                 let path = self.flight.as_ref().and_then(|flight| flight.barrier.savepoint.clone());
                 self.savepoint = path.map(|path| (checkpoint, path));
             }

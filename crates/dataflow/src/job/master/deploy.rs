@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ENUMERATOR, Event, Master, Stop, Task};
+use super::{ENUMERATOR, Event, Master, StopReason, Task};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::Subtask;
 use crate::checkpoint::increment::needs_full_checkpoint;
 use crate::checkpoint::manifest::{Manifest, StateEntry};
-use crate::checkpoint::storage::Restored;
+use crate::checkpoint::storage::RestoredCheckpoint;
 use crate::error::{Error, OperatorError};
 use crate::executor::order::{Deployment, Order, Worker, WorkerId};
 use crate::graph::{Vertex, VertexId};
@@ -25,7 +25,7 @@ use crate::task::{SPLITS, decode_split};
 
 impl Master {
     /// Starts the regions whose time has come, if they can be.
-    pub(super) fn start_due_regions(&mut self) -> Option<Stop> {
+    pub(super) fn start_due_regions(&mut self) -> Option<StopReason> {
         let now = self.clock.steady_ms();
         self.looked = now;
         let due: Vec<VertexId> =
@@ -48,9 +48,11 @@ impl Master {
         vertices.sort_unstable();
         match self.deploy(&vertices) {
             // Whoever has started this master tries again, and shows why it waits.
-            Err(Failure::Error(error @ Error::CheckpointRead { .. })) => return Some(Stop::Failed(error)),
-            Err(Failure::Error(_)) if self.is_to_leave() => return None,
-            Err(Failure::Error(error)) => {
+            Err(DeployFailure::Error(error @ Error::CheckpointRead { .. })) => {
+                return Some(StopReason::Failed(error));
+            }
+            Err(DeployFailure::Error(_)) if self.is_to_leave() => return None,
+            Err(DeployFailure::Error(error)) => {
                 // Whoever is due now has been looked at, and is so again.
                 self.looked = now - 1;
                 self.workers.restarts(&error.to_string());
@@ -58,7 +60,7 @@ impl Master {
                     (vertices.iter().map(|v| self.regions[*v]), error.is_recoverable());
                 return self.start_anew(regions.collect(), error, is_recoverable);
             }
-            Err(Failure::Deposed) => return Some(Stop::Abandoned),
+            Err(DeployFailure::Deposed) => return Some(StopReason::Abandoned),
             Ok(false) => {
                 for region in vertices.iter().map(|v| self.regions[*v]) {
                     self.restarting.entry(region).and_modify(|r| r.starved = true);
@@ -75,14 +77,14 @@ impl Master {
     }
 
     /// Starts all subtasks of `vertices`, which are whole regions, from the latest checkpoint. False: there are not enough slots.
-    fn deploy(&mut self, vertices: &[VertexId]) -> Result<bool, Failure> {
+    fn deploy(&mut self, vertices: &[VertexId]) -> Result<bool, DeployFailure> {
         let next = |attempt: Option<&u32>| attempt.map_or(0, |attempt| attempt + 1);
         let starting: BTreeMap<VertexId, u32> =
             vertices.iter().map(|v| (*v, next(self.attempts.get(v)))).collect();
         let mut attempts = self.attempts.clone();
         attempts.extend(starting.clone());
         let placed = self.workers.place(self.slots.len(), &self.slots, &attempts);
-        let Some(slots) = placed.map_err(|_| Failure::Deposed)? else { return Ok(false) };
+        let Some(slots) = placed.map_err(|_| DeployFailure::Deposed)? else { return Ok(false) };
         self.attempts = attempts;
         self.slots = slots.iter().cloned().map(Some).collect();
         let latest = match self.latest {
@@ -92,7 +94,7 @@ impl Master {
                 Some(self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))?)
             }
         };
-        if let Some(Restored { manifest, .. }) = &latest {
+        if let Some(RestoredCheckpoint { manifest, .. }) = &latest {
             // Otherwise the tasks would start and fail, again and again.
             let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
             let stored_bytes = self.storage.references(states)?.intact()?;
@@ -153,7 +155,7 @@ impl Master {
     fn prepare_all(
         &mut self,
         vertices: &[VertexId],
-        latest: Option<&Restored>,
+        latest: Option<&RestoredCheckpoint>,
     ) -> Result<Vec<(Subtask, Assignment)>, Error> {
         let none = Vec::new();
         let segments: &[StateSegment] = latest.map_or(&none, |latest| &latest.segments);
@@ -249,12 +251,12 @@ fn advised(error: &OperatorError, why: &str) -> OperatorError {
 }
 
 /// Why a region could not be started.
-enum Failure {
+enum DeployFailure {
     Error(Error),
     Deposed,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for DeployFailure {
     fn from(error: Error) -> Self {
         Self::Error(error)
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a job is finished when all its tasks have exited and all output of its last checkpoint is
 //! committed. A job that ends in any other way leaves no external transactions open
-//! ([`conclude`](super::conclude)). A master that was replaced sends no more orders. Stuck tasks do not block
+//! ([`sink_cleanup`](super::sink_cleanup)). A master that was replaced sends no more orders. Stuck tasks do not block
 //! termination indefinitely, because their workers abandon them
 //! ([`cancellation`](crate::executor::cancellation)).
 
@@ -11,7 +11,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::deploy::items;
-use super::{Master, MasterEvent, Stop};
+use super::{Master, MasterEvent, StopReason};
 use crate::checkpoint::savepoint;
 use crate::error::Error;
 use crate::executor::order::{Order, Report};
@@ -20,25 +20,31 @@ use crate::notice;
 use crate::sink::COMMITTABLES;
 
 /// How long after the cancellation timeout a worker may take to report that it has abandoned tasks.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ABANDON_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Master {
-    pub(super) fn end(mut self, stop: Stop, inbox: &mpsc::Receiver<MasterEvent>) -> Result<JobStatus, Error> {
+    pub(super) fn end(
+        mut self,
+        stop: StopReason,
+        inbox: &mpsc::Receiver<MasterEvent>,
+    ) -> Result<JobStatus, Error> {
         let result = match stop {
-            Stop::Abandoned => Ok(JobStatus::Suspended),
-            Stop::Finished => {
+            StopReason::Abandoned => Ok(JobStatus::Suspended),
+            StopReason::Finished => {
                 self.broadcast(&Order::Exit);
                 match self.wait_for_exits(inbox, None) {
-                    Exits::Failed(error) if !error.is_recoverable() => Err(error),
-                    Exits::Abandoned => Ok(JobStatus::Suspended),
-                    Exits::Canceled => self.cancel_tasks(inbox),
-                    Exits::All { lost: false } if self.restarting.is_empty() => Ok(JobStatus::Finished),
+                    ExitOutcome::Failed(error) if !error.is_recoverable() => Err(error),
+                    ExitOutcome::Abandoned => Ok(JobStatus::Suspended),
+                    ExitOutcome::Canceled => self.cancel_tasks(inbox),
+                    ExitOutcome::All { lost: false } if self.restarting.is_empty() => Ok(JobStatus::Finished),
                     // What a region that failed meanwhile had to commit, nobody else does.
-                    Exits::Failed(_) | Exits::All { .. } => self.commit_until_done(inbox),
+                    ExitOutcome::Failed(_) | ExitOutcome::All { .. } => self.commit_until_done(inbox),
                 }
             }
-            Stop::Canceled => self.cancel_tasks(inbox),
-            Stop::Failed(error) => self.stop_tasks(inbox).map_or(Ok(JobStatus::Suspended), |()| Err(error)),
+            StopReason::Canceled => self.cancel_tasks(inbox),
+            StopReason::Failed(error) => {
+                self.stop_tasks(inbox).map_or(Ok(JobStatus::Suspended), |()| Err(error))
+            }
         };
         if let Some(writing) = self.writing.take() {
             writing.join();
@@ -69,10 +75,10 @@ impl Master {
     fn stop_tasks(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Option<()> {
         let attempts: BTreeMap<_, _> = self.attempts.clone();
         self.broadcast(&Order::Cancel(attempts));
-        let longest = self.config.cancellation.timeout.map(|timeout| timeout + PATIENCE);
+        let longest = self.config.cancellation.timeout.map(|timeout| timeout + ABANDON_REPORT_TIMEOUT);
         match self.wait_for_exits(inbox, Some(longest)) {
-            Exits::Abandoned => None,
-            Exits::All { .. } | Exits::Failed(_) | Exits::Canceled => {
+            ExitOutcome::Abandoned => None,
+            ExitOutcome::All { .. } | ExitOutcome::Failed(_) | ExitOutcome::Canceled => {
                 self.give_up_flight();
                 Some(())
             }
@@ -96,7 +102,7 @@ impl Master {
         &mut self,
         inbox: &mpsc::Receiver<MasterEvent>,
         cancelled: Option<Option<Duration>>,
-    ) -> Exits {
+    ) -> ExitOutcome {
         let until = cancelled.flatten().map(|longest| Instant::now() + longest);
         let (mut failure, mut lost) = (None, false);
         while self.tasks.values().any(|task| !task.exited) {
@@ -119,8 +125,10 @@ impl Master {
                 }
                 Ok(MasterEvent::Written(checkpoint, result)) => self.note_written(checkpoint, &result),
                 Ok(MasterEvent::Report(_, Report::Notice(notice))) => self.note_lost(&notice),
-                Ok(MasterEvent::Abandon) | Err(RecvTimeoutError::Disconnected) => return Exits::Abandoned,
-                Ok(MasterEvent::Cancel) if cancelled.is_none() => return Exits::Canceled,
+                Ok(MasterEvent::Abandon) | Err(RecvTimeoutError::Disconnected) => {
+                    return ExitOutcome::Abandoned;
+                }
+                Ok(MasterEvent::Cancel) if cancelled.is_none() => return ExitOutcome::Canceled,
                 Ok(_) => {}
                 Err(RecvTimeoutError::Timeout) => {
                     self.warn_of_hanging();
@@ -129,8 +137,8 @@ impl Master {
             }
         }
         match failure {
-            Some(error) => Exits::Failed(error),
-            None => Exits::All { lost },
+            Some(error) => ExitOutcome::Failed(error),
+            None => ExitOutcome::All { lost },
         }
     }
 
@@ -196,7 +204,7 @@ impl Master {
 }
 
 /// The outcome of waiting for a job's tasks to exit.
-enum Exits {
+enum ExitOutcome {
     /// All of them; some perhaps with their worker.
     All { lost: bool },
     /// One with an error.

@@ -1,6 +1,6 @@
 //! The job master: one thread that deploys a job's tasks, takes its checkpoints, restarts failed regions, and
 //! terminates the job. It reaches the processes that run tasks through [`Workers`], and is a thin shell
-//! around the pure [`CheckpointCoordinator`] and [`Restarts`].
+//! around the pure [`CheckpointCoordinator`] and [`RestartTracker`].
 //!
 //! Invariants: a task's reports count only if they belong to the current attempt and its region is not
 //! restarting. A region starts only after all its earlier tasks have exited or were on a lost worker, and
@@ -8,12 +8,12 @@
 
 mod adopt;
 mod checkpoints;
-mod conclude;
 mod deploy;
 mod end;
-mod lost;
-mod outside;
+mod external_commit;
+mod lost_commits;
 mod requests;
+mod sink_cleanup;
 mod stalls;
 pub mod stepped;
 
@@ -22,13 +22,13 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use self::checkpoints::Written;
+use self::checkpoints::WriteOutcome;
 pub(super) use self::deploy::{items, states_of};
-use self::requests::Asked;
-use super::alignment::{AlignmentGroups, Limits};
+use self::requests::PendingRequests;
+use super::alignment::{AlignmentGroups, WatermarkLimits};
 use super::trigger::{Reply, Trigger};
-use super::workers::{Deposed, Workers};
-use super::{Begin, JobConfig, JobStatus, MasterSetup, Observed};
+use super::workers::{LeadershipLost, Workers};
+use super::{JobConfig, JobStatus, MasterSetup, ObservedJobState, StartMode};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::{CheckpointCoordinator, Event, Subtask};
 use crate::checkpoint::manifest::StateEntry;
@@ -40,7 +40,7 @@ use crate::graph::{JobGraph, VertexId};
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::JobMetrics;
 use crate::notice::{self, Notices};
-use crate::restart::Restarts;
+use crate::restart::RestartTracker;
 use crate::source::SplitEnumerator;
 use crate::stall::{BlockedTasks, StallDetector};
 use crate::state::SnapshotFn;
@@ -48,7 +48,7 @@ use crate::task::TaskId;
 use crate::time::{Clock, Timestamp};
 
 /// A reader whose split stays silent reports that again within this time. An older report has expired.
-const QUIET_MS: i64 = 45_000;
+const QUIET_REPORT_TTL_MS: i64 = 45_000;
 
 const ENUMERATOR: (&str, &str) = ("$enumerator", "enumerator v1");
 
@@ -61,7 +61,7 @@ pub(super) enum MasterEvent {
     /// There may be slots now.
     ResourcesChanged,
     /// The checkpoint's thread is done.
-    Written(CheckpointId, Result<Written, Error>),
+    Written(CheckpointId, Result<WriteOutcome, Error>),
     /// The configuration has changed.
     Reconfigure(Arc<ConfigSnapshot>),
     /// The user wants a checkpoint, or a savepoint.
@@ -82,14 +82,14 @@ struct Task {
 }
 
 /// A region between failure and restart, or before its first start.
-struct Restarting {
+struct PendingRestart {
     due: Timestamp,
     /// There were not enough slots; something has to change first.
     starved: bool,
 }
 
 /// A checkpoint between its trigger and its completion or abort.
-struct Flight {
+struct PendingCheckpoint {
     barrier: Barrier,
     started: Timestamp,
     /// Of the enumerators.
@@ -130,19 +130,19 @@ pub(super) struct Master {
     stalls: StallDetector,
     /// Readers to which nothing comes, and when they said so last.
     quiet: BTreeMap<Subtask, Timestamp>,
-    restarting: BTreeMap<VertexId, Restarting>,
+    restarting: BTreeMap<VertexId, PendingRestart>,
     /// When it was last looked whether regions can start. This and all that the master waits for goes by the steady clock.
     looked: Timestamp,
-    restarts: Restarts,
+    restarts: RestartTracker,
     coordinator: CheckpointCoordinator,
-    flight: Option<Flight>,
-    asked: Asked,
+    flight: Option<PendingCheckpoint>,
+    asked: PendingRequests,
     /// A checkpoint being written on its thread.
-    writing: Option<Writing>,
-    spawn: Spawn,
+    writing: Option<WriteHandle>,
+    spawn: WriteSpawner,
     has_threads: bool,
     events: mpsc::Sender<MasterEvent>,
-    observed: Arc<Mutex<Observed>>,
+    observed: Arc<Mutex<ObservedJobState>>,
     metrics: Arc<JobMetrics>,
     on_status: Box<dyn FnMut(JobStatus) + Send>,
     notices: Notices,
@@ -150,15 +150,15 @@ pub(super) struct Master {
 }
 
 /// A background job that writes a checkpoint.
-pub(super) type Chore = Box<dyn FnOnce() + Send>;
+pub(super) type WriteJob = Box<dyn FnOnce() + Send>;
 
 /// Runs a write job on its own thread. A simulation decides itself when the job runs.
-pub(super) type Spawn = Box<dyn FnMut(Chore) -> std::io::Result<Writing> + Send>;
+pub(super) type WriteSpawner = Box<dyn FnMut(WriteJob) -> std::io::Result<WriteHandle> + Send>;
 
 /// The handle of a running write job. In a simulation it has no thread.
-pub(super) struct Writing(Option<JoinHandle<()>>);
+pub(super) struct WriteHandle(Option<JoinHandle<()>>);
 
-impl Writing {
+impl WriteHandle {
     fn join(self) {
         if let Some(thread) = self.0 {
             // It has reported, or does so to an inbox that nobody reads any more.
@@ -167,28 +167,28 @@ impl Writing {
     }
 }
 
-pub(super) fn on_thread(chore: Chore) -> std::io::Result<Writing> {
-    std::thread::Builder::new().name("checkpoint".into()).spawn(chore).map(|thread| Writing(Some(thread)))
+pub(super) fn on_thread(chore: WriteJob) -> std::io::Result<WriteHandle> {
+    std::thread::Builder::new().name("checkpoint".into()).spawn(chore).map(|thread| WriteHandle(Some(thread)))
 }
 
 /// The clock and the thread spawner of a master, real or simulated.
-pub(super) struct Surroundings {
+pub(super) struct MasterEnvironment {
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) spawn: Spawn,
+    pub(super) spawn: WriteSpawner,
     /// Whether what may hang is done on threads of its own.
     pub(super) has_threads: bool,
 }
 
 /// Why the master stops.
-enum Stop {
+enum StopReason {
     Finished,
     Canceled,
     Failed(Error),
     Abandoned,
 }
 
-impl From<Deposed> for Stop {
-    fn from(_: Deposed) -> Self {
+impl From<LeadershipLost> for StopReason {
+    fn from(_: LeadershipLost) -> Self {
         Self::Abandoned
     }
 }
@@ -196,15 +196,15 @@ impl From<Deposed> for Stop {
 impl Master {
     pub(super) fn new(
         setup: MasterSetup,
-        begin: &Begin,
+        begin: &StartMode,
         config: Arc<ConfigSnapshot>,
         events: mpsc::Sender<MasterEvent>,
-        observed: Arc<Mutex<Observed>>,
+        observed: Arc<Mutex<ObservedJobState>>,
         metrics: Arc<JobMetrics>,
-        surroundings: Surroundings,
+        surroundings: MasterEnvironment,
     ) -> Result<Self, Error> {
         let MasterSetup { graph, config: job, storage, pointer, workers, on_status, .. } = setup;
-        let Surroundings { clock, spawn, has_threads } = surroundings;
+        let MasterEnvironment { clock, spawn, has_threads } = surroundings;
         let subtasks = graph.vertices.iter().enumerate();
         let subtasks =
             subtasks.flat_map(|(v, vertex)| (0..vertex.parallelism).map(move |s| (v, s))).collect();
@@ -214,21 +214,21 @@ impl Master {
             tracing::warn!("cannot determine which checkpoints are retained: {reason}");
             None
         });
-        let (retained, kept) = lost::known(begin, known);
+        let (retained, kept) = lost_commits::known(begin, known);
         // A job that is alone in its process needs no label.
         let tell = workers.notices();
         let notices = Notices::new(tell.is_some().then(|| label(&*workers, &job)), tell);
         // A predecessor may have begun checkpoints that neither the pointer nor a worker knows of.
-        let stored = if matches!(begin, Begin::Fresh) { 0 } else { storage.last_checkpoint_id()? };
+        let stored = if matches!(begin, StartMode::Fresh) { 0 } else { storage.last_checkpoint_id()? };
         let first = begin.highest_checkpoint().max(stored) + 1;
         let now = clock.steady_ms();
         let regions = graph.regions();
-        let start = Restarting { due: now, starved: false };
+        let start = PendingRestart { due: now, starved: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
         Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
                 .staying(graph.stays),
-            restarts: Restarts::new(job.restart.clone()),
+            restarts: RestartTracker::new(job.restart.clone()),
             retained,
             kept,
             savepoint: None,
@@ -236,7 +236,7 @@ impl Master {
             losses: 0,
             restoring: BTreeSet::new(),
             looked: Timestamp::MIN,
-            restarting: regions.iter().map(|region| (*region, Restarting { ..start })).collect(),
+            restarting: regions.iter().map(|region| (*region, PendingRestart { ..start })).collect(),
             slots: vec![None; slots],
             regions,
             graph,
@@ -253,7 +253,7 @@ impl Master {
             stalls: StallDetector::default(),
             quiet: BTreeMap::new(),
             flight: None,
-            asked: Asked::default(),
+            asked: PendingRequests::default(),
             writing: None,
             spawn,
             has_threads,
@@ -268,7 +268,7 @@ impl Master {
 
     pub(super) fn run(
         mut self,
-        begin: Begin,
+        begin: StartMode,
         inbox: &mpsc::Receiver<MasterEvent>,
     ) -> Result<JobStatus, Error> {
         // What is logged from here on is the job's.
@@ -283,20 +283,20 @@ impl Master {
         result
     }
 
-    fn begin(&mut self, begin: Begin) -> Option<Stop> {
+    fn begin(&mut self, begin: StartMode) -> Option<StopReason> {
         // What has not begun yet is not checkpointed.
         let newer = self.config.config.clone();
         self.warn_of_documents_not_taken(&newer);
         let stop = self.coordinate(Event::Suspended);
         let stop = stop.or_else(|| self.coordinate(Event::Reconfigured(newer)));
         let stop = stop.or_else(|| match begin {
-            Begin::Adopt { adoption, .. } => self.adopt(adoption),
-            Begin::Fresh | Begin::Restore(_) => None,
+            StartMode::Adopt { adoption, .. } => self.adopt(adoption),
+            StartMode::Fresh | StartMode::Restore(_) => None,
         });
         stop.or_else(|| self.start_due_regions())
     }
 
-    fn serve(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Stop {
+    fn serve(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> StopReason {
         loop {
             let now = self.clock.steady_ms();
             let event = match self.next_tick() {
@@ -312,13 +312,13 @@ impl Master {
     /// When something is due.
     fn next_tick(&self) -> Option<Timestamp> {
         // Those that were due already wait for something else than time.
-        let later = |r: &&Restarting| !r.starved && r.due > self.looked;
+        let later = |r: &&PendingRestart| !r.starved && r.due > self.looked;
         let starts = self.restarting.values().filter(later).map(|r| r.due);
         self.coordinator.next_tick().into_iter().chain(starts).min()
     }
 
     /// Takes an event, or that time has passed.
-    fn turn(&mut self, event: Option<MasterEvent>) -> Option<Stop> {
+    fn turn(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
         let stop = match event {
             Some(event) => self.on_event(event),
             None => self.coordinate(Event::Tick),
@@ -326,7 +326,7 @@ impl Master {
         stop.or_else(|| self.start_due_regions())
     }
 
-    fn on_event(&mut self, event: MasterEvent) -> Option<Stop> {
+    fn on_event(&mut self, event: MasterEvent) -> Option<StopReason> {
         match event {
             MasterEvent::Report(worker, report) => self.on_report(&worker, report),
             MasterEvent::Blocked(worker, blocked) => self.on_blocked_tasks(worker, blocked),
@@ -341,8 +341,8 @@ impl Master {
                 self.coordinate(Event::Reconfigured(config))
             }
             MasterEvent::Trigger(trigger, reply) => self.on_trigger(trigger, reply),
-            MasterEvent::Cancel => Some(Stop::Canceled),
-            MasterEvent::Abandon => Some(Stop::Abandoned),
+            MasterEvent::Cancel => Some(StopReason::Canceled),
+            MasterEvent::Abandon => Some(StopReason::Abandoned),
         }
     }
 
@@ -357,7 +357,7 @@ impl Master {
         }
     }
 
-    fn on_report(&mut self, worker: &WorkerId, report: Report) -> Option<Stop> {
+    fn on_report(&mut self, worker: &WorkerId, report: Report) -> Option<StopReason> {
         match report {
             Report::RequestSplit(task) if self.is_current(task) => {
                 self.give_split(task);
@@ -380,7 +380,7 @@ impl Master {
             }
             Report::Snapshot { checkpoint, tasks, states } => self.on_snapshot(checkpoint, &tasks, states),
             Report::SnapshotFailed { reason, .. } if self.storage.is_exhausted() => {
-                Some(Stop::Failed(Error::InvalidJob(reason)))
+                Some(StopReason::Failed(Error::InvalidJob(reason)))
             }
             Report::SnapshotFailed { checkpoint, reason } => {
                 let reason = format!("worker {worker}: {reason}");
@@ -411,7 +411,7 @@ impl Master {
     /// Nothing comes to a reader. When it says so again, all others had time to say the same of themselves; if one has not, it is held back.
     fn on_quiet(&mut self, task: TaskId, split: &str) {
         let now = self.clock.steady_ms();
-        let is_of_late = |at: &Timestamp| now - at < QUIET_MS;
+        let is_of_late = |at: &Timestamp| now - at < QUIET_REPORT_TTL_MS;
         let before = self.quiet.insert((task.vertex, task.subtask), now);
         let others = self.tasks.iter().filter(|((v, s), other)| {
             *v == task.vertex && *s != task.subtask && !other.finished && !other.exited
@@ -430,7 +430,7 @@ impl Master {
         }
     }
 
-    fn on_finished(&mut self, task: TaskId) -> Option<Stop> {
+    fn on_finished(&mut self, task: TaskId) -> Option<StopReason> {
         let known = self.tasks.get_mut(&(task.vertex, task.subtask))?;
         if std::mem::replace(&mut known.finished, true) {
             return None;
@@ -441,7 +441,7 @@ impl Master {
         self.check_all_finished()
     }
 
-    fn check_all_finished(&mut self) -> Option<Stop> {
+    fn check_all_finished(&mut self) -> Option<StopReason> {
         let subtasks: usize = self.graph.vertices.iter().map(|vertex| vertex.parallelism).sum();
         let finished = self.tasks.values().filter(|task| task.finished).count();
         if self.restarting.is_empty() && finished == subtasks {
@@ -451,7 +451,7 @@ impl Master {
     }
 
     /// Tells sources how far they may go.
-    fn limit(&mut self, limits: Limits) {
+    fn limit(&mut self, limits: WatermarkLimits) {
         for (subtask, limit) in limits {
             if let Some(task) = self.tasks.get(&subtask) {
                 let id = TaskId { vertex: subtask.0, subtask: subtask.1, attempt: task.attempt };
@@ -489,7 +489,7 @@ impl Master {
         Error::Task { operator, subtask: task.subtask, attempt: task.attempt, source }
     }
 
-    fn on_failure(&mut self, task: TaskId, failure: OperatorError) -> Option<Stop> {
+    fn on_failure(&mut self, task: TaskId, failure: OperatorError) -> Option<StopReason> {
         let is_recoverable = failure.is_recoverable();
         let error = self.task_error(task, failure);
         self.start_anew(BTreeSet::from([self.regions[task.vertex]]), error, is_recoverable)
@@ -501,9 +501,9 @@ impl Master {
         regions: BTreeSet<VertexId>,
         error: Error,
         is_recoverable: bool,
-    ) -> Option<Stop> {
+    ) -> Option<StopReason> {
         let delay = is_recoverable.then(|| self.restarts.on_failure(self.clock.steady_ms())).flatten();
-        let Some(delay_ms) = delay else { return Some(Stop::Failed(error)) };
+        let Some(delay_ms) = delay else { return Some(StopReason::Failed(error)) };
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
         tracing::warn!("{error}; {what} in {delay_ms} ms");
         self.metrics.num_restarts.add(1);
@@ -511,7 +511,7 @@ impl Master {
         let due = self.clock.steady_ms() + delay_ms;
         let mut attempts = BTreeMap::new();
         for region in regions {
-            self.restarting.insert(region, Restarting { due, starved: false });
+            self.restarting.insert(region, PendingRestart { due, starved: false });
             let of = self.vertices_of(region).into_iter();
             attempts.extend(of.map(|v| (v, self.attempts.get(&v).copied().unwrap_or(0))));
         }
@@ -524,7 +524,7 @@ impl Master {
         (0..self.regions.len()).filter(|v| self.regions[*v] == region).collect()
     }
 
-    fn on_worker_lost(&mut self, worker: &WorkerId) -> Option<Stop> {
+    fn on_worker_lost(&mut self, worker: &WorkerId) -> Option<StopReason> {
         for slot in &mut self.slots {
             if slot.as_ref().is_some_and(|slot| slot.id == *worker) {
                 *slot = None;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Master, Stop};
+use super::{Master, StopReason};
 use crate::checkpoint::coordinator::Event;
 use crate::checkpoint::requests::{Request, RequestId};
 use crate::element::CheckpointId;
@@ -15,7 +15,7 @@ use crate::job::trigger::{Reply, Trigger};
 
 /// The user requests that are waiting for a response.
 #[derive(Default)]
-pub(super) struct Asked {
+pub(super) struct PendingRequests {
     last: RequestId,
     waiting: BTreeMap<RequestId, (Trigger, Reply)>,
     /// The savepoint with which the job ends is complete.
@@ -23,7 +23,7 @@ pub(super) struct Asked {
 }
 
 impl Master {
-    pub(super) fn on_trigger(&mut self, trigger: Trigger, reply: Reply) -> Option<Stop> {
+    pub(super) fn on_trigger(&mut self, trigger: Trigger, reply: Reply) -> Option<StopReason> {
         self.asked.last += 1;
         let id = self.asked.last;
         let savepoint = trigger.savepoint().map(|path| path.display().to_string());

@@ -1,13 +1,13 @@
 //! The master's part in [stall detection](crate::stall): a deadlock is a recoverable failure of its regions.
 
-use super::{Master, Stop};
+use super::{Master, StopReason};
 use crate::checkpoint::coordinator::Subtask;
 use crate::error::Error;
 use crate::executor::order::WorkerId;
 use crate::stall::{BlockedTasks, Wait, WaitReason};
 
 impl Master {
-    pub(super) fn on_blocked_tasks(&mut self, worker: WorkerId, blocked: BlockedTasks) -> Option<Stop> {
+    pub(super) fn on_blocked_tasks(&mut self, worker: WorkerId, blocked: BlockedTasks) -> Option<StopReason> {
         let mut stalls = std::mem::take(&mut self.stalls);
         let cycle = stalls.on_report(worker, blocked, self.clock.steady_ms(), |task, wait| {
             self.is_current(task).then(|| match wait.reason {

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, mpsc};
 
-use super::{Chore, Master, MasterEvent, Stop, Surroundings, Writing};
+use super::{Master, MasterEnvironment, MasterEvent, StopReason, WriteHandle, WriteJob};
 use crate::channel::lock;
 use crate::checkpoint::manifest::StateEntry;
 use crate::checkpoint::storage::CheckpointStorage;
@@ -61,8 +61,8 @@ pub fn committables(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Re
 pub struct SteppedMaster {
     master: Master,
     inbox: mpsc::Receiver<MasterEvent>,
-    chores: Arc<Mutex<Vec<Chore>>>,
-    stop: Option<Stop>,
+    chores: Arc<Mutex<Vec<WriteJob>>>,
+    stop: Option<StopReason>,
 }
 
 impl SteppedMaster {
@@ -72,14 +72,14 @@ impl SteppedMaster {
     /// As [`start_master`](super::super::start_master).
     pub fn start(setup: MasterSetup, clock: Arc<dyn Clock>) -> Result<(JobHandle, Self), Error> {
         let (events, inbox) = mpsc::channel();
-        let chores: Arc<Mutex<Vec<Chore>>> = Arc::default();
+        let chores: Arc<Mutex<Vec<WriteJob>>> = Arc::default();
         let begin = setup.begin.clone();
         let queue = chores.clone();
         let spawn = Box::new(move |chore| {
             lock(&queue).push(chore);
-            Ok(Writing(None))
+            Ok(WriteHandle(None))
         });
-        let surroundings = Surroundings { clock, spawn, has_threads: false };
+        let surroundings = MasterEnvironment { clock, spawn, has_threads: false };
         let (mut master, handle) = start_with(setup, events, surroundings)?;
         let stop = master.begin(begin);
         Ok((handle, Self { master, inbox, chores, stop }))
@@ -123,18 +123,18 @@ impl SteppedMaster {
 
     /// Whether it has been told to end, or has found out.
     pub fn is_abandoned(&self) -> bool {
-        matches!(self.stop, Some(Stop::Abandoned))
+        matches!(self.stop, Some(StopReason::Abandoned))
     }
 
     /// Whether the job's last checkpoint is complete.
     pub fn is_finished(&self) -> bool {
-        matches!(self.stop, Some(Stop::Finished))
+        matches!(self.stop, Some(StopReason::Finished))
     }
 
     /// Why it has failed.
     pub fn failure(&self) -> Option<String> {
         match &self.stop {
-            Some(Stop::Failed(error)) => Some(error.to_string()),
+            Some(StopReason::Failed(error)) => Some(error.to_string()),
             _ => None,
         }
     }

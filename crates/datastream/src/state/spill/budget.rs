@@ -248,7 +248,7 @@ impl MemoryBudget {
         let memory = self.share.memory();
         let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
         notice::warn(format_args!(
-            "state exceeds its memory budget of {limit} MiB: idle keys are spilled to {directory}, which \
+            "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, which \
              slows access to them. If more memory is available, raise taskmanager.memory.managed.size, or \
              set state.backend.type to hashmap"
         ));

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::codec::{self, Codec, CodecError};
 use streamkeeper_dataflow::notice;
-use streamkeeper_dataflow::spill::{Snapshot, Spilled, key_group_of};
+use streamkeeper_dataflow::spill::{Snapshot, SpilledRows, key_group_of};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -105,14 +105,14 @@ impl From<Frames> for CheckpointWriter {
 
 /// The spilled keys of one store.
 pub(crate) struct SpillStore {
-    rows: Spilled,
+    rows: SpilledRows,
     /// By clock.
     due: [TimerIndex; 2],
 }
 
 impl SpillStore {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { rows: Spilled::new(directory, true), due: [(), ()].map(|()| TimerIndex::new(directory)) }
+        Self { rows: SpilledRows::new(directory, true), due: [(), ()].map(|()| TimerIndex::new(directory)) }
     }
 
     #[inline]

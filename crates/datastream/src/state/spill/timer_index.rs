@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::spill::Spilled;
+use streamkeeper_dataflow::spill::SpilledRows;
 use streamkeeper_dataflow::time::Timestamp;
 
 /// Adding entries never grows the in-memory part beyond this.
@@ -20,7 +20,7 @@ pub(super) type Entry = (Timestamp, u64);
 /// The spill addresses of keys, ordered by timer.
 pub(super) struct TimerIndex {
     first: VecDeque<Entry>,
-    rest: Spilled,
+    rest: SpilledRows,
 }
 
 /// Numbers in the order of time, all of them before the greatest that there is.
@@ -30,7 +30,7 @@ fn number(time: Timestamp) -> u64 {
 
 impl TimerIndex {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { first: VecDeque::new(), rest: Spilled::new(directory, false) }
+        Self { first: VecDeque::new(), rest: SpilledRows::new(directory, false) }
     }
 
     /// What it takes in memory.

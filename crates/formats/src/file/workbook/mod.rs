@@ -20,8 +20,8 @@ use self::cells::read;
 const MAX_BYTES: u64 = 512 << 20;
 /// The number of sheets whose text is cached, because a read usually follows schema inference. The next
 /// constant limits their size.
-const KEPT: usize = 4;
-const KEPT_BYTES: usize = 64 << 20;
+const MAX_CACHED_SHEETS: usize = 4;
+const MAX_CACHED_SHEET_BYTES: usize = 64 << 20;
 
 /// The error of a build that cannot read or write workbooks.
 #[cfg(not(feature = "xlsx"))]
@@ -59,7 +59,7 @@ pub struct Sheet {
 }
 
 type Key = (PathBuf, Option<SheetName>, u64, Option<SystemTime>);
-static KEPT_SHEETS: Mutex<VecDeque<(Key, Sheet)>> = Mutex::new(VecDeque::new());
+static SHEET_CACHE: Mutex<VecDeque<(Key, Sheet)>> = Mutex::new(VecDeque::new());
 
 /// Whether a file is a workbook, by the end of its name.
 pub fn is_workbook(path: &Path) -> bool {
@@ -74,7 +74,7 @@ pub fn is_workbook(path: &Path) -> bool {
 pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     let (mut file, about) = streamkeeper_files::object::open(path)?;
     let key = (path.to_owned(), name, about.length, about.modified);
-    let kept = || KEPT_SHEETS.lock().unwrap_or_else(PoisonError::into_inner);
+    let kept = || SHEET_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, sheet)) = kept().iter().find(|(known, _)| *known == key) {
         return Ok(sheet.clone());
     }
@@ -85,9 +85,9 @@ pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     let sheet = read(bytes, name)?;
-    if sheet.text.len() <= KEPT_BYTES {
+    if sheet.text.len() <= MAX_CACHED_SHEET_BYTES {
         let mut kept = kept();
-        if kept.len() == KEPT {
+        if kept.len() == MAX_CACHED_SHEETS {
             kept.pop_front();
         }
         kept.push_back((key, sheet.clone()));

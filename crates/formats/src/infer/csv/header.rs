@@ -2,43 +2,44 @@
 
 use std::ops::Range;
 
+use streamkeeper_types::text::notation::{DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::written::{DateOrder, Written};
 
 use super::layout::filled;
 use crate::csv::{Records, count_titles, is_row_of_units};
-use crate::value_types::Seen;
+use crate::value_types::TypeCandidates;
 
 /// The number of leading records searched for a header.
 const HEADER_RECORDS: usize = 20;
 /// The number of records below a header candidate that are sampled for column types.
-const BELOW: usize = 1_000;
+const TYPE_SAMPLE_RECORDS: usize = 1_000;
 /// Maximum plausible length of a column name.
 const NAME_CHARS: usize = 64;
 
 /// The number and date notations to try, the standard one first.
-const WAYS: [Written; 3] = [
-    Written { decimal: None, dates: None },
-    Written { decimal: Some(b','), dates: Some(DateOrder::Dmy) },
-    Written { decimal: Some(b'.'), dates: Some(DateOrder::Mdy) },
+const NOTATIONS: [Notation; 3] = [
+    Notation { decimal: None, dates: None },
+    Notation { decimal: Some(b','), dates: Some(DateOrder::Dmy) },
+    Notation { decimal: Some(b'.'), dates: Some(DateOrder::Mdy) },
 ];
 
 /// The column types of the rows below a header candidate.
-struct Below(Vec<(Seen, Written)>);
+struct ColumnTypesBelow(Vec<(TypeCandidates, Notation)>);
 
-impl Below {
+impl ColumnTypesBelow {
     fn of(records: &Records, rows: Range<usize>, width: usize) -> Self {
         let mut plain = Vec::new();
         let mut column = |column: usize| {
-            let mut seen = |written: Written| {
-                let mut seen = Seen::default();
-                let fields = rows.clone().take(BELOW).filter_map(|at| records.field(at, column));
+            let mut seen = |written: Notation| {
+                let mut seen = TypeCandidates::default();
+                let fields =
+                    rows.clone().take(TYPE_SAMPLE_RECORDS).filter_map(|at| records.field(at, column));
                 fields
                     .filter(|field| !trim(field).is_empty())
                     .for_each(|field| seen.add_written(field, written, &mut plain));
                 (seen, written)
             };
-            let mut found = WAYS.iter().map(|written| seen(*written));
+            let mut found = NOTATIONS.iter().map(|written| seen(*written));
             found.find(|(seen, _)| seen.is_typed()).unwrap_or_default()
         };
         Self((0..width).map(&mut column).collect())
@@ -66,7 +67,7 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
         }
         let is_full = filled(records, at) >= usual;
         if is_full || above.is_empty() {
-            let below = Below::of(records, at + 1..rows.end, record.len());
+            let below = ColumnTypesBelow::of(records, at + 1..rows.end, record.len());
             let (typed, fitting) = below.fitting(&record);
             let is_title =
                 |(title, size): &(Vec<&[u8]>, usize)| size * 2 <= count && below.fitting(title).1 == 0;
@@ -95,7 +96,7 @@ pub(super) fn begins_with_units(records: &Records, rows: &Range<usize>) -> bool 
         return false;
     }
     let units: Vec<&[u8]> = records.get(rows.start).collect();
-    let below = Below::of(records, rows.start + 1..rows.end, units.len());
+    let below = ColumnTypesBelow::of(records, rows.start + 1..rows.end, units.len());
     is_row_of_units(units.into_iter().zip(below.0.iter().map(|(seen, _)| seen.is_typed())))
 }
 

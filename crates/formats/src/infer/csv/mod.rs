@@ -15,14 +15,14 @@ use std::path::Path;
 
 use layout::{count_notes, filled, usual};
 use streamkeeper_types::schema::{DataType, Field};
+use streamkeeper_types::text::notation::Notation;
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::time::TimestampFormat;
-use streamkeeper_types::text::written::Written;
 
-use super::{Given, Inferred, Sample, blanks};
+use super::{InferredFormat, Sample, UserOptions, blanks};
 use crate::csv::{CsvOptions, OTHER_DECIMAL, Records, column_names, count_titles, names_columns};
 use crate::file::workbook::is_workbook;
-use crate::value_types::{Place, Seen};
+use crate::value_types::{TypeCandidates, ValueContext};
 
 /// The number of records per file that are sampled for types.
 const RECORDS: usize = 100_000;
@@ -107,14 +107,14 @@ impl<'a> File<'a> {
 }
 
 /// What the columns of the rows of one file have in common, by their places.
-fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], written: &[Written]) -> Vec<Seen> {
-    let (mut columns, mut plain) = (vec![Seen::default(); written.len()], Vec::new());
+fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], written: &[Notation]) -> Vec<TypeCandidates> {
+    let (mut columns, mut plain) = (vec![TypeCandidates::default(); written.len()], Vec::new());
     for (file, places) in files.iter().zip(places) {
         for at in file.rows.clone() {
             for (field, place) in file.records.get(at).zip(places).filter(|(field, _)| !field.is_empty()) {
                 let Some(place) = *place else { continue };
-                match written[place] == Written::default() {
-                    true => columns[place].add(field, Place::Csv),
+                match written[place] == Notation::default() {
+                    true => columns[place].add(field, ValueContext::Csv),
                     false if trim(field).is_empty() => {}
                     false => columns[place].add_written(field, written[place], &mut plain),
                 }
@@ -125,7 +125,11 @@ fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], written: &[Written]) 
 }
 
 /// What the texts say; `delimiter`: known by the file's name.
-pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) -> Result<Inferred, String> {
+pub(super) fn infer(
+    samples: &[Sample],
+    delimiter: Option<u8>,
+    given: &UserOptions,
+) -> Result<InferredFormat, String> {
     let delimiter = given
         .csv
         .as_ref()
@@ -169,7 +173,7 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
         })
         .collect();
     let column_names = names.clone().unwrap_or_else(|| column_names((0..width).map(|_| &b""[..])));
-    let plain = seen(&files, &places, &vec![Written::default(); width]);
+    let plain = seen(&files, &places, &vec![Notation::default(); width]);
     let values = |column: usize, take: &mut dyn FnMut(&[u8]) -> bool| {
         for (file, places) in files.iter().zip(&places) {
             let own = places.iter().position(|place| *place == Some(column));
@@ -188,8 +192,8 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
     } else {
         options.other_decimal = spelling.others();
     }
-    let written: Vec<Written> = column_names.iter().map(|name| options.written_in(name)).collect();
-    let is_plain = written.iter().all(|written| *written == Written::default());
+    let written: Vec<Notation> = column_names.iter().map(|name| options.written_in(name)).collect();
+    let is_plain = written.iter().all(|written| *written == Notation::default());
     let columns = if is_plain { plain } else { seen(&files, &places, &written) };
     let mut padded = None;
     for at in (0..width).filter(|at| !options.trims && !columns[*at].is_typed()) {
@@ -206,7 +210,7 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
 }
 
 /// The names of all columns; `None`: the files have no header.
-fn names(files: &mut [File<'_>], given: &Given) -> Result<Option<Vec<String>>, String> {
+fn names(files: &mut [File<'_>], given: &UserOptions) -> Result<Option<Vec<String>>, String> {
     let first = &files[0];
     let header = match given.value("csv.ignore-first-line") {
         Some(text) => text.eq_ignore_ascii_case("true").then_some(first.rows.start),
@@ -261,7 +265,7 @@ fn told(
     has_header: bool,
     columns: Vec<Field>,
     spelling: spelling::Spelling,
-) -> Inferred {
+) -> InferredFormat {
     let mut options = vec![("format", "csv".to_owned()), ("csv.null-literal", String::new())];
     if csv.delimiter != b',' {
         let text =
@@ -275,7 +279,8 @@ fn told(
         if has_header { "csv with a header line" } else { "csv without a header line" }.to_owned();
     if has_header {
         let names = files.iter().map(|file| &file.names);
-        let differ = names.clone().any(|names| *names != files[0].names) || files.len() == super::FILES;
+        let differ =
+            names.clone().any(|names| *names != files[0].names) || files.len() == super::MAX_SAMPLED_FILES;
         let option = if differ || files.iter().any(|file| file.is_uneven) {
             "csv.columns-by-name"
         } else {
@@ -315,5 +320,5 @@ fn told(
     if !details.is_empty() {
         format = format!("{format} ({})", details.join(", "));
     }
-    Inferred { options, columns, format, remarks: spelling.remarks }
+    InferredFormat { options, columns, format, remarks: spelling.remarks }
 }

@@ -5,11 +5,11 @@
 
 use std::cmp::Ordering;
 
+use streamkeeper_types::text::notation::{self, DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::written::{self, DateOrder, Written};
 
 use crate::csv::{OTHER_DECIMAL, Records};
-use crate::value_types::Seen;
+use crate::value_types::TypeCandidates;
 
 const COMMA: u8 = 1;
 const POINT: u8 = 2;
@@ -24,12 +24,12 @@ fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
     let mut ways = 0;
     for (way, decimal) in [(COMMA, b','), (POINT, b'.')] {
         plain.clear();
-        if possible & way != 0 && written::number(text, decimal, plain).is_some() {
+        if possible & way != 0 && notation::number(text, decimal, plain).is_some() {
             ways |= way;
         }
     }
     for (way, order) in [(YMD, DateOrder::Ymd), (DMY, DateOrder::Dmy), (MDY, DateOrder::Mdy)] {
-        if possible & way != 0 && written::moment(text, order).is_some() {
+        if possible & way != 0 && notation::moment(text, order).is_some() {
             ways |= way;
         }
     }
@@ -58,7 +58,7 @@ impl Column {
 /// The inferred notation of a table, with remarks for the user.
 #[derive(Default)]
 pub(super) struct Spelling {
-    pub(super) written: Written,
+    pub(super) written: Notation,
     /// For a person: what could be read in another way.
     pub(super) remarks: Vec<String>,
     /// The columns whose numbers can have only one decimal separator, and which.
@@ -76,9 +76,9 @@ impl Spelling {
     }
 
     /// What somebody has said counts more.
-    pub(super) fn prefer(&mut self, given: Written) {
-        let Written { decimal, dates } = self.written;
-        self.written = Written { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
+    pub(super) fn prefer(&mut self, given: Notation) {
+        let Notation { decimal, dates } = self.written;
+        self.written = Notation { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
         let is_open = |remark: &String| {
             !(given.dates.is_some() && remark.contains("csv.date-order")
                 || given.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
@@ -91,7 +91,7 @@ impl Spelling {
 /// whoever wrote them has chosen it.
 pub(super) fn find(
     names: &[String],
-    seen: &[Seen],
+    seen: &[TypeCandidates],
     delimiter: Option<u8>,
     values: impl Fn(usize, &mut dyn FnMut(&[u8]) -> bool),
 ) -> Spelling {
@@ -112,7 +112,7 @@ pub(super) fn find(
         values(at, &mut |text| {
             let text = trim(text);
             let is_plain = text.iter().all(u8::is_ascii_digit);
-            if written::is_dash(text) {
+            if notation::is_dash(text) {
                 has_mark = true;
                 column.ways &= NUMBERS;
             } else if !is_plain {
@@ -174,7 +174,7 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut Spelling)
 
 fn numbers(
     names: &[String],
-    seen: &[Seen],
+    seen: &[TypeCandidates],
     columns: &[(usize, Column)],
     delimiter: Option<u8>,
     spelling: &mut Spelling,

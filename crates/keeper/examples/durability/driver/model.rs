@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, Reply, create_request};
+use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request, op};
 
 use super::random::Random;
@@ -95,15 +95,15 @@ impl Outcome {
         }
     }
 
-    fn is_answer(&self, answer: &Answer) -> bool {
+    fn is_answer(&self, answer: &ResponseBody) -> bool {
         match (self, answer) {
-            (Outcome::Created(path), Answer::Path(answered) | Answer::Created(answered, _)) => {
+            (Outcome::Created(path), ResponseBody::Path(answered) | ResponseBody::Created(answered, _)) => {
                 path == answered
             }
-            (Outcome::Version(version), Answer::Stat(stat)) => *version == stat.version,
-            (Outcome::Done, Answer::None) => true,
-            (Outcome::Refused(code), Answer::Error(answered)) => code == answered,
-            (Outcome::Parts(parts), Answer::Parts(answered)) => {
+            (Outcome::Version(version), ResponseBody::Stat(stat)) => *version == stat.version,
+            (Outcome::Done, ResponseBody::None) => true,
+            (Outcome::Refused(code), ResponseBody::Error(answered)) => code == answered,
+            (Outcome::Parts(parts), ResponseBody::Parts(answered)) => {
                 parts.len() == answered.len()
                     && parts.iter().zip(answered).all(|(part, answered)| {
                         matches!(part, Outcome::Refused(_)) == (answered.op == op::ERROR)

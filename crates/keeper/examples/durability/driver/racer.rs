@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Client, Create, Reply, create_request};
+use streamkeeper_zk_client::client::{Client, Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::random::Random;
@@ -137,10 +137,10 @@ impl Racer<'_> {
 
 fn told(ask: Ask, reply: &Reply) -> Result<Told, Stop> {
     Ok(match (Code::from_int(reply.err), &reply.answer, ask) {
-        (Some(Code::Ok), Answer::Stat(stat), Ask::Set(..)) => Told::Done(stat.version),
-        (Some(Code::Ok), Answer::Path(_), Ask::Create(_))
-        | (Some(Code::Ok), Answer::None, Ask::Delete(_)) => Told::Done(0),
-        (Some(Code::Ok), Answer::Data(data, stat), Ask::Get) => {
+        (Some(Code::Ok), ResponseBody::Stat(stat), Ask::Set(..)) => Told::Done(stat.version),
+        (Some(Code::Ok), ResponseBody::Path(_), Ask::Create(_))
+        | (Some(Code::Ok), ResponseBody::None, Ask::Delete(_)) => Told::Done(0),
+        (Some(Code::Ok), ResponseBody::Data(data, stat), Ask::Get) => {
             Told::Saw(saw(data.as_deref(), stat.version)?)
         }
         (Some(Code::NoNode), _, Ask::Get) => Told::Saw(None),

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_zk_client::client::{Answer, Client};
+use streamkeeper_zk_client::client::{Client, ResponseBody};
 use streamkeeper_zk_client::proto::Request;
 
 use super::model::{Model, Node, Outcome, Write, explain};
@@ -158,7 +158,7 @@ fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
     client.sync(base)?;
     let listed =
         client.request(&Request::GetChildren { path: base.into(), watch: false, with_stat: true })?;
-    let Answer::ChildrenAndStat(names, stat) = listed.answer else {
+    let ResponseBody::ChildrenAndStat(names, stat) = listed.answer else {
         return wrong(format!("{base} is not there: error {}", listed.err));
     };
     let mut found = Model::new(base.to_owned());
@@ -170,7 +170,7 @@ fn read_back(client: &mut Client, base: &str) -> Result<Model, Stop> {
     }
     for name in names {
         let reply = client.receive()?;
-        let Answer::Data(data, stat) = reply.answer else {
+        let ResponseBody::Data(data, stat) = reply.answer else {
             return wrong(format!("{base}/{name} was listed, and is not there: error {}", reply.err));
         };
         if stat.ephemeral_owner != 0 && stat.ephemeral_owner != client.session().id {

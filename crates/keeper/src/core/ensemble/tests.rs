@@ -32,7 +32,7 @@ impl Pair {
     fn exchange(&mut self) {
         for packet in self.learner.take_packets() {
             match packet {
-                Packet::Request(Forwarded { op: op::SYNC, .. }) => {
+                Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => {
                     self.commit();
                     self.learner.synced();
                 }
@@ -60,7 +60,7 @@ impl Pair {
         }
         for packet in self.learner.take_packets() {
             match packet {
-                Packet::Request(Forwarded { op: op::SYNC, .. }) => {
+                Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => {
                     self.commit_with(observer);
                     if let Some(link) = self.learner.synced() {
                         assert_eq!((link, observer.synced()), (OBSERVER, None));

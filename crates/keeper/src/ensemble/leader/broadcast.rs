@@ -4,14 +4,18 @@
 use super::super::learners::{self, Step};
 use super::super::members::{Members, ServerId};
 use super::super::packet::Packet;
-use super::super::peer::Common;
+use super::super::peer::CommonPeerState;
 use super::super::{Effect, reconfig, zxid};
 use super::{Leader, Phase, Reason};
 use crate::txns::Txns;
 
 impl Leader {
     /// This server's core has made transactions.
-    pub(in super::super) fn propose(&mut self, txns: Txns, common: &mut Common) -> Result<(), Reason> {
+    pub(in super::super) fn propose(
+        &mut self,
+        txns: Txns,
+        common: &mut CommonPeerState,
+    ) -> Result<(), Reason> {
         // What would get a number of the next epoch was never proposed.
         let txns = txns.up_to(zxid::first_of(self.epoch) + i64::from(u32::MAX));
         let Some(txns) = txns.filter(|_| self.phase == Phase::Broadcast) else { return Ok(()) };
@@ -36,7 +40,7 @@ impl Leader {
     }
 
     /// Commits what a quorum has on its disks.
-    pub(in super::super) fn commit(&mut self, common: &mut Common) {
+    pub(in super::super) fn commit(&mut self, common: &mut CommonPeerState) {
         // Whoever leads next commits what is left.
         while self.phase == Phase::Broadcast && common.successor.is_none() {
             let reached = self.reached(common);
@@ -56,7 +60,7 @@ impl Leader {
     }
 
     /// Up to which transaction a quorum has all on its disks. Behind a proposed configuration, its members must have it as well.
-    fn reached(&self, common: &Common) -> i64 {
+    fn reached(&self, common: &CommonPeerState) -> i64 {
         let acked = |id: ServerId| match id == common.id {
             true => common.durable,
             false => {
@@ -80,7 +84,7 @@ impl Leader {
         }
     }
 
-    fn commit_up_to(&mut self, last: i64, common: &mut Common) {
+    fn commit_up_to(&mut self, last: i64, common: &mut CommonPeerState) {
         if last <= self.committed {
             return;
         }
@@ -95,7 +99,7 @@ impl Leader {
         self.committed(last, common);
     }
 
-    fn committed(&mut self, last: i64, common: &mut Common) {
+    fn committed(&mut self, last: i64, common: &mut CommonPeerState) {
         debug_assert!(self.committed < last && last <= self.proposed, "0x{last:x} is committed out of order");
         self.committed = last;
         common.effects.push(Effect::Commit(last));
@@ -106,7 +110,7 @@ impl Leader {
     }
 
     /// Commits a transaction that changes the members.
-    fn activate(&mut self, zxid: i64, common: &mut Common) {
+    fn activate(&mut self, zxid: i64, common: &mut CommonPeerState) {
         let now = &common.servers.current;
         let has = self.learners.values().filter(|learner| !learner.info.observer);
         let has = has.map(|learner| (learner.info.id, learner.acked));

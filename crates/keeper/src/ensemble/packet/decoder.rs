@@ -1,6 +1,6 @@
 //! Decodes the byte stream between two servers into packets.
 
-use super::{Forwarded, Packet, kind, zxid};
+use super::{ForwardedRequest, Packet, kind, zxid};
 use crate::acl::Id;
 use crate::jute::{JuteError, Reader};
 use crate::txns::{Proposals, Txns};
@@ -12,7 +12,7 @@ const RUN_BYTES: usize = 1 << 20;
 
 /// A packet as it is on the wire.
 #[derive(Debug, Clone, Copy)]
-struct Raw<'a> {
+struct RawPacket<'a> {
     kind: i32,
     zxid: i64,
     data: Option<&'a [u8]>,
@@ -46,7 +46,7 @@ impl Decoder {
         if committed.is_some() {
             return Ok(committed);
         }
-        let mut run = Run::default();
+        let mut run = PacketRun::default();
         while let Some((raw, length)) = read_raw(&self.bytes[self.at..])? {
             if !run.add(raw)? {
                 if run.is_empty() {
@@ -69,7 +69,8 @@ impl Decoder {
         let mut txns = Proposals::default();
         while txns.bytes.len() < RUN_BYTES {
             let rest = &self.bytes[self.at..];
-            let Some((Raw { kind: kind::PROPOSAL, zxid, data: Some(txn), .. }, length)) = read_raw(rest)?
+            let Some((RawPacket { kind: kind::PROPOSAL, zxid, data: Some(txn), .. }, length)) =
+                read_raw(rest)?
             else {
                 break;
             };
@@ -94,20 +95,20 @@ impl Decoder {
 
 /// Consecutive packets of one type.
 #[derive(Debug, Default)]
-struct Run {
+struct PacketRun {
     kind: Option<i32>,
     txns: Proposals,
     zxids: Option<(i64, i64)>,
 }
 
-impl Run {
+impl PacketRun {
     fn is_empty(&self) -> bool {
         self.kind.is_none()
     }
 
     /// Takes a packet that continues the run. Whether it does.
-    fn add(&mut self, raw: Raw) -> Result<bool, JuteError> {
-        let Raw { kind, zxid, data, .. } = raw;
+    fn add(&mut self, raw: RawPacket) -> Result<bool, JuteError> {
+        let RawPacket { kind, zxid, data, .. } = raw;
         if self.kind.is_some_and(|of| of != kind) {
             return Ok(false);
         }
@@ -140,9 +141,9 @@ impl Run {
 }
 
 /// The packet that `bytes` begin with, and its length; `None` if it is not whole.
-fn read_raw(bytes: &[u8]) -> Result<Option<(Raw<'_>, usize)>, JuteError> {
+fn read_raw(bytes: &[u8]) -> Result<Option<(RawPacket<'_>, usize)>, JuteError> {
     let mut reader = Reader::new(bytes);
-    let mut raw = || -> Result<Raw, JuteError> {
+    let mut raw = || -> Result<RawPacket, JuteError> {
         let (kind, zxid) = (reader.int()?, reader.long()?);
         let data = reader.buffer()?;
         let ids = reader.rest();
@@ -150,7 +151,7 @@ fn read_raw(bytes: &[u8]) -> Result<Option<(Raw<'_>, usize)>, JuteError> {
             reader.buffer()?;
             reader.buffer()?;
         }
-        Ok(Raw { kind, zxid, data, ids })
+        Ok(RawPacket { kind, zxid, data, ids })
     };
     match raw() {
         Ok(raw) => Ok(Some((raw, reader.position()))),
@@ -159,8 +160,8 @@ fn read_raw(bytes: &[u8]) -> Result<Option<(Raw<'_>, usize)>, JuteError> {
     }
 }
 
-fn read(raw: Raw) -> Result<Packet, JuteError> {
-    let Raw { kind, zxid, data, ids } = raw;
+fn read(raw: RawPacket) -> Result<Packet, JuteError> {
+    let RawPacket { kind, zxid, data, ids } = raw;
     let bytes = data.unwrap_or_default();
     let mut reader = Reader::new(bytes);
     Ok(match kind {
@@ -208,7 +209,7 @@ fn read(raw: Raw) -> Result<Packet, JuteError> {
             let count = reader.vector()?.unwrap_or(0);
             let ids = (0..count).map(|_| Ok(Id::new(&reader.string()?, &reader.string()?)));
             let ids = ids.collect::<Result<_, JuteError>>()?;
-            Packet::Request(Forwarded { session_id, cxid, op, request, ids })
+            Packet::Request(ForwardedRequest { session_id, cxid, op, request, ids })
         }
         kind::SYNC => Packet::Sync,
         kind::REVALIDATE => {

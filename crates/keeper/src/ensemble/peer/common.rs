@@ -8,7 +8,7 @@ use crate::txns::Txns;
 
 /// The state that a peer has in every role.
 #[derive(Debug)]
-pub(in super::super) struct Common {
+pub(in super::super) struct CommonPeerState {
     pub id: ServerId,
     pub settings: Settings,
     pub servers: Configuration,
@@ -31,7 +31,7 @@ pub(in super::super) struct Common {
     pub breaches: Vec<Reason>,
 }
 
-impl Common {
+impl CommonPeerState {
     /// Another server has said something that the protocol does not allow.
     pub(in super::super) fn breach(&mut self, what: Reason) -> Reason {
         #[cfg(test)]

@@ -4,11 +4,11 @@ use super::super::Effect;
 use super::super::election::Outcome;
 use super::super::members::{Members, ServerId};
 use super::super::notification::{Notification, State, Vote};
-use super::{MAX_WAITING, Part, Peer};
+use super::{MAX_WAITING, Peer, PeerRole};
 
 /// Minimum interval between responses to an identical notification, in ms. Senders resend after 200 ms at the
 /// earliest.
-const ANSWER_AGAIN_MS: i64 = 100;
+const MIN_REPLY_INTERVAL_MS: i64 = 100;
 
 impl Peer {
     /// Begins an election, if all that it would offer is on the disk.
@@ -24,7 +24,7 @@ impl Peer {
             self.election.designate(Vote { leader, zxid: last, epoch: common.epochs.current });
             return self.begin(leader);
         }
-        self.part = Part::Looking;
+        self.part = PeerRole::Looking;
         let outcome = self.election.start(last, common.epochs.current, &common.servers, common.now_ms);
         self.elect(outcome);
     }
@@ -36,8 +36,8 @@ impl Peer {
         }
         let voter = self.common.servers.is_voter(told.from);
         match &self.part {
-            Part::Flushing | Part::Full => {}
-            Part::Looking => {
+            PeerRole::Flushing | PeerRole::Full => {}
+            PeerRole::Looking => {
                 let config = told.config.as_deref().filter(|_| self.common.settings.reconfig);
                 if let Some(Ok(members)) = config.map(Members::parse)
                     && members.version > self.members().version
@@ -54,7 +54,7 @@ impl Peer {
                 let outcome = self.election.hear(told, &self.common.servers, &is_reachable, now_ms);
                 self.elect(outcome);
             }
-            Part::Leading(leader)
+            PeerRole::Leading(leader)
                 if !leader.is_established() && self.election.loses_to(told, &self.common.servers) =>
             {
                 // Who has voted for this server may have changed its mind before it had decided. Waiting for it would take `initLimit`.
@@ -65,7 +65,7 @@ impl Peer {
                 self.election.regret();
                 self.look();
             }
-            Part::Leading(_) | Part::Learning(_) => {
+            PeerRole::Leading(_) | PeerRole::Learning(_) => {
                 if told.state == State::Looking {
                     self.answer(told);
                 }
@@ -98,7 +98,7 @@ impl Peer {
         let now_ms = self.common.now_ms;
         if let Some((words, with, at_ms)) = self.answered.get(&told.from)
             && (words, with) == (told, &answer)
-            && now_ms - at_ms < ANSWER_AGAIN_MS
+            && now_ms - at_ms < MIN_REPLY_INTERVAL_MS
         {
             return;
         }
@@ -118,8 +118,8 @@ impl Peer {
     pub(super) fn notification(&self) -> Notification {
         let mut vote = self.election.vote();
         let epoch = match &self.part {
-            Part::Leading(leader) => leader.epoch().filter(|_| leader.is_established()),
-            Part::Learning(learner) => learner.epoch(),
+            PeerRole::Leading(leader) => leader.epoch().filter(|_| leader.is_established()),
+            PeerRole::Learning(learner) => learner.epoch(),
             _ => None,
         };
         // Who comes late must hear the same from all, whether they were there at the election or not.

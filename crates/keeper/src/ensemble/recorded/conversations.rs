@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::super::{
-    Effect, Epochs, Event, Forwarded, Members, Packet, Peer, Role, Settings, Snapshot, Stored, Vote, zxid,
+    Effect, Epochs, Event, ForwardedRequest, Members, Packet, Peer, Role, Settings, Snapshot, Stored, Vote,
+    zxid,
 };
 use super::{batch, elect};
 use crate::proto::op;
@@ -270,7 +271,8 @@ fn leaders_converse_as_in_apaches_tests() {
         vec![greeting(0), Says(Packet::LeaderInfo { epoch: 1 }), promise(None), HungUp, Epochs(1, 0)],
     );
     // One write before a `sync` and one behind it, which a quorum has at the same time.
-    let sync = Forwarded { session_id: 5, cxid: 1, op: op::SYNC, request: Box::default(), ids: Vec::new() };
+    let sync =
+        ForwardedRequest { session_id: 5, cxid: 1, op: op::SYNC, request: Box::default(), ids: Vec::new() };
     let commit = |zxid| Says(Packet::Commits { first: zxid, last: zxid });
     let in_order = [
         Proposes(first),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::{Effect, Epochs, Event, LinkId, Packet, Peer, Role, Settings, State, Stored, Vote, zxid};
 use super::{
-    Line, RECORDINGS, batch, configurations, elect, notification, packet, packet_of_quorum, read, single,
-    text, transactions,
+    RECORDINGS, RecordedPacket, batch, configurations, elect, notification, packet, packet_of_quorum, read,
+    single, text, transactions,
 };
 
 /// The known differences between a peer and a recorded leader: the recording, the connection, how each starts
@@ -70,9 +70,9 @@ impl Leader<'_> {
 fn in_place_of(
     leader: i64,
     epoch: i64,
-    lines: &[&Line],
-    before: &[Line],
-    all: &[Line],
+    lines: &[&RecordedPacket],
+    before: &[RecordedPacket],
+    all: &[RecordedPacket],
 ) -> BTreeMap<LinkId, Vec<String>> {
     // What it had is what it has voted for.
     let mut votes = before.iter().filter_map(notification).filter(|told| told.state == State::Looking);
@@ -165,14 +165,15 @@ fn a_leader_says_what_apaches_said() {
             }
         }
         for (leader, epoch) in epochs {
-            let opens = |line: &&Line| {
+            let opens = |line: &&RecordedPacket| {
                 line.from == leader
                     && matches!(packet_of_quorum(line), Some(Packet::LeaderInfo { epoch: of }) if of == epoch)
             };
             let links: BTreeSet<u64> = all.iter().filter(opens).map(|line| line.connection).collect();
-            let is_of_epoch = |line: &&Line| line.to_quorum_port && links.contains(&line.connection);
+            let is_of_epoch =
+                |line: &&RecordedPacket| line.to_quorum_port && links.contains(&line.connection);
             let first = all.iter().position(|line| is_of_epoch(&line)).unwrap();
-            let lines: Vec<&Line> = all.iter().filter(is_of_epoch).collect();
+            let lines: Vec<&RecordedPacket> = all.iter().filter(is_of_epoch).collect();
             let said = in_place_of(leader, epoch, &lines, &all[..first], &all);
             for link in links {
                 let theirs = lines.iter().filter(|line| {

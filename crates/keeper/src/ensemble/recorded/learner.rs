@@ -1,7 +1,7 @@
 //! Replays the recordings with a peer in the role of each learner.
 
 use super::super::{Effect, Epochs, Event, Packet, Peer, Settings, Stored, Vote, zxid};
-use super::{Line, RECORDINGS, configurations, elect, packet, read, single, text};
+use super::{RECORDINGS, RecordedPacket, configurations, elect, packet, read, single, text};
 use crate::storage::snapshot_reader::read_stream;
 
 /// The packet types that a learner sends on its own initiative, and not on behalf of its clients.
@@ -13,7 +13,11 @@ const DIFFERENCES: [(&str, u64, &str); 2] = [("busy_3.8", 13, ACKS_MORE), ("diff
 const ACKS_MORE: &str = "3.8.0 also acknowledges transactions that came with their commits. Nobody waits for that; 3.9.5 does not.";
 
 /// What a peer says to whom this learner has followed.
-fn in_place_of(learner: i64, conversation: &[&Line], all: &[Line]) -> Option<Vec<String>> {
+fn in_place_of(
+    learner: i64,
+    conversation: &[&RecordedPacket],
+    all: &[RecordedPacket],
+) -> Option<Vec<String>> {
     let said = |kind: &str| conversation.iter().find(|line| line.kind == kind).and_then(|line| packet(line));
     let Some(Packet::LearnerInfo { accepted_epoch, config_version, .. }) = packet(conversation[0]) else {
         panic!("{:?}", conversation[0]);
@@ -82,7 +86,7 @@ fn a_learner_says_what_apaches_said() {
         connections.sort_unstable();
         connections.dedup();
         for connection in connections {
-            let conversation: Vec<&Line> =
+            let conversation: Vec<&RecordedPacket> =
                 all.iter().filter(|line| line.to_quorum_port && line.connection == connection).collect();
             let learner = conversation[0].from;
             let Some(own) = in_place_of(learner, &conversation, &all) else { continue };

@@ -39,7 +39,7 @@ const RECORDINGS: [&str; 14] = [
 
 /// A packet as it was sent.
 #[derive(Debug)]
-struct Line {
+struct RecordedPacket {
     from: ServerId,
     to: ServerId,
     to_quorum_port: bool,
@@ -49,7 +49,7 @@ struct Line {
 }
 
 /// All packets of a recording, in their order.
-fn read(name: &str) -> Vec<Line> {
+fn read(name: &str) -> Vec<RecordedPacket> {
     let path = format!("{}/tests/data/ensembles/{name}.txt.gz", env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
     flate2::read::GzDecoder::new(std::fs::File::open(path).unwrap()).read_to_string(&mut text).unwrap();
@@ -59,7 +59,7 @@ fn read(name: &str) -> Vec<Line> {
             let fields: Vec<&str> = line.split(' ').collect();
             let hex = fields.get(6).copied().unwrap_or_default();
             let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-            Line {
+            RecordedPacket {
                 from: fields[1].parse().unwrap(),
                 to: fields[2].parse().unwrap(),
                 to_quorum_port: fields[3] == "quorum",
@@ -72,18 +72,18 @@ fn read(name: &str) -> Vec<Line> {
 }
 
 /// What a line between a leader and a learner says; `None` for a snapshot and an end.
-fn packet(line: &Line) -> Option<Packet> {
+fn packet(line: &RecordedPacket) -> Option<Packet> {
     let mut decoder = Decoder::default();
     decoder.feed(&line.bytes);
     (line.kind != "SNAPSHOT").then(|| decoder.next_packet().unwrap()).flatten()
 }
 
-fn notification(line: &Line) -> Option<Notification> {
+fn notification(line: &RecordedPacket) -> Option<Notification> {
     (line.kind == "NOTIFICATION").then(|| Notification::read(line.from, &line.bytes[4..]).unwrap())
 }
 
 /// All configurations that were told, by version.
-fn configurations(lines: &[Line]) -> BTreeMap<i64, Members> {
+fn configurations(lines: &[RecordedPacket]) -> BTreeMap<i64, Members> {
     let told = lines.iter().filter_map(|line| match packet_of_quorum(line) {
         Some(Packet::NewLeader { config, .. }) => Some(config),
         _ => notification(line).and_then(|told| told.config),
@@ -92,12 +92,12 @@ fn configurations(lines: &[Line]) -> BTreeMap<i64, Members> {
     members.map(|members| (members.version, members)).collect()
 }
 
-fn packet_of_quorum(line: &Line) -> Option<Packet> {
+fn packet_of_quorum(line: &RecordedPacket) -> Option<Packet> {
     if line.to_quorum_port { packet(line) } else { None }
 }
 
 /// All transactions that were sent, by zxid, as they were encoded.
-fn transactions(lines: &[Line]) -> BTreeMap<i64, Vec<u8>> {
+fn transactions(lines: &[RecordedPacket]) -> BTreeMap<i64, Vec<u8>> {
     let mut all = BTreeMap::new();
     for line in lines {
         if let Some(Packet::Proposals(txns) | Packet::Informs(txns)) = packet_of_quorum(line) {

@@ -1,7 +1,7 @@
 //! Tests the packets that a follower sends to its observers against those of Apache's `ObserverMaster`.
 
 use super::super::{
-    Effect, Epochs, Event, Forwarded, LinkId, Members, Packet, Peer, Settings, Stored, Vote, zxid,
+    Effect, Epochs, Event, ForwardedRequest, LinkId, Members, Packet, Peer, Settings, Stored, Vote, zxid,
 };
 use super::{batch, elect};
 use crate::proto::op;
@@ -86,7 +86,8 @@ fn observers_learn_from_a_follower() {
     let commits = Packet::Commits { first: at(2, 1), last: at(2, 1) };
     let said = follower.hears(Event::Packet(LEADER, commits));
     assert!(matches!(&said[..], [Effect::Send(OBSERVER, Packet::Informs(of))] if *of == txns(at(2, 1))));
-    let request = Forwarded { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };
+    let request =
+        ForwardedRequest { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };
     let said = follower.hears(Event::Packet(OBSERVER, Packet::Request(request)));
     assert!(matches!(said[..], [Effect::Request(OBSERVER, _)]));
     let learners: Vec<_> =

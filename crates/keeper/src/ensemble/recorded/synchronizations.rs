@@ -8,8 +8,14 @@
 use super::super::{Effect, Epochs, Event, Members, Packet, Peer, Settings, Stored, Vote, zxid};
 use super::elect;
 
-type Case =
-    (&'static str, &'static str, &'static str, &'static str, &'static str, Option<(&'static str, Why)>);
+type Case = (
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+    Option<(&'static str, DeviationReason)>,
+);
 
 /// The test; the transaction of the leader's snapshot; its log behind that; the learner's newest transaction; what Apache's leader sends; and
 /// what a peer sends, if that is something else. Transactions are epoch and counter; those behind a `+` follow with their commits.
@@ -19,11 +25,18 @@ const CASES: &[Case] = &[
     ("testEmptyCommittedLog", "0:1", "", "0:0", "SNAP", None),
     ("testCommittedLog", "0:1", "0:2-5", "0:6", "TRUNC 0:5", None),
     ("testCommittedLog", "0:1", "0:2-5", "0:2", "DIFF 0:5 + 0:3-5", None),
-    ("testCommittedLog", "0:1", "0:2-5", "0:1", "SNAP", Some(("DIFF 0:5 + 0:2-5", Why::KnowsMore))),
+    (
+        "testCommittedLog",
+        "0:1",
+        "0:2-5",
+        "0:1",
+        "SNAP",
+        Some(("DIFF 0:5 + 0:2-5", DeviationReason::KnowsMore)),
+    ),
     ("testTxnLog", "0:1", "0:2-9", "0:3", "DIFF 0:9 + 0:4-9", None),
     ("testTxnLogProposalIteratorClosure", "0:7", "", "0:4", "SNAP", None),
     ("testTxnLogOnly", "0:1", "0:2-8", "0:2", "DIFF 0:8 + 0:3-8", None),
-    ("testTxnLogOnly", "0:1", "0:2-8", "0:1", "SNAP", Some(("DIFF 0:8 + 0:2-8", Why::KnowsMore))),
+    ("testTxnLogOnly", "0:1", "0:2-8", "0:1", "SNAP", Some(("DIFF 0:8 + 0:2-8", DeviationReason::KnowsMore))),
     ("testTxnLogWithNegativeZxid", "15:1", "15:2-9", "15:3", "DIFF 15:9 + 15:4-9", None),
     (
         "testNewEpochZxid",
@@ -31,10 +44,10 @@ const CASES: &[Case] = &[
         "0:1-1 1:1-2",
         "0:0",
         "SNAP",
-        Some(("DIFF 1:2 + 0:1-1 1:1-2", Why::KnowsMore)),
+        Some(("DIFF 1:2 + 0:1-1 1:1-2", DeviationReason::KnowsMore)),
     ),
     ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "1:0", "DIFF 1:2 + 1:1-2", None),
-    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "2:0", "DIFF 2:0", Some(("DIFF 1:2", Why::Name))),
+    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "2:0", "DIFF 2:0", Some(("DIFF 1:2", DeviationReason::Name))),
     ("testCrossEpochTrunc", "1:0", "1:1-1 2:1-2 4:1-1", "3:1", "SNAP", None),
     ("testTxnLogGap", "0:6", "0:7-8", "0:3", "SNAP", None),
     // One that was away, and the transaction that only the leader had logged when it was elected again.
@@ -46,7 +59,7 @@ const CASES: &[Case] = &[
 
 /// Why a peer may send something other than Apache's leader does.
 #[derive(Clone, Copy, Debug)]
-enum Why {
+enum DeviationReason {
     /// Apache's leader wants to find the learner's own transaction in its log. This one knows that none is missing behind it.
     KnowsMore,
     /// Both mean that nothing is missing. A learner does not look at the number.

@@ -1,7 +1,7 @@
 //! The faults that the simulation injects.
 
 use super::super::{Event, Role};
-use super::world::{What, World};
+use super::world::{ScheduledEvent, World};
 
 /// Maximum duration of a fault, in ms.
 pub(super) const FAULT_MS: i64 = 3000;
@@ -68,7 +68,7 @@ impl World {
             }
         }
         let delay_ms = self.random.within(10..800);
-        self.after(delay_ms, What::Fault);
+        self.after(delay_ms, ScheduledEvent::Fault);
     }
 
     fn begin(&mut self, fault: Fault, lasts_ms: i64) {
@@ -79,7 +79,7 @@ impl World {
             Fault::SlowDisk(at) => self.servers[at].disk_delay_ms = 600,
             Fault::FullDisk(at) => self.servers[at].disk_full = true,
         }
-        self.after(lasts_ms, What::Mended(fault));
+        self.after(lasts_ms, ScheduledEvent::Mended(fault));
     }
 
     pub(super) fn mend(&mut self, fault: Fault) {

@@ -15,15 +15,15 @@ mod world;
 
 use super::{Role, Settings};
 use faults::FAULT_MS;
-use world::{What, World};
+use world::{ScheduledEvent, World};
 
 /// How long faults are injected, in ms.
-const TROUBLE_MS: i64 = 12_000;
+const FAULT_PHASE_MS: i64 = 12_000;
 /// How long an ensemble may take to recover after the faults stop, in ms.
 const RECOVERY_MS: i64 = 60_000;
 
 /// Seeds that found bugs which the first hundred seeds do not reveal.
-const FOUND_FAULTS: [u64; 4] = [2405, 3641, 5760, 6125];
+const REGRESSION_SEEDS: [u64; 4] = [2405, 3641, 5760, 6125];
 
 /// Names the seed of a failure.
 struct Seed(u64);
@@ -102,18 +102,18 @@ fn run(seed: u64) -> usize {
     world.ledger.first_counter = if seed % 8 == 3 { u32::MAX - 20 } else { 1 };
     for at in 0..world.servers.len() {
         let delay_ms = world.random.within(0..200);
-        world.after(delay_ms, What::Start(at));
+        world.after(delay_ms, ScheduledEvent::Start(at));
     }
-    world.after(500, What::Write);
-    world.after(700, What::Fault);
-    world.run_until(TROUBLE_MS);
+    world.after(500, ScheduledEvent::Write);
+    world.after(700, ScheduledEvent::Fault);
+    world.run_until(FAULT_PHASE_MS);
     world.troubled = false;
     world.servers.iter_mut().for_each(|server| (server.asleep_until_ms, server.dies_after) = (0, None));
-    world.run_until(TROUBLE_MS + FAULT_MS);
+    world.run_until(FAULT_PHASE_MS + FAULT_MS);
     recover(&mut world);
     // It works, and is not only quiet.
     let before = world.ledger.delivered_count();
-    world.after(0, What::Write);
+    world.after(0, ScheduledEvent::Write);
     world.run_until(world.now_ms + 50);
     recover(&mut world);
     assert!(world.ledger.delivered_count() > before);
@@ -129,7 +129,7 @@ fn ensembles_survive_whatever_happens() {
             from.parse().unwrap()..to.parse().unwrap()
         }
         Err(_) => {
-            FOUND_FAULTS.into_iter().for_each(|seed| assert!(run(seed) > 0));
+            REGRESSION_SEEDS.into_iter().for_each(|seed| assert!(run(seed) > 0));
             0..100
         }
     };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::super::{Decoder, Event, LinkId, Notification, Packet, Snapshot};
 use super::server::tree_of;
-use super::world::{What, World};
+use super::world::{ScheduledEvent, World};
 
 /// Data in flight on a link.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) fn by_name(name: LinkId) -> (usize, usize) {
 
 /// A connection between two election ports, as seen by one of the two servers.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct ElectionConnection {
     pub up: bool,
     /// Counts the connections, so that what was sent over an old one does not arrive over a new one.
     pub number: u64,
@@ -79,7 +79,7 @@ impl World {
             link.on_the_way[other].push_back(item);
             link.last_due_ms[other] = link.last_due_ms[other].max(self.now_ms + delay_ms);
             let due_ms = link.last_due_ms[other];
-            self.at(due_ms, What::Arrive(number, other));
+            self.at(due_ms, ScheduledEvent::Arrive(number, other));
         }
     }
 
@@ -89,7 +89,7 @@ impl World {
             return;
         }
         if self.is_blocked(from, to) || self.servers[to].asleep_until_ms > self.now_ms {
-            return self.after(10, What::Arrive(number, end));
+            return self.after(10, ScheduledEvent::Arrive(number, end));
         }
         let link = &mut self.links[number];
         let Some(item) = link.on_the_way[end].pop_front() else { return };
@@ -133,7 +133,7 @@ impl World {
             line.on_the_way.push_back(told);
             line.last_due_ms = line.last_due_ms.max(self.now_ms + delay_ms);
             let (due_ms, number) = (line.last_due_ms, line.number);
-            self.at(due_ms, What::Told(from, to, number));
+            self.at(due_ms, ScheduledEvent::Told(from, to, number));
         }
     }
 
@@ -142,7 +142,7 @@ impl World {
             return;
         }
         if self.is_blocked(from, to) || self.servers[to].asleep_until_ms > self.now_ms {
-            return self.after(10, What::Told(from, to, number));
+            return self.after(10, ScheduledEvent::Told(from, to, number));
         }
         if let Some(told) = self.lines[from][to].on_the_way.pop_front()
             && self.lines[to][from].up
@@ -159,12 +159,16 @@ impl World {
             return;
         }
         if self.is_blocked(one, other) || self.is_blocked(other, one) {
-            return self.after(50, What::Connect(one, other));
+            return self.after(50, ScheduledEvent::Connect(one, other));
         }
         let number = self.lines[one][other].number.max(self.lines[other][one].number) + 1;
         for (at, other) in [(one, other), (other, one)] {
             let id = self.servers[other].id;
-            if std::mem::replace(&mut self.lines[at][other], Line { up: true, number, ..Line::default() }).up
+            if std::mem::replace(
+                &mut self.lines[at][other],
+                ElectionConnection { up: true, number, ..ElectionConnection::default() },
+            )
+            .up
             {
                 self.step(at, Event::Reachable(id, false));
             }
@@ -188,7 +192,7 @@ impl World {
     pub(super) fn hang_up_line(&mut self, at: usize, other: usize) {
         if self.lines[at][other].up {
             let (delay_ms, number) = (self.random.within(0..20), self.lines[at][other].number);
-            self.after(delay_ms, What::Cut(at, other, number));
+            self.after(delay_ms, ScheduledEvent::Cut(at, other, number));
         }
     }
 }

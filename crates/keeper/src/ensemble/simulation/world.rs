@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::{Effect, Event, Member, Members, Packet, Role, Settings, State, zxid};
 use super::ledger::Ledger;
-use super::network::{Item, Line, Link, by_name, name};
+use super::network::{ElectionConnection, Item, Link, by_name, name};
 use super::random::Random;
 use super::server::Server;
 use crate::txns::Txns;
@@ -12,7 +12,7 @@ use crate::txns::Txns;
 /// A scheduled event. Servers are identified by their index, together with the incarnation that the event is
 /// meant for.
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum ScheduledEvent {
     Start(usize),
     Tick(usize, u64),
     Dial {
@@ -40,13 +40,13 @@ pub(super) enum What {
 pub(super) struct World {
     pub random: Random,
     pub now_ms: i64,
-    agenda: BTreeMap<(i64, u64), What>,
+    agenda: BTreeMap<(i64, u64), ScheduledEvent>,
     scheduled: u64,
     pub servers: Vec<Server>,
     pub settings: Settings,
     pub links: Vec<Link>,
     /// `lines[a][b]`: how `a` sees its connection to `b`'s election port.
-    pub lines: Vec<Vec<Line>>,
+    pub lines: Vec<Vec<ElectionConnection>>,
     /// Nothing gets from `a` to `b`.
     pub blocked: Vec<Vec<u32>>,
     pub ledger: Ledger,
@@ -80,7 +80,7 @@ impl World {
             servers,
             settings,
             links: Vec::new(),
-            lines: (0..count).map(|_| (0..count).map(|_| Line::default()).collect()).collect(),
+            lines: (0..count).map(|_| (0..count).map(|_| ElectionConnection::default()).collect()).collect(),
             blocked: vec![vec![0; count]; count],
             ledger: Ledger::default(),
             troubled: true,
@@ -91,11 +91,11 @@ impl World {
         }
     }
 
-    pub(super) fn after(&mut self, delay_ms: i64, what: What) {
+    pub(super) fn after(&mut self, delay_ms: i64, what: ScheduledEvent) {
         self.at(self.now_ms + delay_ms, what);
     }
 
-    pub(super) fn at(&mut self, at_ms: i64, what: What) {
+    pub(super) fn at(&mut self, at_ms: i64, what: ScheduledEvent) {
         self.scheduled += 1;
         self.agenda.insert((at_ms.max(self.now_ms), self.scheduled), what);
     }
@@ -114,20 +114,20 @@ impl World {
         self.now_ms = until_ms;
     }
 
-    fn happen(&mut self, what: What) {
+    fn happen(&mut self, what: ScheduledEvent) {
         match what {
-            What::Start(at) if !self.servers[at].up => {
+            ScheduledEvent::Start(at) if !self.servers[at].up => {
                 self.note(at, &"starts");
                 self.servers[at].start(&self.settings, &mut self.ledger);
                 self.servers[at].disk_delay_ms = self.random.within(0..self.disk_delay_ms);
                 self.step(at, Event::Start);
                 for other in (0..self.servers.len()).filter(|other| *other != at) {
                     let delay_ms = self.random.within(1..30);
-                    self.after(delay_ms, What::Connect(at, other));
+                    self.after(delay_ms, ScheduledEvent::Connect(at, other));
                 }
             }
-            What::Start(_) => {}
-            What::Tick(at, life) if self.is_alive(at, life) => {
+            ScheduledEvent::Start(_) => {}
+            ScheduledEvent::Tick(at, life) if self.is_alive(at, life) => {
                 let server = &mut self.servers[at];
                 server.tick_due_ms = i64::MAX;
                 match server.clock_ms(self.now_ms) >= server.peer.next_tick_ms() {
@@ -135,8 +135,8 @@ impl World {
                     false => self.schedule_tick(at),
                 }
             }
-            What::Tick(..) => {}
-            What::Dial { from, life, to, relay } if self.is_alive(from, life) => {
+            ScheduledEvent::Tick(..) => {}
+            ScheduledEvent::Dial { from, life, to, relay } if self.is_alive(from, life) => {
                 let answers = self.servers[to].up && !self.is_blocked(from, to) && !self.is_blocked(to, from);
                 let link = answers.then(|| {
                     self.links.push(Link::new(from, to));
@@ -149,11 +149,11 @@ impl World {
                 let id = self.servers[to].id;
                 self.step(from, Event::Dialled(id, link));
             }
-            What::Dial { .. } => {}
-            What::Arrive(link, end) => self.arrive(link, end),
-            What::Told(from, to, number) => self.told(from, to, number),
-            What::Connect(one, other) => self.connect(one, other),
-            What::Cut(at, other, number) => {
+            ScheduledEvent::Dial { .. } => {}
+            ScheduledEvent::Arrive(link, end) => self.arrive(link, end),
+            ScheduledEvent::Told(from, to, number) => self.told(from, to, number),
+            ScheduledEvent::Connect(one, other) => self.connect(one, other),
+            ScheduledEvent::Cut(at, other, number) => {
                 let line = &mut self.lines[at][other];
                 if line.up && line.number == number {
                     line.up = false;
@@ -161,13 +161,13 @@ impl World {
                     let id = self.servers[other].id;
                     self.step(at, Event::Reachable(id, false));
                 }
-                self.after(20, What::Connect(at, other));
+                self.after(20, ScheduledEvent::Connect(at, other));
             }
-            What::Written(at, life) if self.is_alive(at, life) => self.written(at),
-            What::Written(..) => {}
-            What::Write => self.write(),
-            What::Fault => self.fault(),
-            What::Mended(fault) => self.mend(fault),
+            ScheduledEvent::Written(at, life) if self.is_alive(at, life) => self.written(at),
+            ScheduledEvent::Written(..) => {}
+            ScheduledEvent::Write => self.write(),
+            ScheduledEvent::Fault => self.fault(),
+            ScheduledEvent::Mended(fault) => self.mend(fault),
         }
     }
 
@@ -237,7 +237,7 @@ impl World {
         if due_ms < server.tick_due_ms {
             server.tick_due_ms = due_ms;
             let life = server.life;
-            self.at(due_ms, What::Tick(at, life));
+            self.at(due_ms, ScheduledEvent::Tick(at, life));
         }
     }
 
@@ -251,7 +251,7 @@ impl World {
                     true => self.random.within(50..500),
                     false => self.random.within(0..self.delay_ms),
                 };
-                self.after(delay_ms, What::Dial { from: at, life, to, relay });
+                self.after(delay_ms, ScheduledEvent::Dial { from: at, life, to, relay });
             }
             Effect::Send(link, packet) => {
                 self.check_promises(at, &packet);
@@ -279,7 +279,7 @@ impl World {
                 let server = &mut self.servers[at];
                 server.last_write_due_ms = server.last_write_due_ms.max(due_ms);
                 let due_ms = server.last_write_due_ms;
-                self.at(due_ms, What::Written(at, life));
+                self.at(due_ms, ScheduledEvent::Written(at, life));
             }
             Effect::TellTouched(link, zxid) => {
                 self.send(link, Packet::Ping { zxid, touched: Some(Vec::new()) })
@@ -316,7 +316,7 @@ impl World {
         let server = &mut self.servers[at];
         if server.asleep_until_ms > self.now_ms {
             let (delay_ms, life) = (server.asleep_until_ms - self.now_ms, server.life);
-            return self.after(delay_ms, What::Written(at, life));
+            return self.after(delay_ms, ScheduledEvent::Written(at, life));
         }
         let Some(txns) = server.writes.pop_front() else { return };
         if server.disk_full {
@@ -353,7 +353,7 @@ impl World {
         }
         if self.troubled {
             let delay_ms = self.random.within(5..400);
-            self.after(delay_ms, What::Write);
+            self.after(delay_ms, ScheduledEvent::Write);
         }
     }
 
@@ -403,6 +403,6 @@ impl World {
         }
         let longest_ms = if self.random.chance(50) { 100 } else { 3000 };
         let delay_ms = self.random.within(10..longest_ms);
-        self.after(delay_ms, What::Start(at));
+        self.after(delay_ms, ScheduledEvent::Start(at));
     }
 }

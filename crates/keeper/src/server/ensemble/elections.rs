@@ -11,26 +11,26 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::stream::Stream;
-use super::{Events, Security, auth, dial};
+use super::{EventSender, Security, auth, dial};
 use crate::ensemble::{
     Address, Event, Greeting, MAX_NOTIFICATION_BYTES, Member, Members, Notification, ServerId,
 };
 
 /// A connection that accepts no data for this long is considered dead. A new connection succeeds as soon as
 /// the network recovers, whereas the old one waits for the next TCP retransmission, which backs off.
-const DEAD_AFTER: Duration = Duration::from_secs(2);
+const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of distinct warnings about other servers.
-const MAX_TOLD: usize = 100;
+const MAX_WARNINGS: usize = 100;
 
 /// The election connections to all other servers.
 #[derive(Clone)]
-pub(super) struct Elections(Arc<Shared>);
+pub(super) struct ElectionConnections(Arc<Shared>);
 
 struct Shared {
     id: ServerId,
     multi_address: bool,
     security: Security,
-    events: Events,
+    events: EventSender,
     state: Mutex<State>,
 }
 
@@ -51,18 +51,18 @@ struct Connection {
     /// Tells it from one that came before it.
     number: u64,
     stream: Stream,
-    next: Arc<Next>,
+    next: Arc<NextNotification>,
 }
 
 /// The notification that is written next.
 #[derive(Default)]
-struct Next {
+struct NextNotification {
     /// `None` at the end.
     bytes: Mutex<Option<Vec<u8>>>,
     changed: Condvar,
 }
 
-impl Next {
+impl NextNotification {
     fn put(&self, bytes: Option<Vec<u8>>) {
         *self.bytes.lock().unwrap_or_else(PoisonError::into_inner) = bytes;
         self.changed.notify_one();
@@ -77,16 +77,16 @@ impl Next {
     }
 }
 
-impl Elections {
+impl ElectionConnections {
     pub(super) fn new(
         id: ServerId,
         multi_address: bool,
         members: &Members,
         security: Security,
-        events: Events,
-    ) -> Elections {
+        events: EventSender,
+    ) -> ElectionConnections {
         let state = Mutex::default();
-        let elections = Elections(Arc::new(Shared { id, multi_address, security, events, state }));
+        let elections = ElectionConnections(Arc::new(Shared { id, multi_address, security, events, state }));
         elections.set_members(members);
         elections
     }
@@ -218,10 +218,10 @@ impl Elections {
         {
             tracing::warn!(server = with, %error, "cannot set tcpKeepAlive on an election connection");
         }
-        if let Err(error) = stream.give_up_after(DEAD_AFTER) {
+        if let Err(error) = stream.give_up_after(DEAD_CONNECTION_TIMEOUT) {
             tracing::warn!(server = with, %error, "cannot set the TCP timeout of an election connection");
         }
-        let next = Arc::new(Next::default());
+        let next = Arc::new(NextNotification::default());
         let number = {
             let mut state = self.state();
             state.opened += 1;
@@ -263,7 +263,7 @@ impl Elections {
     /// Says once what is wrong with another server.
     fn warn_once(&self, server: ServerId, problem: &str) {
         let mut state = self.state();
-        if state.told.len() < MAX_TOLD && state.told.insert((server, problem.to_owned())) {
+        if state.told.len() < MAX_WARNINGS && state.told.insert((server, problem.to_owned())) {
             tracing::warn!(server, "another server {problem}");
         }
     }

@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use super::Events;
+use super::EventSender;
 use super::stream::Stream;
 use crate::core::LinkTraffic;
 use crate::ensemble::{Decoder, Event, LinkId, Packet};
 use crate::storage::purge::kept_since;
 use crate::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
-use crate::tree::Frozen;
+use crate::tree::FrozenTree;
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 64 * 1024;
@@ -30,7 +30,7 @@ pub(super) enum Outgoing {
     Packet(Packet),
     /// Transactions from the log, behind the first zxid and up to the second. What comes last is held until they have gone.
     Logged(i64, i64, Arc<()>),
-    Snapshot(Box<Frozen>, Vec<(i64, i32)>, Arc<()>),
+    Snapshot(Box<FrozenTree>, Vec<(i64, i32)>, Arc<()>),
     /// Nothing: it was put into the queue at this time, and tells how long the queue takes.
     Mark(Instant),
     HangUp,
@@ -78,7 +78,7 @@ impl Link {
         id: LinkId,
         stream: Stream,
         first: Option<Event>,
-        events: &Events,
+        events: &EventSender,
         log: Option<LogFiles>,
         extended_types: bool,
     ) -> io::Result<Link> {
@@ -156,7 +156,7 @@ fn newest(packet: &Packet) -> Option<i64> {
 fn read(
     id: LinkId,
     stream: &mut Stream,
-    events: &Events,
+    events: &EventSender,
     extended_types: bool,
     traffic: &LinkTraffic,
 ) -> io::Result<()> {

@@ -22,14 +22,14 @@ use std::time::{Duration, Instant};
 
 use mio::{Registry, Waker};
 
-use self::elections::Elections;
+use self::elections::ElectionConnections;
 pub(super) use self::link::LogFiles;
 use self::link::{Link, Outgoing};
 use self::ports::Port;
 pub(super) use self::ports::Ports;
 use self::stream::Stream;
 use super::ServerError;
-use super::replica::Out;
+use super::replica::NetworkAction;
 use crate::config::{DynamicFiles, QuorumSasl};
 use crate::core::LinkTraffic;
 use crate::ensemble::{Address, Configuration, Event, LinkId, Members, ServerId};
@@ -39,14 +39,14 @@ use crate::tls::peers::PeerTls;
 const MAX_EVENTS: usize = 64;
 /// Maximum number of incoming connections per port that are still in their handshake. Members are few, and
 /// identify themselves immediately.
-const MAX_ARRIVING: usize = 64;
+const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// A connection attempt that gets no response for this long is restarted. TCP's own retransmissions back off,
 /// and would notice a recovered network late.
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an observer waits for a follower's response before it tries another one.
-const RELAY_TIME: Duration = Duration::from_secs(2);
+const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a member's connections to other members.
 #[derive(Debug, Clone)]
@@ -91,18 +91,18 @@ pub(super) struct Security {
 
 /// Sends events to the event loop, and wakes it.
 #[derive(Clone)]
-pub(super) struct Events {
+pub(super) struct EventSender {
     sender: SyncSender<Event>,
     waker: Arc<Waker>,
 }
 
-impl Events {
-    pub(super) fn new(waker: Arc<Waker>) -> (Events, Receiver<Event>) {
+impl EventSender {
+    pub(super) fn new(waker: Arc<Waker>) -> (EventSender, Receiver<Event>) {
         let (sender, receiver) = sync_channel(MAX_EVENTS);
-        (Events { sender, waker }, receiver)
+        (EventSender { sender, waker }, receiver)
     }
 
-    /// Hands over an event, of which the event loop learns at the next [`Events::wake`] at the latest.
+    /// Hands over an event, of which the event loop learns at the next [`EventSender::wake`] at the latest.
     fn post(&self, event: Event) {
         if let Err(TrySendError::Full(event)) = self.sender.try_send(event) {
             self.wake();
@@ -126,7 +126,7 @@ impl Events {
 /// All connections to other servers.
 pub(super) struct Network {
     options: NetworkOptions,
-    elections: Elections,
+    elections: ElectionConnections,
     links: Arc<Links>,
     ports: Ports,
     arriving: Arc<AtomicUsize>,
@@ -138,7 +138,7 @@ pub(super) struct Network {
 struct Links {
     next: AtomicU64,
     open: std::sync::Mutex<HashMap<LinkId, Link>>,
-    events: Events,
+    events: EventSender,
     log: Option<LogFiles>,
     security: Security,
     patience: Duration,
@@ -152,7 +152,7 @@ impl Network {
         mut ports: Ports,
         registry: Registry,
         first_token: usize,
-        events: Events,
+        events: EventSender,
         log: Option<LogFiles>,
     ) -> Result<Network, ServerError> {
         if let Some((disk, dir)) = &ports.data {
@@ -161,7 +161,7 @@ impl Network {
         ports
             .register(registry, first_token)
             .map_err(|source| ServerError::System { doing: "wait for other servers", source })?;
-        let elections = Elections::new(
+        let elections = ElectionConnections::new(
             options.id,
             options.multi_address,
             &all(&options.members, options.proposed.as_ref()),
@@ -194,7 +194,7 @@ impl Network {
     pub(super) fn accept(&self, listener: usize) {
         let Some((listener, port)) = self.ports.get(listener) else { return };
         while let Ok((socket, peer)) = listener.accept() {
-            if self.arriving.fetch_add(1, Ordering::Relaxed) >= MAX_ARRIVING {
+            if self.arriving.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_HANDSHAKES {
                 tracing::warn!(%peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
                 self.arriving.fetch_sub(1, Ordering::Relaxed);
                 continue;
@@ -221,25 +221,25 @@ impl Network {
     }
 
     /// Sends what is for others.
-    pub(super) fn send(&mut self, out: Out) {
+    pub(super) fn send(&mut self, out: NetworkAction) {
         match out {
-            Out::Members(members) => self.set_members(&members),
-            Out::Notify(to, notification) => self.elections.notify(to, &notification),
-            Out::Dial(to) => self.dial(to, self.links.patience, |address| address.quorum_port),
-            Out::DialRelay(to) => {
+            NetworkAction::Members(members) => self.set_members(&members),
+            NetworkAction::Notify(to, notification) => self.elections.notify(to, &notification),
+            NetworkAction::Dial(to) => self.dial(to, self.links.patience, |address| address.quorum_port),
+            NetworkAction::DialRelay(to) => {
                 let port = self.options.observer_port.unwrap_or_default();
-                self.dial(to, self.links.patience.min(RELAY_TIME), move |_| port);
+                self.dial(to, self.links.patience.min(RELAY_CONNECT_TIMEOUT), move |_| port);
             }
-            Out::HangUp(link) => {
+            NetworkAction::HangUp(link) => {
                 if let Some(link) = self.links.open().remove(&link) {
                     link.send(Outgoing::HangUp);
                 }
             }
-            Out::Send(link, packet) => self.links.send(link, Outgoing::Packet(packet)),
-            Out::Logged(link, after, up_to) => {
+            NetworkAction::Send(link, packet) => self.links.send(link, Outgoing::Packet(packet)),
+            NetworkAction::Logged(link, after, up_to) => {
                 self.synchronize(link, 1, |turn| Outgoing::Logged(after, up_to, turn));
             }
-            Out::Snapshot(link, frozen, sessions) => {
+            NetworkAction::Snapshot(link, frozen, sessions) => {
                 self.synchronize(link, 0, |turn| Outgoing::Snapshot(frozen, sessions, turn));
             }
         }
@@ -381,7 +381,7 @@ fn dial(
             };
             for socket_address in resolved {
                 let left = end.saturating_duration_since(Instant::now());
-                let attempt = left.clamp(Duration::from_millis(1), CONNECT_AGAIN);
+                let attempt = left.clamp(Duration::from_millis(1), CONNECT_RETRY_INTERVAL);
                 let opened = TcpStream::connect_timeout(&socket_address, attempt)
                     .and_then(|socket| Stream::dialled(socket, &address.host, security.tls.as_deref(), time));
                 match opened {

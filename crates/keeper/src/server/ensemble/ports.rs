@@ -17,7 +17,7 @@ use crate::ensemble::{Members, ServerId};
 use crate::storage::Disk;
 
 /// Delay before a failed bind is retried. The value is Apache's.
-const BIND_AGAIN: Duration = Duration::from_secs(1);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The purpose of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl Ports {
                 Err(error) => {
                     tracing::error!(%error, "this server's line in the configuration has changed, but it cannot listen on \
                      the new address yet");
-                    self.again = Some(Instant::now() + BIND_AGAIN);
+                    self.again = Some(Instant::now() + BIND_RETRY_DELAY);
                 }
             }
         }
@@ -180,7 +180,7 @@ fn listen(place: &Place, tries: u32) -> Result<TcpListener, ServerError> {
         match listen_once(place) {
             Err(error) if may_come(&error) && (tries == 0 || tried < tries) => {
                 tracing::warn!(%error, "cannot bind the port; retrying in a second");
-                std::thread::sleep(BIND_AGAIN);
+                std::thread::sleep(BIND_RETRY_DELAY);
                 tried = tried.saturating_add(1);
             }
             result => return result,

@@ -7,7 +7,7 @@ use std::time::Instant;
 use mio::{Interest, Token};
 
 use super::super::ServerOptions;
-use super::super::deadlines::ACCEPT_AGAIN;
+use super::super::deadlines::ACCEPT_RETRY_DELAY;
 use super::super::framing::MAX_FIRST_PACKET_BYTES;
 use super::super::listen::keep_alive;
 use super::super::sockets::{Input, Item, Socket, Transport};
@@ -18,9 +18,9 @@ use crate::four_letter::ServerInfo;
 use crate::watch::ConnectionId;
 
 /// Maximum number of reads per socket and iteration.
-const READS_A_TURN: usize = 4;
+const MAX_READS_PER_ITERATION: usize = 4;
 /// An output buffer larger than this is freed after it has been sent.
-const KEPT_OUT_BYTES: usize = 4096;
+const MAX_RETAINED_OUTPUT_BYTES: usize = 4096;
 
 impl EventLoop {
     pub(super) fn accept(&mut self, secure: bool) {
@@ -33,7 +33,7 @@ impl EventLoop {
                     // Out of file descriptors, or the client is gone already: the others are served on.
                     tracing::warn!(%error, "cannot accept a client");
                     // Those that wait already cause no event.
-                    self.accept_again = Some(Instant::now() + ACCEPT_AGAIN);
+                    self.accept_again = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                     return;
                 }
             };
@@ -87,7 +87,7 @@ impl EventLoop {
     /// Reads what a socket has, and lets the core work on it. A read that fills less than the buffer took all there was, and spares the one
     /// that would say so; but where the end of the stream may be next (`to_end`), only that one tells, since no event follows.
     pub(super) fn read(&mut self, slot: usize, to_end: bool) {
-        for _ in 0..READS_A_TURN {
+        for _ in 0..MAX_READS_PER_ITERATION {
             let Some(socket) = self.sockets.get_mut(slot).and_then(Option::as_mut) else { return };
             let id = socket.id;
             if socket.lingers {
@@ -198,7 +198,7 @@ impl EventLoop {
         let Ok(all_sent) = all_sent else { return self.remove(slot) };
         if all_sent {
             *sent = 0;
-            if out.capacity() > KEPT_OUT_BYTES { *out = Vec::new() } else { out.clear() }
+            if out.capacity() > MAX_RETAINED_OUTPUT_BYTES { *out = Vec::new() } else { out.clear() }
         } else if *sent > out.len() / 2 {
             // Seldom enough that a client that reads little by little costs little.
             out.drain(..*sent);

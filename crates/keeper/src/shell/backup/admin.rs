@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamkeeper_net::blocking::{Body, Client, Parts, Request, StatusCode};
-use streamkeeper_net::client::{ClientSettings, Tls, Unanswered, trusting};
+use streamkeeper_net::client::{ClientSettings, RequestError, Tls, trusting};
 use streamkeeper_net::transfer::{Reader, written};
 
-use super::Problem;
+use super::CommandError;
 use crate::config::TlsSettings;
-use crate::storage::Recovered;
+use crate::storage::RecoveredState;
 use crate::storage::snapshot::{self, Compression};
 
 /// The default of `admin.serverPort`.
@@ -21,9 +21,9 @@ const DEFAULT_PORT: u16 = 8080;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The response timeout. A server writes its whole snapshot, or reads the whole restored one, before it
 /// responds.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1800);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The hint for a server that does not understand plain HTTP.
-const BY_HTTPS: &str = "if it uses HTTPS, specify it as --admin https://HOST:PORT";
+const HTTPS_HINT: &str = "if it uses HTTPS, specify it as --admin https://HOST:PORT";
 const MAX_TEXT_BYTES: usize = 64 << 10;
 
 /// A client for a running server's AdminServer.
@@ -48,16 +48,17 @@ impl Admin {
         servers: &str,
         auth: Option<&str>,
         tls: &TlsSettings,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, CommandError> {
         let urls = urls(address, servers);
         let tls: Tls = if urls.iter().any(|url| url.starts_with("https:")) {
-            let tls = crate::client::tls_config(tls).map_err(|error| Problem::Other(error.to_string()))?;
+            let tls =
+                crate::client::tls_config(tls).map_err(|error| CommandError::Other(error.to_string()))?;
             Arc::new(move || Ok(tls.clone()))
         } else {
             trusting(None)
         };
         let settings =
-            ClientSettings { idleness: ANSWER_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
+            ClientSettings { idleness: RESPONSE_TIMEOUT, ..ClientSettings::new(CONNECT_TIMEOUT, tls) };
         let client = Client::new(settings, MAX_TEXT_BYTES);
         let authorization = match auth {
             // Who may do all from this address needs no other proof.
@@ -67,7 +68,7 @@ impl Admin {
                     format!("{scheme} {proof}")
                 }
                 _ => {
-                    return Err(Problem::Usage(
+                    return Err(CommandError::Usage(
                         "--auth needs scheme:credentials, such as digest:user:password".to_owned(),
                     ));
                 }
@@ -77,7 +78,7 @@ impl Admin {
     }
 
     /// Takes a snapshot: its transaction, and its contents.
-    pub(super) fn snapshot(&self) -> Result<(i64, impl Read + use<>), Problem> {
+    pub(super) fn snapshot(&self) -> Result<(i64, impl Read + use<>), CommandError> {
         let mut failures = Vec::new();
         for url in &self.urls {
             let url = format!("{url}/snapshot?streaming=true");
@@ -95,13 +96,13 @@ impl Admin {
                 header("last_zxid").and_then(|text| i64::from_str_radix(text.strip_prefix("0x")?, 16).ok());
             let bytes = header("snapshot_size").and_then(|text| text.parse().ok());
             let (Some(zxid), Some(bytes)) = (zxid, bytes) else {
-                return Err(Problem::Other(format!(
+                return Err(CommandError::Other(format!(
                     "{url} did not respond with a snapshot; is it an AdminServer?"
                 )));
             };
-            return Ok((zxid, Whole { stream, left: bytes }));
+            return Ok((zxid, ExactLengthReader { stream, left: bytes }));
         }
-        Err(Problem::Other(failures.join("; ")))
+        Err(CommandError::Other(failures.join("; ")))
     }
 
     /// Whether the server is a member of an ensemble, and which part it has there. Who does not tell may still take a snapshot.
@@ -113,10 +114,10 @@ impl Admin {
     }
 
     /// Replaces everything that the server has.
-    pub(super) fn restore(&self, state: &Recovered) -> Result<(), Problem> {
+    pub(super) fn restore(&self, state: &RecoveredState) -> Result<(), CommandError> {
         let url = self.urls.first().map_or("", String::as_str);
         if let Some(part) = self.part_in_ensemble(url) {
-            return Err(Problem::Other(format!(
+            return Err(CommandError::Other(format!(
                 "{url} is a {part} in an ensemble, and the other members would keep their data: stop \
                  all members, and restore the backup into the empty directories of each, with \
                  --data-dir"
@@ -136,7 +137,7 @@ impl Admin {
             // which it refuses.
             scope.spawn(move || snapshot::write_to(out, &frozen, &sessions, Compression::None));
             let (head, body) = self.client.open(request).map_err(|error| {
-                Problem::Other(format!(
+                CommandError::Other(format!(
                     "{url} did not respond: {}; check whether it has the old or the restored znodes",
                     error.reason
                 ))
@@ -168,12 +169,12 @@ fn urls(address: Option<&str>, servers: &str) -> Vec<String> {
 }
 
 /// A request that cannot be made.
-fn unasked(url: &str, error: &dyn fmt::Display) -> Problem {
-    Problem::Usage(format!("cannot send a request to {url}: {error}"))
+fn unasked(url: &str, error: &dyn fmt::Display) -> CommandError {
+    CommandError::Usage(format!("cannot send a request to {url}: {error}"))
 }
 
 /// Why there is no answer, and what may help.
-fn unanswered(url: &str, error: &Unanswered) -> String {
+fn unanswered(url: &str, error: &RequestError) -> String {
     let text = error.reason.to_string();
     let help = match error.reason.kind() {
         _ if url.starts_with("https:") && text.contains("certificate") => {
@@ -182,7 +183,7 @@ fn unanswered(url: &str, error: &Unanswered) -> String {
         }
         // Somebody is there, but does not answer by HTTP.
         kind if url.starts_with("http:") && error.is_sent && kind != ErrorKind::TimedOut => {
-            &format!("; {BY_HTTPS}")
+            &format!("; {HTTPS_HINT}")
         }
         _ => "",
     };
@@ -190,7 +191,7 @@ fn unanswered(url: &str, error: &Unanswered) -> String {
 }
 
 /// The answer's body, unless it is a refusal.
-fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, Problem> {
+fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, CommandError> {
     let status = head.status;
     if status == StatusCode::OK {
         return Ok(body);
@@ -201,7 +202,7 @@ fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, Problem> {
     let error = serde_json::from_str::<Value>(&text).ok();
     let error = error.as_ref().and_then(|answer| answer.get("error")?.as_str()).unwrap_or_default();
     let help = match status {
-        StatusCode::BAD_REQUEST if url.starts_with("http:") => BY_HTTPS,
+        StatusCode::BAD_REQUEST if url.starts_with("http:") => HTTPS_HINT,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             "authenticate with --auth SCHEME:PROOF: digest:super:PASSWORD, sasl:USER:PASSWORD or x509:-"
         }
@@ -211,19 +212,19 @@ fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, Problem> {
         }
         _ => "see the server's log for details",
     };
-    Err(Problem::Other(format!(
+    Err(CommandError::Other(format!(
         "{url} rejected the request with status {}: {error}; {help}",
         status.as_u16()
     )))
 }
 
 /// A reader that fails if the stream ends before its declared length.
-struct Whole<R> {
+struct ExactLengthReader<R> {
     stream: R,
     left: u64,
 }
 
-impl<R: Read> Read for Whole<R> {
+impl<R: Read> Read for ExactLengthReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let got = self.stream.read(buffer)?;
         self.left = self.left.saturating_sub(got as u64);

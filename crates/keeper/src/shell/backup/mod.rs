@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::words::{Arguments, OptionSpec};
-use super::{Context, Problem};
-use crate::storage::backup::{self, Backup, BackupError, Contents, Moment};
+use super::{CommandError, Context};
+use crate::storage::backup::{self, Backup, BackupError, BackupManifest, RestorePoint};
 use admin::Admin;
 
 pub(super) const BACKUP: &[OptionSpec] =
@@ -19,48 +19,48 @@ pub(super) const BACKUP: &[OptionSpec] =
 pub(super) const RESTORE: &[OptionSpec] =
     &[("to", true), ("admin", true), ("auth", true), ("data-dir", true), ("data-log-dir", true)];
 
-impl From<BackupError> for Problem {
+impl From<BackupError> for CommandError {
     fn from(error: BackupError) -> Self {
-        Problem::Other(error.to_string())
+        CommandError::Other(error.to_string())
     }
 }
 
 /// The source of a backup or the target of a restore: a running server, or its directories.
-enum Place<'a> {
+enum BackupEndpoint<'a> {
     Server(Option<&'a str>),
     Directories(&'a Path, Option<&'a Path>),
 }
 
-impl<'a> Place<'a> {
-    fn of(arguments: &'a Arguments) -> Result<Self, Problem> {
+impl<'a> BackupEndpoint<'a> {
+    fn of(arguments: &'a Arguments) -> Result<Self, CommandError> {
         let path = |name| arguments.value(name).map(Path::new);
         match (path("data-dir"), path("data-log-dir")) {
             (Some(_), _) if arguments.has("admin") || arguments.has("auth") => {
-                Err(Problem::Usage("--data-dir cannot be combined with --admin and --auth".to_owned()))
+                Err(CommandError::Usage("--data-dir cannot be combined with --admin and --auth".to_owned()))
             }
-            (None, Some(_)) => Err(Problem::Usage("--data-log-dir requires --data-dir".to_owned())),
-            (Some(data_dir), data_log_dir) => Ok(Place::Directories(data_dir, data_log_dir)),
-            (None, None) => Ok(Place::Server(arguments.value("admin"))),
+            (None, Some(_)) => Err(CommandError::Usage("--data-log-dir requires --data-dir".to_owned())),
+            (Some(data_dir), data_log_dir) => Ok(BackupEndpoint::Directories(data_dir, data_log_dir)),
+            (None, None) => Ok(BackupEndpoint::Server(arguments.value("admin"))),
         }
     }
 }
 
 /// Makes a backup.
-pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
+pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
     let to = arguments.operand(0).unwrap_or_default();
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
-    let (contents, from) = match Place::of(arguments)? {
-        Place::Directories(data_dir, data_log_dir) => {
+    let (contents, from) = match BackupEndpoint::of(arguments)? {
+        BackupEndpoint::Directories(data_dir, data_log_dir) => {
             let contents = backup::of_directory(data_dir, data_log_dir, Path::new(to), now_ms)?;
             (contents, data_dir.display().to_string())
         }
-        Place::Server(address) => {
+        BackupEndpoint::Server(address) => {
             let admin = Admin::find(address, context.link.servers(), arguments.value("auth"), context.tls)?;
             let (zxid, snapshot) = admin.snapshot()?;
             (backup::of_snapshot(snapshot, zxid, Path::new(to), now_ms)?, admin.to_string())
         }
     };
-    let Contents { zxid, since, since_ms, mismatches, .. } = contents;
+    let BackupManifest { zxid, since, since_ms, mismatches, .. } = contents;
     writeln!(context.out, "{to} has all znodes of {from} as of transaction 0x{zxid:x}")?;
     if let Some(since_ms) = since_ms {
         let time = crate::time::second(since_ms.div_euclid(1000));
@@ -77,17 +77,17 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
 }
 
 /// Restores a backup.
-pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<(), Problem> {
-    let place = Place::of(arguments)?;
-    if let Place::Server(None) = place {
-        return Err(Problem::Usage(
+pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<(), CommandError> {
+    let place = BackupEndpoint::of(arguments)?;
+    if let BackupEndpoint::Server(None) = place {
+        return Err(CommandError::Usage(
             "--admin or --data-dir is required, to specify where to restore".to_owned(),
         ));
     }
     let moment = match arguments.value("to") {
-        None => Moment::End,
+        None => RestorePoint::End,
         Some(text) => moment(text).ok_or_else(|| {
-            Problem::Usage(format!(
+            CommandError::Usage(format!(
                 "--to needs a zxid, such as 0x1f, or a time in UTC, such as 2026-12-24T18:00:00Z, \
                  not `{text}`"
             ))
@@ -96,11 +96,11 @@ pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<()
     let state = Backup::open(Path::new(arguments.operand(0).unwrap_or_default()))?.state(moment)?;
     let (zxid, znodes) = (state.tree.last_zxid(), state.tree.len());
     let to = match place {
-        Place::Directories(data_dir, data_log_dir) => {
+        BackupEndpoint::Directories(data_dir, data_log_dir) => {
             backup::install(&state, data_dir, data_log_dir)?;
             data_dir.display().to_string()
         }
-        Place::Server(address) => {
+        BackupEndpoint::Server(address) => {
             let admin = Admin::find(address, "", arguments.value("auth"), context.tls)?;
             admin.restore(&state)?;
             admin.to_string()
@@ -110,10 +110,12 @@ pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<()
     Ok(())
 }
 
-fn moment(text: &str) -> Option<Moment> {
+fn moment(text: &str) -> Option<RestorePoint> {
     match text.strip_prefix("0x") {
-        Some(hex) if !hex.starts_with(['+', '-']) => i64::from_str_radix(hex, 16).ok().map(Moment::Zxid),
+        Some(hex) if !hex.starts_with(['+', '-']) => {
+            i64::from_str_radix(hex, 16).ok().map(RestorePoint::Zxid)
+        }
         Some(_) => None,
-        None => time::parse(text).map(Moment::TimeMs),
+        None => time::parse(text).map(RestorePoint::TimeMs),
     }
 }

@@ -6,9 +6,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamkeeper_net::http::Secured;
+use streamkeeper_net::http::ListenerTls;
 
-use super::super::Problem;
+use super::super::CommandError;
 use super::super::commands::Command;
 use super::super::link::Link;
 use super::super::{Context, words};
@@ -17,7 +17,7 @@ use crate::admin::AdminOptions;
 use crate::client::{Client, Create, Options};
 use crate::config::{ClientAuth, Store, TlsSettings};
 use crate::server::{Keeper, ServerOptions, StorageOptions};
-use crate::storage::backup::{Backup, Moment};
+use crate::storage::backup::{Backup, RestorePoint};
 use crate::storage::{Compression, LogOptions, RecoverOptions};
 use crate::tls::ServerTls;
 
@@ -41,14 +41,14 @@ fn run_trusting(tls: &TlsSettings, line: &str) -> Result<String, String> {
     let done =
         command.parse(&words[1..]).and_then(|arguments| command.run.unwrap()(&mut context, &arguments));
     assert!(err.is_empty(), "{}", String::from_utf8_lossy(&err));
-    done.map(|()| String::from_utf8(out).unwrap()).map_err(|problem: Problem| problem.to_string())
+    done.map(|()| String::from_utf8(out).unwrap()).map_err(|problem: CommandError| problem.to_string())
 }
 
 fn keeper(data_dir: &Path, compression: Compression) -> (Keeper, Client) {
     keeper_with(data_dir, compression, None)
 }
 
-fn keeper_with(data_dir: &Path, compression: Compression, secured: Option<Secured>) -> (Keeper, Client) {
+fn keeper_with(data_dir: &Path, compression: Compression, secured: Option<ListenerTls>) -> (Keeper, Client) {
     let admin = AdminOptions {
         addresses: vec![([127, 0, 0, 1], 0).into()],
         command_url: "/commands".into(),
@@ -159,7 +159,7 @@ fn any_state_comes_back_from_files() {
     drop(client);
     running.stop().unwrap();
 
-    let state = Backup::open(&backup).unwrap().state(Moment::TimeMs(now)).unwrap();
+    let state = Backup::open(&backup).unwrap().state(RestorePoint::TimeMs(now)).unwrap();
     assert_eq!(state.tree.last_zxid(), 3);
     for (to, expected) in [("", vec!["a", "b", "c"]), ("--to 0x2", vec!["a"]), ("--to 0x0", vec![])] {
         let restored = dir.path().join(format!("restored{}", expected.len()));
@@ -236,7 +236,7 @@ fn what_is_no_whole_backup_changes_nothing() {
                 }
                 Err(_) => false,
             };
-            let found = (state(Moment::End, 0x15), state(Moment::Zxid(0x14), 0x14));
+            let found = (state(RestorePoint::End, 0x15), state(RestorePoint::Zxid(0x14), 0x14));
             assert_eq!(found, expected, "{file:?}");
         }
         fs::write(&file, bytes).unwrap();

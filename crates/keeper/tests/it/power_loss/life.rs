@@ -10,7 +10,7 @@ use streamkeeper_keeper::storage::{
     Compression, DataDirs, Disk, LogOptions, RecoverOptions, StorageError, TxnLog, purge, recover, snapshot,
 };
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_zk_client::client::{Answer, Create, Reply, create_request};
+use streamkeeper_zk_client::client::{Create, Reply, ResponseBody, create_request};
 use streamkeeper_zk_client::jute::{Reader, Write as _};
 use streamkeeper_zk_client::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xid};
 
@@ -426,7 +426,7 @@ impl Clients {
         let Some(Sent { xid, op, zxid, outcome }) = at.sent.pop_front() else {
             return wrong(format!("an answer to nothing: {header:?}"));
         };
-        let answer = Answer::read(op, reader).map_err(unreadable)?;
+        let answer = ResponseBody::read(op, reader).map_err(unreadable)?;
         let reply =
             Reply { xid: header.xid, op, zxid: header.zxid, err: header.err, answer, body: Vec::new() };
         if (header.xid, header.zxid) != (xid, zxid) || !outcome.is(&reply) {

@@ -1,4 +1,4 @@
-//! Binds interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`, `INTERVAL
+//! Binds interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`, `CHECKPOINT_INTERVAL_BOUNDS
 //! '1-2' YEAR TO MONTH`.
 
 use sqlparser::ast::{DateTimeField, Expr as Ast, Interval, UnaryOperator, Value};

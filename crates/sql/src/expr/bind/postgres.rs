@@ -7,7 +7,8 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::types::{is_approximate, is_integer, is_string};
 use crate::expr::{
-    FunctionError, ScalarExpr, call, cast, literal_int, literal_interval_day_time, literal_string, live,
+    FunctionError, ScalarExpr, call, cast, literal_int, literal_interval_day_time, literal_string,
+    live_config,
 };
 
 /// Name prefix of the functions with PostgreSQL semantics.
@@ -15,9 +16,9 @@ pub const PREFIX: &str = "$PG ";
 
 const DAY_MS: i64 = 86_400_000;
 
-type Built = Result<ScalarExpr, FunctionError>;
+type CallResult = Result<ScalarExpr, FunctionError>;
 
-fn to(value: ScalarExpr, kind: TypeKind) -> Built {
+fn to(value: ScalarExpr, kind: TypeKind) -> CallResult {
     let nullable = value.data_type().nullable;
     cast(value, DataType::from(kind).with_nullable(nullable), false)
 }
@@ -35,7 +36,7 @@ fn decimal(precision: u8, scale: u8) -> TypeKind {
 }
 
 /// The call of this name, without the prefix.
-pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> Built {
+pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> CallResult {
     use TypeKind as T;
     // A date is its midnight beside a timestamp.
     if let Some(other) = args.iter().map(kind).find(|kind| is_timestamp(kind)).cloned() {
@@ -102,10 +103,11 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> Built {
 
 /// That of a parameter is not known while a query is described.
 fn unit(name: &ScalarExpr) -> String {
-    live::text(name).map_or("DAY".to_owned(), |name| name.to_uppercase().trim_end_matches('S').to_owned())
+    live_config::text(name)
+        .map_or("DAY".to_owned(), |name| name.to_uppercase().trim_end_matches('S').to_owned())
 }
 
-fn text(value: ScalarExpr) -> Built {
+fn text(value: ScalarExpr) -> CallResult {
     let of = kind(&value).clone();
     let text = to(value, DataType::string().kind)?;
     match of {
@@ -121,14 +123,14 @@ fn text(value: ScalarExpr) -> Built {
 }
 
 /// Halves go to the even neighbour.
-fn to_even(value: ScalarExpr) -> Built {
+fn to_even(value: ScalarExpr) -> CallResult {
     let twice = |value| call("*", vec![value, literal_int(2)]);
     let fraction = call("-", vec![value.clone(), call("FLOOR", vec![value.clone()])?])?;
     let even = twice(call("ROUND", vec![call("/", vec![value.clone(), literal_int(2)])?])?)?;
     call("CASE", vec![call("=", vec![twice(fraction)?, literal_int(1)])?, even, call("ROUND", vec![value])?])
 }
 
-fn extract(unit: &str, time: ScalarExpr) -> Built {
+fn extract(unit: &str, time: ScalarExpr) -> CallResult {
     let part = |unit: &str| call("EXTRACT", vec![literal_string(unit), time.clone()]);
     let micros = || {
         call(
@@ -154,7 +156,7 @@ fn extract(unit: &str, time: ScalarExpr) -> Built {
     }
 }
 
-fn truncated(unit: &str, time: ScalarExpr) -> Built {
+fn truncated(unit: &str, time: ScalarExpr) -> CallResult {
     if unit != "WEEK" {
         return call("FLOOR", vec![time, literal_string(unit)]);
     }

@@ -7,7 +7,7 @@ use arrow::array::{ArrayRef, Int64Array};
 use arrow::datatypes::Int64Type;
 use streamkeeper_types::schema::TypeKind;
 
-use super::signature::Nulls::Always;
+use super::signature::ResultNullability::Always;
 use super::signature::{Function, function, string};
 use super::string::texts;
 use crate::expr::EvalError;

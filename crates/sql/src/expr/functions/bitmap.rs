@@ -10,8 +10,8 @@ use roaring::RoaringBitmap;
 use streamkeeper_types::bitmap::bitmap_text;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::signature::Nulls::OfArguments;
-use super::signature::{Function, Typed, bytes, function, inferred, nullable, string};
+use super::signature::ResultNullability::OfArguments;
+use super::signature::{Function, TypedCall, bytes, function, inferred, nullable, string};
 use super::string::texts;
 use crate::expr::eval::Args;
 use crate::expr::infer::{FunctionError, coerce};
@@ -93,7 +93,7 @@ pub(crate) fn write(bitmap: &RoaringBitmap) -> Result<Vec<u8>, EvalError> {
     Ok(bytes)
 }
 
-fn built(mut args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn built(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
     let ints = TypeKind::Array(Box::new(TypeKind::Int.into()));
     args[0] = coerce(args[0].clone(), &ints)?;

@@ -5,8 +5,8 @@
 
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
-use super::signature::Nulls::OfArguments;
-use super::signature::{Function, Typed, function, inferred, nullable};
+use super::signature::ResultNullability::OfArguments;
+use super::signature::{Function, TypedCall, function, inferred, nullable};
 use super::{lists, maps};
 use crate::expr::infer::{FunctionError, coerce};
 use crate::expr::types::{common_type, is_binary, is_integer, is_string};
@@ -94,9 +94,9 @@ pub(crate) const TABLE: &[Function] = &[
     inferred("ROW", "a row of the values", "A*", row, maps::row),
 ];
 
-type Inferred = Result<Typed, FunctionError>;
+type InferenceResult = Result<TypedCall, FunctionError>;
 
-fn typed(args: Vec<ScalarExpr>, kind: TypeKind, nullable: bool) -> Inferred {
+fn typed(args: Vec<ScalarExpr>, kind: TypeKind, nullable: bool) -> InferenceResult {
     Ok(Some((args, DataType { kind, nullable })))
 }
 
@@ -119,7 +119,7 @@ fn entry_of(arg: &ScalarExpr) -> Option<(DataType, DataType)> {
 }
 
 /// All arguments as the least restrictive type of them.
-fn unified(args: Vec<ScalarExpr>) -> Inferred {
+fn unified(args: Vec<ScalarExpr>) -> InferenceResult {
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
     let Some(common) = common_type(&types) else { return Ok(None) };
     let args = args.into_iter().map(|a| coerce(a, &common.kind)).collect::<Result<_, _>>()?;
@@ -130,14 +130,14 @@ fn all_of(args: &[ScalarExpr], holds: impl Fn(&TypeKind) -> bool) -> bool {
     args.iter().all(|a| a.data_type().kind == TypeKind::Null || holds(&a.data_type().kind))
 }
 
-fn array(args: Vec<ScalarExpr>) -> Inferred {
+fn array(args: Vec<ScalarExpr>) -> InferenceResult {
     match unified(args)? {
         Some((args, item)) => typed(args, array_of(item), false),
         None => Ok(None),
     }
 }
 
-fn map(args: Vec<ScalarExpr>) -> Inferred {
+fn map(args: Vec<ScalarExpr>) -> InferenceResult {
     let (mut keys, mut values) = (Vec::new(), Vec::new());
     for (i, arg) in args.into_iter().enumerate() {
         (if i % 2 == 0 { &mut keys } else { &mut values }).push(arg);
@@ -156,13 +156,13 @@ fn map(args: Vec<ScalarExpr>) -> Inferred {
     typed(args, TypeKind::Map(Box::new(key), Box::new(value)), false)
 }
 
-fn row(args: Vec<ScalarExpr>) -> Inferred {
+fn row(args: Vec<ScalarExpr>) -> InferenceResult {
     let field = |(i, arg): (usize, &ScalarExpr)| Field::new(format!("EXPR${i}"), arg.data_type().clone());
     let fields = args.iter().enumerate().map(field).collect();
     typed(args, TypeKind::Row(fields), false)
 }
 
-fn field(args: Vec<ScalarExpr>) -> Inferred {
+fn field(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     let (TypeKind::Row(fields), ScalarExpr::Literal { value, .. }) = (&args[0].data_type().kind, &args[1])
     else {
@@ -173,7 +173,7 @@ fn field(args: Vec<ScalarExpr>) -> Inferred {
     typed(args, data_type.kind, nullable || data_type.nullable)
 }
 
-fn choose(mut args: Vec<ScalarExpr>) -> Inferred {
+fn choose(mut args: Vec<ScalarExpr>) -> InferenceResult {
     // Only of a column's value less than 1 there is none.
     let negative = super::math::literal_digits(&args[0]).is_some_and(|n| n < 0);
     let choices = args.split_off(1);
@@ -186,7 +186,7 @@ fn choose(mut args: Vec<ScalarExpr>) -> Inferred {
     typed(all, common.kind, true)
 }
 
-fn item(mut args: Vec<ScalarExpr>) -> Inferred {
+fn item(mut args: Vec<ScalarExpr>) -> InferenceResult {
     if args[0].data_type().kind == TypeKind::Variant {
         let place = &args[1].data_type().kind;
         return if is_integer(place) || is_string(place) {
@@ -213,7 +213,7 @@ fn item(mut args: Vec<ScalarExpr>) -> Inferred {
     typed(args, result.kind, true)
 }
 
-fn cardinality(args: Vec<ScalarExpr>) -> Inferred {
+fn cardinality(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     match args[0].data_type().kind {
         TypeKind::Array(_) | TypeKind::Map(..) | TypeKind::Multiset(_) => {
@@ -223,14 +223,14 @@ fn cardinality(args: Vec<ScalarExpr>) -> Inferred {
     }
 }
 
-fn element(args: Vec<ScalarExpr>) -> Inferred {
+fn element(args: Vec<ScalarExpr>) -> InferenceResult {
     let Some(item) = item_of(&args[0]) else { return Ok(None) };
     let nullable = nullable(&args) || item.nullable;
     typed(args, item.kind, nullable)
 }
 
 /// What MAP_KEYS, MAP_VALUES and MAP_ENTRIES give: an array of a part of each entry.
-fn of_entries(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -> Inferred {
+fn of_entries(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -> InferenceResult {
     let nullable = nullable(&args);
     match entry_of(&args[0]) {
         Some((key, value)) => typed(args, array_of(part(key, value)), nullable),
@@ -238,49 +238,49 @@ fn of_entries(args: Vec<ScalarExpr>, part: fn(DataType, DataType) -> DataType) -
     }
 }
 
-fn keys(args: Vec<ScalarExpr>) -> Inferred {
+fn keys(args: Vec<ScalarExpr>) -> InferenceResult {
     of_entries(args, |key, _| key)
 }
 
-fn values(args: Vec<ScalarExpr>) -> Inferred {
+fn values(args: Vec<ScalarExpr>) -> InferenceResult {
     of_entries(args, |_, value| value)
 }
 
-fn entries(args: Vec<ScalarExpr>) -> Inferred {
+fn entries(args: Vec<ScalarExpr>) -> InferenceResult {
     of_entries(args, |key, value| {
         TypeKind::Row(vec![Field::new("key", key), Field::new("value", value)]).into()
     })
 }
 
-fn from_arrays(args: Vec<ScalarExpr>) -> Inferred {
+fn from_arrays(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     let (Some(key), Some(value)) = (item_of(&args[0]), item_of(&args[1])) else { return Ok(None) };
     typed(args, TypeKind::Map(Box::new(key), Box::new(value)), nullable)
 }
 
 /// Arrays, or maps, of one type; it is known by the first.
-fn one_type(args: Vec<ScalarExpr>) -> Inferred {
+fn one_type(args: Vec<ScalarExpr>) -> InferenceResult {
     if args[0].data_type().kind == TypeKind::Null { Ok(None) } else { unified(args) }
 }
 
-fn same(args: Vec<ScalarExpr>) -> Inferred {
+fn same(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = args[0].data_type().clone();
     Ok((data_type.kind != TypeKind::Null).then_some((args, data_type)))
 }
 
-fn an_element(args: Vec<ScalarExpr>) -> Inferred {
+fn an_element(args: Vec<ScalarExpr>) -> InferenceResult {
     match item_of(&args[0]) {
         Some(item) => typed(args, item.kind, true),
         None => Ok(None),
     }
 }
 
-fn part(args: Vec<ScalarExpr>) -> Inferred {
+fn part(args: Vec<ScalarExpr>) -> InferenceResult {
     let (array, nullable) = (args[0].data_type().clone(), nullable(&args));
     if array.kind == TypeKind::Null { Ok(None) } else { typed(args, array.kind, nullable) }
 }
 
-fn join(args: Vec<ScalarExpr>) -> Inferred {
+fn join(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     let texts = item_of(&args[0]).is_some_and(|item| is_string(&item.kind));
     if texts { typed(args, TypeKind::Varchar(MAX_LENGTH), nullable) } else { Ok(None) }
@@ -295,23 +295,23 @@ fn sought(mut args: Vec<ScalarExpr>) -> Result<Option<Vec<ScalarExpr>>, Function
     Ok(Some(vec![array, coerce(wanted, &common.kind)?]))
 }
 
-fn contains(args: Vec<ScalarExpr>) -> Inferred {
+fn contains(args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = args[0].data_type().nullable;
     let data_type = DataType { kind: TypeKind::Boolean, nullable };
     Ok(sought(args)?.map(|args| (args, data_type)))
 }
 
-fn position(args: Vec<ScalarExpr>) -> Inferred {
+fn position(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = DataType { kind: TypeKind::Int, nullable: nullable(&args) };
     Ok(sought(args)?.map(|args| (args, data_type)))
 }
 
-fn remove(args: Vec<ScalarExpr>) -> Inferred {
+fn remove(args: Vec<ScalarExpr>) -> InferenceResult {
     let data_type = args[0].data_type().clone();
     Ok(sought(args)?.map(|args| (args, data_type)))
 }
 
-fn with_element(mut args: Vec<ScalarExpr>) -> Inferred {
+fn with_element(mut args: Vec<ScalarExpr>) -> InferenceResult {
     let nullable = nullable(&args);
     let Some(item) = item_of(&args[0]) else { return Ok(None) };
     let added = args.remove(1);

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use streamkeeper_text::base64;
 use streamkeeper_types::schema::TypeKind;
 
-use super::signature::Nulls::{Always, OfArguments};
+use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, bytes, function, string};
 use super::string::texts;
 use crate::expr::EvalError;

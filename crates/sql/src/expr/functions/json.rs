@@ -12,8 +12,8 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::json_path::Path;
 use super::json_text::{Json, number, utf16_order, write_text};
-use super::signature::Nulls::{Always, Never, OfArguments};
-use super::signature::{Function, Typed, boolean, function, inferred, string, strings};
+use super::signature::ResultNullability::{Always, Never, OfArguments};
+use super::signature::{Function, TypedCall, boolean, function, inferred, string, strings};
 use super::string::texts;
 use crate::expr::cast_text::{double_text, value_text};
 use crate::expr::eval::Args;
@@ -131,7 +131,7 @@ fn unquote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// The result of evaluating a JSON path.
-enum Found {
+enum PathResult {
     Value(Json),
     /// Nothing, or null, on a lax path.
     Empty,
@@ -141,28 +141,28 @@ enum Found {
 
 /// Caches the most recently parsed path for one call on one batch.
 #[derive(Default)]
-struct Paths {
+struct PathCache {
     last: Option<(String, Option<Path>)>,
 }
 
-impl Paths {
+impl PathCache {
     /// What the path leads to, and whether it is lax.
-    fn find(&mut self, text: &str, path: &str) -> (Found, bool) {
+    fn find(&mut self, text: &str, path: &str) -> (PathResult, bool) {
         if self.last.as_ref().is_none_or(|(known, _)| known != path) {
             self.last = Some((path.to_owned(), Path::parse(path)));
         }
         let Some((_, Some(parsed))) = &self.last else {
             let advice = "expected a form such as 'lax $.field[0]' or 'strict $'";
-            return (Found::Wrong(format!("'{path}' is not a valid JSON path; {advice}")), false);
+            return (PathResult::Wrong(format!("'{path}' is not a valid JSON path; {advice}")), false);
         };
         let found = match Json::parse(text) {
-            None if parsed.lax => Found::Empty,
-            None => Found::Wrong(format!("'{text}' is not JSON")),
-            Some(Json::Null) => Found::Wrong("cannot apply a path to the JSON value null".into()),
+            None if parsed.lax => PathResult::Empty,
+            None => PathResult::Wrong(format!("'{text}' is not JSON")),
+            Some(Json::Null) => PathResult::Wrong("cannot apply a path to the JSON value null".into()),
             Some(json) => match parsed.find(&json) {
-                None | Some(Json::Null) if parsed.lax => Found::Empty,
-                None | Some(Json::Null) => Found::Wrong(format!("the path matches nothing in '{text}'")),
-                Some(value) => Found::Value(value),
+                None | Some(Json::Null) if parsed.lax => PathResult::Empty,
+                None | Some(Json::Null) => PathResult::Wrong(format!("the path matches nothing in '{text}'")),
+                Some(value) => PathResult::Value(value),
             },
         };
         (found, parsed.lax)
@@ -172,26 +172,26 @@ impl Paths {
 /// `JSON_VALUE(text, path, on empty, its default, on error, its default)`.
 fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, on_empty, empty, on_error, error] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
-    let (mut paths, mut failed) = (Paths::default(), None);
+    let (mut paths, mut failed) = (PathCache::default(), None);
     let result = texts(a, |i, out| {
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, default, why) = match found {
-            Found::Value(Json::Array(_) | Json::Object(_)) if lax => {
+            PathResult::Value(Json::Array(_) | Json::Object(_)) if lax => {
                 (on_empty.get(i), empty.get(i), "the result is not a scalar".to_owned())
             }
-            Found::Value(Json::Array(_) | Json::Object(_)) => {
+            PathResult::Value(Json::Array(_) | Json::Object(_)) => {
                 (on_error.get(i), error.get(i), "the result is not a scalar".into())
             }
-            Found::Value(Json::Text(found)) => {
+            PathResult::Value(Json::Text(found)) => {
                 out.push_str(&found);
                 return Some(());
             }
-            Found::Value(scalar) => {
+            PathResult::Value(scalar) => {
                 scalar.write(out);
                 return Some(());
             }
-            Found::Empty => (on_empty.get(i), empty.get(i), "the result is empty".into()),
-            Found::Wrong(why) => (on_error.get(i), error.get(i), why),
+            PathResult::Empty => (on_empty.get(i), empty.get(i), "the result is empty".into()),
+            PathResult::Wrong(why) => (on_error.get(i), error.get(i), why),
         };
         match behaviour {
             Some("DEFAULT") => out.push_str(default?),
@@ -205,15 +205,15 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `JSON_EXISTS(text, path, on error)`.
 fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, path, on_error, mut paths) = (a.str(0), a.str(1), a.str(2), Paths::default());
+    let (text, path, on_error, mut paths) = (a.str(0), a.str(1), a.str(2), PathCache::default());
     let rows = (0..a.rows).map(|i| {
         let (Some(text), Some(path)) = (text.get(i), path.get(i)) else { return Ok(None) };
         Ok(match (paths.find(text, path).0, on_error.get(i)) {
-            (Found::Value(_), _) => Some(true),
-            (Found::Empty, _) => Some(false),
-            (Found::Wrong(why), Some("ERROR")) => return Err(EvalError(why)),
-            (Found::Wrong(_), Some("UNKNOWN")) => None,
-            (Found::Wrong(_), behaviour) => Some(behaviour == Some("TRUE")),
+            (PathResult::Value(_), _) => Some(true),
+            (PathResult::Empty, _) => Some(false),
+            (PathResult::Wrong(why), Some("ERROR")) => return Err(EvalError(why)),
+            (PathResult::Wrong(_), Some("UNKNOWN")) => None,
+            (PathResult::Wrong(_), behaviour) => Some(behaviour == Some("TRUE")),
         })
     });
     Ok(Arc::new(rows.collect::<Result<BooleanArray, EvalError>>()?))
@@ -222,11 +222,11 @@ fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `JSON_QUERY(text, path, wrapper, on empty, on error, STRING or ARRAY)`.
 fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, wrapper, on_empty, on_error, returning] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
-    let (mut paths, mut failed) = (Paths::default(), None);
+    let (mut paths, mut failed) = (PathCache::default(), None);
     let result = texts(a, |i, out| {
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, why) = match found {
-            Found::Value(value) => {
+            PathResult::Value(value) => {
                 let nested = matches!(value, Json::Array(_) | Json::Object(_));
                 let value = match wrapper.get(i) {
                     Some("UNCONDITIONAL") => Json::Array(vec![value]),
@@ -247,8 +247,8 @@ fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                     ),
                 }
             }
-            Found::Empty => (on_empty.get(i), "the result is empty".into()),
-            Found::Wrong(why) => (on_error.get(i), why),
+            PathResult::Empty => (on_empty.get(i), "the result is empty".into()),
+            PathResult::Wrong(why) => (on_error.get(i), why),
         };
         match behaviour {
             Some("EMPTY ARRAY") => out.push_str("[]"),
@@ -296,12 +296,12 @@ fn in_order(names: &[impl AsRef<str>]) -> Vec<usize> {
 }
 
 /// A text, if JSON can have all of the values.
-fn of_writable(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn of_writable(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let fits = args.iter().all(|arg| is_writable(&arg.data_type().kind));
     Ok(fits.then(|| (args, DataType::string().not_null())))
 }
 
-fn of_writable_or_null(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn of_writable_or_null(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = args.iter().any(|arg| arg.data_type().nullable);
     Ok(of_writable(args)?.map(|(args, text)| (args, text.with_nullable(nullable))))
 }

@@ -1,12 +1,12 @@
 //! Parses and serializes JSON.
 //!
-//! Invariants: numbers keep their digits, as with Java's `BigDecimal`. Nesting is limited to [`DEPTH`]
+//! Invariants: numbers keep their digits, as with Java's `BigDecimal`. Nesting is limited to [`MAX_JSON_DEPTH`]
 //! levels, so that parsing cannot overflow the stack.
 
 use std::cmp::Ordering;
 
 /// Maximum nesting depth of a document.
-const DEPTH: usize = 512;
+const MAX_JSON_DEPTH: usize = 512;
 
 /// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
@@ -24,7 +24,7 @@ impl Json {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         // The tree can be many times as large as the text.
         crate::expr::budget::allow(text.len().saturating_mul(4))?;
-        Reader { text, at: 0 }.value(0)
+        JsonParser { text, at: 0 }.value(0)
     }
 
     /// The approximate bytes of a copy.
@@ -131,12 +131,12 @@ pub(crate) fn write_text(text: &str, out: &mut String) {
     out.push('"');
 }
 
-struct Reader<'a> {
+struct JsonParser<'a> {
     text: &'a str,
     at: usize,
 }
 
-impl Reader<'_> {
+impl JsonParser<'_> {
     fn peek(&mut self) -> Option<u8> {
         while let Some(b' ' | b'\t' | b'\n' | b'\r') = self.text.as_bytes().get(self.at) {
             self.at += 1;
@@ -157,7 +157,7 @@ impl Reader<'_> {
     }
 
     fn value(&mut self, depth: usize) -> Option<Json> {
-        if depth > DEPTH {
+        if depth > MAX_JSON_DEPTH {
             return None;
         }
         match self.peek()? {

@@ -21,12 +21,12 @@ use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError, budget};
 
 /// An ARRAY argument, which maps each row to its range of elements in `values`.
-pub(crate) struct Lists<'a> {
+pub(crate) struct ListArg<'a> {
     list: &'a ListArray,
     scalar: bool,
 }
 
-impl<'a> Lists<'a> {
+impl<'a> ListArg<'a> {
     pub(crate) fn new(a: &'a Args<'_>, i: usize) -> Self {
         let value = &a.values[i];
         Self { list: value.array().as_list::<i32>(), scalar: matches!(value, ColumnarValue::Scalar(_)) }
@@ -44,13 +44,13 @@ impl<'a> Lists<'a> {
 }
 
 /// An element as `(source array, index in that array)`.
-pub(crate) type Place = (usize, usize);
+pub(crate) type ElementRef = (usize, usize);
 
 /// The chosen elements of each row as arrays of the call's type; NULL where `choose` gives `None`.
 pub(crate) fn gather(
     a: &Args<'_>,
     sources: &[&dyn Array],
-    mut choose: impl FnMut(usize, &mut Vec<Place>) -> Result<Option<()>, EvalError>,
+    mut choose: impl FnMut(usize, &mut Vec<ElementRef>) -> Result<Option<()>, EvalError>,
 ) -> Result<ArrayRef, EvalError> {
     let (mut places, mut valid) = (Vec::new(), Vec::with_capacity(a.rows));
     let mut offsets = vec![0_i32];
@@ -93,7 +93,7 @@ pub(crate) fn place(value: &ColumnarValue, row: usize) -> usize {
 
 /// The arguments in this order, of which the first is an array and the second an element.
 pub(crate) fn concat(a: &Args<'_>, order: &[usize]) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     gather(a, &[lists.values(), a.values[1].array()], |row, places| {
         let Some(range) = lists.get(row) else { return Ok(None) };
         for source in order {
@@ -107,7 +107,7 @@ pub(crate) fn concat(a: &Args<'_>, order: &[usize]) -> Result<ArrayRef, EvalErro
 }
 
 pub(crate) fn concat_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists: Vec<_> = (0..a.len()).map(|i| Lists::new(a, i)).collect();
+    let lists: Vec<_> = (0..a.len()).map(|i| ListArg::new(a, i)).collect();
     let sources: Vec<&dyn Array> = lists.iter().map(|l| l.values().as_ref()).collect();
     gather(a, &sources, |row, places| {
         for (source, list) in lists.iter().enumerate() {
@@ -120,8 +120,8 @@ pub(crate) fn concat_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Different elements of the first array, if `keep(place, it is in the second array)`.
 pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRef, EvalError> {
-    let lists: Vec<_> = (0..a.len()).map(|i| Lists::new(a, i)).collect();
-    let rows = encoded(&lists.iter().map(Lists::values).collect::<Vec<_>>())?;
+    let lists: Vec<_> = (0..a.len()).map(|i| ListArg::new(a, i)).collect();
+    let rows = encoded(&lists.iter().map(ListArg::values).collect::<Vec<_>>())?;
     let (mut seen, mut second) = (HashSet::new(), HashSet::new());
     gather(a, &[lists[0].values()], |row, places| {
         seen.clear();
@@ -141,7 +141,7 @@ pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRe
 }
 
 pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = [Lists::new(a, 0), Lists::new(a, 1)];
+    let lists = [ListArg::new(a, 0), ListArg::new(a, 1)];
     let rows = encoded(&[lists[0].values(), lists[1].values()])?;
     let mut seen = HashSet::new();
     gather(a, &[lists[0].values(), lists[1].values()], |row, places| {
@@ -156,7 +156,7 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// Where the wanted element of a row is in its array, from 0.
 fn found(a: &Args<'_>) -> Result<Vec<Option<Option<usize>>>, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     let rows = encoded(&[lists.values(), a.values[1].array()])?;
     let one = |row| {
         let wanted = rows[1].row(place(&a.values[1], row));
@@ -180,7 +180,7 @@ pub(crate) fn position(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(crate) fn remove(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     let rows = encoded(&[lists.values(), a.values[1].array()])?;
     gather(a, &[lists.values()], |row, places| {
         let wanted = rows[1].row(place(&a.values[1], row));
@@ -191,7 +191,7 @@ pub(crate) fn remove(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(crate) fn reverse(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     gather(a, &[lists.values()], |row, places| {
         let Some(range) = lists.get(row) else { return Ok(None) };
         places.extend(range.rev().map(|i| (0, i)));
@@ -201,7 +201,7 @@ pub(crate) fn reverse(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `ARRAY_SLICE(array, start, end)`: both count from 1, or from the end when negative; 0 is 1.
 pub(crate) fn slice(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, start) = (Lists::new(a, 0), a.prim::<Int32Type>(1));
+    let (lists, start) = (ListArg::new(a, 0), a.prim::<Int32Type>(1));
     let end = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
     gather(a, &[lists.values()], |row, places| {
         let (Some(range), Some(start)) = (lists.get(row), start.get(row)) else { return Ok(None) };
@@ -225,7 +225,7 @@ pub(crate) fn slice(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// `ARRAY_SORT(array, ascending, NULLs first)`.
 pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     let rows = encoded(&[lists.values()])?.remove(0);
     let (ascending, first) = ((a.len() > 1).then(|| a.bool(1)), (a.len() > 2).then(|| a.bool(2)));
     gather(a, &[lists.values()], |row, places| {
@@ -267,7 +267,7 @@ pub(crate) fn pick(
 }
 
 pub(crate) fn extreme(a: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     let values = lists.values();
     let rows = encoded(&[values])?.remove(0);
     pick(a, values, |row| {
@@ -279,7 +279,7 @@ pub(crate) fn extreme(a: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalErro
 }
 
 pub(crate) fn element(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let lists = Lists::new(a, 0);
+    let lists = ListArg::new(a, 0);
     pick(a, lists.values(), |row| match lists.get(row) {
         Some(range) if range.len() > 1 => {
             Err(EvalError(format!("the array has {} elements, but at most one is allowed", range.len())))
@@ -291,7 +291,7 @@ pub(crate) fn element(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// NULLs are left out, or replaced by the third argument.
 pub(crate) fn join(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (lists, separator) = (Lists::new(a, 0), a.str(1));
+    let (lists, separator) = (ListArg::new(a, 0), a.str(1));
     let values: &StringArray = lists.values().as_string();
     let instead = (a.len() > 2).then(|| a.str(2));
     texts(a, |row, out| {
@@ -321,7 +321,7 @@ pub(crate) fn choose(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let n = index.get(row).and_then(|n| usize::try_from(n).ok()).filter(|n| (1..a.len()).contains(n));
         n.map_or((0, 0), |n| (n, place(&a.values[n], row)))
     };
-    let places: Vec<Place> = (0..a.rows).map(one).collect();
+    let places: Vec<ElementRef> = (0..a.rows).map(one).collect();
     Ok(interleave(&sources, &places)?)
 }
 

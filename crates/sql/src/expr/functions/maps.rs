@@ -12,7 +12,7 @@ use arrow::compute::interleave;
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
 use streamkeeper_types::schema::TypeKind;
 
-use super::lists::{Lists, Place, encoded, pick, place};
+use super::lists::{ElementRef, ListArg, encoded, pick, place};
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError};
 
@@ -29,19 +29,19 @@ fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<std::ops::Range<usize>>
 }
 
 /// Builds maps from entries, each a reference to a key and a reference to a value.
-struct Entries {
-    keys: Vec<Place>,
-    values: Vec<Place>,
+struct MapEntriesBuilder {
+    keys: Vec<ElementRef>,
+    values: Vec<ElementRef>,
     offsets: Vec<i32>,
     valid: Vec<bool>,
 }
 
-impl Entries {
+impl MapEntriesBuilder {
     fn new() -> Self {
         Self { keys: Vec::new(), values: Vec::new(), offsets: vec![0], valid: Vec::new() }
     }
 
-    fn push(&mut self, entries: Option<Vec<(Place, Place)>>) -> Result<(), EvalError> {
+    fn push(&mut self, entries: Option<Vec<(ElementRef, ElementRef)>>) -> Result<(), EvalError> {
         self.valid.push(entries.is_some());
         for (key, value) in entries.into_iter().flatten() {
             self.keys.push(key);
@@ -75,10 +75,10 @@ pub(crate) fn map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let side = |odd: usize| a.values.iter().skip(odd).step_by(2).collect::<Vec<&ColumnarValue>>();
     let (keys, values) = (side(0), side(1));
     let rows = encoded(&keys.iter().map(|k| k.array()).collect::<Vec<_>>())?;
-    let mut result = Entries::new();
+    let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
         let mut known: HashMap<arrow::row::Row<'_>, usize> = HashMap::new();
-        let mut entries: Vec<(Place, Place)> = Vec::with_capacity(keys.len());
+        let mut entries: Vec<(ElementRef, ElementRef)> = Vec::with_capacity(keys.len());
         for (i, (key, value)) in keys.iter().zip(&values).enumerate() {
             let (key, value) = ((i, place(key, row)), (i, place(value, row)));
             match known.get(&rows[i].row(key.1)) {
@@ -107,10 +107,10 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     };
     let (keys, values) = (sides(MapArray::keys), sides(MapArray::values));
     let rows = encoded(&keys.iter().collect::<Vec<_>>())?;
-    let mut result = Entries::new();
+    let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
         let mut known: HashMap<arrow::row::Row<'_>, usize> = HashMap::new();
-        let mut all: Vec<(Place, Place)> = Vec::new();
+        let mut all: Vec<(ElementRef, ElementRef)> = Vec::new();
         let mut null = false;
         for (i, rows) in rows.iter().enumerate() {
             let Some(range) = entries(a, i, row) else {
@@ -133,8 +133,8 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (keys, values) = (Lists::new(a, 0), Lists::new(a, 1));
-    let mut result = Entries::new();
+    let (keys, values) = (ListArg::new(a, 0), ListArg::new(a, 1));
+    let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
         let (Some(k), Some(v)) = (keys.get(row), values.get(row)) else {
             result.push(None)?;
@@ -166,7 +166,7 @@ pub(crate) fn parts(a: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, Eva
 
 pub(crate) fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let list = matches!(a.types[0].kind, TypeKind::Array(_));
-    let lists = list.then(|| Lists::new(a, 0));
+    let lists = list.then(|| ListArg::new(a, 0));
     let one = |row| match &lists {
         Some(lists) => lists.get(row).map(|r| r.len() as i32),
         None => entries(a, 0, row).map(|r| r.len() as i32),
@@ -180,7 +180,7 @@ pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return super::variant::item(a);
     }
     if matches!(a.types[0].kind, TypeKind::Array(_)) {
-        let (lists, at) = (Lists::new(a, 0), a.prim::<Int32Type>(1));
+        let (lists, at) = (ListArg::new(a, 0), a.prim::<Int32Type>(1));
         return pick(a, lists.values(), |row| {
             let (Some(range), Some(at)) = (lists.get(row), at.get(row)) else { return Ok(None) };
             let Some(skipped) = usize::try_from(at).ok().and_then(|at| at.checked_sub(1)) else {

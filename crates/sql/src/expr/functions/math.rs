@@ -18,9 +18,11 @@ use arrow::datatypes::{
 };
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::signature::Nulls::{Never, OfArguments};
-use super::signature::Varies::ByRow;
-use super::signature::{Function, Typed, double, first, function, inferred, int, nullable, string, written};
+use super::signature::ResultNullability::{Never, OfArguments};
+use super::signature::Volatility::ByRow;
+use super::signature::{
+    Function, TypedCall, double, first, function, inferred, int, nullable, string, written,
+};
 use crate::expr::cast_text::{double_text, float_text, parse_decimal};
 use crate::expr::decimal::{fits, rescale};
 use crate::expr::eval::Args;
@@ -161,7 +163,7 @@ pub(crate) const TABLE: &[Function] = &[
 ];
 
 /// Of a number, and with a unit of a time.
-fn whole_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn whole_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if args.len() == 2 {
         return super::temporal::floored(args);
     }
@@ -174,7 +176,7 @@ fn whole_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
     Ok(Some((args, DataType { kind, nullable: data_type.nullable })))
 }
 
-fn extreme_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn extreme_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let types: Vec<_> = args.iter().map(|a| a.data_type().clone()).collect();
     let comparable = |k: &TypeKind| !matches!(k, TypeKind::Array(_) | TypeKind::Map(..) | TypeKind::Row(_));
     let Some(common) = common_type(&types).filter(|t| comparable(&t.kind)) else { return Ok(None) };
@@ -183,7 +185,7 @@ fn extreme_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
 }
 
 /// Of ROUND and TRUNCATE, which always get a number of digits.
-fn shortened(mut args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+fn shortened(mut args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
     if args.len() == 1 {
         args.push(literal_int(0));

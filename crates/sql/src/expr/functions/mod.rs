@@ -29,7 +29,7 @@ use std::sync::LazyLock;
 
 use arrow::array::ArrayRef;
 
-use self::signature::{Function, Varies};
+use self::signature::{Function, Volatility};
 use super::EvalError;
 use super::eval::Args;
 use super::operators;
@@ -52,7 +52,7 @@ const TABLES: [&[Function]; 15] = [
     temporal::TABLE,
     collection::TABLE,
     conditional::TABLE,
-    super::live::TABLE,
+    super::live_config::TABLE,
     super::watermark::TABLE,
 ];
 
@@ -72,7 +72,9 @@ pub(crate) fn named() -> impl Iterator<Item = &'static Function> {
 pub(crate) fn kernel(name: &str) -> Option<(Kernel, bool)> {
     match operators::kernel(name) {
         Some(kernel) => Some((kernel, false)),
-        None => lookup(name).and_then(|function| Some((function.kernel?, function.varies == Varies::ByRow))),
+        None => {
+            lookup(name).and_then(|function| Some((function.kernel?, function.varies == Volatility::ByRow)))
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::expr::budget;
 
 /// Maximum number of compiled patterns per thread. When it is reached, as with patterns that come from data,
 /// the cache is cleared.
-const KEPT: usize = 256;
+const MAX_CACHED_PATTERNS: usize = 256;
 /// Maximum size of a compiled pattern, in bytes.
 const SIZE_LIMIT: usize = 8 << 20;
 
@@ -22,12 +22,12 @@ thread_local! {
 
 /// Caches the most recently used pattern for one call on one batch.
 #[derive(Default)]
-pub(crate) struct Patterns {
+pub(crate) struct RegexCache {
     last: String,
     compiled: Option<Option<Regex>>,
 }
 
-impl Patterns {
+impl RegexCache {
     /// The compiled pattern, `None` when it is malformed.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ fn cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
                 None
             }
         };
-        if kept.len() >= KEPT {
+        if kept.len() >= MAX_CACHED_PATTERNS {
             kept.clear();
         }
         kept.insert(pattern.to_owned(), regex.clone());

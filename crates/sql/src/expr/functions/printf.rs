@@ -6,7 +6,7 @@ use arrow::array::{ArrayRef, AsArray};
 use arrow::datatypes::{Date32Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use super::signature::Nulls::Always;
+use super::signature::ResultNullability::Always;
 use super::signature::{Function, function, string};
 use super::string::texts;
 use crate::expr::cast_text::{double_text, float_text, value_text};
@@ -77,13 +77,13 @@ impl Value {
 
 /// A format specifier: `%[flags][width][.precision]conversion`.
 #[derive(Default)]
-struct Piece {
+struct FormatSpecifier {
     flags: String,
     width: Option<usize>,
     precision: Option<usize>,
 }
 
-impl Piece {
+impl FormatSpecifier {
     fn has(&self, flag: char) -> bool {
         self.flags.contains(flag)
     }
@@ -107,7 +107,7 @@ fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
             }
         }
         let flags = rest.find(|c: char| !"-#+ 0,(".contains(c)).unwrap_or(rest.len());
-        let mut piece = Piece { flags: rest[..flags].to_owned(), ..Piece::default() };
+        let mut piece = FormatSpecifier { flags: rest[..flags].to_owned(), ..FormatSpecifier::default() };
         rest = &rest[flags..];
         piece.width = number(&mut rest);
         if let Some(after) = rest.strip_prefix('.') {
@@ -143,7 +143,7 @@ fn number(rest: &mut &str) -> Option<usize> {
     Some(number)
 }
 
-fn pad(piece: &Piece, text: &str, out: &mut String) -> Option<()> {
+fn pad(piece: &FormatSpecifier, text: &str, out: &mut String) -> Option<()> {
     let Some(width) = piece.width else {
         return (!piece.has('-') && !piece.has('0')).then(|| out.push_str(text));
     };
@@ -156,7 +156,7 @@ fn pad(piece: &Piece, text: &str, out: &mut String) -> Option<()> {
     Some(())
 }
 
-fn converted(conversion: char, piece: &Piece, value: &Value) -> Option<String> {
+fn converted(conversion: char, piece: &FormatSpecifier, value: &Value) -> Option<String> {
     let text = match (conversion.to_ascii_lowercase(), value) {
         ('b', Value::Null) => cut(piece, "false"),
         ('b', Value::Boolean(value)) => cut(piece, if *value { "true" } else { "false" }),
@@ -190,12 +190,12 @@ fn converted(conversion: char, piece: &Piece, value: &Value) -> Option<String> {
 }
 
 /// For texts a precision is a length.
-fn cut(piece: &Piece, text: &str) -> String {
+fn cut(piece: &FormatSpecifier, text: &str) -> String {
     text.chars().take(piece.precision.unwrap_or(usize::MAX)).collect()
 }
 
 /// A number with its sign, groups and zeros.
-fn signed(piece: &Piece, negative: bool, digits: &str) -> Option<String> {
+fn signed(piece: &FormatSpecifier, negative: bool, digits: &str) -> Option<String> {
     if (piece.has('+') && piece.has(' ')) || (piece.has('-') && piece.has('0')) {
         return None;
     }
@@ -210,7 +210,7 @@ fn signed(piece: &Piece, negative: bool, digits: &str) -> Option<String> {
     Some(zeros(piece, before, &digits, after))
 }
 
-fn zeros(piece: &Piece, before: &str, digits: &str, after: &str) -> String {
+fn zeros(piece: &FormatSpecifier, before: &str, digits: &str, after: &str) -> String {
     let width = if piece.has('0') { piece.width.unwrap_or(0) } else { 0 };
     let missing = width.saturating_sub(before.len() + digits.len() + after.len());
     format!("{before}{}{digits}{after}", "0".repeat(missing))

@@ -11,11 +11,11 @@ use arrow::datatypes::Int32Type;
 use regex::Regex;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
-use super::pattern::{Patterns, similar};
-use super::signature::Nulls::{Always, OfArguments};
+use super::pattern::{RegexCache, similar};
+use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, boolean, function, int, string, strings};
 use super::string::texts;
-use crate::expr::eval::{Args, Col};
+use crate::expr::eval::{ArgColumn, Args};
 use crate::expr::{ColumnarValue, EvalError, ScalarExpr, budget, like};
 
 pub(crate) const TABLE: &[Function] = &[
@@ -97,7 +97,7 @@ fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterat
 }
 
 fn booleans(a: &Args<'_>, one: impl Fn(Option<&Regex>, &str) -> bool) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
+    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let rows = (0..a.rows).map(|i| match (text.get(i), pattern.get(i)) {
         (Some(text), Some(pattern)) => Ok(Some(one(patterns.get(pattern)?, text))),
         _ => Ok(None),
@@ -106,7 +106,7 @@ fn booleans(a: &Args<'_>, one: impl Fn(Option<&Regex>, &str) -> bool) -> Result<
 }
 
 fn ints(a: &Args<'_>, one: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
+    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let rows = (0..a.rows).map(|i| match (text.get(i), pattern.get(i)) {
         (Some(text), Some(pattern)) => Ok(patterns.get(pattern)?.map(|regex| one(regex, text))),
         _ => Ok(None),
@@ -115,7 +115,7 @@ fn ints(a: &Args<'_>, one: impl Fn(&Regex, &str) -> i32) -> Result<ArrayRef, Eva
 }
 
 /// `default` when the argument is left out, `None` for NULL.
-fn group(group: &Option<Col<'_, Int32Array>>, row: usize, default: usize) -> Option<usize> {
+fn group(group: &Option<ArgColumn<'_, Int32Array>>, row: usize, default: usize) -> Option<usize> {
     match group {
         Some(group) => usize::try_from(group.get(row)?).ok(),
         None => Some(default),
@@ -123,7 +123,7 @@ fn group(group: &Option<Col<'_, Int32Array>>, row: usize, default: usize) -> Opt
 }
 
 fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
+    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let index = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
     let mut result = StringBuilder::with_capacity(a.rows, a.rows * 8);
     for row in 0..a.rows {
@@ -144,7 +144,7 @@ fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
+    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let index = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
     let mut lists = ListBuilder::new(StringBuilder::new());
     for row in 0..a.rows {
@@ -168,7 +168,7 @@ fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// The replacement is taken as it is: `$1` is no group.
 fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, with, mut patterns) = (a.str(0), a.str(1), a.str(2), Patterns::default());
+    let (text, pattern, with, mut patterns) = (a.str(0), a.str(1), a.str(2), RegexCache::default());
     let mut failed = None;
     let result = texts(a, |i, out| {
         let (text, with) = (text.get(i)?, with.get(i)?);
@@ -205,7 +205,7 @@ fn escape(a: &Args<'_>) -> Result<Option<char>, EvalError> {
 }
 
 fn similar_to(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
+    let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let escape = escape(a)?;
     let mut last: Option<(&str, String)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
@@ -226,7 +226,7 @@ fn similar_to(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(result.finish()))
 }
 
-enum Part {
+enum LikeToken {
     One(char),
     AnyOne,
     AnyMany,
@@ -240,7 +240,7 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return like::like(a);
     }
     let escape = escape(a)?;
-    let mut last: Option<(&str, Vec<Part>)> = None;
+    let mut last: Option<(&str, Vec<LikeToken>)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
     let mut chars = Vec::new();
     for row in 0..a.rows {
@@ -258,13 +258,13 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(result.finish()))
 }
 
-fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<Part>, EvalError> {
+fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<LikeToken>, EvalError> {
     let mut chars = pattern.chars();
     let mut parts = Vec::new();
     while let Some(c) = chars.next() {
         parts.push(match c {
             c if Some(c) == escape => match chars.next() {
-                Some(next) if matches!(next, '_' | '%') || Some(next) == escape => Part::One(next),
+                Some(next) if matches!(next, '_' | '%') || Some(next) == escape => LikeToken::One(next),
                 _ => {
                     return Err(EvalError(format!(
                         "in the pattern '{pattern}' the escape character must be followed by %, _ or \
@@ -272,27 +272,27 @@ fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<Part>, EvalError> {
                     )));
                 }
             },
-            '%' => Part::AnyMany,
-            '_' => Part::AnyOne,
-            c => Part::One(c),
+            '%' => LikeToken::AnyMany,
+            '_' => LikeToken::AnyOne,
+            c => LikeToken::One(c),
         });
     }
     Ok(parts)
 }
 
-fn is_like(text: &[char], parts: &[Part]) -> bool {
+fn is_like(text: &[char], parts: &[LikeToken]) -> bool {
     let (mut t, mut p) = (0, 0);
     // Where to go on when the match fails: after the last `%`, one character further.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
         match parts.get(p) {
-            Some(Part::AnyMany) => {
+            Some(LikeToken::AnyMany) => {
                 retry = Some((p + 1, t));
                 p += 1;
                 continue;
             }
-            Some(Part::AnyOne) => (t, p) = (t + 1, p + 1),
-            Some(Part::One(c)) if *c == text[t] => (t, p) = (t + 1, p + 1),
+            Some(LikeToken::AnyOne) => (t, p) = (t + 1, p + 1),
+            Some(LikeToken::One(c)) if *c == text[t] => (t, p) = (t + 1, p + 1),
             _ => match retry {
                 Some((after, from)) if budget::poll(t - from).is_some() => {
                     retry = Some((after, from + 1));
@@ -302,7 +302,7 @@ fn is_like(text: &[char], parts: &[Part]) -> bool {
             },
         }
     }
-    parts[p..].iter().all(|part| matches!(part, Part::AnyMany))
+    parts[p..].iter().all(|part| matches!(part, LikeToken::AnyMany))
 }
 
 fn str_to_map_type(_: &[ScalarExpr]) -> TypeKind {
@@ -313,7 +313,7 @@ fn str_to_map_type(_: &[ScalarExpr]) -> TypeKind {
 /// `STR_TO_MAP(text, entry delimiter, key delimiter)`: both are regular expressions; the last of equal keys stays.
 fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
-    let (mut entries, mut keys) = (Patterns::default(), Patterns::default());
+    let (mut entries, mut keys) = (RegexCache::default(), RegexCache::default());
     let delimiter = |i: usize, row: usize| match &a.values.get(i) {
         Some(ColumnarValue::Array(array)) => Some(array.as_string::<i32>())
             .filter(|s| arrow::array::Array::is_valid(s, row))

@@ -11,7 +11,7 @@ use crate::expr::types::{is_binary, is_integer, is_numeric, is_string};
 
 /// When the result is nullable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Nulls {
+pub(crate) enum ResultNullability {
     /// When an argument is.
     OfArguments,
     /// When the first argument is.
@@ -23,23 +23,23 @@ pub(crate) enum Nulls {
 }
 
 /// The coerced arguments and the result type of a call; `None` if the argument types are invalid.
-pub(crate) type Typed = Option<(Vec<ScalarExpr>, DataType)>;
+pub(crate) type TypedCall = Option<(Vec<ScalarExpr>, DataType)>;
 
 /// How a call is resolved: by a fixed result type, by type inference, or by rewriting it to another
 /// expression.
 #[derive(Clone, Copy)]
-enum Meaning {
+enum Resolution {
     /// A type that follows from the coerced arguments.
-    Gives(fn(&[ScalarExpr]) -> TypeKind, Nulls),
+    Gives(fn(&[ScalarExpr]) -> TypeKind, ResultNullability),
     /// What takes arguments that letters cannot describe.
-    Infers(fn(Vec<ScalarExpr>) -> Result<Typed, FunctionError>),
+    Infers(fn(Vec<ScalarExpr>) -> Result<TypedCall, FunctionError>),
     /// What is written with other functions, and needs no kernel.
     Means(fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>),
 }
 
 /// When a function can return different results for the same arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Varies {
+pub(crate) enum Volatility {
     /// It does not.
     Never,
     /// From batch to batch: the time now, and what is told between batches.
@@ -56,11 +56,11 @@ pub(crate) struct Function {
     pub(crate) about: &'static str,
     /// A letter per argument, see [`word`]. What follows `[` may be left out; `*` repeats the letter before it.
     args: &'static str,
-    meaning: Meaning,
+    meaning: Resolution,
     /// The evaluation.
     pub(crate) kernel: Option<Kernel>,
     /// When it is no constant.
-    pub(crate) varies: Varies,
+    pub(crate) varies: Volatility,
     /// It has a result for all values of its types: no row can make it fail.
     pub(crate) total: bool,
     /// How a call of it is written, where that is not its name and the arguments.
@@ -75,10 +75,10 @@ pub(crate) const fn function(
     about: &'static str,
     args: &'static str,
     result: fn(&[ScalarExpr]) -> TypeKind,
-    nulls: Nulls,
+    nulls: ResultNullability,
     kernel: Kernel,
 ) -> Function {
-    row(name, about, args, Meaning::Gives(result, nulls), Some(kernel))
+    row(name, about, args, Resolution::Gives(result, nulls), Some(kernel))
 }
 
 /// A function that finds out itself what it takes and gives, of arguments coerced by their letters.
@@ -86,10 +86,10 @@ pub(crate) const fn inferred(
     name: &'static str,
     about: &'static str,
     args: &'static str,
-    infer: fn(Vec<ScalarExpr>) -> Result<Typed, FunctionError>,
+    infer: fn(Vec<ScalarExpr>) -> Result<TypedCall, FunctionError>,
     kernel: Kernel,
 ) -> Function {
-    row(name, about, args, Meaning::Infers(infer), Some(kernel))
+    row(name, about, args, Resolution::Infers(infer), Some(kernel))
 }
 
 /// A function that is written with others.
@@ -99,17 +99,17 @@ pub(crate) const fn written(
     args: &'static str,
     meaning: fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>,
 ) -> Function {
-    row(name, about, args, Meaning::Means(meaning), None)
+    row(name, about, args, Resolution::Means(meaning), None)
 }
 
 const fn row(
     name: &'static str,
     about: &'static str,
     args: &'static str,
-    meaning: Meaning,
+    meaning: Resolution,
     kernel: Option<Kernel>,
 ) -> Function {
-    let (varies, total, form, bare) = (Varies::Never, false, None, false);
+    let (varies, total, form, bare) = (Volatility::Never, false, None, false);
     Function { name, about, args, meaning, kernel, varies, total, form, bare }
 }
 
@@ -169,7 +169,7 @@ impl Function {
     }
 
     /// The same, which is no constant.
-    pub(crate) const fn varies(mut self, when: Varies) -> Self {
+    pub(crate) const fn varies(mut self, when: Volatility) -> Self {
         self.varies = when;
         self
     }
@@ -233,21 +233,21 @@ impl Function {
         let coerced = args.into_iter().enumerate().map(|(i, arg)| coerced(letter(i), arg));
         let args: Vec<_> = coerced.collect::<Result<_, _>>()?;
         match self.meaning {
-            Meaning::Gives(result, nulls) => {
+            Resolution::Gives(result, nulls) => {
                 let nullable = match nulls {
-                    Nulls::OfArguments => any,
-                    Nulls::OfFirst => of_first,
-                    Nulls::Always => true,
-                    Nulls::Never => false,
+                    ResultNullability::OfArguments => any,
+                    ResultNullability::OfFirst => of_first,
+                    ResultNullability::Always => true,
+                    ResultNullability::Never => false,
                 };
                 let kind = result(&args);
                 Ok(built(self.name, args, DataType { kind, nullable }))
             }
-            Meaning::Infers(infer) => match infer(args)? {
+            Resolution::Infers(infer) => match infer(args)? {
                 Some((args, data_type)) => Ok(built(self.name, args, data_type)),
                 None => Err(FunctionError::of_types(self.name, &given)),
             },
-            Meaning::Means(meaning) => meaning(args),
+            Resolution::Means(meaning) => meaning(args),
         }
     }
 }

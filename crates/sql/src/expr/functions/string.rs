@@ -11,13 +11,13 @@ use arrow::datatypes::{DataType as ArrowType, Int32Type};
 use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use self::parts::{instr, locate, split, split_index};
-use super::signature::Nulls::{Always, Never, OfArguments, OfFirst};
+use super::signature::ResultNullability::{Always, Never, OfArguments, OfFirst};
 use super::signature::{Function, boolean, first, function, int, string, strings, varying, written};
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, ScalarExpr, budget, call};
 
 /// Maximum length of a result of REPEAT, LPAD and RPAD, in bytes.
-const LONGEST: usize = 16 << 20;
+const MAX_STRING_BYTES: usize = 16 << 20;
 
 pub(crate) const TABLE: &[Function] = &[
     function("ASCII", "the numeric value of the first byte", "S", int, OfArguments, |a| {
@@ -402,7 +402,7 @@ fn pad(a: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
         if with.is_empty() {
             return None;
         }
-        if length > LONGEST {
+        if length > MAX_STRING_BYTES {
             too_long = Some(length);
             return None;
         }
@@ -422,7 +422,7 @@ fn pad(a: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
 fn bounded(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Result<ArrayRef, EvalError> {
     match too_long {
         Some(length) => {
-            Err(EvalError(format!("the result length of {length} exceeds the maximum of {LONGEST}")))
+            Err(EvalError(format!("the result length of {length} exceeds the maximum of {MAX_STRING_BYTES}")))
         }
         None => result,
     }
@@ -434,7 +434,7 @@ fn repeat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let result = texts(a, |i, out| {
         let (text, count) = (text.get(i)?, usize::try_from(count.get(i)?).unwrap_or(0));
         let length = text.len().saturating_mul(count);
-        if length > LONGEST {
+        if length > MAX_STRING_BYTES {
             too_long = Some(length);
             return None;
         }

@@ -10,7 +10,7 @@ use arrow::datatypes::Int32Type;
 use streamkeeper_types::schema::TypeKind;
 
 use super::json_text::Json;
-use super::signature::Nulls::{Always, OfFirst};
+use super::signature::ResultNullability::{Always, OfFirst};
 use super::signature::{Function, function};
 use crate::expr::EvalError;
 use crate::expr::cast_text::double_text;
@@ -36,7 +36,7 @@ pub(crate) const TABLE: &[Function] = &[
 ];
 
 /// Maximum number of digits of an exact number. A number with more becomes a DOUBLE.
-const DIGITS: usize = 38;
+const MAX_EXACT_DIGITS: usize = 38;
 
 fn parse(a: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
@@ -83,7 +83,7 @@ fn normal(json: Json, repeats: bool) -> Result<Json, String> {
 
 fn number(digits: &str) -> String {
     let count = digits.bytes().filter(u8::is_ascii_digit).count();
-    if digits.contains(['e', 'E']) || count > DIGITS {
+    if digits.contains(['e', 'E']) || count > MAX_EXACT_DIGITS {
         return digits.parse().map_or_else(|_| digits.to_owned(), double_text);
     }
     match digits.split_once('.') {

@@ -12,12 +12,12 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{list, list_type, unlist};
-use super::{Accumulator, ENTRY};
+use super::{Accumulator, TREE_ENTRY_BYTES};
 use crate::expr::functions::bitmap::{read, write};
 
 /// The set operation that combines the bitmaps: OR, AND or XOR.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Holds {
+pub(super) enum BitmapOperation {
     /// Those in any row.
     Any,
     /// Those in all rows.
@@ -27,21 +27,21 @@ pub(super) enum Holds {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Group {
+struct BitmapGroup {
     rows: i64,
     numbers: BTreeMap<u32, i64>,
 }
 
-pub(super) struct Bitmaps {
-    holds: Holds,
+pub(super) struct BitmapAccumulator {
+    holds: BitmapOperation,
     only_count: bool,
-    groups: Vec<Group>,
+    groups: Vec<BitmapGroup>,
     /// How many numbers all groups have.
     entries: usize,
 }
 
-impl Bitmaps {
-    pub(super) fn new(holds: Holds, only_count: bool) -> Self {
+impl BitmapAccumulator {
+    pub(super) fn new(holds: BitmapOperation, only_count: bool) -> Self {
         Self { holds, only_count, groups: Vec::new(), entries: 0 }
     }
 
@@ -70,18 +70,18 @@ impl Bitmaps {
     }
 
     fn numbers(&self, group: u32) -> Option<impl Iterator<Item = u32>> {
-        let Group { rows, numbers } = &self.groups[group as usize];
+        let BitmapGroup { rows, numbers } = &self.groups[group as usize];
         let holds = |count: i64| match self.holds {
-            Holds::Any => count > 0,
-            Holds::All => count == *rows,
-            Holds::Odd => count % 2 != 0,
+            BitmapOperation::Any => count > 0,
+            BitmapOperation::All => count == *rows,
+            BitmapOperation::Odd => count % 2 != 0,
         };
         (*rows > 0)
             .then(|| numbers.iter().filter(move |(_, count)| holds(**count)).map(|(number, _)| *number))
     }
 }
 
-impl Group {
+impl BitmapGroup {
     fn count(&mut self, number: u32, count: i64) {
         let total = self.numbers.entry(number).or_default();
         *total += count;
@@ -91,10 +91,10 @@ impl Group {
     }
 }
 
-impl Accumulator for Bitmaps {
+impl Accumulator for BitmapAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
-            self.groups.resize_with(groups, Group::default);
+            self.groups.resize_with(groups, BitmapGroup::default);
         }
     }
 
@@ -117,7 +117,7 @@ impl Accumulator for Bitmaps {
     }
 
     fn bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.groups, groups) + self.entries * ENTRY
+        vector_bytes(&self.groups, groups) + self.entries * TREE_ENTRY_BYTES
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {

@@ -11,35 +11,35 @@ use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use streamkeeper_dataflow::read_ahead::read_ahead;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::spill::wide::{Room, Wide, is_good_part};
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::owned::Owned;
+use super::group_lists::GroupLists;
 use super::rows::{list, list_type, unlist};
 use super::take_all;
-use super::wide::Format;
+use super::wide::SpilledValueFormat;
 use crate::operators::keys::{GroupTable, hash_columns};
 
 /// Number of (group, value) pairs that are copied at a time when groups are renumbered.
-const PAIRS: usize = 1 << 16;
+const RENUMBER_CHUNK_PAIRS: usize = 1 << 16;
 
 /// The distinct values of all groups, shared by one or more calls.
-pub(super) struct Values {
+pub(super) struct DistinctValues {
     args: Vec<ArrowType>,
     /// Pairs of a group and the values of the arguments.
     pairs: GroupTable,
     /// How often each pair occurs, call by call.
     counts: Vec<i64>,
     calls: usize,
-    by_group: Owned,
+    by_group: GroupLists,
     groups: usize,
     /// The pairs of the rows that are being taken in.
     rows: Vec<u32>,
-    pub(super) wide: Wide,
+    pub(super) wide: WideKeyStore,
 }
 
 /// The distinct values of selected groups, stored group by group.
-pub(super) struct Held {
+pub(super) struct GroupedDistinctValues {
     /// Where those of each group end.
     pub(super) ends: Vec<usize>,
     pub(super) args: Vec<ArrayRef>,
@@ -48,17 +48,17 @@ pub(super) struct Held {
     pub(super) calls: usize,
 }
 
-impl Values {
+impl DistinctValues {
     pub(super) fn new(args: &[ArrowType]) -> OperatorResult<Self> {
         Ok(Self {
             args: args.to_vec(),
             pairs: pairs_of(args)?,
             counts: Vec::new(),
             calls: 0,
-            by_group: Owned::default(),
+            by_group: GroupLists::default(),
             groups: 0,
             rows: Vec::new(),
-            wide: Wide::default(),
+            wide: WideKeyStore::default(),
         })
     }
 
@@ -119,12 +119,12 @@ impl Values {
     }
 
     /// How its values are written to disk.
-    pub(super) fn format(&self) -> OperatorResult<Format> {
-        Format::new(&self.args, self.calls)
+    pub(super) fn format(&self) -> OperatorResult<SpilledValueFormat> {
+        SpilledValueFormat::new(&self.args, self.calls)
     }
 
     /// Puts the values of wide groups on disk, if they are a good part of all. Their order is lost by that.
-    pub(super) fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+    pub(super) fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let is_wide = |group: &u32| {
             self.wide.has(*group) || self.by_group.of(*group).nth(room.least_entries() - 1).is_some()
         };
@@ -135,7 +135,7 @@ impl Values {
         }
         pairs.sort_unstable();
         let (mut entries, mut hashes) = (Vec::with_capacity(pairs.len()), Vec::new());
-        for pairs in pairs.chunks(PAIRS) {
+        for pairs in pairs.chunks(RENUMBER_CHUNK_PAIRS) {
             let keys = self.pairs.key_columns(pairs)?;
             hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
             let groups = keys[0].as_primitive::<Int64Type>().values().iter();
@@ -222,11 +222,11 @@ impl Values {
         self.wide.renumber(groups);
         // A pair begins with its group, so that those that stay become other pairs.
         let mut pairs = pairs_of(&self.args)?;
-        let mut by_group = Owned::default();
+        let mut by_group = GroupLists::default();
         let (mut counts, mut new) = (Vec::new(), Vec::new());
         // In the order of their groups, so that those of a group stay in theirs.
         let ids = (0..self.groups as u32).flat_map(|group| self.by_group.of(group)).collect::<Vec<_>>();
-        for ids in ids.chunks(PAIRS) {
+        for ids in ids.chunks(RENUMBER_CHUNK_PAIRS) {
             let mut keys = self.pairs.key_columns(ids)?;
             let owners = keys[0].as_primitive::<Int64Type>().values().iter();
             let owners = owners.map(|owner| groups.get(*owner as u32)).collect::<Vec<_>>();
@@ -252,7 +252,7 @@ impl Values {
     }
 
     /// The values of some groups, for the states of all calls: they are looked up once.
-    pub(super) fn held(&self, groups: &[u32]) -> OperatorResult<Held> {
+    pub(super) fn held(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
         let (mut pairs, mut ends) = (Vec::new(), Vec::with_capacity(groups.len()));
         for group in groups {
             pairs.extend(self.by_group.of(*group));
@@ -260,11 +260,16 @@ impl Values {
         }
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
-        Ok(Held { ends, args: self.pairs.key_columns_from(1, &pairs)?, counts, calls: self.calls })
+        Ok(GroupedDistinctValues {
+            ends,
+            args: self.pairs.key_columns_from(1, &pairs)?,
+            counts,
+            calls: self.calls,
+        })
     }
 }
 
-impl Held {
+impl GroupedDistinctValues {
     /// The values of the groups for a call, and how often each occurs.
     pub(super) fn state(&self, call: usize) -> OperatorResult<Vec<ArrayRef>> {
         let count = |row: usize| self.counts[row * self.calls + call];
@@ -291,7 +296,7 @@ fn pairs_of(args: &[ArrowType]) -> OperatorResult<GroupTable> {
     GroupTable::new(&types)
 }
 
-/// What [`Held::state`] gave for `groups`: for each value its group, itself, and how often it occurs.
+/// What [`GroupedDistinctValues::state`] gave for `groups`: for each value its group, itself, and how often it occurs.
 pub(super) fn read(
     groups: &[u32],
     state: &[ArrayRef],

@@ -4,11 +4,13 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::DataType;
 
-use super::{Accumulator, bitmap, counted as by_count, extreme, lag, ordered, percentile, sum, variance};
+use super::{
+    Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
+};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F};
 
 /// The parameters for creating an accumulator.
-struct New {
+struct AccumulatorArgs {
     function: F,
     arguments: Vec<ArrowType>,
     result: ArrowType,
@@ -16,7 +18,7 @@ struct New {
     retract: bool,
 }
 
-impl New {
+impl AccumulatorArgs {
     fn argument(&self) -> OperatorResult<&ArrowType> {
         self.arguments
             .first()
@@ -27,10 +29,14 @@ impl New {
 /// The accumulator of a call, without what DISTINCT puts before it.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
     if let Some(function) = &call.of_user {
-        return Ok(Box::new(super::of_user::OfUser::new(function.clone(), call.data_type.to_arrow())));
+        return Ok(Box::new(super::user_defined::UdfAccumulator::new(
+            function.clone(),
+            call.data_type.to_arrow(),
+        )));
     }
     let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
-    let new = &New { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
+    let new =
+        &AccumulatorArgs { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
     match new.function {
         F::Count => Ok(Box::new(sum::Count::default())),
         F::Sum => sum::sum(new.argument()?, new.result.clone(), false),
@@ -38,71 +44,82 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::Avg => sum::avg(new.argument()?, new.result.clone()),
         F::Min => {
             if new.retract {
-                by_counts(new, by_count::Give::Min)
+                by_counts(new, by_count::ValueCountResult::Min)
             } else {
-                extreme::extreme(new.argument()?, false)
+                min_max::extreme(new.argument()?, false)
             }
         }
         F::Max => {
             if new.retract {
-                by_counts(new, by_count::Give::Max)
+                by_counts(new, by_count::ValueCountResult::Max)
             } else {
-                extreme::extreme(new.argument()?, true)
+                min_max::extreme(new.argument()?, true)
             }
         }
-        F::FirstValue => picked(new, ordered::Pick::First),
-        F::LastValue => picked(new, ordered::Pick::Last),
-        F::ListAgg => in_order(new, ordered::Pick::Joined),
+        F::FirstValue => picked(new, ordered::OrderedResult::First),
+        F::LastValue => picked(new, ordered::OrderedResult::Last),
+        F::ListAgg => in_order(new, ordered::OrderedResult::Joined),
         F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => spread(new),
-        F::Collect => by_counts(new, by_count::Give::All(new.result.clone())),
-        F::ArrayAgg => in_order(new, ordered::Pick::All),
-        F::JsonArrayAgg => in_order(new, ordered::Pick::JsonArray),
-        F::JsonObjectAgg => in_order(new, ordered::Pick::JsonObject),
+        F::Collect => by_counts(new, by_count::ValueCountResult::All(new.result.clone())),
+        F::ArrayAgg => in_order(new, ordered::OrderedResult::All),
+        F::JsonArrayAgg => in_order(new, ordered::OrderedResult::JsonArray),
+        F::JsonObjectAgg => in_order(new, ordered::OrderedResult::JsonObject),
         F::Percentile => Ok(Box::new(percentile::Percentile::new(&new.result)?)),
-        F::BitmapBuild => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, false))),
-        F::BitmapBuildCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, true))),
-        F::BitmapAnd => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::All, false))),
-        F::BitmapAndCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::All, true))),
-        F::BitmapOr => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, false))),
-        F::BitmapOrCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, true))),
-        F::BitmapXor => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Odd, false))),
-        F::BitmapXorCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Odd, true))),
-        F::SingleValue => in_order(new, ordered::Pick::Only),
+        F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapBuildCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+        }
+        F::BitmapAnd => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, false))),
+        F::BitmapAndCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::All, true)))
+        }
+        F::BitmapOr => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
+        F::BitmapOrCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
+        }
+        F::BitmapXor => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, false))),
+        F::BitmapXorCardinality => {
+            Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
+        }
+        F::SingleValue => in_order(new, ordered::OrderedResult::Only),
         F::RowNumber | F::Rank | F::DenseRank => numbered(new),
-        F::Lag => Ok(Box::new(lag::Lag::new(new.argument()?)?)),
+        F::Lag => Ok(Box::new(lag::LagAccumulator::new(new.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(new),
     }
 }
 
 /// Where rows are numbered as they come, each number is a count: see [`crate::operators::over`].
-fn numbered(_: &New) -> OperatorResult<Box<dyn Accumulator>> {
+fn numbered(_: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(Box::new(sum::Count::default()))
 }
 
-fn whole_partition(new: &New) -> OperatorResult<Box<dyn Accumulator>> {
+fn whole_partition(new: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Err(OperatorError::fatal(format!(
         "{} can only be computed over a complete partition",
         new.function.sql_name()
     )))
 }
 
-fn by_counts(new: &New, give: by_count::Give) -> OperatorResult<Box<dyn Accumulator>> {
-    Ok(Box::new(by_count::Counted::new(new.argument()?, give)?))
+fn by_counts(
+    new: &AccumulatorArgs,
+    give: by_count::ValueCountResult,
+) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(by_count::ValueCountAccumulator::new(new.argument()?, give)?))
 }
 
-fn in_order(new: &New, pick: ordered::Pick) -> OperatorResult<Box<dyn Accumulator>> {
-    Ok(Box::new(ordered::Ordered::new(new.argument()?, pick)?))
+fn in_order(new: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(ordered::OrderedAccumulator::new(new.argument()?, pick)?))
 }
 
-fn picked(new: &New, pick: ordered::Pick) -> OperatorResult<Box<dyn Accumulator>> {
+fn picked(new: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
     let argument = new.argument()?;
     Ok(if new.retract {
-        Box::new(ordered::Ordered::new(argument, pick)?)
+        Box::new(ordered::OrderedAccumulator::new(argument, pick)?)
     } else {
-        Box::new(ordered::Kept::new(argument, pick)?)
+        Box::new(ordered::FirstLastAccumulator::new(argument, pick)?)
     })
 }
 
-fn spread(new: &New) -> OperatorResult<Box<dyn Accumulator>> {
+fn spread(new: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(Box::new(variance::Variance::new(new.function, new.result.clone())))
 }

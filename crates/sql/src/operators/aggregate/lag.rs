@@ -10,25 +10,25 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_type, unlist};
-use super::{Accumulator, BOXED};
+use super::{Accumulator, BOX_OVERHEAD_BYTES};
 
 /// The last `offset + 1` values of each group, oldest first.
-pub(super) struct Lag {
+pub(super) struct LagAccumulator {
     codec: RowCodec,
-    groups: Vec<Group>,
+    groups: Vec<LagGroup>,
     /// Bytes that the values have on the heap.
     heap: usize,
     offset: usize,
 }
 
 #[derive(Clone, Default)]
-struct Group {
+struct LagGroup {
     values: VecDeque<Box<[u8]>>,
     /// What there is before the first row.
     default: Option<Box<[u8]>>,
 }
 
-impl Group {
+impl LagGroup {
     fn heap(&self) -> usize {
         self.values.iter().chain(&self.default).map(|value| heap_of(value)).sum()
     }
@@ -36,10 +36,10 @@ impl Group {
 
 /// Bytes that a value has on the heap.
 fn heap_of(value: &[u8]) -> usize {
-    value.len() + 2 * BOXED
+    value.len() + 2 * BOX_OVERHEAD_BYTES
 }
 
-impl Lag {
+impl LagAccumulator {
     pub(super) fn new(argument: &ArrowType) -> OperatorResult<Self> {
         Ok(Self { codec: RowCodec::new(argument)?, groups: Vec::new(), heap: 0, offset: 1 })
     }
@@ -62,10 +62,10 @@ impl Lag {
     }
 }
 
-impl Accumulator for Lag {
+impl Accumulator for LagAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
-            self.groups.resize(groups, Group::default());
+            self.groups.resize(groups, LagGroup::default());
         }
     }
 
@@ -98,7 +98,7 @@ impl Accumulator for Lag {
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.groups);
-        self.heap = self.groups.iter().map(Group::heap).sum();
+        self.heap = self.groups.iter().map(LagGroup::heap).sum();
         Ok(())
     }
 

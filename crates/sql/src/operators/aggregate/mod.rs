@@ -3,9 +3,9 @@
 //!
 //! - [`factory`]: creates the accumulator of a function; names and result types are in
 //!   [`crate::expr::aggregate`]
-//! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: the
-//!   accumulators; [`of_user`]: aggregate UDFs
-//! - [`distinct`]: deduplicates the input of DISTINCT calls; [`owned`]: lists the values of each group;
+//! - [`sum`], [`min_max`], [`ordered`], [`value_counts`], [`variance`], [`percentile`], [`bitmap`]: the
+//!   accumulators; [`user_defined`]: aggregate UDFs
+//! - [`distinct`]: deduplicates the input of DISTINCT calls; [`group_lists`]: lists the values of each group;
 //!   [`wide`]: spills the values of large groups
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
 //!   that pass a call's FILTER
@@ -17,20 +17,20 @@
 //! slices all depend on this.
 
 mod bitmap;
-mod counted;
 mod distinct;
-mod extreme;
 mod factory;
+mod group_lists;
 mod lag;
 mod layout;
-mod of_user;
+mod min_max;
 mod ordered;
-mod owned;
 mod percentile;
 mod result_size;
 mod rows;
 mod selection;
 mod sum;
+mod user_defined;
+mod value_counts;
 mod variance;
 mod wide;
 
@@ -41,22 +41,22 @@ use arrow::compute::kernels::cmp::not_distinct;
 use arrow::compute::{concat, take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::wide::{Room, Wide};
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
-use self::distinct::Values;
+use self::distinct::DistinctValues;
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
-pub(crate) use self::selection::Places;
+pub(crate) use self::selection::ResultIndices;
 use self::selection::{Selection, different};
 use crate::batch_size::array_bytes;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
 
 /// Approximate heap overhead of a boxed value. The next constant is that of a tree entry, given half-full
 /// nodes.
-const BOXED: usize = 16;
-const ENTRY: usize = 48;
+const BOX_OVERHEAD_BYTES: usize = 16;
+const TREE_ENTRY_BYTES: usize = 48;
 
 /// The subject of the error when memory for results cannot be reserved.
 const RESULTS: &str = "the result of an aggregate function";
@@ -82,13 +82,13 @@ pub(crate) trait Accumulator: Send {
     fn bytes(&self, groups: usize) -> usize;
 
     /// Puts values of wide groups on disk, if they are a good part of all; false: they are not.
-    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let _ = room;
         Ok(false)
     }
 
     /// What is on disk by that, and no part of [`Accumulator::state`].
-    fn wide(&self) -> Option<(&Wide, wide::Format)> {
+    fn wide(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
         None
     }
 
@@ -161,7 +161,7 @@ pub(crate) struct Aggregates {
     /// The BOOLEAN columns by which calls filter, each once; `None`: by none.
     filters: Vec<Option<usize>>,
     /// What the calls with DISTINCT have seen.
-    distinct: Vec<Distinct>,
+    distinct: Vec<SharedDistinct>,
 }
 
 struct Call {
@@ -177,8 +177,8 @@ struct Call {
 }
 
 /// The distinct values that one or more calls share.
-struct Distinct {
-    values: Values,
+struct SharedDistinct {
+    values: DistinctValues,
     args: Vec<usize>,
     /// Which of the filters lets rows in. The calls take these rows, or fewer.
     filter: usize,
@@ -187,10 +187,10 @@ struct Distinct {
 }
 
 /// The results of all calls before and after each row of a batch.
-pub(crate) struct Changes {
+pub(crate) struct RunningResults {
     /// Of each call: its results, and which of the `places` tell the rows'.
     pub(crate) results: Vec<(ArrayRef, usize)>,
-    pub(crate) places: Vec<Places>,
+    pub(crate) places: Vec<ResultIndices>,
     /// No row can leave all results as they were.
     pub(crate) counts_every_row: bool,
 }
@@ -232,7 +232,7 @@ impl Aggregates {
 
     /// Where a call with DISTINCT finds its values. Only a COUNT shares those of another call: it does not depend on their order.
     fn values_of(&mut self, call: &AggregateCall) -> OperatorResult<(usize, usize)> {
-        let shared = |known: &Distinct| {
+        let shared = |known: &SharedDistinct| {
             let filter = self.filters[known.filter];
             known.counted && known.args == call.args && (filter.is_none() || filter == call.filter)
         };
@@ -241,8 +241,9 @@ impl Aggregates {
             Some(at) => at,
             None => {
                 let types = call.arg_types.iter().map(|t| t.to_arrow()).collect::<Vec<_>>();
-                let (values, args, filter) = (Values::new(&types)?, call.args.clone(), self.filter_of(call));
-                self.distinct.push(Distinct { values, args, filter, counted });
+                let (values, args, filter) =
+                    (DistinctValues::new(&types)?, call.args.clone(), self.filter_of(call));
+                self.distinct.push(SharedDistinct { values, args, filter, counted });
                 self.distinct.len() - 1
             }
         };
@@ -318,7 +319,7 @@ impl Aggregates {
     }
 
     fn take_in(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<()> {
-        for Distinct { values, args, filter, .. } in &mut self.distinct {
+        for SharedDistinct { values, args, filter, .. } in &mut self.distinct {
             let selection = &selections[*filter];
             values.take_in(&selection.groups, &selection.columns(batch, args)?)?;
         }
@@ -332,7 +333,7 @@ impl Aggregates {
         groups: &[u32],
         batch: &RecordBatch,
         retract: Option<&[bool]>,
-    ) -> OperatorResult<Changes> {
+    ) -> OperatorResult<RunningResults> {
         self.grow(capacity);
         let (touched, positions) = different(groups, capacity);
         let initial = self.evaluate(&touched)?;
@@ -341,10 +342,10 @@ impl Aggregates {
         let results = initial.iter().zip(&running).zip(&self.calls);
         let results =
             results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
-        let places = |selection| Places::new(selection, touched.len(), &positions);
+        let places = |selection| ResultIndices::new(selection, touched.len(), &positions);
         let every_row =
             |call: &Call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none();
-        Ok(Changes {
+        Ok(RunningResults {
             results: results.collect::<OperatorResult<_>>()?,
             places: selections.iter().map(places).collect(),
             counts_every_row: self.calls.iter().any(every_row),
@@ -499,7 +500,7 @@ impl Call {
     }
 }
 
-impl Distinct {
+impl SharedDistinct {
     /// Counts the rows that a call with `filter` has selected.
     fn count(
         &mut self,

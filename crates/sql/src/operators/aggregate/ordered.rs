@@ -11,12 +11,12 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_or_null, list_type, unlist};
-use super::{Accumulator, BOXED, RESULTS, ResultSize};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS, ResultSize};
 use crate::batch_size;
 
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pick {
+pub(super) enum OrderedResult {
     /// The first.
     First,
     /// The last.
@@ -34,25 +34,25 @@ pub(super) enum Pick {
 }
 
 /// FIRST_VALUE and LAST_VALUE for insert-only input, which store one value per group.
-pub(super) struct Kept {
+pub(super) struct FirstLastAccumulator {
     codec: RowCodec,
     values: Vec<Option<Box<[u8]>>>,
     /// Bytes that the values have on the heap.
     heap: usize,
-    pick: Pick,
+    pick: OrderedResult,
 }
 
 fn heap_of(value: &[u8]) -> usize {
-    value.len() + BOXED
+    value.len() + BOX_OVERHEAD_BYTES
 }
 
-impl Kept {
-    pub(super) fn new(argument: &ArrowType, pick: Pick) -> OperatorResult<Self> {
+impl FirstLastAccumulator {
+    pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
         Ok(Self { codec: RowCodec::new(argument)?, values: Vec::new(), heap: 0, pick })
     }
 }
 
-impl Accumulator for Kept {
+impl Accumulator for FirstLastAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.values.len() {
             self.values.resize(groups, None);
@@ -63,7 +63,7 @@ impl Accumulator for Kept {
         let rows = self.codec.encode(&args[0])?;
         for (row, group) in groups.iter().enumerate() {
             let held = &mut self.values[*group as usize];
-            if args[0].is_valid(row) && (self.pick == Pick::Last || held.is_none()) {
+            if args[0].is_valid(row) && (self.pick == OrderedResult::Last || held.is_none()) {
                 let value: Box<[u8]> = rows.row(row).data().into();
                 self.heap += heap_of(&value);
                 self.heap -= held.replace(value).map_or(0, |held| heap_of(&held));
@@ -120,29 +120,29 @@ impl Accumulator for Kept {
 }
 
 /// All values of each group, in arrival order. A retraction removes the earliest equal value.
-pub(super) struct Ordered {
+pub(super) struct OrderedAccumulator {
     codec: RowCodec,
     groups: Vec<VecDeque<Box<[u8]>>>,
     /// Bytes that the values have on the heap.
     heap: usize,
-    pick: Pick,
+    pick: OrderedResult,
     separator: String,
 }
 
-impl Ordered {
-    pub(super) fn new(argument: &ArrowType, pick: Pick) -> OperatorResult<Self> {
+impl OrderedAccumulator {
+    pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
         let codec = RowCodec::new(argument)?;
         Ok(Self { codec, groups: Vec::new(), heap: 0, pick, separator: ",".into() })
     }
 
     fn counts(&self, values: &ArrayRef, row: usize) -> bool {
-        matches!(self.pick, Pick::Only | Pick::All) || values.is_valid(row)
+        matches!(self.pick, OrderedResult::Only | OrderedResult::All) || values.is_valid(row)
     }
 
     /// The result of a group, unless the result is made of all values.
     fn picked(&self, group: u32) -> Option<&[u8]> {
         let held = &self.groups[group as usize];
-        if self.pick == Pick::Last { held.back() } else { held.front() }.map(AsRef::as_ref)
+        if self.pick == OrderedResult::Last { held.back() } else { held.front() }.map(AsRef::as_ref)
     }
 
     /// The approximate size of all values of a group with separators between them.
@@ -159,7 +159,7 @@ impl Ordered {
     }
 }
 
-impl Accumulator for Ordered {
+impl Accumulator for OrderedAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
             self.groups.resize_with(groups, VecDeque::new);
@@ -173,8 +173,8 @@ impl Accumulator for Ordered {
             if self.counts(&args[0], row) {
                 let held = &mut self.groups[*group as usize];
                 held.push_back(rows.row(row).data().into());
-                self.heap += heap_of(rows.row(row).data()) + BOXED;
-                if self.pick == Pick::Only && held.len() > 1 {
+                self.heap += heap_of(rows.row(row).data()) + BOX_OVERHEAD_BYTES;
+                if self.pick == OrderedResult::Only && held.len() > 1 {
                     return Err(OperatorError::fatal("a scalar subquery returned more than one row"));
                 }
             }
@@ -189,7 +189,7 @@ impl Accumulator for Ordered {
                 let held = &mut self.groups[*group as usize];
                 if let Some(found) = held.iter().position(|value| value.as_ref() == rows.row(row).data()) {
                     held.remove(found);
-                    self.heap -= heap_of(rows.row(row).data()) + BOXED;
+                    self.heap -= heap_of(rows.row(row).data()) + BOX_OVERHEAD_BYTES;
                 }
             }
         }
@@ -198,12 +198,12 @@ impl Accumulator for Ordered {
 
     fn reset(&mut self, group: u32) {
         let gone = std::mem::take(&mut self.groups[group as usize]);
-        self.heap -= gone.iter().map(|value| heap_of(value) + BOXED).sum::<usize>();
+        self.heap -= gone.iter().map(|value| heap_of(value) + BOX_OVERHEAD_BYTES).sum::<usize>();
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.groups);
-        self.heap = self.groups.iter().flatten().map(|value| heap_of(value) + BOXED).sum();
+        self.heap = self.groups.iter().flatten().map(|value| heap_of(value) + BOX_OVERHEAD_BYTES).sum();
         Ok(())
     }
 
@@ -221,15 +221,15 @@ impl Accumulator for Ordered {
             groups.iter().flat_map(|group| &self.groups[*group as usize]).map(|value| Some(value.as_ref())),
         )?;
         let lengths = groups.iter().map(|group| self.groups[*group as usize].len());
-        if self.pick == Pick::All {
+        if self.pick == OrderedResult::All {
             return list_or_null(values, lengths);
         }
         let mut values = values.as_string::<i32>().iter().flatten();
         let joined = lengths.map(|count| {
             let mut texts = values.by_ref().take(count).collect::<Vec<_>>();
             Ok(match self.pick {
-                Pick::JsonArray => Some(format!("[{}]", texts.join(","))),
-                Pick::JsonObject => {
+                OrderedResult::JsonArray => Some(format!("[{}]", texts.join(","))),
+                OrderedResult::JsonObject => {
                     in_order_of_keys(&mut texts)?;
                     Some(format!("{{{}}}", texts.join(",")))
                 }
@@ -241,8 +241,13 @@ impl Accumulator for Ordered {
 
     fn result_size(&self) -> ResultSize {
         match self.pick {
-            Pick::First | Pick::Last | Pick::Only => ResultSize::one_of(&self.codec.data_type),
-            Pick::Joined | Pick::All | Pick::JsonArray | Pick::JsonObject => ResultSize::AllValues,
+            OrderedResult::First | OrderedResult::Last | OrderedResult::Only => {
+                ResultSize::one_of(&self.codec.data_type)
+            }
+            OrderedResult::Joined
+            | OrderedResult::All
+            | OrderedResult::JsonArray
+            | OrderedResult::JsonObject => ResultSize::AllValues,
         }
     }
 

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{list, list_or_null, list_type, unlist};
-use super::{Accumulator, ENTRY};
+use super::{Accumulator, TREE_ENTRY_BYTES};
 
 /// The values of each group, encoded as order-preserving integers. A negative count records a retraction that
 /// arrived before its insert.
@@ -122,7 +122,7 @@ impl Accumulator for Percentile {
     }
 
     fn bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.groups, groups) + self.entries * ENTRY
+        vector_bytes(&self.groups, groups) + self.entries * TREE_ENTRY_BYTES
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {

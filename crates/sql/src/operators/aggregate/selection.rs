@@ -53,14 +53,14 @@ impl<'a> Selection<'a> {
 
 /// Indices of the result before and after each row of a batch. The results start with the previous value of
 /// each group, followed by one per selected row.
-pub(crate) struct Places {
+pub(crate) struct ResultIndices {
     /// `before[i]`: the result of row `i`'s group before that row.
     pub(crate) before: Vec<u32>,
     /// `after[i]`: the same after that row.
     pub(crate) after: Vec<u32>,
 }
 
-impl Places {
+impl ResultIndices {
     /// `positions[i]` is the place of row `i`'s group among the `touched` ones.
     pub(super) fn new(selection: &Selection<'_>, touched: usize, positions: &[u32]) -> Self {
         let mut current = (0..touched as u32).collect::<Vec<_>>();

@@ -197,8 +197,8 @@ where
         }
         let sums: &dyn std::any::Any = &self.sums;
         let Some(sums) = sums.downcast_ref::<Vec<i128>>() else { return Ok(()) };
-        const LIMIT: u128 = 10u128.pow(38);
-        if groups.iter().any(|group| sums[*group as usize].unsigned_abs() >= LIMIT) {
+        const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
+        if groups.iter().any(|group| sums[*group as usize].unsigned_abs() >= DECIMAL_OVERFLOW_LIMIT) {
             return Err(OperatorError::fatal(
                 "a SUM or AVG of decimals exceeds 38 digits; cast the argument to DOUBLE or to fewer digits",
             ));

@@ -11,20 +11,20 @@ use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::RowBytes;
-use streamkeeper_dataflow::spill::wide::{Room, Wide};
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
+use streamkeeper_dataflow::store::ChunkReader;
 
-use super::distinct::Held;
+use super::distinct::GroupedDistinctValues;
 use super::{Aggregates, Layout};
 
 /// The encoding of spilled entries.
 #[derive(Clone)]
-pub(crate) struct Format {
+pub(crate) struct SpilledValueFormat {
     pub(super) converter: Arc<RowConverter>,
     pub(super) calls: usize,
 }
 
-impl Format {
+impl SpilledValueFormat {
     pub(super) fn new(args: &[ArrowType], calls: usize) -> OperatorResult<Self> {
         let converter = RowConverter::new(args.iter().cloned().map(SortField::new).collect())?;
         Ok(Self { converter: Arc::new(converter), calls })
@@ -45,7 +45,11 @@ impl Format {
     }
 
     /// What some groups have on disk, in parts. A part has a row for each of some of them: its place among `groups`, and the state of each call.
-    fn states(&self, wide: &Wide, groups: &[u32]) -> Option<Parts<(UInt32Array, Vec<ArrayRef>)>> {
+    fn states(
+        &self,
+        wide: &WideKeyStore,
+        groups: &[u32],
+    ) -> Option<ChunkReader<(UInt32Array, Vec<ArrayRef>)>> {
         let (format, snapshot) = (self.clone(), wide.snapshot(groups)?);
         Some(Box::new(move |each| {
             snapshot.read(|owners, entries| {
@@ -55,7 +59,7 @@ impl Format {
                     *end += values.len();
                     Some(*end)
                 });
-                let held = Held { ends: ends.collect(), args, counts, calls: format.calls };
+                let held = GroupedDistinctValues { ends: ends.collect(), args, counts, calls: format.calls };
                 let states = (0..format.calls).map(|call| held.state(call));
                 let states = states.collect::<OperatorResult<Vec<_>>>()?.concat();
                 each((of_groups().map(|owners| owners[0]).collect(), states))
@@ -65,9 +69,9 @@ impl Format {
 }
 
 impl Aggregates {
-    /// See [`ByKey::split`](crate::operators::keyed::ByKey::split).
-    pub(crate) fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
-        let room = Room { bytes: room.bytes / self.calls.len().max(1), ..*room };
+    /// See [`KeyedLogic::split`](crate::operators::keyed::KeyedLogic::split).
+    pub(crate) fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let room = WideKeyBudget { bytes: room.bytes / self.calls.len().max(1), ..*room };
         let mut any = false;
         // Other functions than COUNT may depend on the order of their values, and are made of these when they are restored.
         for distinct in self.distinct.iter_mut().filter(|distinct| distinct.counted) {
@@ -84,7 +88,7 @@ impl Aggregates {
         let of_calls = self.calls.iter().filter_map(|call| Some(call.accumulator.wide()?.0));
         of_calls
             .chain(self.distinct.iter().map(|distinct| &distinct.values.wide))
-            .flat_map(Wide::keys)
+            .flat_map(WideKeyStore::keys)
             .collect()
     }
 
@@ -95,28 +99,29 @@ impl Aggregates {
         groups: &[u32],
         before: &[ArrayRef],
         layout: &Layout,
-    ) -> OperatorResult<Vec<Parts<RecordBatch>>> {
-        let mut all: Vec<Parts<RecordBatch>> = Vec::new();
+    ) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
+        let mut all: Vec<ChunkReader<RecordBatch>> = Vec::new();
         // `number`: of a call among those that have these values, if it is one of them.
-        let mut add = |wide: &Wide, format: Format, number: &dyn Fn(usize) -> Option<usize>| {
-            let Some(parts) = format.states(wide, groups) else { return };
-            let columns = |(at, call): (usize, &super::Call)| {
-                let first = before.len() + number(at)? * call.state_columns;
-                Some(first..first + call.state_columns)
+        let mut add =
+            |wide: &WideKeyStore, format: SpilledValueFormat, number: &dyn Fn(usize) -> Option<usize>| {
+                let Some(parts) = format.states(wide, groups) else { return };
+                let columns = |(at, call): (usize, &super::Call)| {
+                    let first = before.len() + number(at)? * call.state_columns;
+                    Some(first..first + call.state_columns)
+                };
+                let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
+                let (before, layout) = (before.to_vec(), layout.clone());
+                all.push(Box::new(move |each| {
+                    parts(&mut |(rows, states)| {
+                        let mut columns = before
+                            .iter()
+                            .map(|column| take(column, &rows, None))
+                            .collect::<Result<Vec<_>, _>>()?;
+                        columns.extend(states);
+                        each(layout.adapt(&columns, &found)?)
+                    })
+                }));
             };
-            let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
-            let (before, layout) = (before.to_vec(), layout.clone());
-            all.push(Box::new(move |each| {
-                parts(&mut |(rows, states)| {
-                    let mut columns = before
-                        .iter()
-                        .map(|column| take(column, &rows, None))
-                        .collect::<Result<Vec<_>, _>>()?;
-                    columns.extend(states);
-                    each(layout.adapt(&columns, &found)?)
-                })
-            }));
-        };
         for (at, distinct) in self.distinct.iter().enumerate() {
             let number =
                 |call: usize| self.calls[call].distinct.filter(|(of, _)| *of == at).map(|(_, number)| number);

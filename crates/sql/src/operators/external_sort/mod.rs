@@ -21,7 +21,7 @@ use arrow::compute::{filter_record_batch, not};
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::spill::RETRY_INTERVAL;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorResult, notice};
 
@@ -220,7 +220,7 @@ impl ExternalSort {
     }
 
     /// All rows for a checkpoint. Pushing them again in this order gives the same sorted result.
-    pub(crate) fn snapshot(&self) -> Parts<RecordBatch> {
+    pub(crate) fn snapshot(&self) -> ChunkReader<RecordBatch> {
         let runs: Vec<RunSnapshot> = self.runs.iter().filter_map(Run::snapshot).collect();
         let (codec, buffered) = (self.codec.clone(), coalesced(vec![in_memory(self.buffer.batches.clone())]));
         Box::new(move |emit| {

@@ -1,6 +1,6 @@
 //! Sorted runs, and their k-way merge.
 //!
-//! A run is a sequence of pages of records. On disk each page is one row of a [`Spilled`], keyed by its page
+//! A run is a sequence of pages of records. On disk each page is one row of a [`SpilledRows`], keyed by its page
 //! number, so runs share the files, checksums and error handling of all other spilled state.
 //!
 //! Invariant: among records with equal keys, the merge yields those of the earlier run first.
@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::spill::{Snapshot, Spilled};
+use streamkeeper_dataflow::spill::{Snapshot, SpilledRows};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::order::SortedBatches;
@@ -30,7 +30,7 @@ pub(super) struct Run {
 /// The pages after the current one.
 enum Source {
     Memory { batches: SortedBatches, codec: Arc<Codec> },
-    Disk { pages: Box<Spilled>, next: u64 },
+    Disk { pages: Box<SpilledRows>, next: u64 },
 }
 
 impl Run {
@@ -45,7 +45,7 @@ impl Run {
         directory: &Path,
         level: u32,
     ) -> OperatorResult<Self> {
-        let mut pages = Box::new(Spilled::new(directory, false));
+        let mut pages = Box::new(SpilledRows::new(directory, false));
         // Pages are read in order, so they need no memory for a filter.
         pages.add(0, 0, 0, |file| {
             let (mut page, mut number, mut records) = (Vec::new(), 0, 0);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Field as ArrowField, Int8Type, Schema};
-use streamkeeper_dataflow::checkpoint::increment::Parts;
+use streamkeeper_dataflow::checkpoint::increment::CheckpointParts;
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -263,7 +263,7 @@ impl Harness {
         let part = |entry: StateEntry| {
             let mut part = self.parts.get(&entry.object)?.clone();
             part.layer = entry.layer;
-            part.read_from = Some(Parts { checkpoint, entries: vec![entry] });
+            part.read_from = Some(CheckpointParts { checkpoint, entries: vec![entry] });
             Some(part)
         };
         Ok(history.complete(own).into_iter().filter_map(part).collect())

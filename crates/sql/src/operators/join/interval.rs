@@ -18,25 +18,25 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
+use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use crate::batch_size;
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{IntervalJoinSpec, JoinKind};
 
 const EVENT_TIME: &str = "the event time of an interval join";
 
 /// Approximate size of a row's entries in the key index and the time index.
-const PLACE_BYTES: usize = 48;
+const INDEX_ENTRY_BYTES: usize = 48;
 
 /// Joins two insert-only inputs within an interval of event time.
-pub type IntervalJoin = Keyed<Intervals>;
+pub type IntervalJoin = KeyedOperator<IntervalJoinState>;
 
 /// State and logic of an [`IntervalJoin`].
-pub struct Intervals {
-    joined: Joined,
+pub struct IntervalJoinState {
+    joined: JoinOutputBuilder,
     keys: GroupTable,
     /// Left and right.
     sides: [Side; 2],
@@ -69,7 +69,7 @@ struct Row {
     matched: bool,
 }
 
-const NO_SUCH: Row = Row { key: NO_GROUP, time: 0, matched: false };
+const VACANT_ROW: Row = Row { key: NO_GROUP, time: 0, matched: false };
 
 impl IntervalJoin {
     /// A join within an interval.
@@ -92,12 +92,12 @@ impl IntervalJoin {
         let left_reach = spec.lower_ms.saturating_neg();
         let left = side("left", &join.left, &join.left_keys, spec.left_time, left_reach, left_outer);
         let right = side("right", &join.right, &join.right_keys, spec.right_time, spec.upper_ms, right_outer);
-        let (joined, keys) = (Joined::new(join, false), no_keys());
-        Self::of(Intervals { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
+        let (joined, keys) = (JoinOutputBuilder::new(join, false), no_keys());
+        Self::of(IntervalJoinState { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
     }
 }
 
-impl Intervals {
+impl IntervalJoinState {
     /// The key of each row of a batch without NULL keys.
     fn keys_of(&mut self, input: usize, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let columns = key_columns(batch, &self.sides[input].key_columns)?;
@@ -195,7 +195,7 @@ impl Intervals {
     fn expire(
         &mut self,
         input: usize,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         loop {
@@ -243,8 +243,8 @@ impl Intervals {
 }
 
 impl Side {
-    fn declared(&self) -> Declared {
-        Declared {
+    fn declared(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
             name: self.name,
             fingerprint: fingerprint(&self.columns, &self.key_columns),
             keys: self.key_columns.clone(),
@@ -259,7 +259,9 @@ impl Side {
     }
 
     fn bytes(&self) -> usize {
-        self.rows.bytes() + self.rows.len() * PLACE_BYTES + vector_bytes(&self.by_key, self.by_key.len())
+        self.rows.bytes()
+            + self.rows.len() * INDEX_ENTRY_BYTES
+            + vector_bytes(&self.by_key, self.by_key.len())
     }
 
     fn of_key(&self, key: u32) -> impl Iterator<Item = &(i64, u32)> {
@@ -309,7 +311,7 @@ impl Side {
         matched: &[bool],
     ) -> OperatorResult<()> {
         let slots = self.rows.add(batch)?;
-        self.state.resize(self.rows.capacity(), NO_SUCH);
+        self.state.resize(self.rows.capacity(), VACANT_ROW);
         for (((slot, key), time), matched) in slots.iter().zip(keys).zip(times).zip(matched) {
             self.state[*slot as usize] = Row { key: *key, time: *time, matched: *matched };
             self.by_time.push(Reverse((*time, *slot)));
@@ -324,8 +326,8 @@ impl Side {
     }
 }
 
-impl ByKey for Intervals {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for IntervalJoinState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(self.sides.iter().map(Side::declared).collect())
     }
 
@@ -419,7 +421,7 @@ impl ByKey for Intervals {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let times = millis(batch.column(self.sides[input].time_column), EVENT_TIME)?;
@@ -461,7 +463,7 @@ impl ByKey for Intervals {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);
@@ -469,3 +471,7 @@ impl ByKey for Intervals {
         self.expire(1, used, out)
     }
 }
+
+#[deprecated(note = "renamed to `IntervalJoinState`")]
+#[doc(hidden)]
+pub use self::IntervalJoinState as Intervals;

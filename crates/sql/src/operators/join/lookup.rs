@@ -14,9 +14,9 @@ use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::answers::Answers;
-use super::held::Held;
-use super::output::{Candidates, Joined, OUTPUT_ROWS, any_null, key_types, no_keys, take_rows};
+use super::keyed_rows::KeyedRows;
+use super::lookup_cache::LookupResultCache;
+use super::output::{Candidates, JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::{Calc, missing_row_kind};
@@ -26,13 +26,13 @@ use crate::plan::spec::{JoinKind, LookupJoinSpec};
 /// The lookup join operator.
 pub struct LookupJoin {
     spec: LookupJoinSpec,
-    joined: Joined,
+    joined: JoinOutputBuilder,
     keys: GroupTable,
-    rows: Held,
+    rows: KeyedRows,
     calcs: Vec<Calc>,
     table: Option<Box<dyn LookupTable>>,
     /// Of a table that is asked, instead of `table`.
-    answers: Option<Answers>,
+    answers: Option<LookupResultCache>,
     complete: bool,
     /// Keys that may have lost their last row.
     unused: Vec<u32>,
@@ -57,9 +57,9 @@ impl LookupJoin {
     pub fn new(spec: LookupJoinSpec) -> Self {
         let join = &spec.join;
         Self {
-            joined: Joined::new(join, false),
+            joined: JoinOutputBuilder::new(join, false),
             keys: no_keys(),
-            rows: Held::new("lookup", &join.right, &join.right_keys, false, true, false),
+            rows: KeyedRows::new("lookup", &join.right, &join.right_keys, false, true, false),
             calcs: spec.calcs.iter().cloned().map(Calc::new).collect(),
             table: None,
             answers: None,
@@ -171,8 +171,8 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
         self.keys = GroupTable::new(&key_types(&join.right, &join.right_keys))?;
         if let Some((table, cache)) = self.spec.asks_by.as_ref().and_then(|keys| self.spec.table.ask(keys)) {
             // Nobody takes rows back: they go with their key.
-            self.rows = Held::new("lookup", &join.right, &join.right_keys, false, false, false);
-            self.answers = Some(Answers::new(table, cache, context.clock.clone(), join));
+            self.rows = KeyedRows::new("lookup", &join.right, &join.right_keys, false, false, false);
+            self.answers = Some(LookupResultCache::new(table, cache, context.clock.clone(), join));
             self.complete = true;
             return Ok(());
         }

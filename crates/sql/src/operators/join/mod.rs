@@ -2,7 +2,7 @@
 //!
 //! - [`interval`]: joins rows with equal keys and nearby event times
 //! - [`window`]: joins rows with equal windows and keys
-//! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`held`]: the state of
+//! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`keyed_rows`]: the state of
 //!   one input; [`wide`]: spilling for keys with very many rows
 //! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
 //!   versioned table
@@ -10,10 +10,10 @@
 //! - [`row_store`]: row storage for one input; [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
 
-mod answers;
-pub(crate) mod held;
 pub mod interval;
+pub(crate) mod keyed_rows;
 pub mod lookup;
+mod lookup_cache;
 mod output;
 pub mod regular;
 pub(crate) mod row_store;

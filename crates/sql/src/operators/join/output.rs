@@ -24,14 +24,14 @@ pub(crate) const OUTPUT_ROWS: usize = 8192;
 
 /// Builds the output batches of a join.
 #[derive(Debug)]
-pub(crate) struct Joined {
+pub(crate) struct JoinOutputBuilder {
     schema: SchemaRef,
     pairs: SchemaRef,
     condition: Option<ExprRef>,
     slicer: Slicer,
 }
 
-impl Joined {
+impl JoinOutputBuilder {
     /// For the output of `spec`, with row kinds if asked.
     pub(crate) fn new(spec: &JoinSpec, changelog: bool) -> Self {
         let mut fields = to_arrow_schema(&spec.left).fields().to_vec();
@@ -116,7 +116,7 @@ impl Candidates {
     /// `left` and `right` give the columns of rows.
     pub(crate) fn settle(
         self,
-        joined: &Joined,
+        joined: &JoinOutputBuilder,
         outer: bool,
         left: &dyn Fn(&[u32]) -> OperatorResult<Vec<ArrayRef>>,
         right: &dyn Fn(&[u32]) -> OperatorResult<Vec<ArrayRef>>,

@@ -1,7 +1,7 @@
 //! Regular join: stores both inputs indefinitely, and joins each change on one side with the matching rows of
 //! the other.
 //!
-//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`Rules`]
+//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`JoinChangelogRules`]
 //! determines the changes to emit.
 
 use std::time::Duration;
@@ -12,32 +12,32 @@ use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::wide::{Room, is_good_part};
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
 
-use super::held::Held;
+use super::keyed_rows::KeyedRows;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
 use super::row_store::{CapturedChunk, NO_ROW};
-use super::rules::{Changes, Partners, Pending, Rules, is_retraction};
+use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, is_retraction};
 use super::wide::WideRows;
 use crate::operators::calc::missing_row_kind;
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, RegularJoinSpec};
 
 /// Number of matching rows that are looked up before they are processed.
-const PARTNERS: usize = 1 << 16;
+const MATCH_CHUNK_ROWS: usize = 1 << 16;
 
 /// Operator that joins two changelogs without a time bound.
-pub type RegularJoin = Keyed<Sides>;
+pub type RegularJoin = KeyedOperator<RegularJoinState>;
 
 /// State and logic of a [`RegularJoin`].
-pub struct Sides {
-    rules: Rules,
+pub struct RegularJoinState {
+    rules: JoinChangelogRules,
     keys: GroupTable,
-    sides: [Held; 2],
+    sides: [KeyedRows; 2],
     wide: [WideRows; 2],
 }
 
@@ -50,12 +50,19 @@ impl RegularJoin {
         let left_counts = left_outer || matches!(join.kind, JoinKind::Semi | JoinKind::Anti);
         let left_keys = &join.left_keys;
         let right_keys = &join.right_keys;
-        Self::of(Sides {
-            rules: Rules::new(join, spec.output_changelog),
+        Self::of(RegularJoinState {
+            rules: JoinChangelogRules::new(join, spec.output_changelog),
             keys: no_keys(),
             sides: [
-                Held::new("left", &join.left, left_keys, left_outer, spec.left_changelog, left_counts),
-                Held::new("right", &join.right, right_keys, right_outer, spec.right_changelog, right_outer),
+                KeyedRows::new("left", &join.left, left_keys, left_outer, spec.left_changelog, left_counts),
+                KeyedRows::new(
+                    "right",
+                    &join.right,
+                    right_keys,
+                    right_outer,
+                    spec.right_changelog,
+                    right_outer,
+                ),
             ],
             wide: Default::default(),
         })
@@ -68,7 +75,7 @@ impl RegularJoin {
     }
 }
 
-impl Sides {
+impl RegularJoinState {
     /// The key of each row; [`NO_GROUP`] when it is NULL, for which no key is numbered.
     fn keys_of(&mut self, input: usize, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let columns = key_columns(rows, &self.sides[input].keys)?;
@@ -93,7 +100,12 @@ impl Sides {
     }
 
     /// Splits row kinds off, and stores the rows that are inserted.
-    fn take_in(&mut self, input: usize, batch: RecordBatch, used: &mut Used) -> OperatorResult<Changes> {
+    fn take_in(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        used: &mut LastAccess,
+    ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
             let last = batch.num_columns().saturating_sub(1);
             let kinds = batch.columns().get(last).and_then(|c| c.as_primitive_opt::<Int8Type>());
@@ -124,13 +136,13 @@ impl Sides {
                 slots[*row as usize] = slot;
             }
         }
-        Ok(Changes { input, rows, kinds, keys, content, slots })
+        Ok(InputChanges { input, rows, kinds, keys, content, slots })
     }
 
     /// The partners of the rows from `first` on, of as many rows as are looked up at once, up to one whose partners are on disk.
-    fn partners(&self, input: usize, changes: &Changes, first: usize) -> OperatorResult<Partners> {
+    fn partners(&self, input: usize, changes: &InputChanges, first: usize) -> OperatorResult<JoinMatches> {
         let (other, wide) = (&self.sides[1 - input], &self.wide[1 - input].wide);
-        let mut partners = Partners::default();
+        let mut partners = JoinMatches::default();
         for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
             if let Some(keys) = from_here(&changes.keys, row) {
                 other.read_ahead(keys);
@@ -139,7 +151,7 @@ impl Sides {
                 partners.slots.extend(other.of_key(*key));
             }
             partners.ends.push(partners.slots.len());
-            if partners.slots.len() >= PARTNERS {
+            if partners.slots.len() >= MATCH_CHUNK_ROWS {
                 break;
             }
         }
@@ -150,9 +162,9 @@ impl Sides {
     /// Joins a row whose partners are on disk with one part of them after the other.
     fn join_wide(
         &mut self,
-        changes: &Changes,
+        changes: &InputChanges,
         row: usize,
-        pending: &mut Pending,
+        pending: &mut PendingJoinOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (input, change, rules) = (changes.input, changes.of(row), &self.rules);
@@ -162,7 +174,7 @@ impl Sides {
         let mut count = 0;
         self.wide[1 - input].each_part(other, change.key, |other, slots| {
             interrupt::check()?;
-            let mut partners = Partners { ends: vec![slots.len()], slots };
+            let mut partners = JoinMatches { ends: vec![slots.len()], slots };
             rules.keep_accepted(changes, other, row, &mut partners)?;
             count += partners.slots.len();
             rules.meet(&change, own.outer, other, &partners.slots, pending);
@@ -183,7 +195,7 @@ impl Sides {
     }
 
     /// Forgets keys that no row is left of.
-    fn forget_unused(&mut self, changes: &Changes) {
+    fn forget_unused(&mut self, changes: &InputChanges) {
         let Some(kinds) = &changes.kinds else { return };
         let retracted = kinds.iter().zip(&changes.keys).filter(|(kind, _)| is_retraction(**kind));
         let mut keys = retracted.map(|(_, key)| *key).filter(|key| *key != NO_GROUP).collect::<Vec<_>>();
@@ -197,20 +209,20 @@ impl Sides {
     }
 }
 
-fn own_and_other(sides: &mut [Held; 2], input: usize) -> [&mut Held; 2] {
+fn own_and_other(sides: &mut [KeyedRows; 2], input: usize) -> [&mut KeyedRows; 2] {
     let [left, right] = sides;
     if input == 0 { [left, right] } else { [right, left] }
 }
 
-impl ByKey for Sides {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
-        Ok(self.sides.iter().map(Held::declared).collect())
+impl KeyedLogic for RegularJoinState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
+        Ok(self.sides.iter().map(KeyedRows::declared).collect())
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].keys))?;
         self.wide = Default::default();
-        self.sides.iter_mut().try_for_each(Held::clear)
+        self.sides.iter_mut().try_for_each(KeyedRows::clear)
     }
 
     fn table(&self) -> &GroupTable {
@@ -231,7 +243,7 @@ impl ByKey for Sides {
 
     fn bytes(&self, more: usize) -> usize {
         let of_wide: usize = self.wide.iter().map(|wide| wide.wide.bytes()).sum();
-        self.keys.bytes(more) + self.sides.iter().map(Held::bytes).sum::<usize>() + of_wide
+        self.keys.bytes(more) + self.sides.iter().map(KeyedRows::bytes).sum::<usize>() + of_wide
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
@@ -242,8 +254,8 @@ impl ByKey for Sides {
         Some(self.sides[state].captured(None))
     }
 
-    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
-        let room = Room { bytes: room.bytes / 2, ..*room };
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let room = WideKeyBudget { bytes: room.bytes / 2, ..*room };
         let found =
             [0, 1].map(|side| self.wide[side].candidates(&self.sides[side], self.keys.capacity(), &room));
         if !is_good_part(found[0].1 + found[1].1, self.rows_kept()) {
@@ -260,7 +272,7 @@ impl ByKey for Sides {
         self.wide.iter().flat_map(|wide| wide.wide.keys()).collect()
     }
 
-    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
         Ok(Vec::from_iter(self.wide[state].captured(&self.sides[state], ids)?))
     }
 
@@ -302,11 +314,11 @@ impl ByKey for Sides {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let changes = self.take_in(input, batch, used)?;
-        let mut pending = Pending::default();
+        let mut pending = PendingJoinOutput::default();
         let mut row = 0;
         while row < changes.keys.len() {
             // A semi or anti join can visit many partners without emitting.
@@ -337,3 +349,7 @@ impl ByKey for Sides {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `RegularJoinState`")]
+#[doc(hidden)]
+pub use self::RegularJoinState as Sides;

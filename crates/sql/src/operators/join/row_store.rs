@@ -14,7 +14,7 @@ use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::reservation::Reservation;
-use streamkeeper_dataflow::store::Picked;
+use streamkeeper_dataflow::store::RowSelection;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
@@ -32,7 +32,7 @@ const MERGED_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
 /// Name of the extra integer column that a checkpoint stores with each row.
-const EXTRA: &str = "$associations";
+const EXTRA_COLUMN: &str = "$associations";
 
 #[derive(Debug)]
 struct Chunk {
@@ -375,7 +375,7 @@ impl RowStore {
     /// The schema of rows in a checkpoint that have a number each.
     pub(crate) fn stored_schema(schema: &Schema) -> SchemaRef {
         let mut fields = schema.fields().to_vec();
-        fields.push(Arc::new(ArrowField::new(EXTRA, ArrowType::Int32, true)));
+        fields.push(Arc::new(ArrowField::new(EXTRA_COLUMN, ArrowType::Int32, true)));
         Arc::new(Schema::new(fields))
     }
 }
@@ -410,21 +410,23 @@ impl CapturedChunk {
     }
 
     /// The rows, their numbers as the last column if they were asked for.
-    pub(crate) fn into_picked(self) -> OperatorResult<Picked<RecordBatch>> {
+    pub(crate) fn into_picked(self) -> OperatorResult<RowSelection<RecordBatch>> {
         let Self { mut batch, rows, extra } = self;
         if let Some(extra) = extra {
             let mut columns = batch.columns().to_vec();
             columns.push(Arc::new(Int32Array::from(extra)));
             batch = RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?;
         }
-        Ok(Picked { batch, rows })
+        Ok(RowSelection { batch, rows })
     }
 
     /// The same as a batch of their own.
     pub(crate) fn into_batch(self) -> OperatorResult<RecordBatch> {
         match self.into_picked()? {
-            Picked { batch, rows: None } => Ok(batch),
-            Picked { batch, rows: Some(rows) } => Ok(take_record_batch(&batch, &UInt32Array::from(rows))?),
+            RowSelection { batch, rows: None } => Ok(batch),
+            RowSelection { batch, rows: Some(rows) } => {
+                Ok(take_record_batch(&batch, &UInt32Array::from(rows))?)
+            }
         }
     }
 }

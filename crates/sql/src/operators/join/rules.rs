@@ -10,21 +10,21 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
 
-use super::held::Held;
-use super::output::{Joined, pair_ranges, take_rows};
+use super::keyed_rows::KeyedRows;
+use super::output::{JoinOutputBuilder, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
 use crate::plan::spec::{JoinKind, JoinSpec};
 
 /// Computes the output changelog of a regular join.
-pub(super) struct Rules {
+pub(super) struct JoinChangelogRules {
     kind: JoinKind,
-    joined: Joined,
+    joined: JoinOutputBuilder,
     output_changelog: bool,
 }
 
 /// The changes in an input batch.
-pub(super) struct Changes {
+pub(super) struct InputChanges {
     pub(super) input: usize,
     pub(super) rows: RecordBatch,
     /// Row kinds; `None`: all inserts.
@@ -36,7 +36,7 @@ pub(super) struct Changes {
 }
 
 /// One change in an input batch.
-pub(super) struct Change {
+pub(super) struct InputChange {
     input: usize,
     kind: i8,
     row: u32,
@@ -48,7 +48,7 @@ pub(super) struct Change {
 
 /// The matching rows on the other side, for consecutive rows of a batch.
 #[derive(Default)]
-pub(super) struct Partners {
+pub(super) struct JoinMatches {
     pub(super) slots: Vec<u32>,
     /// Where the partners of each row end.
     pub(super) ends: Vec<usize>,
@@ -56,7 +56,7 @@ pub(super) struct Partners {
 
 /// Buffered output changes: the row kind, the row in the input batch, and the slot on the other side.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingJoinOutput {
     kinds: Vec<i8>,
     own: Vec<u32>,
     other: Vec<u32>,
@@ -66,10 +66,10 @@ pub(super) fn is_retraction(kind: i8) -> bool {
     kind == UPDATE_BEFORE || kind == DELETE
 }
 
-impl Changes {
+impl InputChanges {
     #[inline]
-    pub(super) fn of(&self, row: usize) -> Change {
-        Change {
+    pub(super) fn of(&self, row: usize) -> InputChange {
+        InputChange {
             input: self.input,
             kind: self.kinds.as_ref().map_or(INSERT, |kinds| kinds[row]),
             row: row as u32,
@@ -80,9 +80,9 @@ impl Changes {
     }
 }
 
-impl Rules {
+impl JoinChangelogRules {
     pub(super) fn new(join: &JoinSpec, output_changelog: bool) -> Self {
-        Self { kind: join.kind, joined: Joined::new(join, output_changelog), output_changelog }
+        Self { kind: join.kind, joined: JoinOutputBuilder::new(join, output_changelog), output_changelog }
     }
 
     fn is_left_only(&self) -> bool {
@@ -92,10 +92,10 @@ impl Rules {
     /// Keeps the partners of the rows from `first` on that the condition accepts.
     pub(super) fn keep_accepted(
         &self,
-        changes: &Changes,
-        other: &Held,
+        changes: &InputChanges,
+        other: &KeyedRows,
         first: usize,
-        partners: &mut Partners,
+        partners: &mut JoinMatches,
     ) -> OperatorResult<()> {
         if !self.joined.has_condition() {
             return Ok(());
@@ -127,11 +127,11 @@ impl Rules {
     #[inline]
     pub(super) fn meet(
         &self,
-        change: &Change,
+        change: &InputChange,
         is_outer: bool,
-        other: &mut Held,
+        other: &mut KeyedRows,
         partners: &[u32],
-        pending: &mut Pending,
+        pending: &mut PendingJoinOutput,
     ) {
         let retraction = is_retraction(change.kind);
         if self.is_left_only() {
@@ -166,7 +166,13 @@ impl Rules {
     }
 
     /// The same for a change of the right of a semi or anti join.
-    fn meet_left(&self, change: &Change, left: &mut Held, partners: &[u32], pending: &mut Pending) {
+    fn meet_left(
+        &self,
+        change: &InputChange,
+        left: &mut KeyedRows,
+        partners: &[u32],
+        pending: &mut PendingJoinOutput,
+    ) {
         let retraction = is_retraction(change.kind);
         let (decisive, difference) = if retraction { (1, -1) } else { (0, 1) };
         let kind = match self.kind {
@@ -184,7 +190,13 @@ impl Rules {
 
     /// A change has met all its partners, which were so many: its own side takes it in.
     #[inline]
-    pub(super) fn conclude(&self, change: &Change, own: &mut Held, partners: usize, pending: &mut Pending) {
+    pub(super) fn conclude(
+        &self,
+        change: &InputChange,
+        own: &mut KeyedRows,
+        partners: usize,
+        pending: &mut PendingJoinOutput,
+    ) {
         let retraction = is_retraction(change.kind);
         if self.is_left_only() {
             if change.input == 0 && (partners == 0) == (self.kind == JoinKind::Anti) {
@@ -203,9 +215,9 @@ impl Rules {
     /// Emits what is pending.
     pub(super) fn emit(
         &self,
-        changes: &Changes,
-        other: &Held,
-        pending: &mut Pending,
+        changes: &InputChanges,
+        other: &KeyedRows,
+        pending: &mut PendingJoinOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if !self.output_changelog && pending.kinds.iter().any(|kind| *kind != INSERT) {
@@ -229,12 +241,12 @@ impl Rules {
             let kinds_column = self.output_changelog.then_some(kinds);
             out.emit(self.joined.batch(left, right, kinds.len(), kinds_column)?)?;
         }
-        *pending = Pending::default();
+        *pending = PendingJoinOutput::default();
         Ok(())
     }
 }
 
-impl Pending {
+impl PendingJoinOutput {
     pub(super) fn len(&self) -> usize {
         self.kinds.len()
     }

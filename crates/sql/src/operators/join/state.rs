@@ -8,7 +8,7 @@ use arrow::datatypes::{
 };
 use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::renumbering::shrink;
-use streamkeeper_dataflow::store::{self, Captured};
+use streamkeeper_dataflow::store::{self, CapturedState};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 
@@ -28,7 +28,7 @@ pub(crate) fn captured<C: Into<CapturedChunk>>(
     fingerprint: String,
     keys: &[usize],
     rows: impl IntoIterator<Item = C>,
-) -> Captured {
+) -> CapturedState {
     let rows: Vec<CapturedChunk> = rows.into_iter().map(Into::into).collect();
     let rows = move || rows.into_iter().map(CapturedChunk::into_picked).collect();
     store::captured_picked(name, fingerprint, HashKeys::new(keys), rows)

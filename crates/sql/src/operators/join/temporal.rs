@@ -28,12 +28,14 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::output::{Candidates, Joined, OUTPUT_ROWS, any_null, key_types, no_keys};
+use super::output::{Candidates, JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys};
 use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
-use super::versions::{Marks, Versions};
+use super::versions::{VersionValidity, Versions};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
-use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, Used};
+use crate::operators::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS,
+};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, TemporalJoinSpec};
 
@@ -44,12 +46,12 @@ const RIGHT_TIME: &str = "the event time of the right input of a temporal join";
 const PENDING_ROW_BYTES: usize = 48;
 
 /// Operator that joins rows with a versioned table.
-pub type TemporalJoin = Keyed<Temporal>;
+pub type TemporalJoin = KeyedOperator<TemporalJoinState>;
 
 /// State and logic of a [`TemporalJoin`].
-pub struct Temporal {
+pub struct TemporalJoinState {
     spec: TemporalJoinSpec,
-    joined: Joined,
+    joined: JoinOutputBuilder,
     keys: GroupTable,
     versions: Versions,
     /// The rows that wait, with their row kinds if there are any.
@@ -72,7 +74,7 @@ pub struct Temporal {
 
 /// The row pairs to emit when timers fire, and the versions that expire as a result.
 #[derive(Default)]
-struct Due {
+struct TimerOutput {
     pairs: Candidates,
     expired: Vec<u32>,
 }
@@ -81,8 +83,8 @@ impl TemporalJoin {
     /// A join with versions.
     pub fn new(spec: TemporalJoinSpec) -> Self {
         let join = &spec.join;
-        Self::of(Temporal {
-            joined: Joined::new(join, spec.left_changelog),
+        Self::of(TemporalJoinState {
+            joined: JoinOutputBuilder::new(join, spec.left_changelog),
             keys: no_keys(),
             versions: Versions::new(&join.right, &join.right_keys, spec.last_rows),
             left: RowStore::new(&changelog_schema(&join.left, spec.left_changelog)),
@@ -106,7 +108,7 @@ impl TemporalJoin {
     }
 }
 
-impl Temporal {
+impl TemporalJoinState {
     /// The key of each row; [`NO_GROUP`] for a NULL on the right, which is the key of nothing.
     fn keys_of(&mut self, rows: &RecordBatch, is_left: bool) -> OperatorResult<Vec<u32>> {
         let join = &self.spec.join;
@@ -154,7 +156,7 @@ impl Temporal {
         &mut self,
         rows: RecordBatch,
         deleted: &[bool],
-        marks: &[Marks],
+        marks: &[VersionValidity],
         are_new: bool,
     ) -> OperatorResult<Vec<u32>> {
         let times = millis(rows.column(self.spec.right_time), RIGHT_TIME)?;
@@ -186,7 +188,7 @@ impl Temporal {
     }
 
     /// Looks at a key whose timer has come.
-    fn fire(&mut self, key: u32, watermark: Timestamp, due: &mut Due) -> OperatorResult<()> {
+    fn fire(&mut self, key: u32, watermark: Timestamp, due: &mut TimerOutput) -> OperatorResult<()> {
         let waiting = &mut self.waiting[key as usize];
         let count = waiting.partition_point(|(time, _)| *time <= watermark);
         let mut rows = waiting.drain(..count).collect::<Vec<_>>();
@@ -227,8 +229,8 @@ impl Temporal {
     }
 
     /// Emits what is due, and lets go of it.
-    fn emit(&mut self, due: &mut Due, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let Due { pairs, expired } = std::mem::take(due);
+    fn emit(&mut self, due: &mut TimerOutput, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let TimerOutput { pairs, expired } = std::mem::take(due);
         let gone = pairs.left.clone();
         let width = self.spec.join.left.len();
         let columns = |slots: &[u32]| {
@@ -291,10 +293,10 @@ impl Temporal {
     }
 }
 
-impl ByKey for Temporal {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for TemporalJoinState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let schema = changelog_schema(&self.spec.join.left, self.spec.left_changelog);
-        let left = Declared {
+        let left = KeyedStateDescriptor {
             name: LEFT,
             fingerprint: self.left_fingerprint(),
             keys: self.spec.join.left_keys.clone(),
@@ -435,7 +437,7 @@ impl ByKey for Temporal {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if input == 0 {
@@ -446,7 +448,7 @@ impl ByKey for Temporal {
         let known = self.right_watermark.max(self.watermark);
         // A late version counts for all rows that still wait.
         let waiting = if self.spec.left_changelog { self.watermark } else { MIN_WATERMARK };
-        let behind = |deleted: &bool| Marks::behind(if *deleted { known } else { waiting });
+        let behind = |deleted: &bool| VersionValidity::behind(if *deleted { known } else { waiting });
         let marks = deleted.iter().map(behind).collect::<Vec<_>>();
         let keys = self.take_versions(rows, &deleted, &marks, true)?;
         used.touch(0, &keys);
@@ -462,10 +464,10 @@ impl ByKey for Temporal {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut due = Due::default();
+        let mut due = TimerOutput::default();
         while let Some(Reverse((time, key))) = self.by_time.peek().copied() {
             if time > watermark {
                 break;
@@ -485,3 +487,7 @@ impl ByKey for Temporal {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `TemporalJoinState`")]
+#[doc(hidden)]
+pub use self::TemporalJoinState as Temporal;

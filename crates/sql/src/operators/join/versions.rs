@@ -21,7 +21,7 @@ use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
-use crate::operators::keyed::Declared;
+use crate::operators::keyed::KeyedStateDescriptor;
 use crate::operators::keys::NO_GROUP;
 
 const ROWS: &str = "versions";
@@ -33,7 +33,7 @@ const IS_MARKED: i32 = 2;
 
 /// Determines the left rows for which a version is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Marks {
+pub(crate) struct VersionValidity {
     /// For those behind this time only; of versions of one time the later ones follow.
     pub(crate) behind: Timestamp,
     /// From here on another one was valid. Known once that has taken its place.
@@ -42,7 +42,7 @@ pub(crate) struct Marks {
     users: u32,
 }
 
-impl Marks {
+impl VersionValidity {
     /// For rows behind this time.
     pub(crate) fn behind(behind: Timestamp) -> Self {
         Self { behind, until: Timestamp::MAX, users: 0 }
@@ -54,7 +54,7 @@ impl Marks {
 #[derive(Debug, Clone, Copy)]
 struct Version {
     began: i64,
-    marks: Marks,
+    marks: VersionValidity,
     slot: u32,
 }
 
@@ -66,10 +66,10 @@ impl Version {
 }
 
 /// Versions that were read from a checkpoint.
-pub(crate) struct Stored {
+pub(crate) struct RestoredVersions {
     pub(crate) rows: RecordBatch,
     pub(crate) deleted: Vec<bool>,
-    pub(crate) marks: Vec<Marks>,
+    pub(crate) marks: Vec<VersionValidity>,
 }
 
 /// Versions by key.
@@ -113,7 +113,7 @@ impl Versions {
         keys: &[u32],
         times: &[i64],
         deleted: &[bool],
-        marks: &[Marks],
+        marks: &[VersionValidity],
     ) -> OperatorResult<()> {
         let known = (0..keys.len()).filter(|row| keys[*row] != NO_GROUP).collect::<Vec<_>>();
         let rows = if known.len() == keys.len() {
@@ -241,9 +241,9 @@ impl Versions {
     }
 
     /// What a checkpoint has of the versions: first all, then again those that are marked.
-    pub(crate) fn declared(&self) -> [Declared; 2] {
+    pub(crate) fn declared(&self) -> [KeyedStateDescriptor; 2] {
         let marked = self.marked_columns();
-        let declared = |name, columns: &[Field], schema| Declared {
+        let declared = |name, columns: &[Field], schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint(columns, &self.keys),
             keys: self.keys.clone(),
@@ -258,7 +258,7 @@ impl Versions {
 
     /// What is to be said of a row of [`ROWS`].
     fn note(&self, version: &Version) -> i32 {
-        match version.marks == Marks::NONE {
+        match version.marks == VersionValidity::NONE {
             true => i32::from(self.deleted[version.slot as usize]) * DELETED,
             false => IS_MARKED,
         }
@@ -283,7 +283,7 @@ impl Versions {
         let mut versions: Vec<&Version> = Vec::new();
         for (owner, key) in (0u32..).zip(keys) {
             let of_key = self.by_key[*key as usize].iter();
-            versions.extend(of_key.filter(|version| !marked || version.marks != Marks::NONE));
+            versions.extend(of_key.filter(|version| !marked || version.marks != VersionValidity::NONE));
             owners.resize(versions.len(), owner);
         }
         let mut columns =
@@ -307,25 +307,29 @@ impl Versions {
     }
 
     /// Rows of a checkpoint, or of these the marked ones, as versions.
-    pub(crate) fn stored(&self, marked: bool, rows: &RecordBatch) -> OperatorResult<Stored> {
+    pub(crate) fn stored(&self, marked: bool, rows: &RecordBatch) -> OperatorResult<RestoredVersions> {
         if !marked {
             let (rows, notes) = split_extra(rows)?;
             let kept: Vec<u32> =
                 (0u32..).zip(&notes).filter(|(_, note)| **note != IS_MARKED).map(|(row, _)| row).collect();
             let deleted = kept.iter().map(|row| notes[*row as usize] == DELETED).collect();
-            let marks = vec![Marks::NONE; kept.len()];
-            return Ok(Stored { rows: take_record_batch(&rows, &UInt32Array::from(kept))?, deleted, marks });
+            let marks = vec![VersionValidity::NONE; kept.len()];
+            return Ok(RestoredVersions {
+                rows: take_record_batch(&rows, &UInt32Array::from(kept))?,
+                deleted,
+                marks,
+            });
         }
         let width = self.columns.len();
         let numbers = |at: usize| rows.column(width + at).as_primitive::<Int64Type>().values();
-        let marks = |row: usize| Marks {
+        let marks = |row: usize| VersionValidity {
             behind: numbers(1)[row],
             until: numbers(2)[row],
             users: u32::try_from(numbers(3)[row]).unwrap_or(u32::MAX),
         };
         let deleted = numbers(0).iter().map(|deleted| *deleted != 0).collect();
         let marks = (0..rows.num_rows()).map(marks).collect();
-        Ok(Stored { rows: rows.project(&(0..width).collect::<Vec<_>>())?, deleted, marks })
+        Ok(RestoredVersions { rows: rows.project(&(0..width).collect::<Vec<_>>())?, deleted, marks })
     }
 
     /// Forgets a key.
@@ -359,7 +363,9 @@ mod tests {
         let column: ArrayRef = Arc::new(Int64Array::from(times.to_vec()));
         let rows = RecordBatch::try_from_iter([("t", column)]).unwrap();
         let count = times.len();
-        versions.add(rows, &vec![0; count], times, &vec![false; count], &vec![Marks::NONE; count]).unwrap();
+        versions
+            .add(rows, &vec![0; count], times, &vec![false; count], &vec![VersionValidity::NONE; count])
+            .unwrap();
         versions
     }
 

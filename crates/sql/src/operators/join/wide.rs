@@ -10,24 +10,24 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::spill::machine::{self, Limit};
-use streamkeeper_dataflow::spill::wide::{Room, Wide};
+use streamkeeper_dataflow::spill::machine::{self, MemoryLimit};
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::held::Held;
+use super::keyed_rows::KeyedRows;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
-const BROUGHT_PART: usize = 8;
+const RELOADED_MEMORY_DIVISOR: usize = 8;
 
 /// Fraction (1/n) of the process's memory that must remain free when rows cannot be spilled again.
-const RESERVE_PART: u64 = 16;
+const FREE_MEMORY_DIVISOR: u64 = 16;
 
 /// The spilled rows of very large keys on one side of a join.
 #[derive(Default)]
 pub(super) struct WideRows {
-    pub(super) wide: Wide,
+    pub(super) wide: WideKeyStore,
     /// The keys whose rows have come back as partners during this batch, and their bytes.
     brought: (Vec<u32>, usize),
     /// After a failed spill, when to retry, and the error.
@@ -35,10 +35,10 @@ pub(super) struct WideRows {
 }
 
 /// Encodes rows, with their checkpoint schema, in Arrow's row format.
-struct Format(SchemaRef, RowConverter);
+struct SpilledRowFormat(SchemaRef, RowConverter);
 
-impl Format {
-    fn of(side: &Held) -> OperatorResult<Self> {
+impl SpilledRowFormat {
+    fn of(side: &KeyedRows) -> OperatorResult<Self> {
         let schema = side.stored_schema();
         let fields = schema.fields().iter().map(|field| SortField::new(field.data_type().clone()));
         let converter = RowConverter::new(fields.collect())?;
@@ -54,7 +54,12 @@ impl Format {
 
 impl WideRows {
     /// The keys of a side that are wide, or have to become so, and how many rows they have in memory.
-    pub(super) fn candidates(&self, side: &Held, keys: usize, room: &Room<'_>) -> (Vec<u32>, usize) {
+    pub(super) fn candidates(
+        &self,
+        side: &KeyedRows,
+        keys: usize,
+        room: &WideKeyBudget<'_>,
+    ) -> (Vec<u32>, usize) {
         let is_wide =
             |key: &u32| self.wide.has(*key) || side.of_key(*key).nth(room.least_entries() - 1).is_some();
         let wide: Vec<u32> = (0..keys as u32).filter(is_wide).collect();
@@ -63,14 +68,14 @@ impl WideRows {
     }
 
     /// Puts the rows of some keys on disk.
-    pub(super) fn put(&mut self, side: &mut Held, keys: &[u32]) -> OperatorResult<()> {
+    pub(super) fn put(&mut self, side: &mut KeyedRows, keys: &[u32]) -> OperatorResult<()> {
         let mut entries = Vec::new();
         for key in keys {
             let numbered = (self.wide.count(*key) as u64..).zip(side.of_key(*key));
             let hash = |number, slot| side.content_of(slot).map_or(number, |content| content as u64);
             entries.extend(numbered.map(|(number, slot)| (*key, hash(number, slot), slot)));
         }
-        let format = Format::of(side)?;
+        let format = SpilledRowFormat::of(side)?;
         self.wide.put(entries, |slots, out| {
             let rows =
                 side.stored_rows(slots, || slots.iter().map(|slot| side.associations(*slot)).collect())?;
@@ -84,12 +89,12 @@ impl WideRows {
     /// Brings back rows by their key and content.
     pub(super) fn fetch(
         &mut self,
-        side: &mut Held,
+        side: &mut KeyedRows,
         wanted: impl Iterator<Item = (u32, u128)>,
     ) -> OperatorResult<()> {
         let (keys, rows) = self.wide.take(wanted.map(|(key, content)| (key, content as u64)))?;
         if !keys.is_empty() {
-            side.restore(Format::of(side)?.read(&rows)?, |row| keys[row])?;
+            side.restore(SpilledRowFormat::of(side)?.read(&rows)?, |row| keys[row])?;
         }
         Ok(())
     }
@@ -97,11 +102,11 @@ impl WideRows {
     /// Gives the slots of all rows of a key, in parts. Those on disk are in memory for as long as that takes, or longer if there is room.
     pub(super) fn each_part(
         &mut self,
-        side: &mut Held,
+        side: &mut KeyedRows,
         key: u32,
-        mut each: impl FnMut(&mut Held, Vec<u32>) -> OperatorResult<()>,
+        mut each: impl FnMut(&mut KeyedRows, Vec<u32>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let (format, later) = (Format::of(side)?, side.detach(key));
+        let (format, later) = (SpilledRowFormat::of(side)?, side.detach(key));
         if let Some(mut rest) = self.wide.detach(key) {
             while let Some(page) = self.wide.next_page(&mut rest)? {
                 let rows = format.read(&page)?;
@@ -109,7 +114,7 @@ impl WideRows {
                 self.brought.1 += rows.num_bytes();
                 let slots = side.restore(rows, |_| key)?;
                 each(side, slots)?;
-                if self.brought.1 > self.wide.room() / BROUGHT_PART {
+                if self.brought.1 > self.wide.room() / RELOADED_MEMORY_DIVISOR {
                     self.spill_brought(side)?;
                 }
             }
@@ -119,7 +124,7 @@ impl WideRows {
     }
 
     /// Spills the rows that were loaded as partners. They stay in memory while the spill directory is full or unusable.
-    fn spill_brought(&mut self, side: &mut Held) -> OperatorResult<()> {
+    fn spill_brought(&mut self, side: &mut KeyedRows) -> OperatorResult<()> {
         let (mut keys, _) = std::mem::take(&mut self.brought);
         if let Some((_, cause)) = self.retry.as_ref().filter(|(at, _)| Instant::now() < *at) {
             return check_memory(machine::scarcest(), cause);
@@ -142,21 +147,27 @@ impl WideRows {
     }
 
     /// Those of some keys, for a checkpoint.
-    pub(super) fn captured(&self, side: &Held, keys: &[u32]) -> OperatorResult<Option<Parts<RecordBatch>>> {
+    pub(super) fn captured(
+        &self,
+        side: &KeyedRows,
+        keys: &[u32],
+    ) -> OperatorResult<Option<ChunkReader<RecordBatch>>> {
         let Some(snapshot) = self.wide.snapshot(keys) else { return Ok(None) };
-        let format = Format::of(side)?;
+        let format = SpilledRowFormat::of(side)?;
         Ok(Some(Box::new(move |each| snapshot.read(|_, rows| each(format.read(rows)?)))))
     }
 }
 
 /// Fails the job before one key takes the last memory of the process. The operator's own check comes only with the next batch.
-fn check_memory(limit: Option<Limit>, cause: &OperatorError) -> OperatorResult<()> {
+fn check_memory(limit: Option<MemoryLimit>, cause: &OperatorError) -> OperatorResult<()> {
     match limit {
-        Some(Limit { all, free }) if free < all / RESERVE_PART => Err(OperatorError::fatal(format!(
-            "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
-            free >> 20,
-            all >> 20
-        ))),
+        Some(MemoryLimit { all, free }) if free < all / FREE_MEMORY_DIVISOR => {
+            Err(OperatorError::fatal(format!(
+                "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
+                free >> 20,
+                all >> 20
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -168,7 +179,7 @@ mod tests {
     #[test]
     fn a_key_that_cannot_be_spilled_fails_its_job_before_memory_is_gone() {
         let cause = OperatorError::recoverable("the disk is full");
-        let check = |free: u64| check_memory(Some(Limit { all: 1600 << 20, free: free << 20 }), &cause);
+        let check = |free: u64| check_memory(Some(MemoryLimit { all: 1600 << 20, free: free << 20 }), &cause);
         assert_eq!(check(100), Ok(()));
         let error = check(99).unwrap_err();
         assert!(!error.is_recoverable() && error.to_string().ends_with("the disk is full"), "{error}");

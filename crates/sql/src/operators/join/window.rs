@@ -13,29 +13,29 @@ use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, take_rows};
+use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, take_rows};
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::open_windows::OpenWindows;
-use crate::operators::window_rows::{Input, Room, WindowRows, not_open, rows_of};
+use crate::operators::window_rows::{Input, WindowRows, WindowSpillContext, not_open, rows_of};
 use crate::plan::spec::{JoinKind, WindowJoinSpec};
 
 /// Joins two inputs whose rows carry their windows.
 pub struct WindowJoin {
     kind: JoinKind,
-    joined: Joined,
+    joined: JoinOutputBuilder,
     sides: [Side; 2],
     time_zone: Option<String>,
     windows: OpenWindows<WindowRows>,
     /// From when it is opened.
-    room: Option<Room>,
+    room: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
 }
@@ -73,7 +73,7 @@ impl WindowJoin {
         };
         Self {
             kind: join.kind,
-            joined: Joined::new(join, false),
+            joined: JoinOutputBuilder::new(join, false),
             sides: [
                 side("left", &join.left, &join.left_keys, spec.left_window),
                 side("right", &join.right, &join.right_keys, spec.right_window),
@@ -296,7 +296,7 @@ impl KeyedStore for WindowJoin {
         self.windows.retain(|window| window.retain(room, kept))
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let room = self.room.as_ref().ok_or_else(not_open)?;
         self.windows.make_room(room)?;
         Ok(room.captured(self.windows.iter()))
@@ -309,7 +309,7 @@ impl KeyedStore for WindowJoin {
 
 impl SqlOperator for WindowJoin {
     fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.room.as_ref().map(Room::share))
+        Footprint::managed(self.room.as_ref().map(WindowSpillContext::share))
     }
 }
 
@@ -318,7 +318,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         self.metrics = Arc::clone(&context.metrics);
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
         let inputs = self.sides.iter().map(Side::input).collect();
-        self.room = Some(Room::new(context, inputs, !self.sides[0].keys.is_empty())?);
+        self.room = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
         KeyedShare::open(self, context)
     }
 

@@ -11,13 +11,13 @@
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::spill::{key_group_of, place};
 use streamkeeper_dataflow::state::{RestoredState, StateWriter};
-use streamkeeper_dataflow::store::Captured;
+use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::cold::keys_at_once;
 use super::ttl::Ttls;
-use super::{ByKey, Declared, Held};
+use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::operators::keys::hash_columns;
 
 const FINGERPRINT: &str = "(key hash, epoch milliseconds)";
@@ -27,7 +27,7 @@ const MAX_FRAME_BYTES: usize = 1 << 20;
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
 /// The name of the state that holds the access times for the TTL at `index`.
-fn state_name(states: &[Declared], index: usize) -> String {
+fn state_name(states: &[KeyedStateDescriptor], index: usize) -> String {
     format!("{}-access-times", states[index].name)
 }
 
@@ -40,7 +40,10 @@ fn places(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResul
 }
 
 /// Captures the access times of all keys, in memory and spilled, or of those that changed after turn `since`.
-pub(super) fn capture(held: &Held<impl ByKey>, since: Option<u32>) -> OperatorResult<Option<Captured>> {
+pub(super) fn capture(
+    held: &TieredState<impl KeyedLogic>,
+    since: Option<u32>,
+) -> OperatorResult<Option<CapturedState>> {
     let ttls = &held.used.ttls;
     if !ttls.is_enabled() {
         return Ok(None);
@@ -129,7 +132,10 @@ pub(super) struct AccessTimes {
 impl AccessTimes {
     /// Reads them for each enabled TTL. A checkpoint has none if it was taken without a TTL, or by an older
     /// release.
-    pub(super) fn read(held: &Held<impl ByKey>, restored: &RestoredState) -> OperatorResult<Self> {
+    pub(super) fn read(
+        held: &TieredState<impl KeyedLogic>,
+        restored: &RestoredState,
+    ) -> OperatorResult<Self> {
         let mut read = Self { times: Vec::new(), max_parallelism: held.max_parallelism };
         for (index, _) in held.used.ttls.enabled() {
             read.times.resize_with(index + 1, Default::default);

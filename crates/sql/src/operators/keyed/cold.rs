@@ -17,45 +17,45 @@ use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
-use streamkeeper_dataflow::spill::wide::Room;
-use streamkeeper_dataflow::spill::{RowBytes, Snapshot, Spilled, is_among, place};
-use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_spilled};
+use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_dataflow::spill::{RowBytes, Snapshot, SpilledRows, is_among, place};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, SpillDecoder, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::due::Due;
-use super::used::{Mark, Used};
-use super::{ByKey, Declared, PIECE, rows_of};
+use super::last_access::{AccessMetadata, LastAccess};
+use super::spilled_timers::SpilledTimers;
+use super::{CHUNK_ROWS, KeyedLogic, KeyedStateDescriptor, rows_of};
 use crate::operators::keys::{NO_GROUP, hash_columns, key_columns};
 
 /// Delay before a failed spill is retried. The keys stay in memory meanwhile.
-const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
+const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
 /// If a spill freed little memory, the next attempt is delayed by this multiple of the time that it took.
-const REST: u32 = 8;
+const SPILL_BACKOFF_FACTOR: u32 = 8;
 
 /// Reloaded rows are passed to the operator once they reach this total size.
 const FETCHED_BYTES: usize = 4 << 20;
 
 /// Rows are decoded to columns in chunks of about this size.
-const PIECE_BYTES: usize = 4 << 20;
+const DECODE_CHUNK_BYTES: usize = 4 << 20;
 
 /// Lower bound on the estimated size of a checkpoint's copy, as a fraction of the in-memory state. The
 /// remainder is indexes.
-const LEAST_COPIED: f64 = 0.5;
+const MIN_COPY_FRACTION: f64 = 0.5;
 
 /// Approximate scratch memory per key that is needed to spill half of the keys: their ids and hashes, or the
 /// access metadata of those that stay. A checkpoint may hold its copy at the same time.
-const SORTED_BYTES: usize = 16;
+const SPILL_SCRATCH_BYTES_PER_KEY: usize = 16;
 
 /// Keys that are unchanged since the last checkpoint are spilled separately if they make up at least this
 /// fraction (1/n), so that the next checkpoint can skip their file.
-const UNCHANGED_PART: usize = 8;
+const UNCHANGED_KEYS_DIVISOR: usize = 8;
 
-pub(super) struct Cold {
+pub(super) struct ColdState {
     share: MemoryShare,
-    spilled: Spilled,
-    due: Due,
-    format: Arc<Format>,
+    spilled: SpilledRows,
+    due: SpilledTimers,
+    format: Arc<ColdRowFormat>,
     max_parallelism: u16,
     /// What part of the memory of the state its rows have, by those that were put away last.
     copied: f64,
@@ -68,12 +68,12 @@ pub(super) struct Cold {
 
 /// The encoding of a spilled row: its expiry time, if there is a TTL; the index of its state, if there are
 /// several; and the row.
-struct Format {
+struct ColdRowFormat {
     states: Vec<(SchemaRef, RowConverter)>,
     has_ends: bool,
 }
 
-impl Format {
+impl ColdRowFormat {
     fn read(&self, state: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
         let (schema, converter) = &self.states[state];
         let parser = converter.parser();
@@ -106,32 +106,32 @@ impl Format {
 
 /// Rows of one state that were reloaded from disk.
 #[derive(Default)]
-struct Found {
+struct ReloadedRows {
     rows: RowBytes,
-    marks: Vec<Mark>,
+    marks: Vec<AccessMetadata>,
 }
 
-impl Cold {
+impl ColdState {
     /// For the rows of these states. `has_ends`: they have a time to live. `None`: they have no form on disk.
     pub(super) fn new(
         share: MemoryShare,
         max_parallelism: u16,
-        states: &[Declared],
+        states: &[KeyedStateDescriptor],
         has_ends: bool,
     ) -> Option<Self> {
-        let converter = |declared: &Declared| {
+        let converter = |declared: &KeyedStateDescriptor| {
             let fields = declared.schema.fields().iter();
             let fields = fields.map(|field| SortField::new(field.data_type().clone())).collect();
             Some((declared.schema.clone(), RowConverter::new(fields).ok()?))
         };
         let states = states.iter().map(converter).collect::<Option<_>>()?;
         Some(Self {
-            spilled: Spilled::new(share.memory().directory(), has_ends),
-            due: Due::new(share.memory().directory()),
+            spilled: SpilledRows::new(share.memory().directory(), has_ends),
+            due: SpilledTimers::new(share.memory().directory()),
             share,
-            format: Arc::new(Format { states, has_ends }),
+            format: Arc::new(ColdRowFormat { states, has_ends }),
             max_parallelism,
-            copied: LEAST_COPIED,
+            copied: MIN_COPY_FRACTION,
             rests_until: None,
             expired_until: Timestamp::MIN,
         })
@@ -152,9 +152,9 @@ impl Cold {
     /// Brings back what there is of the keys of some rows.
     pub(super) fn fetch(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         keys: &[ArrayRef],
         rows: usize,
     ) -> OperatorResult<()> {
@@ -180,7 +180,7 @@ impl Cold {
     /// Which of some rows have keys that are not in memory, and the places of these in their order.
     fn missing(
         &self,
-        state: &impl ByKey,
+        state: &impl KeyedLogic,
         keys: &[ArrayRef],
         rows: usize,
     ) -> OperatorResult<(UInt32Array, Vec<u64>)> {
@@ -199,9 +199,9 @@ impl Cold {
     /// Brings back keys of which something is due by `now`; false: there are none. There may be more.
     pub(super) fn wake(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         now: Timestamp,
     ) -> OperatorResult<bool> {
         // Wide rows come back a few at a time, so that those before them are emitted and freed first.
@@ -218,13 +218,13 @@ impl Cold {
     /// Brings back the rows that `take` takes out.
     fn bring<T>(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
-        take: impl FnOnce(&mut Spilled, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
+        take: impl FnOnce(&mut SpilledRows, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
         let (format, now) = (&self.format, self.expired_until);
-        let mut found: Vec<Found> = states.iter().map(|_| Found::default()).collect();
+        let mut found: Vec<ReloadedRows> = states.iter().map(|_| ReloadedRows::default()).collect();
         let mut taken = Ok(());
         let answer = take(&mut self.spilled, &mut |row| {
             let (end, at, row) = format.parts(row);
@@ -250,9 +250,9 @@ impl Cold {
     /// When that cannot be done, and the memory of the process is nearly gone.
     pub(super) fn make_room(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<()> {
         self.give_back(state, states, used, more)?;
@@ -267,9 +267,9 @@ impl Cold {
     /// Puts state on disk if there is no room for `more` rows. Some stays, however little room there is.
     fn give_back(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<()> {
         let is_too_large = self.share.is_too_large(self.needs(state, used, more));
@@ -284,15 +284,16 @@ impl Cold {
         // Without what finds the keys on disk: that grows by a merge, however many keys have gone.
         let before = state.bytes(more);
         let (begun, is_first) = (Instant::now(), self.is_empty() && state.wide_keys().is_empty());
-        let put_away = match state.split(&Room { directory: memory.directory(), bytes: self.share.part() }) {
-            Ok(false) => self.put_keys_away(state, states, used, more),
-            split => split,
-        };
+        let put_away =
+            match state.split(&WideKeyBudget { directory: memory.directory(), bytes: self.share.part() }) {
+                Ok(false) => self.put_keys_away(state, states, used, more),
+                split => split,
+            };
         let is_relieved = match put_away {
             // There may be room in memory still.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
-                self.rests_until = Some(Instant::now() + PAUSE);
+                self.rests_until = Some(Instant::now() + SPILL_RETRY_DELAY);
                 return Ok(());
             }
             Ok(true) => {
@@ -307,7 +308,7 @@ impl Cold {
             put_away => put_away?,
         };
         if !is_relieved {
-            self.rests_until = Some(Instant::now() + REST * begun.elapsed());
+            self.rests_until = Some(Instant::now() + SPILL_BACKOFF_FACTOR * begun.elapsed());
         }
         Ok(())
     }
@@ -315,9 +316,9 @@ impl Cold {
     /// Puts half of the keys away, first those that were not used of late; false: none can go.
     fn put_keys_away(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<bool> {
         if states[0].keys.is_empty() || state.rows_kept() <= 2 * more {
@@ -332,7 +333,7 @@ impl Cold {
         let (kept, bytes) = (state.rows_kept(), state.bytes(0));
         for ids in by_change(first, used) {
             let row_bytes = self.put_away(state, states, used, &ids)?;
-            self.copied = (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(LEAST_COPIED, 1.0);
+            self.copied = (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(MIN_COPY_FRACTION, 1.0);
             used.forget_quietly(state, &ids)?;
         }
         state.table_mut().compact();
@@ -340,7 +341,7 @@ impl Cold {
     }
 
     /// Charges what the state takes now, without spilling any of it.
-    pub(super) fn charge(&mut self, state: &impl ByKey, used: &Used) {
+    pub(super) fn charge(&mut self, state: &impl KeyedLogic, used: &LastAccess) {
         self.share.is_too_large(self.needs(state, used, 0));
     }
 
@@ -348,9 +349,9 @@ impl Cold {
     /// It does nothing where that is not possible now.
     pub(super) fn spill_all(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
     ) -> OperatorResult<()> {
         let (ids, rests) =
             (state.table().ids(), self.rests_until.is_some_and(|until| Instant::now() < until));
@@ -375,9 +376,9 @@ impl Cold {
     /// Tables do not shrink: if others need what they have grown to, they are made anew for the keys that stay. The answer is whether there is room now.
     fn shrink(
         &mut self,
-        state: &mut impl ByKey,
-        states: &[Declared],
-        used: &mut Used,
+        state: &mut impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<bool> {
         // Else ever fewer keys would have room beside tables that are mostly empty.
@@ -400,7 +401,7 @@ impl Cold {
     }
 
     /// With room for the copy that a checkpoint takes of what is in memory.
-    fn needs(&self, state: &impl ByKey, used: &Used, more: usize) -> usize {
+    fn needs(&self, state: &impl KeyedLogic, used: &LastAccess, more: usize) -> usize {
         let copy = (state.bytes(0) as f64 * self.copied) as usize;
         with_sorting(state, more) + copy + used.bytes() + self.spilled.bytes() + self.due.bytes()
     }
@@ -408,13 +409,13 @@ impl Cold {
     /// Writes the rows of some keys. The answer is how many bytes one of them has in columns, on average.
     fn put_away(
         &mut self,
-        state: &impl ByKey,
-        states: &[Declared],
-        used: &Used,
+        state: &impl KeyedLogic,
+        states: &[KeyedStateDescriptor],
+        used: &LastAccess,
         ids: &[u32],
     ) -> OperatorResult<f64> {
         let (mut places, mut hashes) = (Vec::with_capacity(ids.len()), Vec::new());
-        for ids in ids.chunks(PIECE) {
+        for ids in ids.chunks(CHUNK_ROWS) {
             hash_columns(&state.table().key_columns(ids)?, ids.len(), &mut hashes)?;
             places.extend(
                 hashes.iter().map(|hash| place(*hash, self.max_parallelism)).zip(ids.iter().copied()),
@@ -470,7 +471,11 @@ impl Cold {
     }
 
     /// What a checkpoint is to have of the keys that are here: all, or those that were put away behind a turn.
-    pub(super) fn captured(&self, states: &[Declared], since: Option<u32>) -> Option<Captured> {
+    pub(super) fn captured(
+        &self,
+        states: &[KeyedStateDescriptor],
+        since: Option<u32>,
+    ) -> Option<CapturedState> {
         let rows = self.spilled.snapshot(since);
         if rows.is_empty() {
             return None;
@@ -479,13 +484,13 @@ impl Cold {
         Some(captured_spilled(names, rows, self.capture()))
     }
 
-    /// The expiry times of the rows that [`Cold::captured`] returns.
+    /// The expiry times of the rows that [`ColdState::captured`] returns.
     pub(super) fn expiries(&self, since: Option<u32>) -> Expiries {
         Expiries { rows: self.spilled.snapshot(since), capture: self.capture() }
     }
 
-    fn capture(&self) -> Capture {
-        Capture { format: self.format.clone(), now: self.expired_until }
+    fn capture(&self) -> SpillCapture {
+        SpillCapture { format: self.format.clone(), now: self.expired_until }
     }
 
     /// How many rows are here, and the bytes of their files.
@@ -494,17 +499,17 @@ impl Cold {
     }
 
     /// The rows that the only state has here now, in parts; those of a key are in one part.
-    pub(super) fn rows(&self) -> Parts<RecordBatch> {
+    pub(super) fn rows(&self) -> ChunkReader<RecordBatch> {
         self.rows_since(None)
     }
 
-    /// As [`Cold::rows`], but only from the files that were written after a turn.
-    pub(super) fn rows_since(&self, since: Option<u32>) -> Parts<RecordBatch> {
+    /// As [`ColdState::rows`], but only from the files that were written after a turn.
+    pub(super) fn rows_since(&self, since: Option<u32>) -> ChunkReader<RecordBatch> {
         let (rows, format) = (self.spilled.snapshot(since), self.format.clone());
         Box::new(move |each| {
             let (mut held, mut last) = (RowBytes::default(), None);
             rows.read(|place, row| {
-                if (held.len() >= PIECE || held.bytes() >= PIECE_BYTES) && last != Some(place) {
+                if (held.len() >= CHUNK_ROWS || held.bytes() >= DECODE_CHUNK_BYTES) && last != Some(place) {
                     each(format.read(0, &held)?)?;
                     held.clear();
                 }
@@ -518,12 +523,12 @@ impl Cold {
 }
 
 /// Decodes spilled rows for a checkpoint that is taken at `now`.
-struct Capture {
-    format: Arc<Format>,
+struct SpillCapture {
+    format: Arc<ColdRowFormat>,
     now: Timestamp,
 }
 
-impl Spill for Capture {
+impl SpillDecoder for SpillCapture {
     type Batch = RecordBatch;
 
     fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])> {
@@ -539,7 +544,7 @@ impl Spill for Capture {
 /// A snapshot of the expiry times of spilled rows, to be read on another thread.
 pub(super) struct Expiries {
     rows: Snapshot,
-    capture: Capture,
+    capture: SpillCapture,
 }
 
 impl Expiries {
@@ -566,23 +571,23 @@ pub(crate) fn tell_of_disk(memory: &StateMemory) {
 }
 
 /// How much memory state takes with `more` keys, and with room to put some away.
-fn with_sorting(state: &impl ByKey, more: usize) -> usize {
-    state.bytes(more) + state.table().capacity_with(more) * SORTED_BYTES
+fn with_sorting(state: &impl KeyedLogic, more: usize) -> usize {
+    state.bytes(more) + state.table().capacity_with(more) * SPILL_SCRATCH_BYTES_PER_KEY
 }
 
 /// Keys that are put away together: those that were not used since the last checkpoint, and the others.
-fn by_change(mut ids: Vec<u32>, used: &Used) -> impl Iterator<Item = Vec<u32>> + use<> {
+fn by_change(mut ids: Vec<u32>, used: &LastAccess) -> impl Iterator<Item = Vec<u32>> + use<> {
     let is_unchanged = |id: &u32| used.turn_of(*id) < used.turn;
     let mut unchanged = Vec::new();
-    if ids.iter().filter(|id| is_unchanged(id)).count() >= ids.len() / UNCHANGED_PART {
+    if ids.iter().filter(|id| is_unchanged(id)).count() >= ids.len() / UNCHANGED_KEYS_DIVISOR {
         unchanged.extend(ids.extract_if(.., |id| is_unchanged(id)));
     }
     ids.shrink_to_fit();
     [unchanged, ids].into_iter().filter(|ids| !ids.is_empty())
 }
 
-/// [`ByKey::wide_keys`] in their order, each once.
-pub(super) fn wide_keys(state: &impl ByKey) -> Vec<u32> {
+/// [`KeyedLogic::wide_keys`] in their order, each once.
+pub(super) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {
     let mut keys = state.wide_keys();
     keys.sort_unstable();
     keys.dedup();
@@ -590,31 +595,31 @@ pub(super) fn wide_keys(state: &impl ByKey) -> Vec<u32> {
 }
 
 /// So many that their rows are not much more than a piece.
-pub(super) fn keys_at_once(state: &impl ByKey) -> usize {
+pub(super) fn keys_at_once(state: &impl KeyedLogic) -> usize {
     let keys = state.table().len();
-    let by_rows = PIECE * keys / state.rows_kept().max(1);
-    let by_bytes = PIECE_BYTES * keys / state.bytes(0).max(1);
-    by_rows.min(by_bytes).clamp(1, PIECE)
+    let by_rows = CHUNK_ROWS * keys / state.rows_kept().max(1);
+    let by_bytes = DECODE_CHUNK_BYTES * keys / state.bytes(0).max(1);
+    by_rows.min(by_bytes).clamp(1, CHUNK_ROWS)
 }
 
 /// Gives rows back to the operator.
 fn add(
-    state: &mut impl ByKey,
-    states: &[Declared],
-    used: &mut Used,
-    format: &Format,
+    state: &mut impl KeyedLogic,
+    states: &[KeyedStateDescriptor],
+    used: &mut LastAccess,
+    format: &ColdRowFormat,
     at: usize,
-    found: Found,
+    found: ReloadedRows,
 ) -> OperatorResult<()> {
     come_back(state, states, used, (at, format.read(at, &found.rows)?, found.marks))
 }
 
 /// Adds rows whose keys have these marks.
 fn come_back(
-    state: &mut impl ByKey,
-    states: &[Declared],
-    used: &mut Used,
-    (at, rows, marks): (usize, RecordBatch, Vec<Mark>),
+    state: &mut impl KeyedLogic,
+    states: &[KeyedStateDescriptor],
+    used: &mut LastAccess,
+    (at, rows, marks): (usize, RecordBatch, Vec<AccessMetadata>),
 ) -> OperatorResult<()> {
     let (keys, count) = (key_columns(&rows, &states[at].keys)?, rows.num_rows());
     state.add(at, rows)?;
@@ -625,7 +630,11 @@ fn come_back(
 }
 
 /// Makes the tables of an operator anew, so that they take no more room than they need.
-fn rebuild(state: &mut impl ByKey, states: &[Declared], used: &mut Used) -> OperatorResult<()> {
+fn rebuild(
+    state: &mut impl KeyedLogic,
+    states: &[KeyedStateDescriptor],
+    used: &mut LastAccess,
+) -> OperatorResult<()> {
     let ids = state.table().ids();
     let mut stays = Vec::new();
     // In parts, since a column of texts has room for 2 GiB.

@@ -1,9 +1,9 @@
 //! Memory accounting for all operators with keyed state.
 
-use super::{ByKey, Keyed};
+use super::{KeyedLogic, KeyedOperator};
 use crate::operators::account::{Footprint, SqlOperator};
 
-impl<S: ByKey> SqlOperator for Keyed<S> {
+impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
     fn footprint(&self) -> Footprint<'_> {
         match &self.held.cold {
             Some(cold) => Footprint::Managed(cold.share()),

@@ -1,27 +1,27 @@
 //! The framework for operators with keyed state.
 //!
-//! An operator implements [`ByKey`], which defines how it processes a batch, and how its state is exported
-//! and imported as rows. [`Keyed`] provides the rest for all of them: checkpointing and restore,
+//! An operator implements [`KeyedLogic`], which defines how it processes a batch, and how its state is exported
+//! and imported as rows. [`KeyedOperator`] provides the rest for all of them: checkpointing and restore,
 //! redistribution by key group, state TTL, and spilling when memory is full.
 //!
-//! - [`held`]: the memory and disk tiers; [`cold`]: spilling; [`due`]: timers of spilled keys
-//! - [`used`]: last access per key; [`layers`]: incremental checkpoints; [`unread`]: lazy restore
+//! - [`tiered`]: the memory and disk tiers; [`cold`]: spilling; [`spilled_timers`]: timers of spilled keys
+//! - [`last_access`]: last access per key; [`incremental`]: incremental checkpoints; [`lazy_restore`]: lazy restore
 //! - [`restore`]: restoring within the memory budget
 //! - [`ttl`]: state TTL; [`access_times`]: what checkpoints store for it
 //! - [`panes`]: short-lived state that is dropped as a whole
 
 mod access_times;
 mod cold;
-mod due;
 mod footprint;
-mod held;
-mod layers;
+mod incremental;
+mod last_access;
+mod lazy_restore;
 mod panes;
 mod pending;
 mod restore;
+mod spilled_timers;
+mod tiered;
 mod ttl;
-mod unread;
-mod used;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,42 +29,42 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::{Field, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::History;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::spill::wide::Room;
+use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, Parts};
+use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 pub(crate) use self::cold::tell_of_disk;
-pub(crate) use self::held::Held;
-use self::layers::Layers;
-pub(crate) use self::panes::{Name, Panes};
+use self::incremental::IncrementalTracker;
+pub use self::last_access::LastAccess;
+use self::lazy_restore::LazyRestore;
+pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
-use self::unread::Unread;
-pub use self::used::Used;
+pub(crate) use self::tiered::TieredState;
 use super::aggregate::{Batches, Layout};
 use super::join::captured;
 use super::join::row_store::CapturedChunk;
 use super::keys::{GroupTable, key_columns};
 
 /// Number of rows that are processed in one chunk.
-const PIECE: usize = 1 << 16;
+const CHUNK_ROWS: usize = 1 << 16;
 
 /// Name of the state that lists the keys deleted since the base of an incremental checkpoint.
-const GONE: &str = "gone-keys";
+const DELETED_KEYS_STATE: &str = "gone-keys";
 
 /// Deleted keys are no longer tracked once their number since the last checkpoint exceeds both this limit and
 /// the number of live keys.
-const MOST_GONE: usize = 1 << 16;
+const MAX_DELETED_KEYS: usize = 1 << 16;
 
 /// Describes one of the states that an operator writes to checkpoints.
-pub struct Declared {
+pub struct KeyedStateDescriptor {
     /// Its name there.
     pub(crate) name: &'static str,
     /// Describes its rows: those that were written under another description are refused.
@@ -76,7 +76,7 @@ pub struct Declared {
     pub(crate) layout: Option<Layout>,
 }
 
-impl Declared {
+impl KeyedStateDescriptor {
     fn read<'a>(&'a self, restored: &'a RestoredState) -> OperatorResult<Batches<'a>> {
         match &self.layout {
             Some(layout) => layout.read(restored, self.name),
@@ -86,13 +86,13 @@ impl Declared {
 }
 
 /// The state and logic of a keyed operator, indexed by the ids of a [`GroupTable`].
-pub trait ByKey {
+pub trait KeyedLogic {
     /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of
     /// the same number writes it.
     ///
     /// # Errors
     /// When a type cannot be kept.
-    fn states(&self) -> OperatorResult<Vec<Declared>>;
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>>;
 
     /// Begins without any key, and gives memory back.
     ///
@@ -135,7 +135,7 @@ pub trait ByKey {
     /// When they are damaged.
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
 
-    /// Every key that rows were [added](ByKey::add) for is complete: puts those rows in order.
+    /// Every key that rows were [added](KeyedLogic::add) for is complete: puts those rows in order.
     ///
     /// # Errors
     /// When it is damaged.
@@ -143,7 +143,7 @@ pub trait ByKey {
         Ok(())
     }
 
-    /// Whether no added row waits for [`ByKey::settle`]. Nothing is spilled while one does.
+    /// Whether no added row waits for [`KeyedLogic::settle`]. Nothing is spilled while one does.
     fn is_settled(&self) -> bool {
         true
     }
@@ -166,7 +166,7 @@ pub trait ByKey {
     }
 
     /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
-    /// processing them must renew its TTL. Such a key must be [due](ByKey::due) or [bound](ByKey::is_bound).
+    /// processing them must renew its TTL. Such a key must be [due](KeyedLogic::due) or [bound](KeyedLogic::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;
         false
@@ -187,12 +187,12 @@ pub trait ByKey {
     ///
     /// # Errors
     /// When the disk does not take it.
-    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let _ = room;
         Ok(false)
     }
 
-    /// The keys that have entries on disk by that, in any order, maybe more than once. They stay in memory, and [`ByKey::rows`] has only the rest of them.
+    /// The keys that have entries on disk by that, in any order, maybe more than once. They stay in memory, and [`KeyedLogic::rows`] has only the rest of them.
     fn wide_keys(&self) -> Vec<u32> {
         Vec::new()
     }
@@ -201,7 +201,7 @@ pub trait ByKey {
     ///
     /// # Errors
     /// When a key cannot be read.
-    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
         let _ = (state, ids);
         Ok(Vec::new())
     }
@@ -226,7 +226,7 @@ pub trait ByKey {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()>;
 
@@ -238,7 +238,7 @@ pub trait ByKey {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let _ = (watermark, used, out);
@@ -277,7 +277,7 @@ pub trait ByKey {
     fn on_processing_time(
         &mut self,
         now: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let _ = (now, used, out);
@@ -288,12 +288,12 @@ pub trait ByKey {
     ///
     /// # Errors
     /// When what was held back cannot be given.
-    fn finish(&mut self, used: &mut Used, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+    fn finish(&mut self, used: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let _ = (used, out);
         Ok(())
     }
 
-    /// Nothing is given before the input has ended, and then by [`ByKey::give`].
+    /// Nothing is given before the input has ended, and then by [`KeyedLogic::give`].
     fn waits_for_end(&self) -> bool {
         false
     }
@@ -309,24 +309,24 @@ pub trait ByKey {
 }
 
 /// An operator with keyed state.
-pub struct Keyed<S> {
-    pub(super) held: Held<S>,
+pub struct KeyedOperator<S> {
+    pub(super) held: TieredState<S>,
     share: KeyedShare,
     has_ended: bool,
-    layers: Layers,
-    unread: Option<Unread>,
+    layers: IncrementalTracker,
+    unread: Option<LazyRestore>,
 }
 
-impl<S: ByKey> Keyed<S> {
+impl<S: KeyedLogic> KeyedOperator<S> {
     pub(super) fn of(state: S) -> Self {
-        let (share, layers) = (KeyedShare::default(), Layers::default());
-        Self { held: Held::new(state), share, has_ended: false, layers, unread: None }
+        let (share, layers) = (KeyedShare::default(), IncrementalTracker::default());
+        Self { held: TieredState::new(state), share, has_ended: false, layers, unread: None }
     }
 
     /// Sets one TTL for all states, or one for each state. Zero disables a TTL.
     #[must_use]
     pub(super) fn living<const N: usize>(mut self, ttl: [Duration; N]) -> Self {
-        self.held.used = Used::new(&ttl);
+        self.held.used = LastAccess::new(&ttl);
         self
     }
 
@@ -376,7 +376,7 @@ impl<S: ByKey> Keyed<S> {
 
     /// Gives the results of all keys, wherever they are, and forgets them.
     fn give_all(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let Self { held: Held { state, cold, .. }, share, .. } = self;
+        let Self { held: TieredState { state, cold, .. }, share, .. } = self;
         if !state.waits_for_end() || std::mem::replace(&mut self.has_ended, true) {
             return Ok(());
         }
@@ -395,7 +395,7 @@ impl<S: ByKey> Keyed<S> {
     /// Restores the slices that `take` chooses of those that are not there yet.
     fn read(
         &mut self,
-        take: impl FnOnce(&mut Unread) -> OperatorResult<Vec<RestoredState>>,
+        take: impl FnOnce(&mut LazyRestore) -> OperatorResult<Vec<RestoredState>>,
     ) -> OperatorResult<()> {
         let Some(unread) = &mut self.unread else { return Ok(()) };
         take(unread)?.iter().try_for_each(|slice| self.held.restore(slice))?;
@@ -404,14 +404,14 @@ impl<S: ByKey> Keyed<S> {
     }
 }
 
-impl<S: ByKey> KeyedStore for Keyed<S> {
+impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     fn share(&mut self) -> &mut KeyedShare {
         &mut self.share
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         if self.held.state.is_passive() && self.has_layers() {
-            self.unread = Unread::new(restored, self.share.max_parallelism(), self.held.memory());
+            self.unread = LazyRestore::new(restored, self.share.max_parallelism(), self.held.memory());
         }
         match self.unread {
             // State that does not fit the operator is refused at once.
@@ -424,7 +424,7 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
         self.held.retain(kept)
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         // Others may need the room though no rows come here.
         self.held.make_room(0)?;
         let (held, since) = (&self.held, self.layers.since());
@@ -441,7 +441,7 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
             let gone = gone.map(|keys| Ok(RecordBatch::try_new(schema.clone(), keys.clone())?));
             let gone = gone.collect::<OperatorResult<Vec<_>>>()?;
             let keys: Vec<usize> = (0..schema.fields().len()).collect();
-            all.push(captured(GONE, gone_fingerprint(&held.states), &keys, gone));
+            all.push(captured(DELETED_KEYS_STATE, gone_fingerprint(&held.states), &keys, gone));
         }
         Ok(all)
     }
@@ -450,22 +450,22 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
         self.held.state.watermark()
     }
 
-    fn history(&mut self) -> Option<History> {
+    fn history(&mut self) -> Option<IncrementHistory> {
         let states = &self.held.states;
         let mut keys: Vec<_> = states.iter().map(|of| (of.name, of.keys.clone())).collect();
-        keys.push((GONE, (0..states[0].keys.len()).collect()));
+        keys.push((DELETED_KEYS_STATE, (0..states[0].keys.len()).collect()));
         self.layers.history(keys)
     }
 }
 
-/// The columns of [`GONE`] keys.
-fn gone_schema(states: &[Declared]) -> SchemaRef {
+/// The columns of [`DELETED_KEYS_STATE`] keys.
+fn gone_schema(states: &[KeyedStateDescriptor]) -> SchemaRef {
     let types = states[0].keys.iter().map(|key| states[0].schema.field(*key).data_type().clone());
     let fields = (0..).zip(types).map(|(at, data_type)| Field::new(format!("$key{at}"), data_type, true));
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
 
-fn gone_fingerprint(states: &[Declared]) -> String {
+fn gone_fingerprint(states: &[KeyedStateDescriptor]) -> String {
     let types =
         gone_schema(states).fields().iter().map(|field| field.data_type().to_string()).collect::<Vec<_>>();
     format!("keys({})", types.join(", "))
@@ -473,9 +473,9 @@ fn gone_fingerprint(states: &[Declared]) -> String {
 
 /// The rows that a state has of some keys, and the place in `ids` of each one's key.
 fn rows_of(
-    state: &impl ByKey,
+    state: &impl KeyedLogic,
     at: usize,
-    declared: &Declared,
+    declared: &KeyedStateDescriptor,
     ids: &[u32],
 ) -> OperatorResult<(RecordBatch, Vec<u32>)> {
     let mut owners = Vec::with_capacity(ids.len());
@@ -483,7 +483,7 @@ fn rows_of(
     Ok((RecordBatch::try_new(declared.schema.clone(), columns)?, owners))
 }
 
-impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
+impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.held.open(context, MemoryShare::new(context.memory.clone()))?;
         KeyedShare::open(self, context)?;
@@ -515,7 +515,7 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         }
         self.held.on_batch(input, batch, out)?;
         let (table, used) = (self.held.state.table(), &self.held.used);
-        if table.count_gone() + used.count_gone() > MOST_GONE.max(table.len()) {
+        if table.count_gone() + used.count_gone() > MAX_DELETED_KEYS.max(table.len()) {
             self.end_layers();
         }
         Ok(())
@@ -549,7 +549,7 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        let unread = self.unread.as_ref().map(Unread::due);
+        let unread = self.unread.as_ref().map(LazyRestore::due);
         [self.next_sweep(), self.held.state.next_processing_time(), unread].into_iter().flatten().min()
     }
 
@@ -588,6 +588,19 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         Ok(captured)
     }
 }
+
+#[deprecated(note = "renamed to `KeyedLogic`")]
+#[doc(hidden)]
+pub use self::KeyedLogic as ByKey;
+#[deprecated(note = "renamed to `KeyedOperator`")]
+#[doc(hidden)]
+pub use self::KeyedOperator as Keyed;
+#[deprecated(note = "renamed to `KeyedStateDescriptor`")]
+#[doc(hidden)]
+pub use self::KeyedStateDescriptor as Declared;
+#[deprecated(note = "renamed to `LastAccess`")]
+#[doc(hidden)]
+pub use self::LastAccess as Used;
 
 #[cfg(test)]
 mod tests;

@@ -7,14 +7,14 @@ use std::collections::btree_map::Entry;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::checkpoint::increment::History;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::{Captured, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, captured_parts};
 
-use super::layers::Layers;
-use super::{ByKey, Declared, Held};
+use super::incremental::IncrementalTracker;
+use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::operators::keys::HashKeys;
 use crate::operators::parts::{SMALL_SPILL_BYTES, coalesced};
 
@@ -22,23 +22,23 @@ use crate::operators::parts::{SMALL_SPILL_BYTES, coalesced};
 const SMALL_PANE_BYTES: usize = 1 << 20;
 
 /// The three integers that identify a pane within its operator.
-pub(crate) type Name = [i64; 3];
+pub(crate) type PaneId = [i64; 3];
 
 /// The panes of an operator.
 pub(crate) struct Panes<S> {
-    pub(crate) all: BTreeMap<Name, Held<S>>,
+    pub(crate) all: BTreeMap<PaneId, TieredState<S>>,
     /// `None`: they are not kept for long, and stay in memory.
     room: Option<(OperatorContext, MemoryShare)>,
-    layers: Layers,
+    layers: IncrementalTracker,
 }
 
 impl<S> Default for Panes<S> {
     fn default() -> Self {
-        Self { all: BTreeMap::new(), room: None, layers: Layers::default() }
+        Self { all: BTreeMap::new(), room: None, layers: IncrementalTracker::default() }
     }
 }
 
-impl<S: ByKey> Panes<S> {
+impl<S: KeyedLogic> Panes<S> {
     /// The subtask begins, or goes on as another one.
     pub(crate) fn adopt(&mut self, context: &OperatorContext) {
         match &mut self.room {
@@ -52,7 +52,7 @@ impl<S: ByKey> Panes<S> {
     }
 
     /// A pane of its own, for as long as the operator needs it.
-    pub(crate) fn new_one(&self, state: S) -> OperatorResult<Held<S>> {
+    pub(crate) fn new_one(&self, state: S) -> OperatorResult<TieredState<S>> {
         new_one(&self.room, &self.layers, state)
     }
 
@@ -65,9 +65,9 @@ impl<S: ByKey> Panes<S> {
     /// [make room](Self::make_room) afterwards.
     pub(crate) fn update(
         &mut self,
-        name: Name,
+        name: PaneId,
         state: impl FnOnce() -> S,
-        add: impl FnOnce(&mut Held<S>) -> OperatorResult<()>,
+        add: impl FnOnce(&mut TieredState<S>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let pane = match self.all.entry(name) {
             Entry::Occupied(found) => found.into_mut(),
@@ -87,7 +87,7 @@ impl<S: ByKey> Panes<S> {
             return Ok(());
         }
         // The oldest go first, and free more than is needed now, so that those that get rows can stay.
-        for Held { state, states, used, cold, .. } in self.all.values_mut() {
+        for TieredState { state, states, used, cold, .. } in self.all.values_mut() {
             if memory.used() <= memory.limit() / 4 * 3 {
                 break;
             }
@@ -122,7 +122,7 @@ impl<S: ByKey> Panes<S> {
     }
 
     /// The spilled rows that the checkpoint needs. Panes have one state, and no time to live.
-    pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<Captured>> {
+    pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<CapturedState>> {
         let (mut all, mut small) = (Vec::new(), Vec::new());
         for pane in self.all.values() {
             let is_small = pane.on_disk().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
@@ -134,7 +134,7 @@ impl<S: ByKey> Panes<S> {
             }
         }
         if let Some(pane) = self.all.values().next().filter(|_| !small.is_empty()) {
-            let Declared { name, fingerprint, keys, .. } = &pane.states[0];
+            let KeyedStateDescriptor { name, fingerprint, keys, .. } = &pane.states[0];
             let keys = HashKeys::new(keys.clone());
             all.push(captured_parts::<RecordBatch>(name, fingerprint.clone(), keys, coalesced(small)));
         }
@@ -142,19 +142,19 @@ impl<S: ByKey> Panes<S> {
     }
 
     /// It is captured. The columns `keys` of `state` are its key.
-    pub(crate) fn end(&mut self, state: &'static str, keys: Vec<usize>) -> Option<History> {
+    pub(crate) fn end(&mut self, state: &'static str, keys: Vec<usize>) -> Option<IncrementHistory> {
         let history = self.layers.history(vec![(state, keys)])?;
         self.all.values_mut().for_each(|held| held.turn(self.layers.turn()));
         Some(history)
     }
 }
 
-fn new_one<S: ByKey>(
+fn new_one<S: KeyedLogic>(
     room: &Option<(OperatorContext, MemoryShare)>,
-    layers: &Layers,
+    layers: &IncrementalTracker,
     state: S,
-) -> OperatorResult<Held<S>> {
-    let mut held = Held::new(state);
+) -> OperatorResult<TieredState<S>> {
+    let mut held = TieredState::new(state);
     match room {
         Some((context, share)) => held.open(context, share.beside())?,
         None => held.begin_in_memory()?,

@@ -1,7 +1,7 @@
 //! Rows that wait for the watermark, in the order of their times.
 //!
 //! A key with pending rows is spilled like any other, and is reloaded when the watermark reaches the first of
-//! them ([`ByKey::due`](super::ByKey::due)). Spilling and incremental checkpoints therefore need the rows by
+//! them ([`KeyedLogic::due`](super::KeyedLogic::due)). Spilling and incremental checkpoints therefore need the rows by
 //! key. That index is built on demand, so adding and removing rows does not pay for it.
 
 use std::cell::OnceCell;

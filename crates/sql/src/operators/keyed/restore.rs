@@ -1,7 +1,7 @@
 //! Restores keyed state within the memory budget.
 //!
 //! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and
-//! some operators cannot spill before they have all of them ([`ByKey::is_settled`]). Such state is restored
+//! some operators cannot spill before they have all of them ([`KeyedLogic::is_settled`]). Such state is restored
 //! one slice of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
@@ -14,7 +14,7 @@ use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::access_times::AccessTimes;
-use super::{ByKey, Declared, GONE, Held, gone_fingerprint};
+use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, gone_fingerprint};
 use crate::operators::keys::key_columns;
 
 /// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
@@ -24,7 +24,7 @@ const MIN_SLICE_BYTES: usize = 4 << 10;
 /// About this many subtasks of a process may restore at once, each with one slice that it cannot spill.
 const CONCURRENT_RESTORES: usize = 64;
 
-impl<S: ByKey> Held<S> {
+impl<S: KeyedLogic> TieredState<S> {
     /// Adds the state of a checkpoint and its layers. None of its keys may be present yet. They count as
     /// unchanged, so the next incremental checkpoint may leave them out.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
@@ -57,8 +57,8 @@ impl<S: ByKey> Held<S> {
     }
 
     /// Replaces the state of each key that a layer contains, and drops the keys that it lists as gone.
-    fn apply_layer(&mut self, states: &[Declared], layer: &RestoredState) -> OperatorResult<()> {
-        for keys in layer.rows::<RecordBatch>(GONE, &gone_fingerprint(states))? {
+    fn apply_layer(&mut self, states: &[KeyedStateDescriptor], layer: &RestoredState) -> OperatorResult<()> {
+        for keys in layer.rows::<RecordBatch>(DELETED_KEYS_STATE, &gone_fingerprint(states))? {
             self.forget(keys?.columns())?;
         }
         for declared in states {
@@ -70,7 +70,7 @@ impl<S: ByKey> Held<S> {
     }
 
     /// Adds the rows of a checkpoint without its layers, or those of one layer.
-    fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
+    fn take_in(&mut self, states: &[KeyedStateDescriptor], restored: &RestoredState) -> OperatorResult<()> {
         let (access_times, mut ids) = (AccessTimes::read(self, restored)?, Vec::new());
         for (at, declared) in states.iter().enumerate() {
             for rows in declared.read(restored)? {

@@ -3,7 +3,7 @@
 //! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
 //! dropped when the next row of its key arrives, or by a periodic sweep.
 //!
-//! Invariants: no row sees expired state. A key with [pending rows](ByKey::has_pending_rows) does not expire.
+//! Invariants: no row sees expired state. A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 
-use super::ByKey;
+use super::KeyedLogic;
 use crate::operators::keys::{NO_GROUP, key_columns};
 
 const SWEEPS_PER_TTL: i64 = 4;
@@ -58,7 +58,7 @@ impl Ttl {
     }
 
     /// Drops the expired state of those `ids`. `index` is the position of this TTL. An id may be repeated.
-    fn expire(&mut self, index: usize, state: &mut impl ByKey, ids: &[u32], now: Timestamp) {
+    fn expire(&mut self, index: usize, state: &mut impl KeyedLogic, ids: &[u32], now: Timestamp) {
         let mut expired = Vec::new();
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
@@ -141,7 +141,7 @@ impl Ttls {
     }
 
     /// The expiry that a key is spilled with. One with pending rows has none until they are processed.
-    pub(super) fn spilled_expiry(&self, operator: &impl ByKey, state: usize, id: u32) -> Timestamp {
+    pub(super) fn spilled_expiry(&self, operator: &impl KeyedLogic, state: usize, id: u32) -> Timestamp {
         let expiry = self.expiry(state, id);
         if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }
     }
@@ -156,7 +156,7 @@ impl Ttls {
     /// Drops the expired state of the keys of a batch, which must be in memory.
     pub(super) fn expire_keys_of(
         &mut self,
-        state: &mut impl ByKey,
+        state: &mut impl KeyedLogic,
         input: usize,
         batch: &RecordBatch,
     ) -> OperatorResult<()> {
@@ -182,7 +182,7 @@ impl Ttls {
     }
 
     /// Drops the expired state in memory, for each TTL whose sweep is due.
-    pub(super) fn sweep(&mut self, state: &mut impl ByKey, now: Timestamp) {
+    pub(super) fn sweep(&mut self, state: &mut impl KeyedLogic, now: Timestamp) {
         let is_due = |ttl: &Ttl| ttl.is_enabled() && ttl.next_sweep <= now;
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| is_due(ttl)) {
             ttl.next_sweep = now.saturating_add((ttl.millis / SWEEPS_PER_TTL).max(1));

@@ -8,7 +8,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::numbered::Keys;
+use super::interner::KeyStorage;
 
 /// Byte strings in one buffer, indexed by id.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct ByteKeys {
     holes: usize,
 }
 
-impl Keys for ByteKeys {
+impl KeyStorage for ByteKeys {
     type Key<'a> = &'a [u8];
 
     #[inline]

@@ -17,7 +17,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::byte_keys::ByteKeys;
 use super::hash_columns;
-use super::numbered::{Keys, NextId, Numbered};
+use super::interner::{IdAllocator, KeyInterner, KeyStorage};
 use crate::expr::equality::{holds_maps, in_order};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
@@ -50,17 +50,17 @@ enum Store {
     /// No key columns: one group.
     Unit { present: bool },
     /// One integer-like column.
-    One { numbered: Numbered<Vec<i64>>, null: Option<u32> },
+    One { numbered: KeyInterner<Vec<i64>>, null: Option<u32> },
     /// Two integer-like columns; keys with a NULL stand apart, by key and by id, to keep the common ones small.
     Two {
-        numbered: Numbered<Vec<(i64, i64)>>,
+        numbered: KeyInterner<Vec<(i64, i64)>>,
         nulls: HashMap<OptionalPair, u32, RandomState>,
         with_null: HashMap<u32, OptionalPair, RandomState>,
     },
     /// One text or binary column.
-    Bytes { numbered: Numbered<ByteKeys>, null: Option<u32> },
+    Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
     /// Anything else, by its row encoding. Maps are found with their entries in order, and kept as they were `given` as well.
-    Rows { converter: RowConverter, numbered: Numbered<ByteKeys>, given: Option<ByteKeys> },
+    Rows { converter: RowConverter, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
 }
 
 impl GroupTable {
@@ -71,19 +71,19 @@ impl GroupTable {
     pub fn new(types: &[ArrowType]) -> OperatorResult<Self> {
         let store = match types {
             [] => Store::Unit { present: false },
-            [one] if is_integer_like(one) => Store::One { numbered: Numbered::default(), null: None },
+            [one] if is_integer_like(one) => Store::One { numbered: KeyInterner::default(), null: None },
             [one, two] if is_integer_like(one) && is_integer_like(two) => Store::Two {
-                numbered: Numbered::default(),
+                numbered: KeyInterner::default(),
                 nulls: HashMap::default(),
                 with_null: HashMap::default(),
             },
             [ArrowType::Utf8 | ArrowType::Binary] => {
-                Store::Bytes { numbered: Numbered::default(), null: None }
+                Store::Bytes { numbered: KeyInterner::default(), null: None }
             }
             many => {
                 let fields = many.iter().map(|t| SortField::new(t.clone())).collect();
                 let given = many.iter().any(holds_maps).then(ByteKeys::default);
-                Store::Rows { converter: RowConverter::new(fields)?, numbered: Numbered::default(), given }
+                Store::Rows { converter: RowConverter::new(fields)?, numbered: KeyInterner::default(), given }
             }
         };
         Ok(Self { types: types.to_vec(), store, free: Vec::new(), end: 0, gone: None, gone_null: None })
@@ -184,7 +184,7 @@ impl GroupTable {
         }
         ids.clear();
         ids.resize(rows, 0);
-        let next = &mut NextId { free: &mut self.free, end: &mut self.end };
+        let next = &mut IdAllocator { free: &mut self.free, end: &mut self.end };
         match &mut self.store {
             Store::Unit { present } => {
                 if rows > 0 && !*present {
@@ -193,14 +193,14 @@ impl GroupTable {
                 }
             }
             Store::One { numbered, null } => {
-                let of_null = |_, keys: &mut Vec<i64>, next: &mut NextId<'_>| {
+                let of_null = |_, keys: &mut Vec<i64>, next: &mut IdAllocator<'_>| {
                     *null.get_or_insert_with(|| number(keys, 0, next))
                 };
                 numbered.intern(integers(&keys[0]), of_null, next, ids);
             }
             Store::Two { numbered, nulls, with_null } => {
                 let (left, right) = (integers(&keys[0]), integers(&keys[1]));
-                let of_null = |row, keys: &mut Vec<(i64, i64)>, next: &mut NextId<'_>| {
+                let of_null = |row, keys: &mut Vec<(i64, i64)>, next: &mut IdAllocator<'_>| {
                     let key = (left(row), right(row));
                     *nulls.entry(key).or_insert_with(|| {
                         let id = number(keys, (key.0.unwrap_or_default(), key.1.unwrap_or_default()), next);
@@ -212,7 +212,7 @@ impl GroupTable {
             }
             Store::Bytes { numbered, null } => {
                 let column = as_bytes(&keys[0]);
-                let of_null = |_, keys: &mut ByteKeys, next: &mut NextId<'_>| {
+                let of_null = |_, keys: &mut ByteKeys, next: &mut IdAllocator<'_>| {
                     *null.get_or_insert_with(|| number(keys, b"", next))
                 };
                 numbered.intern(|row| column.is_valid(row).then(|| column.value(row)), of_null, next, ids);
@@ -452,7 +452,7 @@ fn either<T>(at: usize, (left, right): (T, T)) -> T {
 }
 
 /// Gives an id to a key that is found in another way than the others.
-fn number<K: Keys>(keys: &mut K, key: K::Key<'_>, next: &mut NextId<'_>) -> u32 {
+fn number<K: KeyStorage>(keys: &mut K, key: K::Key<'_>, next: &mut IdAllocator<'_>) -> u32 {
     let id = next.take();
     keys.set(id, key);
     id

@@ -18,7 +18,7 @@ use super::NO_GROUP;
 const SLOTS: usize = 8;
 
 /// Average number of entries per bucket at which the table is full.
-const ROOM: usize = SLOTS / 4 * 3;
+const MAX_LOAD_PER_BUCKET: usize = SLOTS / 4 * 3;
 
 /// One CPU cache line. All its slots are compared at once, which avoids unpredictable branches.
 #[derive(Debug, Clone, Copy)]
@@ -86,7 +86,10 @@ pub(super) struct Index {
 impl Index {
     /// One that need not grow for so many entries.
     pub(super) fn with_room(entries: usize) -> Self {
-        Self { buckets: vec![Bucket::EMPTY; entries.div_ceil(ROOM).next_power_of_two()], len: 0 }
+        Self {
+            buckets: vec![Bucket::EMPTY; entries.div_ceil(MAX_LOAD_PER_BUCKET).next_power_of_two()],
+            len: 0,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -95,7 +98,7 @@ impl Index {
 
     /// How much memory it takes once there are `more` entries.
     pub(super) fn bytes(&self, more: usize) -> usize {
-        table_bytes(size_of_val(&self.buckets[..]), self.buckets.len() * ROOM, self.len + more)
+        table_bytes(size_of_val(&self.buckets[..]), self.buckets.len() * MAX_LOAD_PER_BUCKET, self.len + more)
     }
 
     /// The bucket that a hash names.
@@ -156,7 +159,7 @@ impl Index {
     /// Adds an id.
     #[inline]
     pub(super) fn insert(&mut self, hash: u32, id: u32) {
-        if self.len == self.buckets.len() * ROOM {
+        if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET {
             self.refill(self.len + 1, Some);
         }
         self.put(hash, id);

@@ -7,7 +7,7 @@
 mod byte_keys;
 mod group_table;
 mod index;
-mod numbered;
+mod interner;
 
 use std::ops::Range;
 use std::sync::Arc;

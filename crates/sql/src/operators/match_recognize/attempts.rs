@@ -3,16 +3,16 @@
 //! Among matches that start at the same row, Flink emits the one that comes first in such a queue. That
 //! depends on how the queue moves its entries, so this one moves them identically.
 
-use super::pattern::Partial;
+use super::pattern::PartialMatch;
 
 /// A binary heap of partial matches, ordered by their first row. Iteration follows the order of the backing
 /// array.
 #[derive(Debug, Clone, Default)]
-pub struct Attempts(Vec<Partial>);
+pub struct PartialMatchQueue(Vec<PartialMatch>);
 
-impl Attempts {
+impl PartialMatchQueue {
     /// Adds an entry.
-    pub fn push(&mut self, partial: Partial) {
+    pub fn push(&mut self, partial: PartialMatch) {
         let mut at = self.0.len();
         self.0.push(partial);
         while at > 0 {
@@ -36,12 +36,12 @@ impl Attempts {
     }
 
     /// The entry that began first.
-    pub fn first(&self) -> Option<&Partial> {
+    pub fn first(&self) -> Option<&PartialMatch> {
         self.0.first()
     }
 
     /// Takes out the entry that began first.
-    pub fn pop(&mut self) -> Option<Partial> {
+    pub fn pop(&mut self) -> Option<PartialMatch> {
         if self.0.is_empty() {
             return None;
         }
@@ -51,7 +51,7 @@ impl Attempts {
     }
 
     /// Keeps some entries.
-    pub fn retain(&mut self, keep: impl Fn(&Partial) -> bool) {
+    pub fn retain(&mut self, keep: impl Fn(&PartialMatch) -> bool) {
         let before = self.0.len();
         self.0.retain(keep);
         if self.0.len() < before {
@@ -60,7 +60,7 @@ impl Attempts {
     }
 
     /// All entries.
-    pub fn iter(&self) -> std::slice::Iter<'_, Partial> {
+    pub fn iter(&self) -> std::slice::Iter<'_, PartialMatch> {
         self.0.iter()
     }
 
@@ -78,10 +78,14 @@ impl Attempts {
     }
 }
 
-impl FromIterator<Partial> for Attempts {
-    fn from_iter<I: IntoIterator<Item = Partial>>(partials: I) -> Self {
+impl FromIterator<PartialMatch> for PartialMatchQueue {
+    fn from_iter<I: IntoIterator<Item = PartialMatch>>(partials: I) -> Self {
         let mut attempts = Self::default();
         partials.into_iter().for_each(|partial| attempts.push(partial));
         attempts
     }
 }
+
+#[deprecated(note = "renamed to `PartialMatchQueue`")]
+#[doc(hidden)]
+pub use self::PartialMatchQueue as Attempts;

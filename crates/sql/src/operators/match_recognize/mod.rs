@@ -27,14 +27,16 @@ use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use self::pattern::{Graph, Partial, Search};
+use self::pattern::{Nfa, NfaState, PartialMatch};
 use self::stored::damaged;
-use self::values::{Computed, Found};
+use self::values::{MatchExpr, MatchView};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
+use super::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+};
 use super::keys::{GroupTable, key_columns};
-use crate::plan::pattern::{Element, Skip};
+use crate::plan::pattern::{PatternElement, SkipStrategy};
 use crate::plan::spec::SortKey;
 
 const ROWS: &str = "match-rows";
@@ -54,7 +56,7 @@ pub enum Condition {
     /// Those for which this BOOLEAN column of the input is true.
     Column(usize),
     /// Those for which this is true, as the last row of the variable.
-    Computed(Computed),
+    Computed(MatchExpr),
 }
 
 /// Specification of a [`MatchRecognize`] operator. Output: the partition columns, then the measures.
@@ -69,21 +71,21 @@ pub struct MatchSpec {
     /// The order of rows of the same time.
     pub order: Vec<SortKey>,
     /// The pattern.
-    pub elements: Vec<Element>,
+    pub elements: Vec<PatternElement>,
     /// Which rows each of its variables accepts.
     pub conditions: Vec<Condition>,
     /// Where the search goes on behind a match.
-    pub skip: Skip,
+    pub skip: SkipStrategy,
     /// A match takes less than this.
     pub within_ms: Option<i64>,
     /// What is told of a match.
-    pub measures: Vec<Computed>,
+    pub measures: Vec<MatchExpr>,
     /// Columns of the output.
     pub output: Vec<Field>,
 }
 
 /// The MATCH_RECOGNIZE operator.
-pub type MatchRecognize = Keyed<Partitions>;
+pub type MatchRecognize = KeyedOperator<MatchRecognizeState>;
 
 /// An input row: its time, its slot, and a bit mask of the variables whose single-row conditions it
 /// satisfies.
@@ -113,28 +115,28 @@ impl Events {
 
 struct Partition {
     events: Events,
-    search: Search,
-    /// Attempts that are counted in [`Partitions::attempts`].
+    search: NfaState,
+    /// Attempts that are counted in [`MatchRecognizeState::attempts`].
     counted: usize,
 }
 
 impl Partition {
-    fn new(graph: &Graph) -> Self {
-        Self { events: Events::default(), search: Search::new(graph), counted: 0 }
+    fn new(graph: &Nfa) -> Self {
+        Self { events: Events::default(), search: NfaState::new(graph), counted: 0 }
     }
 }
 
 /// A restored partial match, with its partition and the time of its first row.
-type Attempt = (u32, Partial, Option<Timestamp>);
+type RestoredPartialMatch = (u32, PartialMatch, Option<Timestamp>);
 
 /// State and logic of a [`MatchRecognize`].
-pub struct Partitions {
+pub struct MatchRecognizeState {
     schema: SchemaRef,
     clock: Option<Arc<dyn Clock>>,
     metrics: Arc<TaskMetrics>,
     most_attempts: usize,
     spec: MatchSpec,
-    graph: Graph,
+    graph: Nfa,
     keys: GroupTable,
     rows: RowStore,
     converter: Option<RowConverter>,
@@ -147,20 +149,20 @@ pub struct Partitions {
     deadlines: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
     /// Rows, each with its number, and attempts that were added and have no place yet.
-    added: (Vec<(i32, u32, Event)>, Vec<Attempt>),
+    added: (Vec<(i32, u32, Event)>, Vec<RestoredPartialMatch>),
     /// Matches that were found, by partition, with the time.
-    found: Vec<(u32, Partial, Timestamp)>,
+    found: Vec<(u32, PartialMatch, Timestamp)>,
 }
 
 impl MatchRecognize {
     /// The operator of `spec`.
     pub fn new(spec: MatchSpec) -> Self {
-        Self::of(Partitions {
+        Self::of(MatchRecognizeState {
             schema: to_arrow_schema(&spec.output),
             clock: None,
             metrics: Arc::default(),
             most_attempts: MAX_ATTEMPTS,
-            graph: Graph::new(&spec.elements),
+            graph: Nfa::new(&spec.elements),
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
             converter: None,
@@ -183,7 +185,7 @@ impl MatchRecognize {
     }
 }
 
-impl Partitions {
+impl MatchRecognizeState {
     fn now(&self) -> Timestamp {
         self.clock.as_ref().map_or(0, |clock| clock.now_ms())
     }
@@ -231,9 +233,9 @@ impl Partitions {
         let number = events.first + events.rows.len() as u64;
         events.rows.push_back(event);
         let events = &*events;
-        let accepts = |attempt: &Partial, variable: usize| match &spec.conditions[variable] {
+        let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
-                condition.is_true(Found { events, rows: attempt, time: event.time }, rows)
+                condition.is_true(MatchView { events, rows: attempt, time: event.time }, rows)
             }
             _ => Ok(event.accepted & (1 << variable) != 0),
         };
@@ -251,12 +253,17 @@ impl Partitions {
     }
 
     /// Refuses to go on at the row where a match began, which would find it again.
-    fn check(&self, found: &[Partial]) -> OperatorResult<()> {
-        let (Skip::ToFirst(variable) | Skip::ToLast(variable)) = self.spec.skip else { return Ok(()) };
+    fn check(&self, found: &[PartialMatch]) -> OperatorResult<()> {
+        let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
+            return Ok(());
+        };
         for found in found {
             let rows = found.rows_of(Some(variable));
-            let next =
-                if matches!(self.spec.skip, Skip::ToFirst(_)) { rows.start } else { rows.end.max(1) - 1 };
+            let next = if matches!(self.spec.skip, SkipStrategy::ToFirst(_)) {
+                rows.start
+            } else {
+                rows.end.max(1) - 1
+            };
             if rows.is_empty() || next == found.start {
                 let name = &self.spec.elements[variable].name;
                 return Err(OperatorError::fatal(format!(
@@ -272,7 +279,7 @@ impl Partitions {
     fn give_up(&mut self, key: u32, now: Timestamp) {
         let Some(within_ms) = self.spec.within_ms else { return };
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
-        let is_over = |partial: &Partial| {
+        let is_over = |partial: &PartialMatch| {
             events.get(partial.start).is_some_and(|event| now.saturating_sub(event.time) >= within_ms)
         };
         let Some(last) = search.attempts().filter(|partial| is_over(partial)).map(|p| p.start).max() else {
@@ -344,9 +351,9 @@ impl Partitions {
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let found = std::mem::take(&mut self.found);
         for found in found.chunks(OUTPUT_ROWS) {
-            let matches: Vec<Found<'_>> = found
+            let matches: Vec<MatchView<'_>> = found
                 .iter()
-                .map(|(key, rows, time)| Found {
+                .map(|(key, rows, time)| MatchView {
                     events: &self.partitions[*key as usize].events,
                     rows,
                     time: *time,
@@ -363,10 +370,10 @@ impl Partitions {
     }
 }
 
-impl ByKey for Partitions {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for MatchRecognizeState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let MatchSpec { input, partition, .. } = &self.spec;
-        let of = |name, keys, schema| Declared {
+        let of = |name, keys, schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint(input, partition),
             keys,
@@ -463,7 +470,7 @@ impl ByKey for Partitions {
         attempts.sort_by_key(|(key, ..)| *key);
         for attempts in attempts.chunk_by(|one, next| one.0 == next.0) {
             let Partition { events, search, .. } = &mut self.partitions[attempts[0].0 as usize];
-            *search = Search::restored(&self.graph, attempts.iter().map(|(_, partial, _)| partial.clone()));
+            *search = NfaState::restored(&self.graph, attempts.iter().map(|(_, partial, _)| partial.clone()));
             for (_, partial, time) in attempts {
                 if let Some(time) = time {
                     events.rows.get_mut(partial.start as usize).ok_or_else(damaged)?.time = *time;
@@ -523,7 +530,7 @@ impl ByKey for Partitions {
         &mut self,
         _input: usize,
         mut batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let Some(time) = self.spec.time else {
@@ -555,7 +562,7 @@ impl ByKey for Partitions {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.spec.time.is_some() {
@@ -568,3 +575,7 @@ impl ByKey for Partitions {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `MatchRecognizeState`")]
+#[doc(hidden)]
+pub use self::MatchRecognizeState as Partitions;

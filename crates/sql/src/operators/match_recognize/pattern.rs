@@ -1,8 +1,8 @@
 //! Compiles patterns to an NFA and runs it, as Flink's CEP library does. A transition either consumes a row
 //! or proceeds without one.
 //!
-//! The module performs no I/O: the caller that drives a [`Graph`] reports which rows satisfy each variable.
-//! The rows of a match are contiguous and the variables occur in order, so a [`Partial`] match consists of
+//! The module performs no I/O: the caller that drives a [`Nfa`] reports which rows satisfy each variable.
+//! The rows of a match are contiguous and the variables occur in order, so a [`PartialMatch`] match consists of
 //! its first row and a row count per variable.
 //!
 //! Invariant: among several matches, the one that started first is emitted first, and only after all partial
@@ -10,12 +10,12 @@
 
 use std::ops::Range;
 
-use super::attempts::Attempts;
-pub use crate::plan::pattern::{Element, Skip};
+use super::attempts::PartialMatchQueue;
+pub use crate::plan::pattern::{PatternElement, SkipStrategy};
 
 /// A partial or complete match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Partial {
+pub struct PartialMatch {
     /// Which state it is in.
     pub state: usize,
     /// The number of its first row in the partition.
@@ -24,7 +24,7 @@ pub struct Partial {
     pub rows: Vec<u32>,
 }
 
-impl Partial {
+impl PartialMatch {
     /// The rows of a variable; `None`: of all.
     pub fn rows_of(&self, variable: Option<usize>) -> Range<u64> {
         let sum = |rows: &[u32]| rows.iter().map(|rows| u64::from(*rows)).sum::<u64>();
@@ -58,15 +58,15 @@ const FINAL: usize = 0;
 
 /// The NFA of a pattern.
 #[derive(Debug, Clone)]
-pub struct Graph {
+pub struct Nfa {
     states: Vec<Vec<Edge>>,
     start: usize,
     elements: usize,
 }
 
-impl Graph {
+impl Nfa {
     /// Compiles a pattern.
-    pub fn new(elements: &[Element]) -> Self {
+    pub fn new(elements: &[PatternElement]) -> Self {
         let mut graph = Self { states: vec![Vec::new()], start: FINAL, elements: elements.len() };
         for (variable, element) in elements.iter().enumerate().rev() {
             graph.start = graph.add(variable, element, graph.start);
@@ -74,7 +74,7 @@ impl Graph {
         graph
     }
 
-    fn add(&mut self, variable: usize, element: &Element, sink: usize) -> usize {
+    fn add(&mut self, variable: usize, element: &PatternElement, sink: usize) -> usize {
         let (optional, least) = (element.least == 0, element.least.max(1));
         let Some(most) = element.most else {
             let looping = self.states.len();
@@ -126,9 +126,9 @@ impl Graph {
     /// What an attempt becomes with the next row. `accepts` says whether a variable takes it, as the last row of the given attempt.
     fn next<E>(
         &self,
-        partial: &Partial,
-        accepts: &mut impl FnMut(&Partial, usize) -> Result<bool, E>,
-        into: &mut Vec<Partial>,
+        partial: &PartialMatch,
+        accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
+        into: &mut Vec<PartialMatch>,
     ) -> Result<(), E> {
         let mut open = vec![partial.state];
         while let Some(state) = open.pop() {
@@ -143,7 +143,7 @@ impl Graph {
                 let next = partial.with_row(variable, edge.to);
                 let ends = edge.to != FINAL && self.ends(edge.to, partial, accepts)?;
                 into.push(next.clone());
-                into.extend(ends.then_some(Partial { state: FINAL, ..next }));
+                into.extend(ends.then_some(PartialMatch { state: FINAL, ..next }));
             }
         }
         Ok(())
@@ -153,8 +153,8 @@ impl Graph {
     fn ends<E>(
         &self,
         state: usize,
-        partial: &Partial,
-        accepts: &mut impl FnMut(&Partial, usize) -> Result<bool, E>,
+        partial: &PartialMatch,
+        accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
     ) -> Result<bool, E> {
         let mut open = vec![state];
         while let Some(state) = open.pop() {
@@ -173,8 +173,8 @@ impl Graph {
 
 fn holds<E>(
     edge: &Edge,
-    partial: &Partial,
-    accepts: &mut impl FnMut(&Partial, usize) -> Result<bool, E>,
+    partial: &PartialMatch,
+    accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
 ) -> Result<bool, E> {
     for (variable, expected) in &edge.needs {
         if accepts(&partial.with_row(*variable, partial.state), *variable)? != *expected {
@@ -189,26 +189,26 @@ pub const NO_ROW: u64 = u64::MAX;
 
 /// The partial and complete matches of one partition.
 #[derive(Debug, Clone)]
-pub struct Search {
+pub struct NfaState {
     /// Attempts that are going on; one of them has yet to begin.
-    partial: Attempts,
+    partial: PartialMatchQueue,
     /// Matches that wait for attempts which began earlier.
-    complete: Attempts,
+    complete: PartialMatchQueue,
 }
 
-impl Search {
+impl NfaState {
     /// A search that has seen no row.
-    pub fn new(graph: &Graph) -> Self {
-        let fresh = Partial { state: graph.start, start: NO_ROW, rows: vec![0; graph.elements] };
-        Self { partial: Attempts::from_iter([fresh]), complete: Attempts::default() }
+    pub fn new(graph: &Nfa) -> Self {
+        let fresh = PartialMatch { state: graph.start, start: NO_ROW, rows: vec![0; graph.elements] };
+        Self { partial: PartialMatchQueue::from_iter([fresh]), complete: PartialMatchQueue::default() }
     }
 
-    /// Goes on where another search was: see [`Search::all`]. Older checkpoints do not have the attempt that has yet to begin.
-    pub fn restored(graph: &Graph, all: impl Iterator<Item = Partial> + Clone) -> Self {
+    /// Goes on where another search was: see [`NfaState::all`]. Older checkpoints do not have the attempt that has yet to begin.
+    pub fn restored(graph: &Nfa, all: impl Iterator<Item = PartialMatch> + Clone) -> Self {
         let has_fresh = all.clone().any(|partial| partial.start == NO_ROW);
         let mut search = Self::new(graph);
         if has_fresh {
-            search.partial = Attempts::default();
+            search.partial = PartialMatchQueue::default();
         }
         for partial in all {
             if partial.state == FINAL { &mut search.complete } else { &mut search.partial }.push(partial);
@@ -217,7 +217,7 @@ impl Search {
     }
 
     /// All attempts and matches in their order, with the one that has yet to begin.
-    pub fn all(&self) -> impl Iterator<Item = &Partial> {
+    pub fn all(&self) -> impl Iterator<Item = &PartialMatch> {
         self.partial.iter().chain(self.complete.iter())
     }
 
@@ -227,7 +227,7 @@ impl Search {
     }
 
     /// All attempts and matches that have rows.
-    pub fn attempts(&self) -> impl Iterator<Item = &Partial> {
+    pub fn attempts(&self) -> impl Iterator<Item = &PartialMatch> {
         self.all().filter(|partial| partial.start != NO_ROW)
     }
 
@@ -237,15 +237,17 @@ impl Search {
     /// Those of `accepts`.
     pub fn step<E>(
         &mut self,
-        graph: &Graph,
-        skip: Skip,
+        graph: &Nfa,
+        skip: SkipStrategy,
         number: u64,
-        mut accepts: impl FnMut(&Partial, usize) -> Result<bool, E>,
-    ) -> Result<Vec<Partial>, E> {
-        let (mut partial, mut complete, mut next) = (Attempts::default(), Attempts::default(), Vec::new());
+        mut accepts: impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
+    ) -> Result<Vec<PartialMatch>, E> {
+        let (mut partial, mut complete, mut next) =
+            (PartialMatchQueue::default(), PartialMatchQueue::default(), Vec::new());
         for attempt in self.partial.iter() {
             let is_fresh = attempt.start == NO_ROW;
-            let begun = Partial { start: if is_fresh { number } else { attempt.start }, ..attempt.clone() };
+            let begun =
+                PartialMatch { start: if is_fresh { number } else { attempt.start }, ..attempt.clone() };
             graph.next(&begun, &mut accepts, &mut next)?;
             for next in next.drain(..) {
                 if next.state == FINAL { &mut complete } else { &mut partial }.push(next);
@@ -260,7 +262,7 @@ impl Search {
     }
 
     /// Gives up the attempts that began before row `first`; the answer is the matches that waited for them.
-    pub fn give_up(&mut self, skip: Skip, first: u64) -> Vec<Partial> {
+    pub fn give_up(&mut self, skip: SkipStrategy, first: u64) -> Vec<PartialMatch> {
         self.partial = self.partial.iter().filter(|partial| partial.start >= first).cloned().collect();
         self.take_found(skip)
     }
@@ -276,7 +278,7 @@ impl Search {
         self.first_attempt().into_iter().chain(complete).min()
     }
 
-    fn take_found(&mut self, skip: Skip) -> Vec<Partial> {
+    fn take_found(&mut self, skip: SkipStrategy) -> Vec<PartialMatch> {
         let mut found = Vec::new();
         while let Some(first) = self.complete.first()
             && self.partial.first().is_none_or(|partial| first.start <= partial.start)
@@ -284,13 +286,13 @@ impl Search {
         {
             // The search goes on at this row; where it is the next one, other attempts from the same row end as well.
             let next = match skip {
-                Skip::PastLastRow => complete.rows_of(None).end,
-                Skip::ToNextRow => complete.start + 1,
-                Skip::ToFirst(variable) => complete.rows_of(Some(variable)).start,
-                Skip::ToLast(variable) => complete.rows_of(Some(variable)).end.saturating_sub(1),
+                SkipStrategy::PastLastRow => complete.rows_of(None).end,
+                SkipStrategy::ToNextRow => complete.start + 1,
+                SkipStrategy::ToFirst(variable) => complete.rows_of(Some(variable)).start,
+                SkipStrategy::ToLast(variable) => complete.rows_of(Some(variable)).end.saturating_sub(1),
             };
-            let stays = |other: &Partial| match skip {
-                Skip::ToNextRow => other.start != complete.start,
+            let stays = |other: &PartialMatch| match skip {
+                SkipStrategy::ToNextRow => other.start != complete.start,
                 _ => other.start >= next,
             };
             self.partial.retain(stays);
@@ -301,6 +303,22 @@ impl Search {
     }
 }
 
+#[deprecated(note = "renamed to `Nfa`")]
+#[doc(hidden)]
+pub use self::Nfa as Graph;
+#[deprecated(note = "renamed to `NfaState`")]
+#[doc(hidden)]
+pub use self::NfaState as Search;
+#[deprecated(note = "renamed to `PartialMatch`")]
+#[doc(hidden)]
+pub use self::PartialMatch as Partial;
+#[deprecated(note = "renamed to `PatternElement`")]
+#[doc(hidden)]
+pub use self::PatternElement as Element;
+#[deprecated(note = "renamed to `SkipStrategy`")]
+#[doc(hidden)]
+pub use self::SkipStrategy as Skip;
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -308,7 +326,7 @@ mod tests {
     use super::*;
 
     /// Matches of a pattern such as `a+ b*? c` in a text whose letters say which variables accept a row; upper case accepts all.
-    fn run(pattern: &str, skip: Skip, rows: &str) -> Vec<String> {
+    fn run(pattern: &str, skip: SkipStrategy, rows: &str) -> Vec<String> {
         let element = |text: &str| {
             let (quantifier, greedy) = match text[1..].strip_suffix('?') {
                 Some(rest) if !rest.is_empty() => (rest, false),
@@ -324,13 +342,13 @@ mod tests {
                     (least.parse().unwrap(), most.parse().ok())
                 }
             };
-            Element { name: text[..1].to_owned(), least, most, greedy: greedy && most != Some(1) }
+            PatternElement { name: text[..1].to_owned(), least, most, greedy: greedy && most != Some(1) }
         };
-        let elements: Vec<Element> = pattern.split(' ').map(element).collect();
-        let graph = Graph::new(&elements);
-        let (mut search, mut found) = (Search::new(&graph), Vec::new());
+        let elements: Vec<PatternElement> = pattern.split(' ').map(element).collect();
+        let graph = Nfa::new(&elements);
+        let (mut search, mut found) = (NfaState::new(&graph), Vec::new());
         for (number, row) in rows.chars().enumerate() {
-            let accepts = |_: &Partial, variable: usize| {
+            let accepts = |_: &PartialMatch, variable: usize| {
                 Ok::<_, Infallible>(row.is_uppercase() || elements[variable].name.starts_with(row))
             };
             let Ok(complete) = search.step(&graph, skip, number as u64, accepts);
@@ -341,7 +359,7 @@ mod tests {
 
     #[test]
     fn quantifiers_take_what_flinks_take() {
-        let past = Skip::PastLastRow;
+        let past = SkipStrategy::PastLastRow;
         assert_eq!(run("a b+ c", past, "abbbcab"), ["0:[1, 3, 1]"]);
         // A greedy variable never gives a row back, a reluctant one takes the least.
         assert_eq!(run("a b* c", past, "aXc"), ["0:[1, 1, 1]"]);
@@ -354,10 +372,10 @@ mod tests {
 
     #[test]
     fn a_match_waits_for_attempts_that_began_earlier() {
-        assert_eq!(run("a b", Skip::ToNextRow, "XXX"), ["0:[1, 1]", "1:[1, 1]"]);
-        assert_eq!(run("a b", Skip::PastLastRow, "XXXX"), ["0:[1, 1]", "2:[1, 1]"]);
-        assert_eq!(run("a b+ c", Skip::ToLast(1), "abbcaXbc"), ["0:[1, 2, 1]", "4:[1, 2, 1]"]);
+        assert_eq!(run("a b", SkipStrategy::ToNextRow, "XXX"), ["0:[1, 1]", "1:[1, 1]"]);
+        assert_eq!(run("a b", SkipStrategy::PastLastRow, "XXXX"), ["0:[1, 1]", "2:[1, 1]"]);
+        assert_eq!(run("a b+ c", SkipStrategy::ToLast(1), "abbcaXbc"), ["0:[1, 2, 1]", "4:[1, 2, 1]"]);
         // The second attempt is complete at the fourth row, when the first has failed.
-        assert_eq!(run("a a{1,9} b", Skip::PastLastRow, "aab"), ["0:[1, 1, 1]"]);
+        assert_eq!(run("a a{1,9} b", SkipStrategy::PastLastRow, "aab"), ["0:[1, 1, 1]"]);
     }
 }

@@ -10,15 +10,15 @@ use arrow::datatypes::{
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::pattern::{NO_ROW, Partial};
-use super::{Partition, Partitions};
+use super::pattern::{NO_ROW, PartialMatch};
+use super::{MatchRecognizeState, Partition};
 use crate::operators::join::key_types;
 
 pub(super) fn damaged() -> OperatorError {
     OperatorError::fatal("the partial matches of MATCH_RECOGNIZE in the checkpoint are corrupt")
 }
 
-impl Partitions {
+impl MatchRecognizeState {
     /// A number for each slot by which rows are put in order again: those that were searched below 0, those that wait from 0 on.
     pub(super) fn numbers(&self) -> Vec<i32> {
         let mut numbers = vec![0; self.rows.capacity()];
@@ -79,7 +79,7 @@ impl Partitions {
             let rows =
                 lists.value(row).as_primitive_opt::<UInt32Type>().ok_or_else(damaged)?.values().to_vec();
             let start = u64::try_from(start.value(row)).unwrap_or(NO_ROW);
-            self.added.1.push((*key, Partial { state: state.value(row) as usize, start, rows }, time));
+            self.added.1.push((*key, PartialMatch { state: state.value(row) as usize, start, rows }, time));
         }
         Ok(())
     }

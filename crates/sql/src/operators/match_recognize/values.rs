@@ -9,32 +9,32 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Events;
-use super::pattern::Partial;
+use super::pattern::PartialMatch;
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::aggregate::Aggregates;
 use crate::operators::join::row_store::{NO_ROW, RowStore};
-pub use crate::plan::pattern::{Read, Reference};
+pub use crate::plan::pattern::{MatchReference, MatchValue};
 use crate::plan::spec::AggregateCall;
 
 /// An expression whose input columns are references to a match.
 #[derive(Clone)]
-pub struct Computed {
+pub struct MatchExpr {
     /// The expression.
     pub expr: ExprRef,
     /// Its columns.
-    pub reads: Vec<Reference>,
+    pub reads: Vec<MatchReference>,
 }
 
 /// A partial or complete match, with the rows of its partition.
-pub(super) struct Found<'a> {
+pub(super) struct MatchView<'a> {
     pub(super) events: &'a Events,
-    pub(super) rows: &'a Partial,
+    pub(super) rows: &'a PartialMatch,
     pub(super) time: Timestamp,
 }
 
-impl Computed {
+impl MatchExpr {
     /// The value for each match.
-    pub(super) fn eval(&self, found: &[Found<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
+    pub(super) fn eval(&self, found: &[MatchView<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
         let mut columns = Vec::with_capacity(self.reads.len());
         for reference in &self.reads {
             columns.push(read(reference, found, store)?);
@@ -53,31 +53,31 @@ impl Computed {
     }
 
     /// Whether the condition is true of a single attempt.
-    pub(super) fn is_true(&self, found: Found<'_>, store: &RowStore) -> OperatorResult<bool> {
+    pub(super) fn is_true(&self, found: MatchView<'_>, store: &RowStore) -> OperatorResult<bool> {
         let value = self.eval(&[found], store)?;
         Ok(value.as_boolean_opt().is_some_and(|value| value.iter().next() == Some(Some(true))))
     }
 }
 
-fn read(reference: &Reference, found: &[Found<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
-    let range = |found: &Found<'_>| found.rows.rows_of(reference.variable);
+fn read(reference: &MatchReference, found: &[MatchView<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
+    let range = |found: &MatchView<'_>| found.rows.rows_of(reference.variable);
     match &reference.what {
-        Read::First { column, offset } => {
+        MatchValue::First { column, offset } => {
             let row =
-                |found: &Found<'_>| Some(range(found).start + offset).filter(|at| *at < range(found).end);
+                |found: &MatchView<'_>| Some(range(found).start + offset).filter(|at| *at < range(found).end);
             let slots: Vec<u32> =
                 found.iter().map(|found| row(found).map_or(NO_ROW, |at| found.events.slot(at))).collect();
             store.column(*column, &slots)
         }
-        Read::Last { column, offset } => {
-            let row = |found: &Found<'_>| {
+        MatchValue::Last { column, offset } => {
+            let row = |found: &MatchView<'_>| {
                 range(found).end.checked_sub(offset + 1).filter(|at| *at >= range(found).start)
             };
             let slots: Vec<u32> =
                 found.iter().map(|found| row(found).map_or(NO_ROW, |at| found.events.slot(at))).collect();
             store.column(*column, &slots)
         }
-        Read::Aggregate(call) => {
+        MatchValue::Aggregate(call) => {
             let (mut groups, mut slots) = (Vec::new(), Vec::new());
             for (group, found) in (0u32..).zip(found) {
                 for at in range(found) {
@@ -99,9 +99,19 @@ fn read(reference: &Reference, found: &[Found<'_>], store: &RowStore) -> Operato
             let results = aggregates.evaluate(&(0..found.len() as u32).collect::<Vec<_>>())?;
             results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate returned no column"))
         }
-        Read::Time(data_type) => {
+        MatchValue::Time(data_type) => {
             let times = TimestampMillisecondArray::from_iter_values(found.iter().map(|found| found.time));
             Ok(cast(&times, &data_type.to_arrow())?)
         }
     }
 }
+
+#[deprecated(note = "renamed to `MatchExpr`")]
+#[doc(hidden)]
+pub use self::MatchExpr as Computed;
+#[deprecated(note = "renamed to `MatchReference`")]
+#[doc(hidden)]
+pub use self::MatchReference as Reference;
+#[deprecated(note = "renamed to `MatchValue`")]
+#[doc(hidden)]
+pub use self::MatchValue as Read;

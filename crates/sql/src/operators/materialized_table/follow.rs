@@ -1,7 +1,7 @@
 //! Converts the per-key updates from a materialized table into a changelog.
 //!
 //! The operator stores the rows that it has emitted, so the table needs no state for a disconnected
-//! subscriber. The table resends all rows between [`BEGIN`] and [`WHOLE`], and stored rows that are not among
+//! subscriber. The table resends all rows between [`SNAPSHOT_BEGIN`] and [`SNAPSHOT_END`], and stored rows that are not among
 //! them are retracted.
 //!
 //! Invariant: the emitted changelog materializes to the stored rows. A row that is resent unchanged produces
@@ -22,17 +22,17 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::BATCH_ROWS;
-use super::rows::{Rows, counted, marks};
+use super::rows::{TableRows, counted, marks};
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::changelog_schema;
-use crate::operators::join::held::Held;
-use crate::operators::keyed::Keyed;
+use crate::operators::join::keyed_rows::KeyedRows;
+use crate::operators::keyed::KeyedOperator;
 use crate::operators::keys::key_columns;
 
 /// Marker in the count column: a full snapshot follows.
-pub(super) const BEGIN: i64 = -1;
+pub(super) const SNAPSHOT_BEGIN: i64 = -1;
 /// Marker in the count column: the snapshot is complete.
-pub(super) const WHOLE: i64 = -2;
+pub(super) const SNAPSHOT_END: i64 = -2;
 
 /// A batch that says one of these.
 pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch> {
@@ -44,20 +44,20 @@ pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch>
 }
 
 /// Operator that turns rows with counts into a changelog. Keys must be unique within a batch.
-pub(crate) struct Follow {
+pub(crate) struct TableChangelogOperator {
     columns: Vec<Field>,
     key: Vec<usize>,
     /// Of the changes: the first columns, and the row kind.
     output: SchemaRef,
     /// Tells whether rows are equal in these.
-    contents: Held,
-    rows: Option<Keyed<Rows>>,
+    contents: KeyedRows,
+    rows: Option<KeyedOperator<TableRows>>,
 }
 
-impl Follow {
+impl TableChangelogOperator {
     /// Of rows with these columns, of which the first so many are given.
     pub(crate) fn new(columns: Vec<Field>, key: Vec<usize>, given: usize) -> Self {
-        let contents = Held::new("followed", &columns[..given], &[], false, true, false);
+        let contents = KeyedRows::new("followed", &columns[..given], &[], false, true, false);
         Self { output: changelog_schema(&columns[..given], true), contents, columns, key, rows: None }
     }
 
@@ -66,7 +66,7 @@ impl Follow {
         to_arrow_schema(&counted(columns))
     }
 
-    fn rows(&mut self) -> OperatorResult<&mut Keyed<Rows>> {
+    fn rows(&mut self) -> OperatorResult<&mut KeyedOperator<TableRows>> {
         self.rows.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))
     }
 
@@ -104,7 +104,7 @@ impl Follow {
         if changes.is_empty() { Ok(()) } else { give(&mut changes) }
     }
 
-    /// Takes back the rows that were not told since [`BEGIN`].
+    /// Takes back the rows that were not told since [`SNAPSHOT_BEGIN`].
     fn sweep(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let (schema, width) = (Self::input(&self.columns), self.columns.len());
         let (epoch, all) = self.rows().map(|rows| (rows.held.state.epoch, rows.snapshot_rows()))?;
@@ -125,18 +125,18 @@ impl Follow {
     }
 }
 
-impl SqlOperator for Follow {
+impl SqlOperator for TableChangelogOperator {
     fn footprint(&self) -> Footprint<'_> {
         self.rows.as_ref().map_or(Footprint::Resident(0), SqlOperator::footprint)
     }
 }
 
-impl Operator<RecordBatch, RecordBatch> for Follow {
+impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         if self.output.fields().len() > 1 {
             self.contents.open()?;
         }
-        self.rows = Some(Keyed::restored(&self.columns, self.key.clone(), false, context)?);
+        self.rows = Some(KeyedOperator::restored(&self.columns, self.key.clone(), false, context)?);
         Ok(())
     }
 
@@ -147,8 +147,8 @@ impl Operator<RecordBatch, RecordBatch> for Follow {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
-            Some(&BEGIN) => self.rows().map(|rows| rows.held.state.epoch += 1),
-            Some(&WHOLE) => self.sweep(out),
+            Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.held.state.epoch += 1),
+            Some(&SNAPSHOT_END) => self.sweep(out),
             _ => self.change(batch, out),
         }
     }

@@ -14,15 +14,15 @@ use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 
-use super::rows::{Changed, Epoch, marks};
+use super::rows::{Epoch, EpochChanges, marks};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 
 /// Maximum number of pending barriers. Only one checkpoint is in flight at a time; the others are savepoints,
 /// have failed, or are about to be confirmed.
-const MOST_PENDING: usize = 4;
+const MAX_PENDING_BARRIERS: usize = 4;
 
 /// Maximum size of the log of changed keys. A subscriber that misses evicted keys rereads all rows.
-const MOST_KEY_BYTES: usize = 64 << 20;
+const MAX_KEY_LOG_BYTES: usize = 64 << 20;
 
 /// The end of an epoch.
 #[derive(Debug, Clone, Copy)]
@@ -37,12 +37,12 @@ pub(super) struct Barrier {
 
 /// Batches with the epoch in which they arrived, oldest first.
 #[derive(Default)]
-struct Log {
+struct EpochLog {
     batches: VecDeque<(Epoch, RecordBatch)>,
     bytes: usize,
 }
 
-impl Log {
+impl EpochLog {
     fn push(&mut self, epoch: Epoch, batch: RecordBatch) {
         if batch.num_rows() > 0 {
             self.bytes += batch.get_array_memory_size();
@@ -59,7 +59,7 @@ impl Log {
 }
 
 /// Locates the replaced rows of the served epoch in a prefix of the log. It is built on demand.
-struct Index {
+struct ReplacedRowIndex {
     keys: GroupTable,
     places: Vec<(usize, usize)>,
     batches: usize,
@@ -70,9 +70,9 @@ struct Index {
 pub(super) struct History {
     shown: Option<Barrier>,
     pending: VecDeque<Barrier>,
-    replaced: Log,
-    index: Option<Index>,
-    keys: Log,
+    replaced: EpochLog,
+    index: Option<ReplacedRowIndex>,
+    keys: EpochLog,
     /// Up to this epoch it is not known any more which keys have changed.
     forgotten: Epoch,
     /// Up to which epoch each has heard of changes, by their numbers.
@@ -90,12 +90,14 @@ impl History {
         self.replaced.bytes + self.keys.bytes + index
     }
 
-    pub(super) fn note(&mut self, epoch: Epoch, changed: Changed) {
+    pub(super) fn note(&mut self, epoch: Epoch, changed: EpochChanges) {
         self.replaced.push(epoch, changed.replaced);
         if epoch > self.forgotten {
             self.keys.push(epoch, changed.keys);
         }
-        while let Some((oldest, _)) = self.keys.batches.front().filter(|_| self.keys.bytes > MOST_KEY_BYTES) {
+        while let Some((oldest, _)) =
+            self.keys.batches.front().filter(|_| self.keys.bytes > MAX_KEY_LOG_BYTES)
+        {
             self.forgotten = *oldest;
             self.keys.forget(self.forgotten);
         }
@@ -103,7 +105,7 @@ impl History {
 
     pub(super) fn on_barrier(&mut self, barrier: Barrier) -> OperatorResult<()> {
         self.pending.push_back(barrier);
-        if self.pending.len() <= MOST_PENDING {
+        if self.pending.len() <= MAX_PENDING_BARRIERS {
             return Ok(());
         }
         // Checkpoints fail one after the other: what only these would have shown goes.
@@ -152,7 +154,7 @@ impl History {
             Some(index) => index,
             None => {
                 let types: Vec<_> = keys.iter().map(|key| key.data_type().clone()).collect();
-                Index { keys: GroupTable::new(&types)?, places: Vec::new(), batches: 0 }
+                ReplacedRowIndex { keys: GroupTable::new(&types)?, places: Vec::new(), batches: 0 }
             }
         };
         let mut ids = Vec::new();

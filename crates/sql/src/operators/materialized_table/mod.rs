@@ -2,25 +2,25 @@
 //!
 //! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
 //!   checkpoint (no I/O)
-//! - [`shard`]: both under a lock, shared with readers; [`keep`]: the operator that writes them
+//! - [`shard`]: both under a lock, shared with readers; [`writer`]: the operator that writes them
 //! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
 //!   [`follow`]: turns its output into a changelog
 
 mod follow;
 mod history;
-mod keep;
 mod reader;
 mod rows;
 mod shard;
 mod source;
+mod writer;
 
-use streamkeeper_dataflow::queryable::Wanted;
+use streamkeeper_dataflow::queryable::ExpectedSchema;
 
-pub(crate) use self::follow::Follow;
-pub(crate) use self::keep::Keep;
-pub(crate) use self::reader::LookedUp;
+pub(crate) use self::follow::TableChangelogOperator;
+pub(crate) use self::reader::MaterializedLookupTable;
 pub use self::reader::Reader;
-pub(crate) use self::source::{Reads, TableSource};
+pub(crate) use self::source::{ReadMode, TableSource};
+pub(crate) use self::writer::ShardWriter;
 pub use crate::catalog::materialized::Shape;
 
 /// Number of rows per batch that is sent to readers.
@@ -33,9 +33,12 @@ impl Shape {
     }
 
     /// What a reader of these columns asks for.
-    fn wanted(&self, columns: &[usize]) -> Wanted {
+    fn wanted(&self, columns: &[usize]) -> ExpectedSchema {
         let text = |at: &usize| format!("`{}` {}", self.columns[*at].name, self.columns[*at].data_type.kind);
-        Wanted { columns: columns.iter().map(text).collect(), key: self.kept_by().iter().map(text).collect() }
+        ExpectedSchema {
+            columns: columns.iter().map(text).collect(),
+            key: self.kept_by().iter().map(text).collect(),
+        }
     }
 }
 

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use streamkeeper_connectors::lookup::{Cache, KeyLookupTable, LookupSource, LookupTable};
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::queryable::{
-    Answer, Location, Piece, Question, TableName, Trouble, Wanted, directory,
+    ExpectedSchema, ShardChunk, ShardError, ShardQuery, ShardResponse, TableLocation, TableName, directory,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
@@ -24,27 +24,27 @@ use crate::gather::take_rows;
 use crate::operators::keys::{GroupTable, hash_columns};
 
 /// How long a reader waits for a table whose job is starting, restoring or moving.
-const PATIENCE: Duration = Duration::from_secs(20);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Initial and maximum delay between retries.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
 
 /// Reads some columns of a materialized table.
 #[derive(Debug, Clone)]
 pub struct Reader {
     name: TableName,
-    wanted: Wanted,
+    wanted: ExpectedSchema,
     keys: SchemaRef,
 }
 
 /// The responses, one per shard.
-type Answers = Vec<Box<dyn Answer>>;
+type ShardResponses = Vec<Box<dyn ShardResponse>>;
 
 /// Returns whether the caller still wants the rows.
-pub(super) type GoesOn<'a> = &'a (dyn Fn() -> bool + Sync);
+pub(super) type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Sync);
 
-fn unfit(error: impl ToString) -> Trouble {
-    Trouble::Unfit(error.to_string())
+fn unfit(error: impl ToString) -> ShardError {
+    ShardError::Unfit(error.to_string())
 }
 
 impl Reader {
@@ -59,9 +59,9 @@ impl Reader {
     }
 
     /// Says of which table it is.
-    pub(super) fn failure(&self, trouble: &Trouble) -> OperatorError {
+    pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
         let message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
-        if matches!(trouble, Trouble::Unfit(_)) {
+        if matches!(trouble, ShardError::Unfit(_)) {
             OperatorError::fatal(message)
         } else {
             OperatorError::recoverable(message)
@@ -71,18 +71,18 @@ impl Reader {
     /// Does something with the table, again if that may help.
     fn patiently<T>(
         &self,
-        goes_on: GoesOn<'_>,
-        work: impl Fn(&Arc<Location>) -> Result<T, Trouble>,
-    ) -> Result<T, Trouble> {
+        goes_on: ShouldContinue<'_>,
+        work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
+    ) -> Result<T, ShardError> {
         let (directory, began, mut pause) = (directory()?, Instant::now(), Duration::ZERO);
         loop {
             match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
-                Err(Trouble::Passing(_)) if began.elapsed() < PATIENCE && goes_on() => {
+                Err(ShardError::Passing(_)) if began.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
                     std::thread::sleep(pause)
                 }
                 done => return done,
             }
-            pause = (2 * pause).clamp(PAUSE.0, PAUSE.1);
+            pause = (2 * pause).clamp(RETRY_DELAYS.0, RETRY_DELAYS.1);
         }
     }
 
@@ -101,14 +101,14 @@ impl Reader {
             let mut asked = Vec::new();
             for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
                 asked.extend(
-                    keys.map(|keys| location.ask(shard, &self.wanted, Question::Keys(keys))).transpose()?,
+                    keys.map(|keys| location.ask(shard, &self.wanted, ShardQuery::Keys(keys))).transpose()?,
                 );
             }
             let mut found = Vec::new();
             for mut answer in asked {
                 location.head(&mut *answer)?;
                 answer.read(&mut |piece| {
-                    if let Piece::Rows(rows) = piece {
+                    if let ShardChunk::Rows(rows) = piece {
                         found.push(rows);
                     }
                     true
@@ -129,28 +129,31 @@ impl Reader {
     /// Gives all rows to `each`, on several threads, until that has had enough: false.
     pub(super) fn scan(
         &self,
-        goes_on: GoesOn<'_>,
+        goes_on: ShouldContinue<'_>,
         each: &(dyn Fn(RecordBatch) -> bool + Sync),
     ) -> OperatorResult<()> {
         let answers = self.patiently(goes_on, |location| {
-            let answers = location.ask_all(&self.wanted, &Question::All)?;
+            let answers = location.ask_all(&self.wanted, &ShardQuery::All)?;
             match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
                 true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
                 // Those that are behind hear of the checkpoint with the next question.
-                false => Err(Trouble::Passing("its subtasks are serving different checkpoints".into())),
+                false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
             }
         });
         let give = |_, piece| match piece {
-            Piece::Rows(rows) => repeated(&rows, &mut |rows| each(rows)).map_err(unfit),
-            Piece::Whole => Ok(true),
+            ShardChunk::Rows(rows) => repeated(&rows, &mut |rows| each(rows)).map_err(unfit),
+            ShardChunk::Whole => Ok(true),
         };
         answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
     }
 
     /// Begins to follow the table: where it is, and what each shard says.
-    pub(super) fn follow(&self, goes_on: GoesOn<'_>) -> Result<(Arc<Location>, Answers), Trouble> {
+    pub(super) fn follow(
+        &self,
+        goes_on: ShouldContinue<'_>,
+    ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
         self.patiently(goes_on, |location| {
-            let answers = location.ask_all(&self.wanted, &Question::Follow)?;
+            let answers = location.ask_all(&self.wanted, &ShardQuery::Follow)?;
             Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
         })
     }
@@ -158,11 +161,11 @@ impl Reader {
 
 /// Gives `each` the pieces of all answers with the number of their shard, on a thread for each, until it has had enough or anything fails.
 pub(super) fn read_all(
-    answers: Answers,
-    each: &(dyn Fn(usize, Piece) -> Result<bool, Trouble> + Sync),
-) -> Result<(), Trouble> {
+    answers: ShardResponses,
+    each: &(dyn Fn(usize, ShardChunk) -> Result<bool, ShardError> + Sync),
+) -> Result<(), ShardError> {
     let ended = std::sync::OnceLock::new();
-    let read = |shard: usize, answer: Box<dyn Answer>| {
+    let read = |shard: usize, answer: Box<dyn ShardResponse>| {
         let read = answer.read(&mut |piece| {
             match each(shard, piece) {
                 Ok(true) => {}
@@ -181,7 +184,7 @@ pub(super) fn read_all(
         for (shard, answer) in answers {
             let thread = std::thread::Builder::new().name("table-reader".into());
             if let Err(error) = thread.spawn_scoped(scope, move || read(shard, answer)) {
-                let _ = ended.set(Err(Trouble::Passing(format!("cannot start a thread: {error}"))));
+                let _ = ended.set(Err(ShardError::Passing(format!("cannot start a thread: {error}"))));
             }
         }
         own.into_iter().for_each(|(shard, answer)| read(shard, answer));
@@ -200,14 +203,18 @@ fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
 }
 
 /// The keys that each shard has to be asked for.
-fn by_shard(location: &Location, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, Trouble> {
+fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, ShardError> {
     let shards = location.shards.len();
     if shards == 1 {
         return Ok(vec![Some(keys.clone())]);
     }
     let groups = match location.max_parallelism.get() {
         Some(groups) => *groups,
-        None => location.head(&mut *location.ask(0, &Wanted::default(), Question::Status)?)?.max_parallelism,
+        None => {
+            location
+                .head(&mut *location.ask(0, &ExpectedSchema::default(), ShardQuery::Status)?)?
+                .max_parallelism
+        }
     };
     let mut hashes = Vec::new();
     hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit)?;
@@ -246,23 +253,23 @@ pub(super) fn repeated(
 
 /// A materialized table as the right input of a lookup join.
 #[derive(Clone)]
-pub(crate) struct LookedUp {
+pub(crate) struct MaterializedLookupTable {
     pub(crate) reader: Reader,
     /// Where the columns of the table's key are among those that the join asks by.
     pub(crate) key: Vec<usize>,
 }
 
-impl LookupSource for LookedUp {
+impl LookupSource for MaterializedLookupTable {
     fn follow(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         Err(OperatorError::fatal("a materialized table can only be looked up by its key"))
     }
 
-    fn ask(&self, _keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+    fn ask(&self, _keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         Some((Box::new(self.clone()), Cache::default()))
     }
 }
 
-impl AskedTable for LookedUp {
+impl KeyLookupTable for MaterializedLookupTable {
     fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
         self.reader.look_up(self.key.iter().map(|at| keys.column(*at).clone()).collect(), &|| true)
     }

@@ -13,12 +13,12 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use crate::operators::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use crate::operators::join::{fingerprint, key_types, no_keys};
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 
 const ROWS: &str = "table-rows";
@@ -38,7 +38,7 @@ pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
 }
 
 /// The replaced rows and the keys that a batch wrote for the first time in this epoch.
-pub(super) struct Changed {
+pub(super) struct EpochChanges {
     /// The rows that they had, as these were kept.
     pub(super) replaced: RecordBatch,
     /// The keys.
@@ -47,7 +47,7 @@ pub(super) struct Changed {
 
 /// The rows of a table, updated by batches of rows with [counts](counted). A count of 0 means that the row is
 /// absent.
-pub(super) struct Rows {
+pub(super) struct TableRows {
     /// With count and epoch.
     columns: Vec<Field>,
     schema: SchemaRef,
@@ -63,13 +63,13 @@ pub(super) struct Rows {
     /// The sum of all counts.
     pub(super) total: i64,
     /// By the last batch.
-    pub(super) changed: Option<Changed>,
+    pub(super) changed: Option<EpochChanges>,
 }
 
 /// A point-in-time snapshot of all rows.
 pub(super) struct Snapshot {
     in_memory: Vec<CapturedChunk>,
-    on_disk: Option<Parts<RecordBatch>>,
+    on_disk: Option<ChunkReader<RecordBatch>>,
 }
 
 impl Snapshot {
@@ -84,7 +84,7 @@ impl Snapshot {
     }
 }
 
-impl Keyed<Rows> {
+impl KeyedOperator<TableRows> {
     /// The rows of these columns that a subtask has.
     pub(super) fn restored(
         columns: &[Field],
@@ -96,7 +96,7 @@ impl Keyed<Rows> {
         columns.push(Field::new("$epoch", TypeKind::Int.into()));
         let schema = to_arrow_schema(&columns);
         let (table, store, slots, width) = (no_keys(), RowStore::new(&schema), Vec::new(), columns.len() - 2);
-        let mut rows = Self::of(Rows {
+        let mut rows = Self::of(TableRows {
             columns,
             schema,
             key,
@@ -141,7 +141,7 @@ impl Keyed<Rows> {
     }
 }
 
-impl Rows {
+impl TableRows {
     fn intern(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut ids = Vec::new();
         self.table.intern(&key_columns(rows, &self.key)?, rows.num_rows(), &mut ids)?;
@@ -175,10 +175,16 @@ impl Rows {
     }
 }
 
-impl ByKey for Rows {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for TableRows {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let (fingerprint, keys) = (fingerprint(&self.columns, &self.key), self.key.clone());
-        Ok(vec![Declared { name: ROWS, fingerprint, keys, schema: self.schema.clone(), layout: None }])
+        Ok(vec![KeyedStateDescriptor {
+            name: ROWS,
+            fingerprint,
+            keys,
+            schema: self.schema.clone(),
+            layout: None,
+        }])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -243,7 +249,7 @@ impl ByKey for Rows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (width, ids) = (self.columns.len() - 2, self.intern(&batch)?);
@@ -265,7 +271,7 @@ impl ByKey for Rows {
             new.extend((count != 0).then_some((*id, *row, count)));
         }
         let first = take_record_batch(&batch.project(&self.key)?, &UInt32Array::from(first))?;
-        self.changed = Some(Changed { replaced: self.gather(&replaced)?, keys: first });
+        self.changed = Some(EpochChanges { replaced: self.gather(&replaced)?, keys: first });
         for ((id, ..), slot) in keys.iter().zip(old).filter(|(_, slot)| *slot != NO_ROW) {
             self.store.remove(slot);
             self.slots[*id as usize] = NO_ROW;

@@ -14,49 +14,51 @@ use arrow::array::{Array, ArrayRef, BooleanArray, Int64Array, RecordBatch};
 use arrow::compute::{filter_record_batch, interleave};
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::{self, Head, Piece, Question, Request, Trouble, Version, Wanted};
+use streamkeeper_dataflow::queryable::{
+    self, ExpectedSchema, Request, ShardChunk, ShardError, ShardHeader, ShardQuery, Version,
+};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::history::History;
-use super::rows::{Epoch, Rows, Snapshot, marks};
+use super::rows::{Epoch, Snapshot, TableRows, marks};
 use super::{BATCH_ROWS, Shape};
-use crate::operators::keyed::Keyed;
+use crate::operators::keyed::KeyedOperator;
 
 /// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.
-const MOST_SNAPSHOTS: usize = 256;
+const MAX_SNAPSHOTS: usize = 256;
 
 /// How often a subscriber gets a heartbeat while the table is unchanged.
-const QUIET: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that the shard's lock protects.
-pub(super) struct Kept {
-    pub(super) rows: Keyed<Rows>,
+pub(super) struct ShardState {
+    pub(super) rows: KeyedOperator<TableRows>,
     pub(super) history: History,
 }
 
 /// One subtask's part of a materialized table.
 pub(super) struct Shard {
     /// All columns, as readers name them.
-    columns: Wanted,
+    columns: ExpectedSchema,
     key: Vec<usize>,
     attempt: u32,
     parallelism: usize,
     max_parallelism: u16,
     /// Held by whoever waits for `kept`: so a task that has batch after batch lets readers in between, and they the task.
     turn: Mutex<()>,
-    kept: Mutex<OperatorResult<Kept>>,
+    kept: Mutex<OperatorResult<ShardState>>,
     task: Arc<Signal>,
     /// How many checkpoints have been shown.
     shown: (Mutex<u64>, Condvar),
     snapshots: AtomicUsize,
 }
 
-fn restarts(error: OperatorError) -> Trouble {
-    Trouble::Passing(error.to_string())
+fn restarts(error: OperatorError) -> ShardError {
+    ShardError::Passing(error.to_string())
 }
 
 impl Shard {
-    pub(super) fn new(shape: &Shape, kept: Kept, context: &OperatorContext) -> Self {
+    pub(super) fn new(shape: &Shape, kept: ShardState, context: &OperatorContext) -> Self {
         Self {
             columns: shape.wanted(&(0..shape.columns.len()).collect::<Vec<_>>()),
             key: shape.kept_by(),
@@ -72,7 +74,10 @@ impl Shard {
     }
 
     /// Works with the rows. If that fails, they are gone.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Kept) -> OperatorResult<T>) -> OperatorResult<T> {
+    pub(super) fn with<T>(
+        &self,
+        work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
         let turn = self.turn.lock();
         let mut kept =
             self.kept.lock().map_err(|_| OperatorError::recoverable("a reader of the table has panicked"))?;
@@ -100,10 +105,10 @@ impl Shard {
     }
 
     /// Where the columns of an answer are, and behind them count and epoch.
-    fn positions(&self, wanted: &Wanted) -> Result<Vec<usize>, Trouble> {
-        let Wanted { columns, key } = &self.columns;
+    fn positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
+        let ExpectedSchema { columns, key } = &self.columns;
         let other = |what: String| {
-            Trouble::Unfit(format!("it has been altered, and {what}: run the statement again"))
+            ShardError::Unfit(format!("it has been altered, and {what}: run the statement again"))
         };
         if !wanted.key.is_empty() && wanted.key != *key {
             return Err(other(format!("its key is no longer ({})", wanted.key.join(", "))));
@@ -115,7 +120,12 @@ impl Shard {
     }
 
     /// The rows that some keys have in what is shown, at `columns`.
-    fn look_up(&self, kept: &mut Kept, keys: &RecordBatch, columns: &[usize]) -> OperatorResult<RecordBatch> {
+    fn look_up(
+        &self,
+        kept: &mut ShardState,
+        keys: &RecordBatch,
+        columns: &[usize],
+    ) -> OperatorResult<RecordBatch> {
         let (count, shown) = (keys.num_rows(), kept.history.shown().map_or(0, |shown| shown.epoch));
         let now = kept.rows.find(keys.columns(), count)?;
         let epochs = marks(&now).1;
@@ -155,16 +165,16 @@ impl Shard {
 }
 
 /// The readers' handle to a shard.
-pub(super) struct Readable(pub(super) Arc<Shard>);
+pub(super) struct ShardHandle(pub(super) Arc<Shard>);
 
-impl queryable::Shard for Readable {
-    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn queryable::Answer>, Trouble> {
+impl queryable::Shard for ShardHandle {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
         let (shard, columns) = (&self.0, self.0.positions(request.wanted)?);
-        if matches!(request.question, Question::All | Question::Follow)
-            && shard.snapshots.load(Ordering::Relaxed) >= MOST_SNAPSHOTS
+        if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
+            && shard.snapshots.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
         {
-            return Err(Trouble::Passing(format!(
-                "the limit of {MOST_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
+            return Err(ShardError::Passing(format!(
+                "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
             )));
         }
         let answer = shard.with(|kept| {
@@ -175,7 +185,7 @@ impl queryable::Shard for Readable {
                 shard.tell_followers();
             }
             let Some(shown) = kept.history.shown() else { return Ok(None) };
-            let head = Head {
+            let head = ShardHeader {
                 version: Version { attempt: shard.attempt, checkpoint: shown.checkpoint },
                 parallelism: shard.parallelism,
                 max_parallelism: shard.max_parallelism,
@@ -185,45 +195,51 @@ impl queryable::Shard for Readable {
                 is_final: shown.is_final,
             };
             let rest = match &request.question {
-                Question::Status => Rest::Rows(None),
-                Question::Keys(keys) => Rest::Rows(Some(shard.look_up(kept, keys, &columns)?)),
-                Question::All | Question::Follow => {
+                ShardQuery::Status => ResponseBody::Rows(None),
+                ShardQuery::Keys(keys) => ResponseBody::Rows(Some(shard.look_up(kept, keys, &columns)?)),
+                ShardQuery::All | ShardQuery::Follow => {
                     shard.snapshots.fetch_add(1, Ordering::Relaxed);
                     let follower =
-                        matches!(request.question, Question::Follow).then(|| kept.history.follow());
+                        matches!(request.question, ShardQuery::Follow).then(|| kept.history.follow());
                     let rows = Some((kept.rows.snapshot_rows(), kept.history.replaced().cloned().collect()));
-                    Rest::Scan(Scan { shard: shard.clone(), columns, epoch: shown.epoch, rows, follower })
+                    ResponseBody::Scan(Scan {
+                        shard: shard.clone(),
+                        columns,
+                        epoch: shown.epoch,
+                        rows,
+                        follower,
+                    })
                 }
             };
-            Ok(Some(Answer { head, rest }))
+            Ok(Some(ShardResponse { head, rest }))
         });
-        let first = || Trouble::Passing("its job has not completed a checkpoint yet".into());
+        let first = || ShardError::Passing("its job has not completed a checkpoint yet".into());
         Ok(Box::new(answer.map_err(restarts)?.ok_or_else(first)?))
     }
 }
 
-struct Answer {
-    head: Head,
-    rest: Rest,
+struct ShardResponse {
+    head: ShardHeader,
+    rest: ResponseBody,
 }
 
-enum Rest {
+enum ResponseBody {
     Rows(Option<RecordBatch>),
     Scan(Scan),
 }
 
-impl queryable::Answer for Answer {
-    fn head(&mut self) -> Result<Head, Trouble> {
+impl queryable::ShardResponse for ShardResponse {
+    fn head(&mut self) -> Result<ShardHeader, ShardError> {
         Ok(self.head)
     }
 
-    fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble> {
+    fn read(self: Box<Self>, each: &mut dyn FnMut(ShardChunk) -> bool) -> Result<(), ShardError> {
         match self.rest {
-            Rest::Rows(rows) => {
-                rows.map(|rows| each(Piece::Rows(rows)));
+            ResponseBody::Rows(rows) => {
+                rows.map(|rows| each(ShardChunk::Rows(rows)));
                 Ok(())
             }
-            Rest::Scan(mut scan) => {
+            ResponseBody::Scan(mut scan) => {
                 let mut has_enough = false;
                 let read = scan.read(&mut |piece| {
                     has_enough = !each(piece);
@@ -250,7 +266,7 @@ struct Scan {
 }
 
 impl Scan {
-    fn read(&mut self, each: &mut dyn FnMut(Piece) -> OperatorResult<()>) -> OperatorResult<()> {
+    fn read(&mut self, each: &mut dyn FnMut(ShardChunk) -> OperatorResult<()>) -> OperatorResult<()> {
         let (epoch, counted): (_, Vec<usize>) = (self.epoch, (0..self.columns.len() - 1).collect());
         let mut give = |all: RecordBatch| {
             for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
@@ -264,7 +280,7 @@ impl Scan {
                         .map(|(count, written)| Some(*count > 0 && *written <= epoch)),
                 );
                 if shown.true_count() > 0 {
-                    each(Piece::Rows(filter_record_batch(&rows.project(&counted)?, &shown)?))?;
+                    each(ShardChunk::Rows(filter_record_batch(&rows.project(&counted)?, &shown)?))?;
                 }
             }
             Ok(())
@@ -276,15 +292,15 @@ impl Scan {
         let Some(follower) = self.follower else { return Ok(()) };
         let (shard, (shown, changed)) = (&self.shard, &self.shard.shown);
         loop {
-            each(Piece::Whole)?;
+            each(ShardChunk::Whole)?;
             let before = *shown.lock().unwrap_or_else(PoisonError::into_inner);
             let behind =
                 || OperatorError::recoverable("the reader has fallen behind the retained change history");
             for keys in shard.with(|kept| Ok(kept.history.news(follower)))?.ok_or_else(behind)? {
-                each(Piece::Rows(shard.with(|kept| shard.look_up(kept, &keys, &self.columns))?))?;
+                each(ShardChunk::Rows(shard.with(|kept| shard.look_up(kept, &keys, &self.columns))?))?;
             }
             let now = shown.lock().unwrap_or_else(PoisonError::into_inner);
-            drop(changed.wait_timeout_while(now, QUIET, |now| *now == before));
+            drop(changed.wait_timeout_while(now, HEARTBEAT_INTERVAL, |now| *now == before));
         }
     }
 }

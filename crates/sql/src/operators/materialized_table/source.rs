@@ -14,27 +14,27 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::queryable::{Piece, Trouble, directory};
+use streamkeeper_dataflow::queryable::{ShardChunk, ShardError, directory};
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::follow::{BEGIN, WHOLE, mark};
+use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
 use super::reader::{Reader, read_all};
 use crate::operators::one_split::one_split;
 
 /// Maximum number of batches that are queued for the task.
-const WAITING: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Delay before an unavailable table is tried again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Fallback polling interval. Normally the reader threads wake the task.
-const LOOK_MS: Timestamp = 1_000;
+const POLL_INTERVAL_MS: Timestamp = 1_000;
 
 /// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
-pub(crate) enum Reads {
+pub(crate) enum ReadMode {
     /// Its rows at one moment.
     All,
     /// Those of some keys.
@@ -47,7 +47,7 @@ pub(crate) enum Reads {
 #[derive(Debug, Clone)]
 pub(crate) struct TableSource {
     pub(crate) reader: Reader,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ReadMode,
 }
 
 impl Source<RecordBatch> for TableSource {
@@ -64,7 +64,7 @@ impl Source<RecordBatch> for TableSource {
     }
 
     fn is_bounded(&self) -> bool {
-        !matches!(self.reads, Reads::Changes(_))
+        !matches!(self.reads, ReadMode::Changes(_))
     }
 }
 
@@ -72,13 +72,13 @@ impl Source<RecordBatch> for TableSource {
 type Message = OperatorResult<Option<RecordBatch>>;
 
 /// The reader threads' end of the channel to the task.
-struct Feed {
+struct BatchSender {
     to: SyncSender<Message>,
     task: Arc<Signal>,
     is_over: Arc<AtomicBool>,
 }
 
-impl Feed {
+impl BatchSender {
     fn goes_on(&self) -> bool {
         !self.is_over.load(Ordering::Relaxed)
     }
@@ -93,19 +93,21 @@ impl Feed {
     fn run(&self, TableSource { reader, reads }: TableSource) {
         let (goes_on, give) = (|| self.goes_on(), |rows| self.give(Ok(Some(rows))));
         let ended = match reads {
-            Reads::All => reader.scan(&goes_on, &give),
-            Reads::Keys(keys) => reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(give)),
-            Reads::Changes(schema) => self.follow(&reader, &schema),
+            ReadMode::All => reader.scan(&goes_on, &give),
+            ReadMode::Keys(keys) => {
+                reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(give))
+            }
+            ReadMode::Changes(schema) => self.follow(&reader, &schema),
         };
         self.give(ended.map(|()| None));
     }
 
     fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
-        let (begin, whole) = (mark(schema, BEGIN)?, mark(schema, WHOLE)?);
+        let (begin, whole) = (mark(schema, SNAPSHOT_BEGIN)?, mark(schema, SNAPSHOT_END)?);
         while self.goes_on() {
             let (location, answers) = match reader.follow(&|| self.goes_on()) {
                 Ok(found) => found,
-                Err(trouble @ Trouble::Unfit(_)) => return Err(reader.failure(&trouble)),
+                Err(trouble @ ShardError::Unfit(_)) => return Err(reader.failure(&trouble)),
                 Err(trouble) => {
                     if self.goes_on() {
                         notice::warn(format_args!(
@@ -113,7 +115,7 @@ impl Feed {
                             reader.failure(&trouble)
                         ));
                     }
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(RETRY_DELAY);
                     continue;
                 }
             };
@@ -121,8 +123,8 @@ impl Feed {
             let missing = AtomicUsize::new(answers.len());
             self.give(Ok(Some(begin.clone())));
             let followed = read_all(answers, &|shard, piece| match piece {
-                Piece::Rows(rows) => Ok(self.give(Ok(Some(rows)))),
-                Piece::Whole => {
+                ShardChunk::Rows(rows) => Ok(self.give(Ok(Some(rows)))),
+                ShardChunk::Whole => {
                     if !has_all[shard].swap(true, Ordering::Relaxed)
                         && missing.fetch_sub(1, Ordering::AcqRel) == 1
                     {
@@ -140,14 +142,14 @@ impl Feed {
     }
 }
 
-struct Reading {
+struct ActiveRead {
     /// With a payload once rows of one moment were given.
     split: Split,
     from: Receiver<Message>,
     is_over: Arc<AtomicBool>,
 }
 
-impl Drop for Reading {
+impl Drop for ActiveRead {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
@@ -156,7 +158,7 @@ impl Drop for Reading {
 struct TableReader {
     source: TableSource,
     task: Arc<Signal>,
-    reading: Option<Reading>,
+    reading: Option<ActiveRead>,
 }
 
 impl SourceReader<RecordBatch> for TableReader {
@@ -168,8 +170,8 @@ impl SourceReader<RecordBatch> for TableReader {
                 self.source.reader.name()
             )));
         }
-        let ((to, from), is_over) = (sync_channel(WAITING), Arc::<AtomicBool>::default());
-        let feed = Feed { to, task: self.task.clone(), is_over: is_over.clone() };
+        let ((to, from), is_over) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
+        let feed = BatchSender { to, task: self.task.clone(), is_over: is_over.clone() };
         let (source, notices) = (self.source.clone(), Notices::current());
         let read = move || {
             notices.enter();
@@ -177,7 +179,7 @@ impl SourceReader<RecordBatch> for TableReader {
         };
         let thread = std::thread::Builder::new().name("table-reader".into()).spawn(read);
         thread.map_err(|error| OperatorError::io("a thread that reads the table", &error))?;
-        self.reading = Some(Reading { split, from, is_over });
+        self.reading = Some(ActiveRead { split, from, is_over });
         Ok(())
     }
 
@@ -194,7 +196,7 @@ impl SourceReader<RecordBatch> for TableReader {
                 Ok(Poll::SplitEnd(split))
             }
             Ok(Err(error)) => Err(error),
-            Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(now_ms + LOOK_MS)),
+            Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(now_ms + POLL_INTERVAL_MS)),
             Err(TryRecvError::Disconnected) => {
                 Err(OperatorError::recoverable("the thread that reads the table has panicked"))
             }

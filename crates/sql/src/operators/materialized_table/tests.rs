@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use proptest::prelude::*;
-use streamkeeper_dataflow::queryable::{Answer, Piece, Question, Request, Trouble, served};
+use streamkeeper_dataflow::queryable::{Request, ShardChunk, ShardError, ShardQuery, ShardResponse, served};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-use super::follow::{BEGIN, WHOLE, mark};
+use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
 use super::reader::repeated;
-use super::{Follow, Keep, Shape};
+use super::{Shape, ShardWriter, TableChangelogOperator};
 use crate::operators::harness::{Harness, batch, rows};
 
 const KEYS: u16 = 300;
@@ -76,21 +76,21 @@ fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<
     given
 }
 
-fn ask(shape: &Shape, question: Question) -> Result<Box<dyn Answer>, Trouble> {
+fn ask(shape: &Shape, question: ShardQuery) -> Result<Box<dyn ShardResponse>, ShardError> {
     served(&"0".repeat(32), 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
 }
 
-fn counted(answer: Box<dyn Answer>) -> Vec<RecordBatch> {
+fn counted(answer: Box<dyn ShardResponse>) -> Vec<RecordBatch> {
     let mut all = Vec::new();
     let mut take = |piece| {
-        all.extend(if let Piece::Rows(rows) = piece { Some(rows) } else { None });
+        all.extend(if let ShardChunk::Rows(rows) = piece { Some(rows) } else { None });
         true
     };
     answer.read(&mut take).unwrap();
     all
 }
 
-fn read(answer: Box<dyn Answer>) -> Vec<String> {
+fn read(answer: Box<dyn ShardResponse>) -> Vec<String> {
     let mut all = Vec::new();
     let mut take = |batch| {
         all.extend(rows(&[batch]).iter().map(|row| row[2..].to_owned()));
@@ -105,11 +105,18 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
     let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
     let shape = Shape { columns: columns.clone(), key: if has_key { vec![0] } else { Vec::new() } };
     let memory = || Arc::new(StateMemory::new(room, std::env::temp_dir()));
-    let keep =
-        |state: &[_]| Harness::restore_within(memory(), Keep::new(shape.clone()), state, 0, 1).unwrap();
+    let keep = |state: &[_]| {
+        Harness::restore_within(memory(), ShardWriter::new(shape.clone()), state, 0, 1).unwrap()
+    };
     let follow = |state: &[_]| {
-        Harness::restore_within(memory(), Follow::new(columns.clone(), shape.kept_by(), 2), state, 0, 1)
-            .unwrap()
+        Harness::restore_within(
+            memory(),
+            TableChangelogOperator::new(columns.clone(), shape.kept_by(), 2),
+            state,
+            0,
+            1,
+        )
+        .unwrap()
     };
     let every_key: Vec<String> = (0..KEYS)
         .flat_map(|key| (0..if has_key { 1 } else { 3 }).map(move |value| format!("{key}|v{value}")))
@@ -135,11 +142,12 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 shown.take_if(|(_, state)| state.is_empty());
             }
             (Step::SlowReader, Some((model, _))) => {
-                slow.push((ask(&shape, Question::All).unwrap(), lines(model)))
+                slow.push((ask(&shape, ShardQuery::All).unwrap(), lines(model)))
             }
             (Step::Follow, Some((model, _))) => {
-                let [begin, whole] = [BEGIN, WHOLE].map(|what| mark(&Follow::input(&columns), what).unwrap());
-                let all = [vec![begin], counted(ask(&shape, Question::All).unwrap()), vec![whole]].concat();
+                let [begin, whole] = [SNAPSHOT_BEGIN, SNAPSHOT_END]
+                    .map(|what| mark(&TableChangelogOperator::input(&columns), what).unwrap());
+                let all = [vec![begin], counted(ask(&shape, ShardQuery::All).unwrap()), vec![whole]].concat();
                 all.into_iter().for_each(|rows| follower.push(0, rows).unwrap());
                 for change in follower.take() {
                     match change.split_at(2) {
@@ -155,17 +163,17 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
             _ => {}
         }
         let Some((model, _)) = &shown else {
-            assert!(matches!(ask(&shape, Question::All), Err(Trouble::Passing(_))));
+            assert!(matches!(ask(&shape, ShardQuery::All), Err(ShardError::Passing(_))));
             continue;
         };
         let expected = lines(model);
-        assert_eq!(ask(&shape, Question::Status).unwrap().head().unwrap().rows, expected.len() as u64);
-        assert_eq!(read(ask(&shape, Question::All).unwrap()), expected, "a scan after {step:?}");
+        assert_eq!(ask(&shape, ShardQuery::Status).unwrap().head().unwrap().rows, expected.len() as u64);
+        assert_eq!(read(ask(&shape, ShardQuery::All).unwrap()), expected, "a scan after {step:?}");
         // Lookups bring rows back from disk, where some are to stay.
         let some =
             if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
         let asked = |row: &&String| some == every_key.num_rows() || row.find(',') == Some(2);
-        let found = read(ask(&shape, Question::Keys(every_key.slice(0, some))).unwrap());
+        let found = read(ask(&shape, ShardQuery::Keys(every_key.slice(0, some))).unwrap());
         assert_eq!(
             found.iter().collect::<Vec<_>>(),
             expected.iter().filter(asked).collect::<Vec<_>>(),
@@ -173,7 +181,7 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
         );
     }
     drop(task);
-    assert!(matches!(ask(&shape, Question::Status), Err(Trouble::Passing(_))));
+    assert!(matches!(ask(&shape, ShardQuery::Status), Err(ShardError::Passing(_))));
     slow.into_iter().for_each(|(answer, expected)| assert_eq!(read(answer), expected, "a slow reader"));
 }
 

@@ -21,10 +21,10 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::OverSpec;
 use crate::operators::aggregate::{Aggregates, keep_equal};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
-use crate::operators::join::held::Held;
+use crate::operators::join::keyed_rows::KeyedRows;
 use crate::operators::join::row_store::{CapturedChunk, numbers};
 use crate::operators::join::{key_types, no_keys};
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::{AggregateCall, SortKey};
 
@@ -33,25 +33,25 @@ const OUTPUT_ROWS: usize = 8192;
 /// First sequence number for newly arriving rows. Restored rows are numbered from 0.
 const FIRST_ARRIVAL: i64 = 1 << 32;
 /// Approximate size of a row's tree entry, including its sort key.
-const PLACE_BYTES: usize = 128;
+const SORTED_ENTRY_BYTES: usize = 128;
 
 /// Operator that maintains running aggregates in the order of a non-time column.
-pub type SortedOver = Keyed<Partitions>;
+pub type SortedOver = KeyedOperator<SortedOverState>;
 
 /// A row's position: its sort key, and a sequence number that breaks ties.
-type Place = (Box<[u8]>, i64);
+type SortPosition = (Box<[u8]>, i64);
 
 /// State and logic of a [`SortedOver`].
-pub struct Partitions {
+pub struct SortedOverState {
     schema: SchemaRef,
     order: SortKey,
     rows_clause: bool,
     calls: Vec<AggregateCall>,
     changelog: bool,
     keys: GroupTable,
-    held: Held,
+    held: KeyedRows,
     /// By key: slot and content of each row.
-    sorted: Vec<BTreeMap<Place, (u32, u128)>>,
+    sorted: Vec<BTreeMap<SortPosition, (u32, u128)>>,
     /// Of all rows of each key.
     aggregates: Aggregates,
     converter: Option<RowConverter>,
@@ -70,13 +70,13 @@ struct Results {
 impl SortedOver {
     /// The operator of `spec`, whose frames go from the first row to the current one, and `order`. `changelog`: the input has row kinds.
     pub fn new(spec: &OverSpec, order: SortKey, changelog: bool) -> Self {
-        Self::of(Partitions {
+        Self::of(SortedOverState {
             schema: changelog_schema(&spec.output, true),
             order,
             rows_clause: spec.frame.rows,
             changelog,
             keys: no_keys(),
-            held: Held::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
+            held: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
             sorted: Vec::new(),
             aggregates: Aggregates::default(),
             calls: spec.aggregates.clone(),
@@ -92,7 +92,7 @@ impl SortedOver {
     }
 }
 
-impl Partitions {
+impl SortedOverState {
     fn keys_of(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(rows, &self.held.keys)?, rows.num_rows(), &mut keys)?;
@@ -107,7 +107,11 @@ impl Partitions {
     }
 
     /// The results of rows in order, which `aggregates` have not seen; their groups are `keys`.
-    fn results(&self, aggregates: &mut Aggregates, rows: &[(u32, &Place, u32)]) -> OperatorResult<Results> {
+    fn results(
+        &self,
+        aggregates: &mut Aggregates,
+        rows: &[(u32, &SortPosition, u32)],
+    ) -> OperatorResult<Results> {
         let slots: Vec<u32> = rows.iter().map(|(_, _, slot)| *slot).collect();
         if slots.is_empty() {
             return Ok(Results::default());
@@ -143,7 +147,7 @@ impl Partitions {
     fn apply(
         &mut self,
         batch: &RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
     ) -> OperatorResult<(Results, Results, Vec<u32>)> {
         let width = self.held.columns.len();
         let kinds = match self.changelog {
@@ -226,13 +230,13 @@ impl Results {
 /// Buffered output changes: the kind and slot of each row, and the index of its result among the old or the
 /// new results.
 #[derive(Default)]
-struct Pending {
+struct PendingOverOutput {
     kinds: Vec<i8>,
     slots: Vec<u32>,
     results: Vec<(usize, usize)>,
 }
 
-impl Pending {
+impl PendingOverOutput {
     fn push(&mut self, kind: i8, results: &Results, at: usize, side: usize) {
         self.kinds.push(kind);
         self.slots.push(results.slots[at]);
@@ -241,7 +245,7 @@ impl Pending {
 }
 
 /// The changes from one to the other.
-fn changes(before: &Results, after: &Results) -> OperatorResult<Pending> {
+fn changes(before: &Results, after: &Results) -> OperatorResult<PendingOverOutput> {
     let known: HashMap<u32, u32> = before.slots.iter().copied().zip(0..).collect();
     let pairs = (0u32..).zip(&after.slots).filter_map(|(at, slot)| Some((*known.get(slot)?, at)));
     let (old, new): (Vec<u32>, Vec<u32>) = pairs.unzip();
@@ -252,7 +256,7 @@ fn changes(before: &Results, after: &Results) -> OperatorResult<Pending> {
         let new = arrow::compute::take(new, &UInt32Array::from(new_ends.clone()), None)?;
         keep_equal(&old, &new, &mut same)?;
     }
-    let mut pending = Pending::default();
+    let mut pending = PendingOverOutput::default();
     let stays: std::collections::HashSet<u32> = after.slots.iter().copied().collect();
     for (at, _) in before.slots.iter().enumerate().filter(|(_, slot)| !stays.contains(slot)) {
         pending.push(DELETE, before, at, 0);
@@ -269,8 +273,8 @@ fn changes(before: &Results, after: &Results) -> OperatorResult<Pending> {
     Ok(pending)
 }
 
-impl ByKey for Partitions {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for SortedOverState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![self.held.declared()])
     }
 
@@ -308,7 +312,7 @@ impl ByKey for Partitions {
         self.keys.bytes(more)
             + vector_bytes(&self.sorted, keys)
             + self.held.bytes()
-            + self.held.rows.len() * PLACE_BYTES
+            + self.held.rows.len() * SORTED_ENTRY_BYTES
             + self.aggregates.bytes(keys)
     }
 
@@ -384,11 +388,11 @@ impl ByKey for Partitions {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (before, after, gone) = self.apply(&batch, used)?;
-        let Pending { kinds, slots, results } = changes(&before, &after)?;
+        let PendingOverOutput { kinds, slots, results } = changes(&before, &after)?;
         for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
             let rows = start..kinds.len().min(start + OUTPUT_ROWS);
             let mut columns = self.held.rows.gather(&slots[rows.clone()])?;
@@ -409,3 +413,7 @@ impl ByKey for Partitions {
         Ok(())
     }
 }
+
+#[deprecated(note = "renamed to `SortedOverState`")]
+#[doc(hidden)]
+pub use self::SortedOverState as Partitions;

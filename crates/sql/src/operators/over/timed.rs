@@ -25,7 +25,9 @@ use super::OverSpec;
 use crate::operators::aggregate::{Aggregates, Layout};
 use crate::operators::join::row_store::{CapturedChunk, RowStore, split_extra};
 use crate::operators::join::{fingerprint, key_types, millis, no_keys};
-use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
+use crate::operators::keyed::{
+    KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess, MAX_SPILLED_PENDING_ROWS, PendingRows,
+};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::Bound;
 
@@ -33,10 +35,10 @@ const ROWS: &str = "over-rows";
 const RESULTS: &str = "over-accumulators";
 const OUTPUT_ROWS: usize = 8192;
 /// Approximate size of the entry for a row that is buffered or in a frame.
-const PLACE_BYTES: usize = 32;
+const ROW_ENTRY_BYTES: usize = 32;
 
 /// Operator that emits each row with aggregates over the preceding rows, in time order.
-pub type TimedOver = Keyed<Frames>;
+pub type TimedOver = KeyedOperator<TimedOverState>;
 
 /// How far back a frame extends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +52,7 @@ enum Reach {
 }
 
 /// State and logic of a [`TimedOver`].
-pub struct Frames {
+pub struct TimedOverState {
     spec: OverSpec,
     schema: SchemaRef,
     /// The column of the time by which rows wait; `None`: they do not.
@@ -67,7 +69,7 @@ pub struct Frames {
     /// The slots of the rows that are not due yet.
     pending: PendingRows<u32>,
     /// By partition, unless frames go back to the first row.
-    frames: Vec<Held>,
+    frames: Vec<FrameRows>,
     /// When partitions are forgotten.
     expiring: BTreeSet<(Timestamp, u32)>,
     /// Rows that were added and have no place yet: their number, time, partition and slot.
@@ -77,13 +79,13 @@ pub struct Frames {
 
 /// The rows of one partition that can still be part of a frame.
 #[derive(Debug, Clone)]
-struct Held {
+struct FrameRows {
     rows: VecDeque<(Timestamp, u32)>,
     last: Timestamp,
     expires: Timestamp,
 }
 
-impl Default for Held {
+impl Default for FrameRows {
     fn default() -> Self {
         Self { rows: VecDeque::new(), last: MIN_WATERMARK, expires: MIN_WATERMARK }
     }
@@ -91,7 +93,7 @@ impl Default for Held {
 
 /// The sequence of rows that enter and leave frames, and which of them are emitted.
 #[derive(Default)]
-struct Turn {
+struct FrameUpdates {
     slots: Vec<u32>,
     keys: Vec<u32>,
     leaves: Vec<bool>,
@@ -101,7 +103,7 @@ struct Turn {
     dead: Vec<u32>,
 }
 
-impl Turn {
+impl FrameUpdates {
     fn push(&mut self, key: u32, slot: u32, leaves: bool) -> u32 {
         self.slots.push(slot);
         self.keys.push(key);
@@ -130,7 +132,7 @@ impl TimedOver {
         if stamps {
             columns.push(Field::new("$arrival", DataType::from(TypeKind::TimestampLtz(3)).not_null()));
         }
-        Self::of(Frames {
+        Self::of(TimedOverState {
             schema: to_arrow_schema(&spec.output),
             time: spec.order.map(|key| key.column).or(stamps.then_some(spec.input.len())),
             stamps,
@@ -158,7 +160,7 @@ impl TimedOver {
     }
 }
 
-impl Frames {
+impl TimedOverState {
     /// Frames have an end on the left, so that rows leave them.
     fn slides(&self) -> bool {
         !matches!(self.reach, Reach::All { .. })
@@ -168,10 +170,10 @@ impl Frames {
     fn advance(
         &mut self,
         now: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut turn = Turn::default();
+        let mut turn = FrameUpdates::default();
         while let Some((time, rows)) = self.pending.pop_due(now) {
             self.enter(time, &rows, &mut turn);
             if turn.slots.len() >= OUTPUT_ROWS {
@@ -184,7 +186,7 @@ impl Frames {
     }
 
     /// Takes in rows; the answer is how many were late.
-    fn hold(&mut self, mut batch: RecordBatch, time: usize, used: &mut Used) -> OperatorResult<u64> {
+    fn hold(&mut self, mut batch: RecordBatch, time: usize, used: &mut LastAccess) -> OperatorResult<u64> {
         let mut times = millis(batch.column(time), "the time attribute of the OVER window")?;
         let mut keys = self.keys_of(&batch)?;
         used.touch(0, &keys);
@@ -224,7 +226,7 @@ impl Frames {
         self.aggregates.grow(keys);
         self.pending.reserve_keys(keys);
         if self.slides() {
-            self.frames.resize(keys.max(self.frames.len()), Held::default());
+            self.frames.resize(keys.max(self.frames.len()), FrameRows::default());
         }
     }
 
@@ -240,13 +242,13 @@ impl Frames {
     }
 
     /// Rows of the same time enter the frames of their partitions.
-    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], turn: &mut Turn) {
+    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], turn: &mut FrameUpdates) {
         let equals = matches!(self.reach, Reach::All { equals: true } | Reach::Time(_));
         let first = turn.given.len();
         let mut last: HashMap<u32, u32> = HashMap::new();
         for (key, slot) in rows {
             if let Some(held) = self.frames.get_mut(*key as usize) {
-                let is_out = |held: &Held| match self.reach {
+                let is_out = |held: &FrameRows| match self.reach {
                     Reach::Rows(before) => held.rows.len() > before,
                     Reach::Time(reach) => {
                         held.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > reach)
@@ -279,8 +281,8 @@ impl Frames {
 
     fn emit(
         &mut self,
-        turn: &mut Turn,
-        used: &mut Used,
+        turn: &mut FrameUpdates,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let turn = std::mem::take(turn);
@@ -340,8 +342,8 @@ impl Frames {
     }
 }
 
-impl ByKey for Frames {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for TimedOverState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let OverSpec { input, partition, aggregates, .. } = &self.spec;
         let types = key_types(input, partition);
         let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
@@ -349,14 +351,14 @@ impl ByKey for Frames {
         state.extend(["$last", "$expires"].map(|name| ArrowField::new(name, ArrowType::Int64, true)));
         let head = format!("over {:?} by {types:?}:", self.reach);
         let layout = Layout::new(head, state, aggregates, self.slides())?;
-        let results = Declared {
+        let results = KeyedStateDescriptor {
             name: RESULTS,
             fingerprint: layout.fingerprint.clone(),
             keys: (0..partition.len()).collect(),
             schema: layout.schema.clone(),
             layout: Some(layout),
         };
-        let rows = Declared {
+        let rows = KeyedStateDescriptor {
             name: ROWS,
             fingerprint: fingerprint(&self.columns, partition),
             keys: partition.clone(),
@@ -398,14 +400,14 @@ impl ByKey for Frames {
             + self.pending.bytes(keys)
             + vector_bytes(&self.frames, if self.slides() { keys } else { 0 })
             + self.rows.bytes()
-            + self.rows.len() * PLACE_BYTES
+            + self.rows.len() * ROW_ENTRY_BYTES
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         if state == 0 {
             owners.extend(0..ids.len() as u32);
             let mut columns = self.keys.key_columns(ids)?;
-            let of = |pick: fn(&Held) -> Timestamp| -> ArrayRef {
+            let of = |pick: fn(&FrameRows) -> Timestamp| -> ArrayRef {
                 let value = |id: &u32| self.frames.get(*id as usize).map_or(MIN_WATERMARK, pick);
                 Arc::new(Int64Array::from_iter_values(ids.iter().map(value)))
             };
@@ -518,7 +520,7 @@ impl ByKey for Frames {
         &mut self,
         _input: usize,
         mut batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.stamps {
@@ -542,7 +544,7 @@ impl ByKey for Frames {
         }
         let keys = self.keys_of(&batch)?;
         let slots = self.rows.add(batch)?;
-        let mut turn = Turn::default();
+        let mut turn = FrameUpdates::default();
         for row in keys.into_iter().zip(slots) {
             self.enter(0, &[row], &mut turn);
         }
@@ -552,7 +554,7 @@ impl ByKey for Frames {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.spec.order.is_some() {
@@ -572,13 +574,17 @@ impl ByKey for Frames {
     fn on_processing_time(
         &mut self,
         now: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.stamps { self.advance(now - 1, used, out) } else { Ok(()) }
     }
 
-    fn finish(&mut self, used: &mut Used, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+    fn finish(&mut self, used: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.advance(Timestamp::MAX, used, out)
     }
 }
+
+#[deprecated(note = "renamed to `TimedOverState`")]
+#[doc(hidden)]
+pub use self::TimedOverState as Frames;

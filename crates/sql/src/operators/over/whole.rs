@@ -13,7 +13,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, captured_parts};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::to_arrow_schema;
@@ -37,7 +37,7 @@ const EVALUATION_BYTES_PER_ROW: usize = 96;
 const ARGUMENT_COPIES: usize = 5;
 
 /// The OVER aggregation operator for batch mode.
-pub struct WholeOver {
+pub struct BatchOver {
     spec: OverSpec,
     order: Vec<SortKey>,
     schema: SchemaRef,
@@ -46,7 +46,7 @@ pub struct WholeOver {
     share: KeyedShare,
 }
 
-impl WholeOver {
+impl BatchOver {
     /// The operator of `spec`, whose rows are in `order`.
     pub fn new(spec: OverSpec, order: Vec<SortKey>) -> Self {
         let schema = to_arrow_schema(&spec.output);
@@ -64,7 +64,7 @@ impl WholeOver {
             order: &self.order,
             schema: &self.schema,
             share: sort.share().beside(),
-            pending: Pending::default(),
+            pending: PendingPartitions::default(),
             last_key: Vec::new(),
         };
         sort.drain(MAX_WATERMARK, &mut |batch| evaluator.push(batch, out))?;
@@ -79,14 +79,14 @@ struct Evaluator<'a> {
     schema: &'a SchemaRef,
     /// The account of `pending`.
     share: MemoryShare,
-    pending: Pending,
+    pending: PendingPartitions,
     /// The partition key of the last row.
     last_key: Vec<u8>,
 }
 
 /// Sorted rows whose last partition may be incomplete.
 #[derive(Default)]
-struct Pending {
+struct PendingPartitions {
     batches: Vec<RecordBatch>,
     rows: usize,
     bytes: usize,
@@ -156,7 +156,7 @@ impl Evaluator<'_> {
     }
 }
 
-impl KeyedStore for WholeOver {
+impl KeyedStore for BatchOver {
     fn share(&mut self) -> &mut KeyedShare {
         &mut self.share
     }
@@ -167,20 +167,20 @@ impl KeyedStore for WholeOver {
         restored.rows(ROWS, &fingerprint)?.try_for_each(|batch| sort.push(batch?))
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         let rows = self.sort()?.snapshot();
         let OverSpec { input, partition, .. } = &self.spec;
         Ok(vec![captured_parts(ROWS, fingerprint(input, partition), HashKeys::new(partition.clone()), rows)])
     }
 }
 
-impl SqlOperator for WholeOver {
+impl SqlOperator for BatchOver {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.sort.as_ref().map(ExternalSort::share))
     }
 }
 
-impl Operator<RecordBatch, RecordBatch> for WholeOver {
+impl Operator<RecordBatch, RecordBatch> for BatchOver {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let order = [grouped_by(self.spec.partition.iter().copied()), self.order.clone()].concat();
         self.sort = Some(ExternalSort::new(MemoryShare::new(context.memory.clone()), order));
@@ -217,3 +217,7 @@ impl Operator<RecordBatch, RecordBatch> for WholeOver {
         KeyedShare::snapshot(self)
     }
 }
+
+#[deprecated(note = "renamed to `BatchOver`")]
+#[doc(hidden)]
+pub use self::BatchOver as WholeOver;

@@ -5,50 +5,50 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 /// A row's position: its sort key, and a sequence number that breaks ties.
-pub(super) type Place = (Order, i64);
+pub(super) type RankPosition = (EncodedSortKey, i64);
 
 /// A row's sort key, as order-preserving bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum EncodedSortKey {
     /// That of one or two numbers or times.
-    Short(u8, [u8; SHORT]),
+    Short(u8, [u8; INLINE_KEY_BYTES]),
     Long(Box<[u8]>),
 }
 
 /// Maximum length of an inline sort key: as much as fits without enlarging the enum.
-const SHORT: usize = 22;
+const INLINE_KEY_BYTES: usize = 22;
 
-impl From<&[u8]> for Order {
+impl From<&[u8]> for EncodedSortKey {
     fn from(bytes: &[u8]) -> Self {
-        let mut short = [0; SHORT];
+        let mut short = [0; INLINE_KEY_BYTES];
         match short.get_mut(..bytes.len()) {
             Some(into) => {
                 into.copy_from_slice(bytes);
-                Order::Short(bytes.len() as u8, short)
+                EncodedSortKey::Short(bytes.len() as u8, short)
             }
-            None => Order::Long(bytes.into()),
+            None => EncodedSortKey::Long(bytes.into()),
         }
     }
 }
 
-impl Deref for Order {
+impl Deref for EncodedSortKey {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match self {
-            Order::Short(length, bytes) => &bytes[..usize::from(*length)],
-            Order::Long(bytes) => bytes,
+            EncodedSortKey::Short(length, bytes) => &bytes[..usize::from(*length)],
+            EncodedSortKey::Long(bytes) => bytes,
         }
     }
 }
 
-impl PartialOrd for Order {
+impl PartialOrd for EncodedSortKey {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Order {
+impl Ord for EncodedSortKey {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self[..].cmp(&other[..])
     }
@@ -56,41 +56,41 @@ impl Ord for Order {
 
 /// A stored row: its slot and its content hash.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Kept {
+pub(super) struct RankEntry {
     pub(super) slot: u32,
     /// A hash of all columns, where rows can be taken back.
-    pub(super) content: Content,
+    pub(super) content: ContentHash,
 }
 
 /// A 128-bit content hash, without the alignment of `u128`, which would enlarge each partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Content([u64; 2]);
+pub(super) struct ContentHash([u64; 2]);
 
-impl From<u128> for Content {
+impl From<u128> for ContentHash {
     fn from(hash: u128) -> Self {
         Self([(hash >> 64) as u64, hash as u64])
     }
 }
 
 /// Approximate size of a row's tree entry.
-pub(super) const TREE_BYTES: usize = size_of::<(Place, Kept)>() * 3 / 2;
+pub(super) const TREE_BYTES: usize = size_of::<(RankPosition, RankEntry)>() * 3 / 2;
 
 /// Rows ordered by their position.
 #[derive(Debug, Default)]
-pub(super) enum Ranked {
+pub(super) enum RankedRows {
     #[default]
     Empty,
-    One(Place, Kept),
+    One(RankPosition, RankEntry),
     /// Maybe of fewer than two, after some have gone.
-    More(BTreeMap<Place, Kept>),
+    More(BTreeMap<RankPosition, RankEntry>),
 }
 
-impl Ranked {
+impl RankedRows {
     pub(super) fn len(&self) -> usize {
         match self {
-            Ranked::Empty => 0,
-            Ranked::One(..) => 1,
-            Ranked::More(rows) => rows.len(),
+            RankedRows::Empty => 0,
+            RankedRows::One(..) => 1,
+            RankedRows::More(rows) => rows.len(),
         }
     }
 
@@ -98,68 +98,68 @@ impl Ranked {
         self.len() == 0
     }
 
-    pub(super) fn insert(&mut self, place: Place, kept: Kept) {
+    pub(super) fn insert(&mut self, place: RankPosition, kept: RankEntry) {
         *self = match std::mem::take(self) {
-            Ranked::Empty => Ranked::One(place, kept),
-            Ranked::One(other, its) => Ranked::More(BTreeMap::from([(other, its), (place, kept)])),
-            Ranked::More(mut rows) => {
+            RankedRows::Empty => RankedRows::One(place, kept),
+            RankedRows::One(other, its) => RankedRows::More(BTreeMap::from([(other, its), (place, kept)])),
+            RankedRows::More(mut rows) => {
                 rows.insert(place, kept);
-                Ranked::More(rows)
+                RankedRows::More(rows)
             }
         };
     }
 
     /// The place of the last row.
-    pub(super) fn last(&self) -> Option<&Place> {
+    pub(super) fn last(&self) -> Option<&RankPosition> {
         match self {
-            Ranked::Empty => None,
-            Ranked::One(place, _) => Some(place),
-            Ranked::More(rows) => rows.last_key_value().map(|(place, _)| place),
+            RankedRows::Empty => None,
+            RankedRows::One(place, _) => Some(place),
+            RankedRows::More(rows) => rows.last_key_value().map(|(place, _)| place),
         }
     }
 
-    pub(super) fn pop_first(&mut self) -> Option<(Place, Kept)> {
+    pub(super) fn pop_first(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            Ranked::More(rows) => rows.pop_first(),
+            RankedRows::More(rows) => rows.pop_first(),
             _ => self.take_one(),
         }
     }
 
-    pub(super) fn pop_last(&mut self) -> Option<(Place, Kept)> {
+    pub(super) fn pop_last(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            Ranked::More(rows) => rows.pop_last(),
+            RankedRows::More(rows) => rows.pop_last(),
             _ => self.take_one(),
         }
     }
 
-    fn take_one(&mut self) -> Option<(Place, Kept)> {
+    fn take_one(&mut self) -> Option<(RankPosition, RankEntry)> {
         match std::mem::take(self) {
-            Ranked::One(place, kept) => Some((place, kept)),
+            RankedRows::One(place, kept) => Some((place, kept)),
             _ => None,
         }
     }
 
     /// The slots of the rows from a place on.
-    pub(super) fn from(&self, place: &Place) -> Vec<u32> {
+    pub(super) fn from(&self, place: &RankPosition) -> Vec<u32> {
         match self {
-            Ranked::Empty => Vec::new(),
-            Ranked::One(only, kept) => (only >= place).then_some(kept.slot).into_iter().collect(),
-            Ranked::More(rows) => rows.range(place..).map(|(_, kept)| kept.slot).collect(),
+            RankedRows::Empty => Vec::new(),
+            RankedRows::One(only, kept) => (only >= place).then_some(kept.slot).into_iter().collect(),
+            RankedRows::More(rows) => rows.range(place..).map(|(_, kept)| kept.slot).collect(),
         }
     }
 
     /// Takes out the first row with this order and content.
-    pub(super) fn remove(&mut self, order: &[u8], content: Content) -> Option<(Place, Kept)> {
+    pub(super) fn remove(&mut self, order: &[u8], content: ContentHash) -> Option<(RankPosition, RankEntry)> {
         match self {
-            Ranked::Empty => None,
-            Ranked::One(place, kept) => {
+            RankedRows::Empty => None,
+            RankedRows::One(place, kept) => {
                 if &place.0[..] == order && kept.content == content {
                     self.take_one()
                 } else {
                     None
                 }
             }
-            Ranked::More(rows) => {
+            RankedRows::More(rows) => {
                 let equal = (order.into(), i64::MIN)..=(order.into(), i64::MAX);
                 let place = rows.range(equal).find(|(_, kept)| kept.content == content)?.0.clone();
                 rows.remove_entry(&place)
@@ -167,29 +167,29 @@ impl Ranked {
         }
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &Kept> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &RankEntry> {
         let (one, more) = match self {
-            Ranked::Empty => (None, None),
-            Ranked::One(_, kept) => (Some(kept), None),
-            Ranked::More(rows) => (None, Some(rows.values())),
+            RankedRows::Empty => (None, None),
+            RankedRows::One(_, kept) => (Some(kept), None),
+            RankedRows::More(rows) => (None, Some(rows.values())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
 
-    pub(super) fn places(&self) -> impl Iterator<Item = &Place> + Clone {
+    pub(super) fn places(&self) -> impl Iterator<Item = &RankPosition> + Clone {
         let (one, more) = match self {
-            Ranked::Empty => (None, None),
-            Ranked::One(place, _) => (Some(place), None),
-            Ranked::More(rows) => (None, Some(rows.keys())),
+            RankedRows::Empty => (None, None),
+            RankedRows::One(place, _) => (Some(place), None),
+            RankedRows::More(rows) => (None, Some(rows.keys())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Kept> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut RankEntry> {
         let (one, more) = match self {
-            Ranked::Empty => (None, None),
-            Ranked::One(_, kept) => (Some(kept), None),
-            Ranked::More(rows) => (None, Some(rows.values_mut())),
+            RankedRows::Empty => (None, None),
+            RankedRows::One(_, kept) => (Some(kept), None),
+            RankedRows::More(rows) => (None, Some(rows.values_mut())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
@@ -206,24 +206,24 @@ mod tests {
 
     #[test]
     fn a_partition_of_one_row_is_small() {
-        assert_eq!(size_of::<Order>(), 24);
-        assert!(size_of::<Ranked>() <= 64);
+        assert_eq!(size_of::<EncodedSortKey>(), 24);
+        assert!(size_of::<RankedRows>() <= 64);
     }
 
     proptest! {
         /// Whatever is done, it answers like a tree.
         #[test]
         fn it_is_a_tree(steps in prop::collection::vec((0u8..5, 0u8..4, 0usize..30), 0..40)) {
-            let (mut ranked, mut tree) = (Ranked::default(), BTreeMap::<(Vec<u8>, i64), (u32, u8)>::new());
-            let plain = |found: Option<(Place, Kept)>| found.map(|((order, number), kept)| ((order.to_vec(), number), kept.slot));
+            let (mut ranked, mut tree) = (RankedRows::default(), BTreeMap::<(Vec<u8>, i64), (u32, u8)>::new());
+            let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), kept)| ((order.to_vec(), number), kept.slot));
             let of_tree = |found: Option<Entry>| found.map(|(place, (slot, _))| (place, slot));
             for (slot, (what, value, length)) in (0u32..).zip(steps) {
                 let order = vec![value; length];
                 let number = i64::from(slot);
                 match what {
                     0 | 1 => {
-                        let content = Content::from(u128::from(value));
-                        ranked.insert((order[..].into(), number), Kept { slot, content });
+                        let content = ContentHash::from(u128::from(value));
+                        ranked.insert((order[..].into(), number), RankEntry { slot, content });
                         tree.insert((order, number), (slot, value));
                     }
                     2 => prop_assert_eq!(plain(ranked.pop_first()), of_tree(tree.pop_first())),
@@ -233,7 +233,7 @@ mod tests {
                         let is_it = |(place, row): &(&(Vec<u8>, i64), &(u32, u8))| place.0 == order && row.1 == value;
                         let place = tree.iter().find(is_it).map(|(place, _)| place.clone());
                         let expected = of_tree(place.and_then(|place| tree.remove_entry(&place)));
-                        prop_assert_eq!(plain(ranked.remove(&order, Content::from(u128::from(value)))), expected);
+                        prop_assert_eq!(plain(ranked.remove(&order, ContentHash::from(u128::from(value)))), expected);
                     }
                 }
                 prop_assert_eq!(ranked.len(), tree.len());

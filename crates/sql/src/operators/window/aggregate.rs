@@ -7,10 +7,10 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::session::Sessions;
-use super::sliced::Sliced;
+use super::session::SessionAggregateState;
+use super::sliced::SlicedAggregate;
 use crate::operators::account::{Footprint, SqlOperator};
-use crate::operators::keyed::Keyed;
+use crate::operators::keyed::KeyedOperator;
 use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind};
 
 type Windows = Box<dyn SqlOperator>;
@@ -48,10 +48,11 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let windows: Windows = match &self.spec.window {
             WindowInput::TimeColumn { column, time_zone, kind: WindowKind::Session { gap_ms } } => {
-                let sessions = Sessions::new(&self.spec, *column, time_zone.as_deref(), *gap_ms)?;
-                Box::new(Keyed::of(sessions))
+                let sessions =
+                    SessionAggregateState::new(&self.spec, *column, time_zone.as_deref(), *gap_ms)?;
+                Box::new(KeyedOperator::of(sessions))
             }
-            _ => Box::new(Sliced::new(&self.spec, self.of_groups)?),
+            _ => Box::new(SlicedAggregate::new(&self.spec, self.of_groups)?),
         };
         self.windows.insert(windows).open(context)
     }

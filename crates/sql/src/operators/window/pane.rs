@@ -8,29 +8,29 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::wide::Room;
-use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::spill::wide::WideKeyBudget;
+use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
 use crate::integer_columns::narrow;
 use crate::operators::aggregate::{Aggregates, Layout};
 use crate::operators::join::no_keys;
-use crate::operators::keyed::{ByKey, Declared, Name, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
 /// Name of the operator's state.
 pub(super) const STATE: &str = "window-aggs";
 /// Number of state columns that identify the pane.
-pub(super) const NAMES: usize = 3;
+pub(super) const PANE_ID_COLUMNS: usize = 3;
 
 /// Number of rows per output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
 /// The configuration that all panes of an operator share. Indices refer to the columns that the operator
 /// retains.
-pub(crate) struct PaneKind {
+pub(crate) struct PaneConfig {
     /// The columns of the input that are needed at all.
     pub(crate) needed: Vec<usize>,
     /// The key columns.
@@ -48,7 +48,7 @@ pub(crate) struct PaneKind {
     pub(crate) state_keys: Vec<usize>,
 }
 
-impl PaneKind {
+impl PaneConfig {
     /// `time` are the columns that tell the window.
     pub(crate) fn new(spec: &WindowAggregateSpec, time: &[usize]) -> OperatorResult<Self> {
         let mut needed = time.to_vec();
@@ -82,7 +82,7 @@ impl PaneKind {
             output_fields: spec.output.clone(),
             properties: spec.properties.clone(),
             layout,
-            state_keys: (NAMES..NAMES + spec.keys.len()).collect(),
+            state_keys: (PANE_ID_COLUMNS..PANE_ID_COLUMNS + spec.keys.len()).collect(),
         })
     }
 
@@ -115,7 +115,7 @@ impl PaneKind {
 
     /// The state columns of a pane that kind, `a` and `b` name.
     pub(crate) fn state_columns(&self) -> std::ops::Range<usize> {
-        NAMES + self.key_types.len()..self.layout.schema.fields().len()
+        PANE_ID_COLUMNS + self.key_types.len()..self.layout.schema.fields().len()
     }
 
     /// Output rows: keys and results, each with its window.
@@ -161,8 +161,8 @@ pub(crate) fn property_column(
 
 /// The groups of one slice or window.
 pub(crate) struct Pane {
-    kind: Arc<PaneKind>,
-    pub(super) name: Name,
+    kind: Arc<PaneConfig>,
+    pub(super) name: PaneId,
     table: GroupTable,
     aggregates: Aggregates,
 }
@@ -172,8 +172,8 @@ pub(super) const ROWS: usize = 0;
 pub(super) const GROUPS: usize = 1;
 
 impl Pane {
-    /// It has to be [cleared](ByKey::clear) before it takes anything.
-    pub(super) fn new(kind: &Arc<PaneKind>, name: Name) -> Self {
+    /// It has to be [cleared](KeyedLogic::clear) before it takes anything.
+    pub(super) fn new(kind: &Arc<PaneConfig>, name: PaneId) -> Self {
         Self { kind: kind.clone(), name, table: no_keys(), aggregates: Aggregates::default() }
     }
 
@@ -204,16 +204,16 @@ impl Pane {
     fn merge(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let (keys, state) = rows.columns().split_at(self.kind.state_columns().start);
         let mut ids = Vec::new();
-        self.table.intern(&keys[NAMES..], rows.num_rows(), &mut ids)?;
+        self.table.intern(&keys[PANE_ID_COLUMNS..], rows.num_rows(), &mut ids)?;
         self.aggregates.merge(self.table.capacity(), &ids, state)?;
         Ok(ids)
     }
 }
 
-impl ByKey for Pane {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for Pane {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let layout = &self.kind.layout;
-        Ok(vec![Declared {
+        Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
             keys: self.kind.state_keys.clone(),
@@ -250,7 +250,7 @@ impl ByKey for Pane {
         Ok(columns)
     }
 
-    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         self.aggregates.split(room)
     }
 
@@ -258,7 +258,7 @@ impl ByKey for Pane {
         self.aggregates.wide_groups()
     }
 
-    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
         self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.kind.layout)
     }
 
@@ -281,7 +281,7 @@ impl ByKey for Pane {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if input == GROUPS {

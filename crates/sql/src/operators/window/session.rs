@@ -1,4 +1,4 @@
-//! Session windows: [`SessionSet`] tracks the open sessions, and [`Sessions`] aggregates them.
+//! Session windows: [`SessionSet`] tracks the open sessions, and [`SessionAggregateState`] aggregates them.
 //!
 //! Invariant: the open sessions of a key neither overlap nor touch. A row that overlaps or touches several
 //! sessions merges them.
@@ -17,10 +17,10 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::LocalClock;
-use super::pane::{OUTPUT_ROWS, PaneKind};
+use super::pane::{OUTPUT_ROWS, PaneConfig};
 use crate::operators::aggregate::Aggregates;
 use crate::operators::join::no_keys;
-use crate::operators::keyed::{ByKey, Declared, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::WindowAggregateSpec;
 
@@ -180,8 +180,8 @@ pub(super) fn resolve(slots: &mut [u32], merged: &[(u32, u32)]) {
 }
 
 /// Window aggregation by SESSION.
-pub(super) struct Sessions {
-    kind: PaneKind,
+pub(super) struct SessionAggregateState {
+    kind: PaneConfig,
     /// Key columns of the input.
     keys: Vec<usize>,
     gap_ms: i64,
@@ -194,7 +194,7 @@ pub(super) struct Sessions {
     watermark: Timestamp,
 }
 
-impl Sessions {
+impl SessionAggregateState {
     pub(super) fn new(
         spec: &WindowAggregateSpec,
         column: usize,
@@ -205,7 +205,7 @@ impl Sessions {
             return Err(OperatorError::fatal("the gap of a session window must be positive"));
         }
         Ok(Self {
-            kind: PaneKind::new(spec, &[column])?,
+            kind: PaneConfig::new(spec, &[column])?,
             keys: spec.keys.clone(),
             gap_ms,
             clock: LocalClock::new(time_zone)?,
@@ -219,10 +219,10 @@ impl Sessions {
     }
 }
 
-impl ByKey for Sessions {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for SessionAggregateState {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let layout = &self.kind.layout;
-        Ok(vec![Declared {
+        Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
             keys: self.kind.state_keys.clone(),
@@ -315,7 +315,7 @@ impl ByKey for Sessions {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut batch = batch.project(&self.kind.needed)?;
@@ -360,7 +360,7 @@ impl ByKey for Sessions {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);

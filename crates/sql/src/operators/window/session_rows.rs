@@ -19,7 +19,7 @@ use super::window_columns::WindowColumns;
 use crate::operators::external_sort::rows_per_batch;
 use crate::operators::join::row_store::RowStore;
 use crate::operators::join::{key_types, no_keys};
-use crate::operators::keyed::{ByKey, Declared, Used};
+use crate::operators::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::WindowTableFunctionSpec;
 
@@ -120,11 +120,11 @@ impl SessionRows {
     }
 }
 
-impl ByKey for SessionRows {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+impl KeyedLogic for SessionRows {
+    fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let mut fields = self.input.fields().to_vec();
         fields.extend(["$start", "$end"].map(|name| Arc::new(ArrowField::new(name, ArrowType::Int64, true))));
-        Ok(vec![Declared {
+        Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: format!("session {} ms, {} keys, {fields:?}", self.gap_ms, self.keys.len()),
             keys: self.keys.clone(),
@@ -214,7 +214,7 @@ impl ByKey for SessionRows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut Used,
+        used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (batch, starts) = self.columns.timed_rows(batch)?;
@@ -233,7 +233,7 @@ impl ByKey for SessionRows {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut Used,
+        used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);

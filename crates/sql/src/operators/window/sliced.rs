@@ -12,22 +12,22 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::Int64Type;
 use hashbrown::HashMap;
 use streamkeeper_dataflow::batch::Batch;
-use streamkeeper_dataflow::checkpoint::increment::History;
+use streamkeeper_dataflow::checkpoint::increment::IncrementHistory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector, key_group};
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, watermarks};
+use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, watermarks};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices};
-use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneKind, ROWS, STATE};
+use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE};
 use crate::integer_columns::widen;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::join::captured;
-use crate::operators::keyed::{ByKey, Held, Name, Panes};
+use crate::operators::keyed::{KeyedLogic, PaneId, Panes, TieredState};
 use crate::operators::keys::{HashKeys, key_columns};
 use crate::plan::spec::{WindowAggregateSpec, WindowInput};
 
@@ -42,9 +42,9 @@ enum Assigner {
 }
 
 /// Window aggregation by TUMBLE, HOP, CUMULATE or windows that the rows carry.
-pub(super) struct Sliced {
+pub(super) struct SlicedAggregate {
     share: KeyedShare,
-    kind: Arc<PaneKind>,
+    kind: Arc<PaneConfig>,
     assigner: Assigner,
     /// By a kind and two times: slices by their start; the groups of a CUMULATE so far by the window's start and the end that fired last; attached windows by
     /// end and start.
@@ -52,11 +52,11 @@ pub(super) struct Sliced {
     watermark: Timestamp,
     /// Counts rows that are late; `None`: whether they are is for others to say.
     metrics: Option<Arc<TaskMetrics>>,
-    /// What comes in are groups of another [`Sliced`].
+    /// What comes in are groups of another [`SlicedAggregate`].
     of_groups: bool,
 }
 
-impl Sliced {
+impl SlicedAggregate {
     pub(super) fn new(spec: &WindowAggregateSpec, of_groups: bool) -> OperatorResult<Self> {
         let (assigner, time) = match &spec.window {
             WindowInput::TimeColumn { column, time_zone, kind } => {
@@ -68,7 +68,7 @@ impl Sliced {
         };
         Ok(Self {
             share: KeyedShare::default(),
-            kind: Arc::new(PaneKind::new(spec, &time)?),
+            kind: Arc::new(PaneConfig::new(spec, &time)?),
             assigner,
             panes: Panes::default(),
             watermark: MIN_WATERMARK,
@@ -78,7 +78,7 @@ impl Sliced {
     }
 
     /// The first pane of a kind.
-    fn first(&self, kind: i64) -> Option<Name> {
+    fn first(&self, kind: i64) -> Option<PaneId> {
         self.panes
             .all
             .range([kind, i64::MIN, i64::MIN]..)
@@ -115,7 +115,7 @@ impl Sliced {
     }
 
     /// Rows of a pane, or groups.
-    fn hold(&mut self, name: Name, input: usize, rows: RecordBatch) -> OperatorResult<()> {
+    fn hold(&mut self, name: PaneId, input: usize, rows: RecordBatch) -> OperatorResult<()> {
         let metrics = self.metrics.as_ref();
         if let Some(metrics) = metrics.filter(|_| self.fires_at(self.last_end(name)) <= self.watermark) {
             metrics.num_late_records_dropped.add(rows.num_rows() as u64);
@@ -200,7 +200,7 @@ impl Sliced {
                 ends.into_iter().zip(starts).map(|(end, start)| [WINDOW, end, start]).collect()
             }
         };
-        let mut found: HashMap<Name, u32, foldhash::fast::RandomState> = HashMap::default();
+        let mut found: HashMap<PaneId, u32, foldhash::fast::RandomState> = HashMap::default();
         let mut order = Vec::new();
         let mut targets = Vec::with_capacity(names.len());
         for name in names {
@@ -225,7 +225,7 @@ impl Sliced {
     }
 
     /// End of the last window that needs a slice, or of an attached one.
-    fn last_end(&self, [_, time, _]: Name) -> i64 {
+    fn last_end(&self, [_, time, _]: PaneId) -> i64 {
         match &self.assigner {
             Assigner::Time { slices, .. } => slices.last_end(time),
             Assigner::Attached => time,
@@ -242,7 +242,7 @@ impl Sliced {
     /// Gives the window `[start, end)`, whose groups are in this pane.
     fn give(
         &self,
-        pane: &Held<Pane>,
+        pane: &TieredState<Pane>,
         window: (i64, i64),
         clock: LocalClock,
         out: &mut dyn Output<RecordBatch>,
@@ -351,12 +351,12 @@ impl Sliced {
 }
 
 /// Adds the groups of another pane.
-fn merge(pane: &mut Held<Pane>, other: &Held<Pane>) -> OperatorResult<()> {
+fn merge(pane: &mut TieredState<Pane>, other: &TieredState<Pane>) -> OperatorResult<()> {
     other.read(|rows| pane.on_batch(GROUPS, rows, &mut Vec::new()))
 }
 
 /// Rows of state, pane after pane.
-fn by_pane(rows: &RecordBatch) -> Vec<(Name, RecordBatch)> {
+fn by_pane(rows: &RecordBatch) -> Vec<(PaneId, RecordBatch)> {
     let numbers = [0, 1, 2].map(|at| rows.column(at).as_primitive::<Int64Type>().values());
     let name = |row: usize| numbers.map(|numbers| numbers[row]);
     let (mut parts, mut start) = (Vec::new(), 0);
@@ -369,7 +369,7 @@ fn by_pane(rows: &RecordBatch) -> Vec<(Name, RecordBatch)> {
     parts
 }
 
-impl KeyedStore for Sliced {
+impl KeyedStore for SlicedAggregate {
     fn share(&mut self) -> &mut KeyedShare {
         &mut self.share
     }
@@ -396,7 +396,7 @@ impl KeyedStore for Sliced {
         Ok(())
     }
 
-    fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
+    fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
         self.panes.make_room()?;
         let since = self.panes.since();
         let mut rows = Vec::new();
@@ -407,7 +407,7 @@ impl KeyedStore for Sliced {
         Ok([in_memory].into_iter().chain(self.panes.rows_on_disk()?).collect())
     }
 
-    fn history(&mut self) -> Option<History> {
+    fn history(&mut self) -> Option<IncrementHistory> {
         self.panes.end(STATE, (0..self.kind.state_columns().start).collect())
     }
 
@@ -416,13 +416,13 @@ impl KeyedStore for Sliced {
     }
 }
 
-impl SqlOperator for Sliced {
+impl SqlOperator for SlicedAggregate {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.panes.share())
     }
 }
 
-impl Operator<RecordBatch, RecordBatch> for Sliced {
+impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Some(Arc::clone(&context.metrics));
         self.panes.adopt(context);

@@ -16,7 +16,7 @@ use super::session_rows::SessionRows;
 use super::window_columns::WindowColumns;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::external_sort::rows_per_batch;
-use crate::operators::keyed::Keyed;
+use crate::operators::keyed::KeyedOperator;
 use crate::operators::window_rows::not_open;
 use crate::plan::spec::{WindowInput, WindowKind, WindowTableFunctionSpec};
 
@@ -28,7 +28,7 @@ pub struct WindowTableFunction {
 
 enum Windows {
     Aligned(Slices, WindowColumns),
-    Session(Box<Keyed<SessionRows>>),
+    Session(Box<KeyedOperator<SessionRows>>),
 }
 
 impl WindowTableFunction {
@@ -37,7 +37,7 @@ impl WindowTableFunction {
         Self { spec, windows: None }
     }
 
-    fn sessions(&mut self) -> OperatorResult<Option<&mut Keyed<SessionRows>>> {
+    fn sessions(&mut self) -> OperatorResult<Option<&mut KeyedOperator<SessionRows>>> {
         Ok(match self.windows.as_mut().ok_or_else(not_open)? {
             Windows::Aligned(..) => None,
             Windows::Session(sessions) => Some(sessions),
@@ -110,7 +110,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowTableFunction {
         let columns = WindowColumns::new(&self.spec, *column, LocalClock::new(time_zone.as_deref())?);
         self.windows = Some(match kind {
             WindowKind::Session { gap_ms } => {
-                Windows::Session(Box::new(Keyed::of(SessionRows::new(&self.spec, columns, *gap_ms)?)))
+                Windows::Session(Box::new(KeyedOperator::of(SessionRows::new(&self.spec, columns, *gap_ms)?)))
             }
             aligned => Windows::Aligned(Slices::of_rows(*aligned)?, columns),
         });

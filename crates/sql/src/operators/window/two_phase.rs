@@ -10,18 +10,18 @@ use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::sliced::Sliced;
+use super::sliced::SlicedAggregate;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::plan::spec::WindowAggregateSpec;
 
 /// Maximum number of rows that the local phase consumes before it flushes its partial results.
-const MOST_ROWS: usize = 1 << 18;
+const MAX_LOCAL_ROWS: usize = 1 << 18;
 
 /// Aggregates by key and slice before the exchange. Its output is made for [`WindowAggregate::of_groups`](super::WindowAggregate::of_groups) alone, and is
 /// partitioned by the columns [`LocalWindowAggregate::output_keys`].
 pub struct LocalWindowAggregate {
     spec: WindowAggregateSpec,
-    slices: Option<Sliced>,
+    slices: Option<SlicedAggregate>,
     rows: usize,
     share: Option<MemoryShare>,
 }
@@ -51,7 +51,7 @@ impl SqlOperator for LocalWindowAggregate {
 impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.share = Some(MemoryShare::new(context.memory.clone()));
-        self.slices = Some(Sliced::new(&self.spec, false)?);
+        self.slices = Some(SlicedAggregate::new(&self.spec, false)?);
         Ok(())
     }
 
@@ -67,7 +67,7 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
         slices.add(&batch)?;
         // Emitting early is this operator's way to spill.
         let is_too_large = self.share.as_mut().ok_or_else(not_open)?.is_too_large(slices.bytes());
-        if is_too_large || self.rows >= MOST_ROWS { self.flush(out) } else { Ok(()) }
+        if is_too_large || self.rows >= MAX_LOCAL_ROWS { self.flush(out) } else { Ok(()) }
     }
 
     fn on_watermark(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// The runtime jar, which also contains the Janino compiler.
 const RUNTIME: &str = "flink-table-runtime";
 /// Artifacts that the Maven cache must have in one Flink version. The next constant lists the optional ones.
-const NEEDED: [&str; 4] = [RUNTIME, "flink-table-common", "flink-table-api-java", "flink-core"];
+const REQUIRED_ARTIFACTS: [&str; 4] = [RUNTIME, "flink-table-common", "flink-table-api-java", "flink-core"];
 const OPTIONAL: [&str; 6] = [
     "flink-core-api",
     "flink-annotations",
@@ -23,7 +23,7 @@ const LIBRARIES: [&str; 4] = [
 ];
 
 /// The locations that are searched for Flink's jars, in this order.
-pub(super) struct Places {
+pub(super) struct JarSearchPaths {
     /// `java.flink-jars`.
     pub(super) configured: Option<PathBuf>,
     pub(super) flink_home: Option<PathBuf>,
@@ -31,7 +31,7 @@ pub(super) struct Places {
     pub(super) maven: Option<PathBuf>,
 }
 
-impl Places {
+impl JarSearchPaths {
     /// The entries of a class path.
     ///
     /// # Errors
@@ -63,13 +63,14 @@ impl Places {
 /// The jars of the newest Flink that is whole.
 fn of_maven(repository: &Path) -> Option<Vec<PathBuf>> {
     let flink = repository.join("org/apache/flink");
-    let is_whole = |version: &String| NEEDED.iter().all(|name| jar(&flink.join(name), version).is_some());
+    let is_whole =
+        |version: &String| REQUIRED_ARTIFACTS.iter().all(|name| jar(&flink.join(name), version).is_some());
     let version = versions(&flink.join(RUNTIME)).into_iter().find(is_whole)?;
     let all = |artifact: PathBuf| versions(&artifact).into_iter().filter_map(move |v| jar(&artifact, &v));
     let kryo = if version.starts_with("1.") { ["kryo/kryo", "minlog/minlog"] } else { ["kryo", "minlog"] };
     let kryo = kryo.map(|name| repository.join("com/esotericsoftware").join(name));
     let libraries = LIBRARIES.map(|name| repository.join(name)).into_iter().chain(kryo);
-    let own = NEEDED.iter().chain(&OPTIONAL).filter_map(|name| jar(&flink.join(name), &version));
+    let own = REQUIRED_ARTIFACTS.iter().chain(&OPTIONAL).filter_map(|name| jar(&flink.join(name), &version));
     // The packages of these differ from version to version.
     let shaded = SHADED.iter().flat_map(|name| all(flink.join(name)));
     Some(own.chain(shaded).chain(libraries.filter_map(|artifact| all(artifact).next())).collect())
@@ -109,9 +110,13 @@ mod tests {
     fn what_is_named_comes_before_maven_whose_newest_whole_flink_counts() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
-        let mut places = Places { configured: None, flink_home: None, maven: Some(at("m2")) };
+        let mut places = JarSearchPaths { configured: None, flink_home: None, maven: Some(at("m2")) };
         assert!(places.class_path().unwrap_err().contains("set FLINK_HOME"));
-        for (version, names) in [("1.9.0", &NEEDED[..]), ("1.20.1", &NEEDED), ("2.3.0", &NEEDED[..2])] {
+        for (version, names) in [
+            ("1.9.0", &REQUIRED_ARTIFACTS[..]),
+            ("1.20.1", &REQUIRED_ARTIFACTS),
+            ("2.3.0", &REQUIRED_ARTIFACTS[..2]),
+        ] {
             for name in names {
                 put(&at(&format!("m2/org/apache/flink/{name}/{version}/{name}-{version}.jar")));
             }

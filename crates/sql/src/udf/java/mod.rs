@@ -23,9 +23,9 @@ use arrow::array::ArrayRef;
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
-use self::class_path::Places;
-use super::worker::{Failure, Language, Purpose, Worker, Workers, length, locked};
-use super::{Accumulate, Evaluate, Rows, Shape, Signature, UserFunction, type_of};
+use self::class_path::JarSearchPaths;
+use super::worker::{Failure, Language, RequestPurpose, Worker, WorkerPool, length, locked};
+use super::{Accumulate, AccumulatorInput, Evaluate, Signature, UdfKind, UserFunction, type_of};
 use crate::expr::{EvalError, ScalarExpr};
 
 const JAVA: Language = Language { name: "Java", timeout_key: "java.fn-execution.timeout" };
@@ -44,7 +44,7 @@ const PROGRAM: [(&str, &str); 7] = sources!(
 );
 /// The Janino class, shipped in Flink's jars, that executes the Java statements passed to it, with its
 /// arguments.
-const RUNS_STATEMENTS: [&str; 3] =
+const SCRIPT_RUNNER_ARGS: [&str; 3] =
     ["org.codehaus.commons.compiler.samples.ScriptDemo", "-te", "java.lang.Exception"];
 /// Reads the program from the socket, and runs it.
 const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(new java.io.BufferedInputStream(\
@@ -82,14 +82,14 @@ pub(crate) struct Settings {
 
 /// The worker pool for one JVM configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Java {
+pub(crate) struct JavaRuntime {
     pub(crate) settings: Settings,
-    workers: Workers,
+    workers: WorkerPool,
     /// Classes that were called for.
     known: Mutex<BTreeSet<String>>,
 }
 
-impl Java {
+impl JavaRuntime {
     pub(crate) fn new(settings: Settings) -> Self {
         Self { settings, ..Self::default() }
     }
@@ -113,9 +113,9 @@ impl Java {
         let answer = self.describe(b'K', &told)?;
         let (kind, deterministic) = answer.split_once('\n').unwrap_or_default();
         let shape = match kind {
-            "TABLE" => Shape::Table,
-            "AGGREGATE" => Shape::Aggregate,
-            _ => Shape::Scalar,
+            "TABLE" => UdfKind::Table,
+            "AGGREGATE" => UdfKind::Aggregate,
+            _ => UdfKind::Scalar,
         };
         locked(&self.known).insert(class.to_owned());
         Ok(UserFunction {
@@ -124,12 +124,12 @@ impl Java {
             shape,
             deterministic: deterministic == "true",
             signature: None,
-            evaluation: Box::new(Class { java: Arc::clone(self), told, shape }),
+            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), told, shape }),
         })
     }
 
     fn describe(&self, letter: u8, what: &[u8]) -> Result<String, String> {
-        let answer = self.workers.ask(|| self.start(), (Purpose::Planning, letter), &[what]);
+        let answer = self.workers.ask(|| self.start(), (RequestPurpose::Planning, letter), &[what]);
         Ok(String::from_utf8_lossy(&answer.map_err(|error| error.0)?).into_owned())
     }
 
@@ -139,7 +139,7 @@ impl Java {
             |variable| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
         let of_home = || place("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
         let executable = executable.as_ref().map_or_else(of_home, PathBuf::from);
-        let places = Places {
+        let places = JarSearchPaths {
             configured: flink_jars.clone(),
             flink_home: place("FLINK_HOME"),
             maven: place("HOME").map(|home| home.join(".m2/repository")),
@@ -148,7 +148,7 @@ impl Java {
         let class_path =
             class_path.map_err(|error| format!("cannot resolve the path of Flink's jars: {error}"))?;
         let mut command = Command::new(&executable);
-        command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(RUNS_STATEMENTS).arg(LOADER);
+        command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(SCRIPT_RUNNER_ARGS).arg(LOADER);
         // Ctrl-C at a terminal is for the query.
         command.process_group(0);
         let cannot = |reason: &dyn std::fmt::Display| {
@@ -160,7 +160,7 @@ impl Java {
         };
         let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
         let mut worker = started.map_err(|error| cannot(&error))?;
-        match worker.ask(Purpose::Planning, b'R', &[]) {
+        match worker.ask(RequestPurpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),
             Err(Failure::Function(why) | Failure::Worker(why)) => {
                 Err(cannot(&format_args!("{why}; see the log for its output")))
@@ -182,21 +182,21 @@ fn program() -> std::io::Result<Vec<u8>> {
 }
 
 /// A Java UDF whose argument types are not resolved yet.
-struct Class {
-    java: Arc<Java>,
+struct JavaFunctionClass {
+    java: Arc<JavaRuntime>,
     /// As `Function.java` reads it.
     told: Vec<u8>,
-    shape: Shape,
+    shape: UdfKind,
 }
 
-impl Evaluate for Class {
+impl Evaluate for JavaFunctionClass {
     fn evaluate(&self, _: &[ArrayRef], _: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
         Err(EvalError("the types of its arguments are not known".into()))
     }
 
     fn for_arguments(&self, args: &[ScalarExpr]) -> Result<(Signature, Box<dyn Evaluate>), String> {
         let mut given: Vec<_> = args.iter().map(|arg| (arg.data_type(), Some(arg))).collect();
-        if self.shape == Shape::Aggregate {
+        if self.shape == UdfKind::Aggregate {
             let fields = args.first().and_then(|group| super::fields_of_group(group.data_type()));
             let fields = fields.ok_or("an aggregate function is not allowed here")?;
             given = fields.iter().map(|field| (&field.data_type, None)).collect();
@@ -218,14 +218,14 @@ impl Evaluate for Class {
         let mut head = Vec::new();
         wire::number(told.len(), &mut head);
         head.extend(told);
-        let call = Call { java: Arc::clone(&self.java), head, result: result.to_arrow(), accumulators };
+        let call = JavaCall { java: Arc::clone(&self.java), head, result: result.to_arrow(), accumulators };
         Ok((Signature { args, result }, Box::new(call)))
     }
 }
 
 /// A Java UDF that is resolved for specific argument types.
-struct Call {
-    java: Arc<Java>,
+struct JavaCall {
+    java: Arc<JavaRuntime>,
     /// What each request begins with: as `Call.java` reads it, behind its length.
     head: Vec<u8>,
     result: ArrowType,
@@ -233,9 +233,9 @@ struct Call {
     accumulators: String,
 }
 
-impl Call {
+impl JavaCall {
     fn ask(&self, letter: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
-        self.java.workers.ask(|| self.java.start(), (Purpose::Rows, letter), &[&self.head, content])
+        self.java.workers.ask(|| self.java.start(), (RequestPurpose::Rows, letter), &[&self.head, content])
     }
 }
 
@@ -245,7 +245,7 @@ fn counted(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
     columns.iter().for_each(|column| wire::write(column, out));
 }
 
-impl Evaluate for Call {
+impl Evaluate for JavaCall {
     fn evaluate(&self, args: &[ArrayRef], rows: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
         let mut content = Vec::new();
         counted(rows, args, &mut content);
@@ -257,7 +257,7 @@ impl Evaluate for Call {
     }
 }
 
-impl Accumulate for Call {
+impl Accumulate for JavaCall {
     fn retracts(&self) -> bool {
         self.accumulators.starts_with('-')
     }
@@ -266,7 +266,7 @@ impl Accumulate for Call {
         self.accumulators.trim_start_matches(['+', '-'])
     }
 
-    fn change(&self, accumulators: ArrayRef, rows: Rows<'_>) -> Result<[ArrayRef; 2], EvalError> {
+    fn change(&self, accumulators: ArrayRef, rows: AccumulatorInput<'_>) -> Result<[ArrayRef; 2], EvalError> {
         let (mut content, groups) = (Vec::new(), accumulators.len());
         counted(groups, &[accumulators], &mut content);
         content.push(u8::from(rows.gives_values));
@@ -302,7 +302,8 @@ mod tests {
                 flink_jars: Some(jars.path().into()),
                 ..Settings::default()
             };
-            let error = Arc::new(Java::new(settings)).function("f", "com.acme.F", &[]).expect_err("no Java");
+            let error =
+                Arc::new(JavaRuntime::new(settings)).function("f", "com.acme.F", &[]).expect_err("no Java");
             assert!(error.starts_with(&format!("cannot start Java with `{executable}`")), "{error}");
             assert!(error.contains("need a JRE"), "{error}");
         }

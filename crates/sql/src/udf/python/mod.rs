@@ -13,8 +13,8 @@ use streamkeeper_dataflow::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::batch::BatchCodec;
 use streamkeeper_types::schema::DataType;
 
-use super::worker::{Language, Purpose, Worker, Workers, length, locked};
-use super::{Evaluate, Shape, Signature, UserFunction, type_of};
+use super::worker::{Language, RequestPurpose, Worker, WorkerPool, length, locked};
+use super::{Evaluate, Signature, UdfKind, UserFunction, type_of};
 use crate::expr::EvalError;
 
 const PYTHON: Language = Language { name: "Python", timeout_key: "python.fn-execution.timeout" };
@@ -42,22 +42,22 @@ impl Default for Settings {
 
 /// The UDFs and the worker pool for one Python interpreter.
 #[derive(Debug, Default)]
-pub(crate) struct Python {
+pub(crate) struct PythonRuntime {
     pub(crate) settings: Settings,
-    workers: Workers,
-    known: Mutex<BTreeMap<String, Description>>,
+    workers: WorkerPool,
+    known: Mutex<BTreeMap<String, PythonUdfMetadata>>,
 }
 
 /// The kind, determinism and types that a Python UDF declares.
 #[derive(Debug, Clone)]
-struct Description {
-    shape: Shape,
+struct PythonUdfMetadata {
+    shape: UdfKind,
     deterministic: bool,
     result: DataType,
     args: Option<Vec<DataType>>,
 }
 
-impl Python {
+impl PythonRuntime {
     pub(crate) fn new(settings: Settings) -> Self {
         Self { settings, ..Self::default() }
     }
@@ -73,15 +73,16 @@ impl Python {
         let description = match known {
             Some(description) => description,
             None => {
-                let answer =
-                    self.ask((Purpose::Planning, b'L'), &[target.as_bytes()]).map_err(|error| error.0)?;
+                let answer = self
+                    .ask((RequestPurpose::Planning, b'L'), &[target.as_bytes()])
+                    .map_err(|error| error.0)?;
                 let text = String::from_utf8_lossy(&answer).into_owned();
                 let description = described(&text)?;
                 locked(&self.known).insert(target.to_owned(), description.clone());
                 description
             }
         };
-        let Description { shape, deterministic, result, args } = description;
+        let PythonUdfMetadata { shape, deterministic, result, args } = description;
         let schema = Arc::new(Schema::new(vec![result.to_arrow_field("result")]));
         let none = RecordBatch::try_new(schema, vec![new_null_array(&result.to_arrow(), 0)]);
         let head = none.map_err(|error| error.to_string()).and_then(|none| encoded(none).map_err(|e| e.0))?;
@@ -99,7 +100,7 @@ impl Python {
         })
     }
 
-    fn ask(&self, request: (Purpose, u8), content: &[&[u8]]) -> Result<Vec<u8>, EvalError> {
+    fn ask(&self, request: (RequestPurpose, u8), content: &[&[u8]]) -> Result<Vec<u8>, EvalError> {
         self.workers.ask(|| self.start(), request, content)
     }
 
@@ -119,18 +120,18 @@ impl Python {
 }
 
 /// The lines of a description: kind, whether it is deterministic, the result's type, `any` or `these`, and the arguments' types.
-fn described(text: &str) -> Result<Description, String> {
+fn described(text: &str) -> Result<PythonUdfMetadata, String> {
     let mut lines = text.lines();
     let mut next = || lines.next().ok_or_else(|| format!("the UDF worker's response is truncated: {text}"));
     let shape = match next()? {
-        "table" => Shape::Table,
-        "aggregate" => Shape::Aggregate,
-        _ => Shape::Scalar,
+        "table" => UdfKind::Table,
+        "aggregate" => UdfKind::Aggregate,
+        _ => UdfKind::Scalar,
     };
     let deterministic = next()? == "true";
     let result = type_of(next()?)?;
     let args = (next()? == "these").then(|| lines.map(type_of).collect::<Result<_, _>>()).transpose()?;
-    Ok(Description { shape, deterministic, result, args })
+    Ok(PythonUdfMetadata { shape, deterministic, result, args })
 }
 
 /// A batch as a stream of Arrow's IPC, in pieces.
@@ -141,7 +142,7 @@ fn encoded(batch: RecordBatch) -> Result<Vec<Buffer>, EvalError> {
 }
 
 struct PythonFunction {
-    python: Arc<Python>,
+    python: Arc<PythonRuntime>,
     target: String,
     /// An empty batch of the result's type.
     result: Vec<u8>,
@@ -163,7 +164,7 @@ impl Evaluate for PythonFunction {
             .collect();
         let mut content: Vec<&[u8]> = vec![&head, self.target.as_bytes(), &self.result];
         content.extend(pieces.iter().map(|piece| piece.as_slice()));
-        let answer = self.python.ask((Purpose::Rows, b'C'), &content)?;
+        let answer = self.python.ask((RequestPurpose::Rows, b'C'), &content)?;
         let answer = ArrowCodec::default().decode(Buffer::from_vec(answer));
         let answer = answer.map_err(|error| EvalError(error.to_string()))?;
         match answer.columns() {
@@ -181,8 +182,10 @@ mod tests {
 
     #[test]
     fn python_that_is_not_there_is_named() {
-        let python =
-            Arc::new(Python::new(Settings { executable: "/no/python".to_owned(), ..Settings::default() }));
+        let python = Arc::new(PythonRuntime::new(Settings {
+            executable: "/no/python".to_owned(),
+            ..Settings::default()
+        }));
         let error = python.function("f", "module.f").expect_err("no Python");
         assert!(
             error.contains("`/no/python` (set 'python.executable' to use another interpreter)"),

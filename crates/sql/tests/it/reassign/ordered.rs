@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_sql::operators::conflict::Conflicts;
+use streamkeeper_sql::operators::conflict::ConflictResolver;
 use streamkeeper_sql::operators::first_rows::FirstRows;
 use streamkeeper_sql::operators::match_recognize::MatchRecognize;
 use streamkeeper_sql::operators::normalize::Normalize;
@@ -52,7 +52,7 @@ fn last_rows_stay_the_last() {
 fn rows_of_one_primary_key_keep_their_order() {
     for does in [OnConflict::Deduplicate, OnConflict::Nothing] {
         let case = Case { numbered: Some("on-conflict"), ..Case::new(vec![input(true)]) };
-        check(&format!("{does:?}"), &case, || Conflicts::new(&over::columns(), &[0], does));
+        check(&format!("{does:?}"), &case, || ConflictResolver::new(&over::columns(), &[0], does));
     }
 }
 

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_dataflow::time::ManualClock;
-use streamkeeper_sql::operators::conflict::Conflicts;
+use streamkeeper_sql::operators::conflict::ConflictResolver;
 use streamkeeper_sql::operators::first_rows::FirstRows;
 use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
 use streamkeeper_sql::operators::harness::{Harness, batch};
@@ -158,7 +158,8 @@ fn rows_that_wait_for_the_watermark_do_not_expire() {
 
 #[test]
 fn a_conflict_is_reported_after_its_ttl() {
-    let mut conflicts = open_at(0, Conflicts::new(&columns(), &[0], OnConflict::Error).with_ttl(TTL), &[]);
+    let mut conflicts =
+        open_at(0, ConflictResolver::new(&columns(), &[0], OnConflict::Error).with_ttl(TTL), &[]);
     conflicts.push(0, row(1)).unwrap();
     conflicts.push(0, row(2)).unwrap();
     conflicts.processing_time(10 * TTL_MS).unwrap();

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_dataflow::time::{Clock, ManualClock};
-use streamkeeper_sql::operators::conflict::Conflicts;
+use streamkeeper_sql::operators::conflict::ConflictResolver;
 use streamkeeper_sql::operators::first_rows::FirstRows;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::join::RegularJoin;
@@ -268,6 +268,6 @@ fn changelog_normalize() {
 #[test]
 fn sink_materializer() {
     for does in [OnConflict::Deduplicate, OnConflict::Nothing] {
-        check(PLAIN, |ttl| Conflicts::new(&columns(), &[0], does).with_ttl(ttl));
+        check(PLAIN, |ttl| ConflictResolver::new(&columns(), &[0], does).with_ttl(ttl));
     }
 }

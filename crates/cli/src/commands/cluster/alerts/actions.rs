@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use streamkeeper_node::timestamp::time;
 use streamkeeper_text::one_line;
 
-use super::super::Target;
+use super::super::ClusterTarget;
 use super::super::jobs::{array, number, text};
 use super::{PATH, connect};
 use crate::Failure;
@@ -13,7 +13,7 @@ use crate::output::print;
 
 /// Which alerts, and why.
 #[derive(Args, Debug)]
-pub(super) struct ActArgs {
+pub(super) struct AlertActionArgs {
     /// Select only the alerts of this rule [default: all rules].
     rule: Option<String>,
     /// Select only the alerts about this job ID, server or TaskManager. A prefix is enough.
@@ -22,7 +22,7 @@ pub(super) struct ActArgs {
     #[arg(long, value_name = "TEXT")]
     comment: Option<String>,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 #[derive(Args, Debug)]
@@ -35,14 +35,14 @@ pub(super) struct SilenceArgs {
     #[arg(long = "for", value_name = "TIME")]
     time: String,
     #[command(flatten)]
-    which: ActArgs,
+    which: AlertActionArgs,
 }
 
-pub(super) fn acknowledge(args: &ActArgs) -> Result<(), Failure> {
+pub(super) fn acknowledge(args: &AlertActionArgs) -> Result<(), Failure> {
     act("acknowledge", args, None, |_| "acknowledged".to_owned())
 }
 
-pub(super) fn resolve(args: &ActArgs) -> Result<(), Failure> {
+pub(super) fn resolve(args: &AlertActionArgs) -> Result<(), Failure> {
     act("resolve", args, None, |_| "ended".to_owned())
 }
 
@@ -56,7 +56,7 @@ pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
 /// Has it done, and says to which alerts it was.
 fn act(
     what: &str,
-    args: &ActArgs,
+    args: &AlertActionArgs,
     time: Option<&str>,
     done: impl Fn(&Value) -> String,
 ) -> Result<(), Failure> {

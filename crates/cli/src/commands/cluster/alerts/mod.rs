@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 
-use self::actions::{ActArgs, SilenceArgs};
+use self::actions::{AlertActionArgs, SilenceArgs};
 use super::client::Client;
 use super::jobs::{array, number, text};
-use super::{Target, configuration};
+use super::{ClusterTarget, configuration};
 use crate::Failure;
 use crate::output::print;
 
@@ -30,7 +30,7 @@ pub(crate) struct AlertsArgs {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 #[derive(Subcommand, Debug)]
@@ -38,23 +38,23 @@ enum AlertsCommand {
     /// List active alerts, rules and receivers.
     List {
         #[command(flatten)]
-        target: Target,
+        target: ClusterTarget,
     },
     /// Change a rule or a receiver, or replace all settings from a file.
     Set(Box<SetArgs>),
     /// Acknowledge alerts, which stops notifications until they are resolved.
     #[command(visible_alias = "ack")]
-    Acknowledge(ActArgs),
+    Acknowledge(AlertActionArgs),
     /// Silence alerts for a period, such as during maintenance.
     Silence(SilenceArgs),
     /// Resolve alerts whose cause is fixed. An alert fires again if its cause persists.
-    Resolve(ActArgs),
+    Resolve(AlertActionArgs),
     /// Send a test notification and report the result.
     Test {
         /// Send only to this receiver.
         receiver: Option<String>,
         #[command(flatten)]
-        target: Target,
+        target: ClusterTarget,
     },
 }
 
@@ -97,7 +97,7 @@ struct SetArgs {
     webhook_file: Option<PathBuf>,
     /// The webhook's payload format.
     #[arg(long, value_enum)]
-    shape: Option<Shape>,
+    shape: Option<WebhookFormatArg>,
     /// Read the PagerDuty routing key, or the token for another webhook, from this file.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -112,7 +112,7 @@ struct SetArgs {
     from: Option<String>,
     /// The encryption of the SMTP connection [default: starttls].
     #[arg(long, value_enum)]
-    tls: Option<Tls>,
+    tls: Option<SmtpTlsArg>,
     /// The user name for SMTP authentication.
     #[arg(long, value_name = "NAME", requires = "password_file")]
     user: Option<String>,
@@ -142,11 +142,11 @@ struct SetArgs {
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["name", "repeat", "settle"])]
     file: Option<PathBuf>,
     #[command(flatten)]
-    target: Target,
+    target: ClusterTarget,
 }
 
 #[derive(ValueEnum, Debug, Clone, Copy)]
-enum Shape {
+enum WebhookFormatArg {
     Json,
     Slack,
     Teams,
@@ -156,7 +156,7 @@ enum Shape {
 }
 
 #[derive(ValueEnum, Debug, Clone, Copy)]
-enum Tls {
+enum SmtpTlsArg {
     Starttls,
     Always,
     None,
@@ -187,11 +187,11 @@ pub(crate) fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
     }
 }
 
-fn connect(target: &Target) -> Result<Client, Failure> {
+fn connect(target: &ClusterTarget) -> Result<Client, Failure> {
     Client::new(target, &configuration(&target.set)?)
 }
 
-fn list(target: &Target, all: bool) -> Result<(), Failure> {
+fn list(target: &ClusterTarget, all: bool) -> Result<(), Failure> {
     let told = connect(target)?.get(PATH)?;
     print(&if target.json { format!("{told}\n") } else { display::as_text(&told, all) })
 }
@@ -299,7 +299,7 @@ impl SetArgs {
     }
 }
 
-fn test(receiver: Option<&str>, target: &Target) -> Result<(), Failure> {
+fn test(receiver: Option<&str>, target: &ClusterTarget) -> Result<(), Failure> {
     let answer = connect(target)?.post_once(&format!("{PATH}/test"), &json!({ "receiver": receiver }))?;
     if target.json {
         print(&format!("{answer}\n"))?;

@@ -4,15 +4,16 @@ use super::{Chart, number};
 use crate::output::results::grid;
 
 /// Block characters from one eighth to a full character wide.
-const PARTS: [char; 8] = ['▏', '▎', '▍', '▌', '▋', '▊', '▉', '█'];
+const PARTIAL_BLOCKS: [char; 8] = ['▏', '▎', '▍', '▌', '▋', '▊', '▉', '█'];
 /// Labels are truncated to this length.
-const MAX_NAME: usize = 30;
+const MAX_LABEL_CHARS: usize = 30;
 
 /// A bar for each number, below its name; of times the last ones that have place.
 pub(super) fn draw(chart: &Chart, width: usize) -> String {
     let (least, most) = chart.range();
     let least = least.min(0.0);
-    let names: Vec<String> = chart.labels.iter().map(|name| name.chars().take(MAX_NAME).collect()).collect();
+    let names: Vec<String> =
+        chart.labels.iter().map(|name| name.chars().take(MAX_LABEL_CHARS).collect()).collect();
     let widest = names.iter().map(|name| grid::width(name)).max().unwrap_or(0);
     let all_values = chart.series.iter().flat_map(|series| series.values.iter().flatten());
     let numbers = all_values.map(|value| number(*value).len()).max().unwrap_or(0);
@@ -26,7 +27,7 @@ pub(super) fn draw(chart: &Chart, width: usize) -> String {
             let eighths =
                 ((value.max(0.0) - least.max(0.0)) / (most - least) * room as f64 * 8.0).round() as usize;
             let mut bar: String = "█".repeat(eighths / 8);
-            bar.extend((eighths % 8).checked_sub(1).map(|part| PARTS[part]));
+            bar.extend((eighths % 8).checked_sub(1).map(|part| PARTIAL_BLOCKS[part]));
             let label = if chart.series.len() > 1 { format!(" {}", of.name) } else { String::new() };
             out.push_str(&format!("{before}{name} {bar} {}{label}\n", number(value)));
         }

@@ -27,7 +27,7 @@ const MAX_SERIES: usize = 8;
 
 /// The output format of a chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ChartFormat {
     Svg,
     Html,
     Png,
@@ -56,7 +56,7 @@ struct Chart {
 
 /// Collects a query's rows, and renders the chart at the end.
 pub(super) struct ChartWriter {
-    kind: Kind,
+    kind: ChartFormat,
     columns: Vec<Field>,
     zone: Zone,
     rows: Vec<Vec<Option<String>>>,
@@ -66,7 +66,7 @@ pub(super) struct ChartWriter {
 impl ChartWriter {
     /// # Errors
     /// When there is no column of numbers, or nothing that they belong to.
-    pub(super) fn new(kind: Kind, columns: &[Field], zone: Zone) -> Result<Self, String> {
+    pub(super) fn new(kind: ChartFormat, columns: &[Field], zone: Zone) -> Result<Self, String> {
         let numbers = columns.iter().filter(|column| is_number(&column.data_type.kind)).count();
         if numbers == 0 || columns.len() < 2 {
             return Err(
@@ -95,10 +95,10 @@ impl ChartWriter {
     pub(super) fn finish(&self) -> Result<Vec<u8>, String> {
         let chart = Chart::new(&self.columns, &self.rows, self.all - self.rows.len());
         Ok(match self.kind {
-            Kind::Svg => svg::draw(&chart).into_bytes(),
-            Kind::Html => svg::page(&chart).into_bytes(),
-            Kind::Png => png::draw(&chart)?,
-            Kind::Characters(width) => bars::draw(&chart, width).into_bytes(),
+            ChartFormat::Svg => svg::draw(&chart).into_bytes(),
+            ChartFormat::Html => svg::page(&chart).into_bytes(),
+            ChartFormat::Png => png::draw(&chart)?,
+            ChartFormat::Characters(width) => bars::draw(&chart, width).into_bytes(),
         })
     }
 }

@@ -5,13 +5,13 @@ use tiny_skia::{Color, FillRule, LineJoin, Paint, Path, PathBuilder, Pixmap, Rec
 use ttf_parser::{Face, OutlineBuilder};
 
 use super::Chart;
-use super::drawing::{Anchor, COLOURS, Drawing, Part, WIDTH};
+use super::drawing::{Anchor, COLOURS, ChartElement, Drawing, WIDTH};
 
 /// Pixels per layout unit, for high-density screens.
 const SCALE: f64 = 2.0;
 /// The font size at which characters have the width that the layout assumes.
-const TEXT: f32 = 12.0;
-const TITLE: f32 = 17.0;
+const TEXT_SIZE: f32 = 12.0;
+const TITLE_SIZE: f32 = 17.0;
 
 /// # Errors
 /// When there is no memory for the picture.
@@ -48,18 +48,18 @@ fn paint(colour: &str) -> Paint<'static> {
 }
 
 impl Canvas {
-    fn paint(&mut self, part: &Part) {
+    fn paint(&mut self, part: &ChartElement) {
         match part {
-            Part::Title(text) => self.text((16.0, 28.0), Anchor::Start, text, TITLE),
-            Part::Text { x, y, at, text } => self.text((*x, *y), *at, text, TEXT),
-            Part::Grid { from, to, y } => self.line(&[(*from, *y), (*to, *y)], "#dddddd", 1.0),
-            Part::Rect { x, y, width, height, colour } => {
+            ChartElement::Title(text) => self.text((16.0, 28.0), Anchor::Start, text, TITLE_SIZE),
+            ChartElement::Text { x, y, at, text } => self.text((*x, *y), *at, text, TEXT_SIZE),
+            ChartElement::Grid { from, to, y } => self.line(&[(*from, *y), (*to, *y)], "#dddddd", 1.0),
+            ChartElement::Rect { x, y, width, height, colour } => {
                 if let Some(rect) = Rect::from_xywh(*x as f32, *y as f32, *width as f32, *height as f32) {
                     self.fill(&PathBuilder::from_rect(rect), COLOURS[*colour]);
                 }
             }
-            Part::Line { points, colour } => self.line(points, COLOURS[*colour], 2.0),
-            Part::Dot { x, y, colour } => {
+            ChartElement::Line { points, colour } => self.line(points, COLOURS[*colour], 2.0),
+            ChartElement::Dot { x, y, colour } => {
                 if let Some(circle) = PathBuilder::from_circle(*x as f32, *y as f32, 4.0) {
                     self.fill(&circle, COLOURS[*colour]);
                 }
@@ -86,7 +86,7 @@ impl Canvas {
 
     fn text(&mut self, (x, y): (f64, f64), at: Anchor, text: &str, size: f32) {
         let scale = size / f32::from(self.font.units_per_em());
-        let mut outline = Outline { path: PathBuilder::new(), x: 0.0, y: y as f32, scale };
+        let mut outline = GlyphOutline { path: PathBuilder::new(), x: 0.0, y: y as f32, scale };
         let glyphs: Vec<_> = text
             .chars()
             .filter(|letter| !letter.is_control())
@@ -115,20 +115,20 @@ impl Canvas {
 }
 
 /// Adds a glyph's outline to a path, at the glyph's position. A font's y axis points up.
-struct Outline {
+struct GlyphOutline {
     path: PathBuilder,
     x: f32,
     y: f32,
     scale: f32,
 }
 
-impl Outline {
+impl GlyphOutline {
     fn at(&self, x: f32, y: f32) -> (f32, f32) {
         (self.x + x * self.scale, self.y - y * self.scale)
     }
 }
 
-impl OutlineBuilder for Outline {
+impl OutlineBuilder for GlyphOutline {
     fn move_to(&mut self, x: f32, y: f32) {
         let (x, y) = self.at(x, y);
         self.path.move_to(x, y);

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::Chart;
-use super::drawing::{Anchor, COLOURS, Drawing, Part, WIDTH};
+use super::drawing::{Anchor, COLOURS, ChartElement, Drawing, WIDTH};
 
 const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#333}.t{font-size:18px;font-weight:600}.g{stroke:#8884}\
                      @media(prefers-color-scheme:dark){svg{background:#16181c}text{fill:#ddd}}";
@@ -32,10 +32,10 @@ pub(super) fn draw(chart: &Chart) -> String {
     for part in &drawing.parts {
         // A text takes whatever is written.
         let _ = match part {
-            Part::Title(text) => {
+            ChartElement::Title(text) => {
                 writeln!(out, "<text class=\"t\" x=\"16\" y=\"28\">{}</text>", escaped(text))
             }
-            Part::Text { x, y, at, text } => {
+            ChartElement::Text { x, y, at, text } => {
                 let anchor = match at {
                     Anchor::Start => "",
                     Anchor::Middle => " text-anchor=\"middle\"",
@@ -43,15 +43,15 @@ pub(super) fn draw(chart: &Chart) -> String {
                 };
                 writeln!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\"{anchor}>{}</text>", escaped(text))
             }
-            Part::Grid { from, to, y } => {
+            ChartElement::Grid { from, to, y } => {
                 writeln!(out, "<line class=\"g\" x1=\"{from}\" x2=\"{to}\" y1=\"{y:.1}\" y2=\"{y:.1}\"/>")
             }
-            Part::Rect { x, y, width, height, colour } => writeln!(
+            ChartElement::Rect { x, y, width, height, colour } => writeln!(
                 out,
                 "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height}\" fill=\"{}\"/>",
                 COLOURS[*colour]
             ),
-            Part::Line { points, colour } => {
+            ChartElement::Line { points, colour } => {
                 let points: Vec<String> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
                 writeln!(
                     out,
@@ -60,7 +60,7 @@ pub(super) fn draw(chart: &Chart) -> String {
                     COLOURS[*colour]
                 )
             }
-            Part::Dot { x, y, colour } => {
+            ChartElement::Dot { x, y, colour } => {
                 writeln!(out, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{}\"/>", COLOURS[*colour])
             }
         };

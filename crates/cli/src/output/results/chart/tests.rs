@@ -6,7 +6,7 @@ use streamkeeper_types::schema::DataType;
 
 use super::*;
 
-fn chart(kind: Kind, columns: &[(&str, TypeKind)], rows: &RecordBatch) -> String {
+fn chart(kind: ChartFormat, columns: &[(&str, TypeKind)], rows: &RecordBatch) -> String {
     let columns: Vec<Field> =
         columns.iter().map(|(name, kind)| Field::new(*name, kind.clone().into())).collect();
     let mut writer = ChartWriter::new(kind, &columns, config::time_zone(&config::new())).unwrap();
@@ -25,13 +25,13 @@ fn names_and_numbers() -> RecordBatch {
 #[test]
 fn names_give_bars_and_stay_text() {
     let columns = [("city", DataType::string().kind), ("fee", TypeKind::Double)];
-    let svg = chart(Kind::Svg, &columns, &names_and_numbers());
+    let svg = chart(ChartFormat::Svg, &columns, &names_and_numbers());
     assert!(
         svg.contains("fee by city") && svg.contains("1,000,000") && svg.matches("<rect").count() == 2,
         "{svg}"
     );
     assert!(svg.contains("&lt;script&gt;") && !svg.contains("<script>"), "{svg}");
-    let text = chart(Kind::Characters(40), &columns, &names_and_numbers());
+    let text = chart(ChartFormat::Characters(40), &columns, &names_and_numbers());
     let expected = "fee by city\n    Rome  2\n<script> ███████████████████ 1,000,000\n";
     assert_eq!(text, expected);
 }
@@ -45,7 +45,7 @@ fn times_give_lines_in_their_order() {
     ])
     .unwrap();
     let columns = [("day", TypeKind::Date), ("city", DataType::string().kind), ("fee", TypeKind::Double)];
-    let svg = chart(Kind::Html, &columns, &rows);
+    let svg = chart(ChartFormat::Html, &columns, &rows);
     assert!(
         svg.starts_with("<!doctype html>") && svg.contains("<polyline") && svg.contains("<circle"),
         "{svg}"
@@ -64,13 +64,13 @@ fn axes_have_round_numbers() {
 #[test]
 fn rows_without_numbers_are_no_chart() {
     let columns = [Field::new("a", DataType::string())];
-    assert!(ChartWriter::new(Kind::Svg, &columns, config::time_zone(&config::new())).is_err());
+    assert!(ChartWriter::new(ChartFormat::Svg, &columns, config::time_zone(&config::new())).is_err());
 }
 
 #[test]
 fn a_picture_has_the_bars_in_their_colour_and_letters() {
     let columns = [Field::new("city", DataType::string()), Field::new("fee", TypeKind::Double.into())];
-    let mut writer = ChartWriter::new(Kind::Png, &columns, config::time_zone(&config::new())).unwrap();
+    let mut writer = ChartWriter::new(ChartFormat::Png, &columns, config::time_zone(&config::new())).unwrap();
     writer.rows(&names_and_numbers());
     let picture = tiny_skia::Pixmap::decode_png(&writer.finish().unwrap()).unwrap();
     let of = |red: u8, green: u8, blue: u8| {

@@ -1,5 +1,5 @@
 //! Converts the binlog events of committed transactions into rows. Does I/O only through [`Catalog`] and
-//! [`Compare`].
+//! [`KeyComparator`].
 //!
 //! Invariant: once the chunk window is resolved, the buffered rows are exactly the changes between the last
 //! progress taken and the current progress.
@@ -12,18 +12,18 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::zone::Zone;
 
+use super::binlog_position::Offset;
+use super::binlog_values::BinlogColumnType;
 use super::charset::Charset;
 use super::events::{Body, Query, RowsEvent, TableMap};
 use super::layout::Kind;
-use super::place::Offset;
-use super::progress::{Progress, Read, Table, Tables};
-use super::reading::Reading;
-use super::statements::{Catalog, Follower, Pattern, Statement};
-use super::stored::Stored;
-use super::texts::Texts;
+use super::progress::{Progress, SnapshotProgress, Table, Tables};
+use super::projection::TableProjection;
+use super::statements::{Catalog, DdlApplier, Pattern, Statement};
+use super::text_rows::TextRows;
 use super::transactions::{Step, Transactions};
-use super::window::{Change, Compare, Window};
-use crate::db::cdc::{Rows, Wanted};
+use super::window::{Change, ChunkWindow, KeyComparator};
+use crate::db::cdc::{CdcProjection, ChangeBatchBuilder};
 use crate::db::mysql::client::Reader;
 
 /// Maximum number of cached table maps. The server assigns a new table id whenever it opens a table.
@@ -31,58 +31,58 @@ const MAX_MAPS: usize = 4096;
 
 /// The tables, columns and key to capture from the binlog.
 #[derive(Clone)]
-pub(super) struct Interest {
+pub(super) struct BinlogCaptureSpec {
     pub(super) pattern: Pattern,
-    pub(super) wanted: Arc<Wanted>,
+    pub(super) wanted: Arc<CdcProjection>,
     /// The columns of the declared PRIMARY KEY.
     pub(super) key: Vec<String>,
 }
 
 /// Decodes a table's rows from row events, based on its table map event.
-struct Map {
+struct TableMapDecoder {
     /// The event that has said so.
     event: Vec<u8>,
     /// Among those that are read.
     table: Option<usize>,
     /// Of all columns: the form of its values, and their kind if they are needed.
-    columns: Vec<(Stored, Option<Kind>)>,
+    columns: Vec<(BinlogColumnType, Option<Kind>)>,
     /// `None`: its rows are only counted.
-    reading: Option<Arc<Reading>>,
+    reading: Option<Arc<TableProjection>>,
 }
 
 pub(super) struct Changes {
     pub(super) log: Transactions,
-    pub(super) told: Told,
+    pub(super) told: ChangeEmitter,
 }
 
 /// The rows and table state derived from the binlog events so far.
-pub(super) struct Told {
-    interest: Interest,
+pub(super) struct ChangeEmitter {
+    interest: BinlogCaptureSpec,
     zone: Zone,
     /// Another reader may have come further than the progress that this one began with.
     pub(super) is_restored: bool,
     pub(super) tables: Arc<Tables>,
-    pub(super) rows: Rows,
-    pub(super) window: Window,
+    pub(super) rows: ChangeBatchBuilder,
+    pub(super) window: ChunkWindow,
     /// How many changes of the transaction were told, by this reader or an earlier one, and how many this one has seen.
     within: u64,
     seen: u64,
-    maps: HashMap<u64, Map>,
+    maps: HashMap<u64, TableMapDecoder>,
     /// Room for the old and the new row, the places of their columns, and a value.
-    images: [Texts; 2],
+    images: [TextRows; 2],
     places: Vec<Option<Range<usize>>>,
     pub(super) room: Vec<u8>,
 }
 
 impl Changes {
-    pub(super) fn new(interest: &Interest, zone: Zone, progress: &Progress) -> Self {
-        let told = Told {
+    pub(super) fn new(interest: &BinlogCaptureSpec, zone: Zone, progress: &Progress) -> Self {
+        let told = ChangeEmitter {
             interest: interest.clone(),
             zone,
             is_restored: false,
             tables: progress.tables.clone(),
-            rows: Rows::new(interest.wanted.clone()),
-            window: Window::default(),
+            rows: ChangeBatchBuilder::new(interest.wanted.clone()),
+            window: ChunkWindow::default(),
             within: progress.within,
             seen: 0,
             maps: HashMap::new(),
@@ -104,7 +104,7 @@ impl Changes {
     }
 
     /// Makes rows of one event. False: there is none.
-    pub(super) fn step(&mut self, server: &mut (impl Catalog + Compare)) -> OperatorResult<bool> {
+    pub(super) fn step(&mut self, server: &mut (impl Catalog + KeyComparator)) -> OperatorResult<bool> {
         let told = &mut self.told;
         match self
             .log
@@ -143,13 +143,13 @@ impl Changes {
     }
 }
 
-impl Told {
-    pub(super) fn reading(&self, table: &Table) -> OperatorResult<Reading> {
-        Reading::new(table, &self.interest.wanted.columns, &self.interest.key, self.zone)
+impl ChangeEmitter {
+    pub(super) fn reading(&self, table: &Table) -> OperatorResult<TableProjection> {
+        TableProjection::new(table, &self.interest.wanted.columns, &self.interest.key, self.zone)
     }
 
     /// Says which rows of a table were told. Between transactions only.
-    pub(super) fn set_read(&mut self, table: usize, read: Read) {
+    pub(super) fn set_read(&mut self, table: usize, read: SnapshotProgress) {
         let table = &mut Arc::make_mut(&mut self.tables).read[table];
         // The log was read up to its end, so the layout is that of this place.
         (table.read, table.assumed) = (read, None);
@@ -157,9 +157,9 @@ impl Told {
     }
 
     /// Tells those changes of the table that is being read which are of rows that were told.
-    pub(super) fn decide(&mut self, server: &mut dyn Compare) -> OperatorResult<()> {
+    pub(super) fn decide(&mut self, server: &mut dyn KeyComparator) -> OperatorResult<()> {
         let last = self.tables.read.iter().find_map(|table| match &table.read {
-            Read::UpTo { last, .. } => Some(last.as_slice()),
+            SnapshotProgress::UpTo { last, .. } => Some(last.as_slice()),
             _ => None,
         });
         self.window.decide(last.unwrap_or_default(), server, |change, is_told| {
@@ -187,7 +187,7 @@ impl Told {
         let database = String::from_utf8_lossy(query.database);
         let statement = &Statement { text: &text, database: &database, has_escapes: query.has_escapes, at };
         let (pattern, tables) = (&self.interest.pattern, &mut self.tables);
-        let mut follower = Follower { statement, pattern, tables, catalog, touched: Vec::new() };
+        let mut follower = DdlApplier { statement, pattern, tables, catalog, touched: Vec::new() };
         follower.follow()?;
         if !follower.touched.is_empty() {
             self.window.is_spoiled = true;
@@ -220,8 +220,9 @@ impl Told {
                 name()
             ));
         }
-        let is_needed =
-            |table: &Table| table.read != Read::Nothing || (self.is_restored && table.assumed.is_none());
+        let is_needed = |table: &Table| {
+            table.read != SnapshotProgress::Nothing || (self.is_restored && table.assumed.is_none())
+        };
         let reading = match table.filter(|at| is_needed(&self.tables.read[*at])) {
             Some(at) => Some(Arc::new(self.reading_by(at, &stored)?)),
             None => None,
@@ -230,17 +231,19 @@ impl Told {
         for source in reading.iter().flat_map(|reading| &reading.sources) {
             columns[source.at].1 = Some(source.kind.clone());
         }
-        self.maps.insert(map.id, Map { event: map.whole.to_vec(), table, columns, reading });
+        self.maps.insert(map.id, TableMapDecoder { event: map.whole.to_vec(), table, columns, reading });
         Ok(())
     }
 
     /// Of a table whose columns the log has in these forms.
-    fn reading_by(&mut self, number: usize, stored: &[Stored]) -> OperatorResult<Reading> {
+    fn reading_by(&mut self, number: usize, stored: &[BinlogColumnType]) -> OperatorResult<TableProjection> {
         let table = &self.tables.read[number];
         let (name, known) = (&table.name, &table.layout.columns);
         // MariaDB keeps the hashes of long unique keys in hidden columns at the end.
-        let is_hidden = |more: &[Stored]| more.iter().all(|stored| *stored == Stored::Integer(8));
-        let fits = |(stored, kind): (&Stored, &Kind)| stored.is_of(kind) || matches!(kind, Kind::Other(_));
+        let is_hidden =
+            |more: &[BinlogColumnType]| more.iter().all(|stored| *stored == BinlogColumnType::Integer(8));
+        let fits =
+            |(stored, kind): (&BinlogColumnType, &Kind)| stored.is_of(kind) || matches!(kind, Kind::Other(_));
         if !stored.get(known.len()..).is_some_and(is_hidden)
             || !stored.iter().zip(known.iter().map(|column| &column.kind)).all(fits)
         {
@@ -255,7 +258,7 @@ impl Told {
         }
         let reading = self.reading(table)?;
         if let Some(source) =
-            reading.sources.iter().find(|source| matches!(stored[source.at], Stored::Compressed(_)))
+            reading.sources.iter().find(|source| matches!(stored[source.at], BinlogColumnType::Compressed(_)))
         {
             let column = &known[source.at].name;
             return Err(OperatorError::fatal(format!(
@@ -293,15 +296,15 @@ impl Told {
             let is_new = count(&mut self.seen, &mut self.within);
             let (true, Some(reading), Some(table)) = (is_new, &map.reading, table) else { continue };
             // An update that gives a row another key is the end of one row, and the beginning of another.
-            let [old, new] = self.images.each_ref().map(Texts::row);
+            let [old, new] = self.images.each_ref().map(TextRows::row);
             let is_update =
                 sides == [true; 2] && old.values(reading.keys_from).eq(new.values(reading.keys_from));
             let kinds = if is_update { [UPDATE_BEFORE, UPDATE_AFTER] } else { [DELETE, INSERT] };
             for side in (0..2).filter(|side| sides[*side]) {
                 let (row, kind, is_new) = (&self.images[side], kinds[side], side == 1);
                 let told = match table.read {
-                    Read::All => &[kind][..],
-                    Read::UpTo { .. } => {
+                    SnapshotProgress::All => &[kind][..],
+                    SnapshotProgress::UpTo { .. } => {
                         self.window.add(Change {
                             reading: reading.clone(),
                             row: row.clone(),
@@ -311,7 +314,7 @@ impl Told {
                         });
                         &[]
                     }
-                    Read::Nothing | Read::Some => of_unread(self.is_restored, is_new),
+                    SnapshotProgress::Nothing | SnapshotProgress::Some => of_unread(self.is_restored, is_new),
                 };
                 for kind in told {
                     reading.tell(row.row(), *kind, time, &mut self.rows, &mut self.room)?;
@@ -337,12 +340,12 @@ fn count(seen: &mut u64, told: &mut u64) -> bool {
     is_new
 }
 
-impl Map {
+impl TableMapDecoder {
     /// Takes a row, and puts the texts of the reading's sources into `image`.
     fn decode(
         &self,
         rest: &mut Reader<'_>,
-        image: &mut Texts,
+        image: &mut TextRows,
         places: &mut Vec<Option<Range<usize>>>,
     ) -> Option<()> {
         let nulls = rest.take(self.columns.len().div_ceil(8))?;
@@ -375,7 +378,7 @@ mod tests {
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
 
-    impl Compare for Now {
+    impl KeyComparator for Now {
         fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
             Ok(keys.iter().map(|key| key.as_str() <= last).collect())
         }
@@ -387,8 +390,8 @@ mod tests {
             ..TableDescriptor::default()
         };
         let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
-        let wanted = Arc::new(Wanted::new(&table, &request, None, true).expect("it is there"));
-        Changes::new(&Interest { pattern: pattern(), wanted, key: Vec::new() }, Zone::UTC, progress)
+        let wanted = Arc::new(CdcProjection::new(&table, &request, None, true).expect("it is there"));
+        Changes::new(&BinlogCaptureSpec { pattern: pattern(), wanted, key: Vec::new() }, Zone::UTC, progress)
     }
 
     /// Until the log ends, or so many rows are collected.
@@ -422,10 +425,10 @@ mod tests {
         let mut changes = changes(&Progress::default());
         read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
-        changes.told.set_read(0, Read::UpTo { key, last: vec![b"3".to_vec()] });
+        changes.told.set_read(0, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] });
         assert_eq!(read(&mut changes, "{|t|+2458|}", 9).expect("rows"), [2]);
         // The query has seen 5, and not yet 4.
-        let chunk = Texts { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
+        let chunk = TextRows { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
         let reading = changes.told.reading(&changes.told.tables.read[0]).expect("it has the column");
         let mut rows: Vec<u8> = Vec::new();
         let finished =
@@ -441,7 +444,7 @@ mod tests {
     #[test]
     fn after_a_restore_an_unread_row_that_goes_is_taken_back() {
         let key = vec![KeyColumn { name: "id".into(), collation: None }];
-        for so_far in [Read::Nothing, Read::UpTo { key, last: vec![b"3".to_vec()] }] {
+        for so_far in [SnapshotProgress::Nothing, SnapshotProgress::UpTo { key, last: vec![b"3".to_vec()] }] {
             let mut changes = changes(&Progress::default());
             read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
             changes.told.set_read(0, so_far.clone());

@@ -1,7 +1,7 @@
 //! The incremental snapshot: reads tables in chunks, in key order, while the binlog is streamed. It takes no
 //! locks and keeps no transaction open.
 //!
-//! Each chunk is emitted as of the current binlog position ([`Window`]). So a reader can resume after any
+//! Each chunk is emitted as of the current binlog position ([`ChunkWindow`]). So a reader can resume after any
 //! chunk, and every emitted change refers to a row that was already emitted.
 
 use std::time::Duration;
@@ -10,14 +10,14 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::row_kind::INSERT;
 
 use super::follow::{Session, unwanted};
-use super::progress::{KeyColumn, Name, Read};
-use super::texts::Texts;
-use super::window::Window;
+use super::progress::{KeyColumn, Name, SnapshotProgress};
+use super::text_rows::TextRows;
+use super::window::ChunkWindow;
 
 /// Maximum size of a chunk, however few rows it has.
 const MAX_CHUNK_BYTES: usize = 32 << 20;
 /// After this many attempts, a warning explains why a table has not been read.
-const MANY_ATTEMPTS: u32 = 100;
+const WARN_AFTER_ATTEMPTS: u32 = 100;
 
 impl Session<'_> {
     pub(super) fn read_tables(&mut self) -> OperatorResult<()> {
@@ -33,7 +33,7 @@ impl Session<'_> {
         let (mut limit, mut attempts) = (self.settings.chunk_rows, 0);
         while let Some(at) = self.next_table() {
             let name = self.changes.told.tables.read[at].name.clone();
-            self.changes.told.window = Window::default();
+            self.changes.told.window = ChunkWindow::default();
             let key = match known.take().filter(|(of, _)| *of == name) {
                 Some((_, key)) => key,
                 None => match self.server.key(&name) {
@@ -51,7 +51,7 @@ impl Session<'_> {
             };
             known = is_told.then(|| (name.clone(), key));
             attempts = if is_told { 0 } else { attempts + 1 };
-            if attempts == MANY_ATTEMPTS {
+            if attempts == WARN_AFTER_ATTEMPTS {
                 notice::warn(format_args!(
                     "the snapshot of table {name} is waiting for a moment without concurrent \
                      changes. A PRIMARY KEY would avoid this wait"
@@ -74,23 +74,25 @@ impl Session<'_> {
     /// The one that was begun, or else the first that was not.
     fn next_table(&self) -> Option<usize> {
         let tables = &self.changes.told.tables.read;
-        let begun = tables.iter().position(|table| matches!(table.read, Read::UpTo { .. }));
-        begun.or_else(|| tables.iter().position(|table| table.read == Read::Nothing))
+        let begun = tables.iter().position(|table| matches!(table.read, SnapshotProgress::UpTo { .. }));
+        begun.or_else(|| tables.iter().position(|table| table.read == SnapshotProgress::Nothing))
     }
 
     /// Lets a table be read in the order of this key. False: it has none.
     fn check_key(&mut self, at: usize, key: &[KeyColumn]) -> OperatorResult<bool> {
         let table = &self.changes.told.tables.read[at];
         match &table.read {
-            Read::UpTo { key: known, .. } if known == key => {}
-            Read::UpTo { last, .. } if !last.is_empty() => {
+            SnapshotProgress::UpTo { key: known, .. } if known == key => {}
+            SnapshotProgress::UpTo { last, .. } if !last.is_empty() => {
                 return Err(self.server.fatal(format!(
                     "the key of table {} changed during its snapshot. Restart the job from scratch",
                     table.name
                 )));
             }
-            _ if key.is_empty() => self.changes.told.set_read(at, Read::Nothing),
-            _ => self.changes.told.set_read(at, Read::UpTo { key: key.to_vec(), last: Vec::new() }),
+            _ if key.is_empty() => self.changes.told.set_read(at, SnapshotProgress::Nothing),
+            _ => {
+                self.changes.told.set_read(at, SnapshotProgress::UpTo { key: key.to_vec(), last: Vec::new() })
+            }
         }
         Ok(!key.is_empty())
     }
@@ -116,9 +118,9 @@ impl Session<'_> {
     fn read_chunk(&mut self, at: usize, limit: &mut usize) -> OperatorResult<bool> {
         let table = self.changes.told.tables.read[at].clone();
         let reading = self.changes.told.reading(&table)?;
-        let Read::UpTo { key, last } = table.read else { return Ok(false) };
+        let SnapshotProgress::UpTo { key, last } = table.read else { return Ok(false) };
         self.settle()?;
-        let (mut chunk, mut count, mut full) = (Texts::default(), 0, None);
+        let (mut chunk, mut count, mut full) = (TextRows::default(), 0, None);
         let selected = self.server.select((&reading, &reading.query(&last, *limit)), &mut chunk, |chunk| {
             match full {
                 Some((bytes, values)) => {
@@ -149,8 +151,10 @@ impl Session<'_> {
             reading.tell(row, INSERT, 0, &mut told.rows, &mut told.room)
         })?;
         let read = match chunk.rows(reading.sources.len()).next_back().filter(|_| !is_last) {
-            Some(row) => Read::UpTo { key, last: reading.key_of(row).map(<[u8]>::to_vec).collect() },
-            None => Read::All,
+            Some(row) => {
+                SnapshotProgress::UpTo { key, last: reading.key_of(row).map(<[u8]>::to_vec).collect() }
+            }
+            None => SnapshotProgress::All,
         };
         told.set_read(at, read);
         self.send().map(|()| true)
@@ -173,8 +177,8 @@ impl Session<'_> {
             }
         }
         let Self { server, changes, told: progress, outlet, .. } = self;
-        changes.told.set_read(at, Read::Some);
-        let mut take = |row: &mut Texts| {
+        changes.told.set_read(at, SnapshotProgress::Some);
+        let mut take = |row: &mut TextRows| {
             let told = &mut changes.told;
             reading.tell(row.row(), INSERT, 0, &mut told.rows, &mut told.room)?;
             row.clear();
@@ -186,7 +190,7 @@ impl Session<'_> {
             Ok(())
         };
         let mut taken: OperatorResult<()> = Ok(());
-        server.select((&reading, &reading.query(&[], 0)), &mut Texts::default(), |row| {
+        server.select((&reading, &reading.query(&[], 0)), &mut TextRows::default(), |row| {
             taken = take(row);
             taken.is_ok()
         })?;
@@ -194,7 +198,7 @@ impl Session<'_> {
             self.server.rest();
         }
         taken?;
-        self.changes.told.set_read(at, Read::All);
+        self.changes.told.set_read(at, SnapshotProgress::All);
         self.send()?;
         if has_log {
             self.server.run(&what, "COMMIT")?;

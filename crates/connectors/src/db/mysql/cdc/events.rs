@@ -1,7 +1,7 @@
 //! Decodes the transaction, statement and row events of the MySQL and MariaDB binlog (version 4).
 
-use super::place::Gtid;
-use super::stored::Stored;
+use super::binlog_position::Gtid;
+use super::binlog_values::BinlogColumnType;
 use crate::db::mysql::client::Reader;
 
 const HEADER: usize = 19;
@@ -60,10 +60,10 @@ pub(super) struct TableMap<'a> {
 
 impl TableMap<'_> {
     /// `None`: it is malformed, or a type is unknown.
-    pub(super) fn columns(&self) -> Option<Vec<Stored>> {
+    pub(super) fn columns(&self) -> Option<Vec<BinlogColumnType>> {
         let mut rest = self.columns;
         let (types, mut details) = (rest.text()?, Reader(rest.text()?));
-        types.iter().map(|code| Stored::of(*code, &mut details)).collect()
+        types.iter().map(|code| BinlogColumnType::of(*code, &mut details)).collect()
     }
 }
 

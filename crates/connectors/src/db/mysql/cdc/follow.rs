@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
+use super::binlog_position::{Gtids, Offset, encoded};
 use super::changes::Changes;
-use super::place::{Gtids, Offset, encoded};
-use super::progress::{Place, Progress, Read};
+use super::progress::{BinlogPosition, Progress, SnapshotProgress};
 use super::server::{Server, literal};
 use super::setup::check_variables;
-use super::{Settings, Start};
-use crate::db::cdc::{Log, Outlet};
+use super::{MySqlStartupMode, Settings};
+use crate::db::cdc::{ChangeLogReader, ChangeSender};
 use crate::db::mysql::client::{Address, Connection};
-use crate::db::{Failure, Role};
+use crate::db::{DatabaseError, TargetServerType};
 
 /// How often the server sends a heartbeat with the end position of its binlog.
-const HEARTBEAT: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The connection counts as lost if the server sends nothing for this long.
-const SILENCE: Duration = Duration::from_secs(120);
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// Rows and progress are emitted at least this often, however many unrelated events the binlog has.
-const NOTE_INTERVAL: Duration = Duration::from_secs(1);
+const EMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of one attempt to read the binlog.
 pub(super) struct Session<'a> {
@@ -30,23 +30,23 @@ pub(super) struct Session<'a> {
     /// `None`: only the tables are read.
     pub(super) stream: Option<Connection>,
     pub(super) told: &'a mut Progress,
-    pub(super) outlet: &'a Outlet<Progress>,
+    pub(super) outlet: &'a ChangeSender<Progress>,
     sent_at: Instant,
 }
 
-impl Log for Settings {
+impl ChangeLogReader for Settings {
     type Progress = Progress;
 
     const NAME: &str = "mysql-cdc";
 
-    fn attempt(&self, told: &mut Progress, outlet: &Outlet<Progress>) -> OperatorResult<()> {
+    fn attempt(&self, told: &mut Progress, outlet: &ChangeSender<Progress>) -> OperatorResult<()> {
         let mut server = Server::open(&self.address)?;
         if !self.is_bounded() {
             check_variables(&server)?;
         }
         let is_restored = !told.server.is_empty();
         if !is_restored {
-            if !outlet.is_first && self.start == Start::Initial {
+            if !outlet.is_first && self.start == MySqlStartupMode::Initial {
                 notice::warn(format_args!(
                     "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
                      sink that already published rows keeps those that were deleted in the meantime",
@@ -82,19 +82,22 @@ impl Log for Settings {
     }
 
     fn is_bounded(&self) -> bool {
-        self.start == Start::Snapshot
+        self.start == MySqlStartupMode::Snapshot
     }
 
     fn has_unread(progress: &Progress) -> bool {
-        progress.server.is_empty() || progress.tables.read.iter().any(|table| table.read != Read::All)
+        progress.server.is_empty()
+            || progress.tables.read.iter().any(|table| table.read != SnapshotProgress::All)
     }
 }
 
 /// A connection on which the log comes.
-fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
-    let mut connection =
-        Connection::open(&Address { answer_timeout: Some(SILENCE), ..address.clone() }, Role::Any)?;
-    let nanos = HEARTBEAT.as_nanos();
+fn open(address: &Address, from: &BinlogPosition) -> Result<Connection, DatabaseError> {
+    let mut connection = Connection::open(
+        &Address { answer_timeout: Some(READ_TIMEOUT), ..address.clone() },
+        TargetServerType::Any,
+    )?;
+    let nanos = HEARTBEAT_INTERVAL.as_nanos();
     let mut settings = format!(
         "SET @master_binlog_checksum = @@global.binlog_checksum, @source_binlog_checksum = @@global.binlog_checksum, \
          @master_heartbeat_period = {nanos}, @source_heartbeat_period = {nanos}, @mariadb_slave_capability = 4"
@@ -108,7 +111,7 @@ fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
     let mut id = [0; 4];
     SystemRandom::new()
         .fill(&mut id)
-        .map_err(|_| Failure::settings("the system's random number generator failed"))?;
+        .map_err(|_| DatabaseError::settings("the system's random number generator failed"))?;
     let id = u32::from_le_bytes(id) >> 2 | 1 << 30;
     match &from.gtids {
         Some(Gtids::MySql(servers)) => connection.ask_for_log_without(id, &encoded(servers))?,
@@ -116,7 +119,7 @@ fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
         None => {
             let offset = u32::try_from(from.offset.bytes);
             let offset =
-                offset.map_err(|_| Failure::settings("cannot request a binlog offset beyond 4 GiB"))?;
+                offset.map_err(|_| DatabaseError::settings("cannot request a binlog offset beyond 4 GiB"))?;
             connection.ask_for_log(id, &from.offset.file, offset)?;
         }
     }
@@ -135,7 +138,7 @@ impl Session<'_> {
             self.server.rest();
             self.read_event()?;
             let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
-            if (is_idle && self.changes.told.rows.len() > 0) || self.sent_at.elapsed() > NOTE_INTERVAL {
+            if (is_idle && self.changes.told.rows.len() > 0) || self.sent_at.elapsed() > EMIT_INTERVAL {
                 self.send()?;
             }
         }
@@ -162,7 +165,7 @@ impl Session<'_> {
             Err(mut failure) => {
                 let at = &self.told.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
-                if !failure.may_pass && failure.is("HY000") {
+                if !failure.is_transient && failure.is("HY000") {
                     failure.message += ". If that binlog was purged, changes are missing: restart the job from scratch, \
                      and increase the server's binlog retention (binlog_expire_logs_seconds)";
                 }

@@ -5,10 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::words::{Token, Words};
+use super::tokenizer::{Token, TokenCursor};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) columns: Vec<Column>,
     /// Of new columns that name none.
     pub(super) charset: String,
@@ -49,7 +49,7 @@ pub(super) enum Kind {
 }
 
 /// Keywords that start a clause of a table definition that is not a column.
-const NO_COLUMNS: &[&str] = &[
+const NON_COLUMN_KEYWORDS: &[&str] = &[
     "CHECK",
     "CONSTRAINT",
     "FOREIGN",
@@ -79,10 +79,10 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
     one.chars().flat_map(char::to_lowercase).eq(other.chars().flat_map(char::to_lowercase))
 }
 
-impl Layout {
+impl TableLayout {
     /// From what follows the table's name in CREATE TABLE. `of_database` gives the character set of tables that name none.
     pub(super) fn created<E>(
-        mut words: Words<'_>,
+        mut words: TokenCursor<'_>,
         of_database: impl FnOnce() -> Result<String, E>,
     ) -> Result<Option<Self>, E> {
         let Some(parts) = words.enclosed() else { return Ok(None) };
@@ -98,8 +98,8 @@ impl Layout {
     /// What the clauses of an ALTER TABLE make of it. `None`: they are not understood, or not of this table.
     ///
     /// As in the server, they all name columns as they were before, and say where they go by their new names.
-    pub(super) fn altered(&self, clauses: &[Words<'_>]) -> Option<Self> {
-        let is_option = |clause: &&Words<'_>| {
+    pub(super) fn altered(&self, clauses: &[TokenCursor<'_>]) -> Option<Self> {
+        let is_option = |clause: &&TokenCursor<'_>| {
             !{ **clause }.take_any(&["ADD", "ALTER", "CHANGE", "MODIFY", "RENAME", "DROP"])
         };
         let charset = clauses.iter().filter(is_option).find_map(|clause| charset_in(*clause));
@@ -134,7 +134,7 @@ impl Layout {
                     None => return None,
                 }
             } else if clause.take("DROP") {
-                if clause.take("COLUMN") || !clause.take_any(NO_COLUMNS) {
+                if clause.take("COLUMN") || !clause.take_any(NON_COLUMN_KEYWORDS) {
                     let may_lack = clause.take("IF EXISTS");
                     match self.find(clause.name()?) {
                         Some(at) => kept[at] = None,
@@ -143,7 +143,7 @@ impl Layout {
                     }
                 }
             } else if clause.take("ADD") {
-                if clause.take("COLUMN") || !clause.take_any(NO_COLUMNS) {
+                if clause.take("COLUMN") || !clause.take_any(NON_COLUMN_KEYWORDS) {
                     let may_exist = clause.take("IF NOT EXISTS");
                     let added = match clause.enclosed() {
                         Some(list) => {
@@ -180,13 +180,13 @@ impl Layout {
     }
 }
 
-fn columns_in(parts: Words<'_>, charset: &str) -> Option<Vec<Column>> {
-    let columns = parts.list().into_iter().filter(|part| !{ *part }.take_any(NO_COLUMNS));
+fn columns_in(parts: TokenCursor<'_>, charset: &str) -> Option<Vec<Column>> {
+    let columns = parts.list().into_iter().filter(|part| !{ *part }.take_any(NON_COLUMN_KEYWORDS));
     columns.map(|part| Some(definition(part, charset)?.0)).collect()
 }
 
 /// The character set that options of a table or a column name, by itself or by a collation.
-fn charset_in(mut words: Words<'_>) -> Option<String> {
+fn charset_in(mut words: TokenCursor<'_>) -> Option<String> {
     let mut found = None;
     loop {
         let is_collation = words.take("COLLATE");
@@ -213,13 +213,13 @@ fn text(charset: &str) -> Kind {
 }
 
 /// A column's name, its type, and what follows it.
-fn definition(mut words: Words<'_>, of_table: &str) -> Option<(Column, Option<Position>)> {
+fn definition(mut words: TokenCursor<'_>, of_table: &str) -> Option<(Column, Option<Position>)> {
     let name = words.name()?.to_owned();
     let is_national = words.take("NATIONAL");
     let is_long_bytes = words.take("LONG VARBINARY");
     let type_name = if is_long_bytes { "blob".to_owned() } else { words.name()?.to_ascii_lowercase() };
     words.take_any(&["PRECISION", "VARYING", "VARCHAR"]);
-    let arguments = words.enclosed().map(Words::list).unwrap_or_default();
+    let arguments = words.enclosed().map(TokenCursor::list).unwrap_or_default();
     let labels = || arguments.iter().map(|argument| label(*argument)).collect::<Option<Vec<String>>>();
     let mut charset = charset_in(words);
     let (mut is_unsigned, mut position) = (false, None);
@@ -279,7 +279,7 @@ fn definition(mut words: Words<'_>, of_table: &str) -> Option<(Column, Option<Po
     Some((Column { name, kind }, position))
 }
 
-fn label(argument: Words<'_>) -> Option<String> {
+fn label(argument: TokenCursor<'_>) -> Option<String> {
     match argument.0 {
         [Token::Word(x), Token::Quoted(hex)] if x.eq_ignore_ascii_case("x") => {
             let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
@@ -292,15 +292,17 @@ fn label(argument: Words<'_>) -> Option<String> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::words::tokens;
+    use super::super::tokenizer::tokens;
     use super::*;
 
-    pub(in super::super) fn created(text: &str) -> Layout {
-        let made = Layout::created(Words(&tokens(text, true, usize::MAX)), || Ok::<_, ()>("utf8mb4".into()));
+    pub(in super::super) fn created(text: &str) -> TableLayout {
+        let made = TableLayout::created(TokenCursor(&tokens(text, true, usize::MAX)), || {
+            Ok::<_, ()>("utf8mb4".into())
+        });
         made.expect("nobody is asked").expect("a definition")
     }
 
-    fn shown(layout: &Layout) -> String {
+    fn shown(layout: &TableLayout) -> String {
         let columns = layout.columns.iter().map(|column| format!("{} {:?}", column.name, column.kind));
         columns.collect::<Vec<_>>().join(", ").replace('"', "'")
     }
@@ -321,7 +323,7 @@ pub(super) mod tests {
         let layout = created("(a int, b text, c date)");
         let altered = |clauses: &str| {
             let tokens = tokens(clauses, true, usize::MAX);
-            layout.altered(&Words(&tokens).list()).map(|layout| shown(&layout))
+            layout.altered(&TokenCursor(&tokens).list()).map(|layout| shown(&layout))
         };
         for (clauses, expected) in [
             ("ADD x year FIRST, ADD INDEX (a), DROP COLUMN b, DROP PRIMARY KEY", "x Year, a Signed, c Date"),

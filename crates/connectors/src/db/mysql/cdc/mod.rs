@@ -10,6 +10,8 @@
 //! - `stored`, `packed`, `json`: decode binlog values into `texts`; `reading`: converts those to batches,
 //!   with `charset` and `geometry`
 
+mod binlog_position;
+mod binlog_values;
 mod changes;
 mod charset;
 mod chunks;
@@ -20,17 +22,15 @@ mod json;
 mod layout;
 mod options;
 mod packed;
-mod place;
 mod progress;
-mod reading;
+mod projection;
 mod server;
 mod setup;
 mod statements;
-mod stored;
-mod texts;
+mod text_rows;
+mod tokenizer;
 mod transactions;
 mod window;
-mod words;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,14 +42,14 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
-use self::changes::Interest;
-use self::place::{Gtids, Offset};
-use self::progress::Place;
+use self::binlog_position::{Gtids, Offset};
+use self::changes::BinlogCaptureSpec;
+use self::progress::BinlogPosition;
 use self::statements::Pattern;
 use crate::api::connector::{Connector, MetadataKeys};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
-use crate::db::cdc::{APPEND_ONLY, CdcSource, Wanted, is_append_only, metadata_type};
+use crate::db::cdc::{APPEND_ONLY, CdcProjection, CdcSource, is_append_only, metadata_type};
 use crate::db::mysql::client::Address;
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -66,7 +66,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 /// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Start {
+enum MySqlStartupMode {
     /// With the tables, and then their log.
     Initial,
     /// With the tables, and nothing then.
@@ -75,7 +75,7 @@ enum Start {
     Latest,
     /// With the oldest log that is there, but not before a time in milliseconds since the epoch.
     Earliest(Option<i64>),
-    At(Place),
+    At(BinlogPosition),
 }
 
 /// The parsed options of a `mysql-cdc` table.
@@ -83,8 +83,8 @@ struct Settings {
     address: Address,
     /// The patterns of databases and tables, for messages.
     names: String,
-    start: Start,
-    interest: Interest,
+    start: MySqlStartupMode,
+    interest: BinlogCaptureSpec,
     /// `None`: the server's.
     zone: Option<Zone>,
     chunk_rows: usize,
@@ -129,12 +129,12 @@ fn table_source(
         address: address(&table.name, options)?,
         names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
         start: start(options)?,
-        interest: Interest {
+        interest: BinlogCaptureSpec {
             pattern: Pattern {
                 database: pattern("database-name", options)?,
                 table: pattern("table-name", options)?,
             },
-            wanted: Arc::new(Wanted::new(table, request, None, has_kinds)?),
+            wanted: Arc::new(CdcProjection::new(table, request, None, has_kinds)?),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
         },
         zone: zone.transpose()?,
@@ -153,17 +153,19 @@ fn pattern(option: &str, options: &Options<'_>) -> Result<Regex, ConnectorError>
     whole.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
 }
 
-fn start(options: &Options<'_>) -> Result<Start, ConnectorError> {
+fn start(options: &Options<'_>) -> Result<MySqlStartupMode, ConnectorError> {
     Ok(match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
-        None | Some("initial") => Start::Initial,
-        Some("snapshot") => Start::Snapshot,
-        Some("latest-offset") => Start::Latest,
-        Some("earliest-offset") => Start::Earliest(None),
+        None | Some("initial") => MySqlStartupMode::Initial,
+        Some("snapshot") => MySqlStartupMode::Snapshot,
+        Some("latest-offset") => MySqlStartupMode::Latest,
+        Some("earliest-offset") => MySqlStartupMode::Earliest(None),
         Some("timestamp") => {
             options.required("scan.startup.timestamp-millis")?;
-            Start::Earliest(options.number("scan.startup.timestamp-millis")?)
+            MySqlStartupMode::Earliest(options.number("scan.startup.timestamp-millis")?)
         }
-        Some("specific-offset") => Start::At(place(&options.within("scan.startup.specific-offset."))?),
+        Some("specific-offset") => {
+            MySqlStartupMode::At(place(&options.within("scan.startup.specific-offset."))?)
+        }
         Some(other) => {
             let modes = "initial, latest-offset, earliest-offset, specific-offset, timestamp or snapshot";
             return Err(options.invalid("scan.startup.mode", other, modes));
@@ -171,7 +173,7 @@ fn start(options: &Options<'_>) -> Result<Start, ConnectorError> {
     })
 }
 
-fn place(options: &Options<'_>) -> Result<Place, ConnectorError> {
+fn place(options: &Options<'_>) -> Result<BinlogPosition, ConnectorError> {
     for name in ["skip-events", "skip-rows"] {
         if let Some(count) = options.get(name).filter(|count| *count != "0") {
             return Err(options.invalid(name, count, "0: reading must start at a transaction boundary"));
@@ -180,12 +182,12 @@ fn place(options: &Options<'_>) -> Result<Place, ConnectorError> {
     if let Some(text) = options.get("gtid-set") {
         let gtids = Gtids::of_mysql(text).or_else(|| Gtids::of_mariadb(text));
         let gtids = gtids.ok_or_else(|| options.invalid("gtid-set", text, "a set of GTIDs without tags"))?;
-        return Ok(Place { gtids: Some(gtids), ..Place::default() });
+        return Ok(BinlogPosition { gtids: Some(gtids), ..BinlogPosition::default() });
     }
     let file = options.required("file")?.to_owned();
     options.required("pos")?;
     let bytes = options.number::<u32>("pos")?.unwrap_or_default().max(4).into();
-    Ok(Place { offset: Offset { file, bytes }, ..Place::default() })
+    Ok(BinlogPosition { offset: Offset { file, bytes }, ..BinlogPosition::default() })
 }
 
 /// Where the server is, and who asks.

@@ -1,10 +1,10 @@
 //! Declares the table options of `mysql-cdc`.
 
-use streamkeeper_formats::declared::{Declared, choice, flag, needless, only, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, only, secret, text};
 
 use crate::db::cdc::APPEND_ONLY;
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
     text("port", "3306", ""),
     text("username", "required", ""),

@@ -1,6 +1,6 @@
 //! The checkpointed state of the MySQL CDC source: snapshot progress and binlog position.
 //!
-//! Invariant: for each table, the rows emitted so far are those covered by its [`Read`], as of the binlog
+//! Invariant: for each table, the rows emitted so far are those covered by its [`SnapshotProgress`], as of the binlog
 //! position.
 
 use std::fmt;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::layout::Layout;
-use super::place::{Gtids, Offset};
+use super::binlog_position::{Gtids, Offset};
+use super::layout::TableLayout;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
@@ -19,7 +19,7 @@ pub(super) struct Progress {
     pub(super) names: String,
     /// The server's time zone when the job began. A row that is taken back must have the values that it was told with.
     pub(super) zone: String,
-    pub(super) at: Place,
+    pub(super) at: BinlogPosition,
     /// How many changes were told of the transaction behind `at`, or passed over, in tables that fit the patterns.
     pub(super) within: u64,
     #[serde(with = "shared")]
@@ -28,7 +28,7 @@ pub(super) struct Progress {
 
 /// A binlog position between two transactions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct BinlogPosition {
     pub(super) offset: Offset,
     /// `None`: the server has none, or reading began where they are not known.
     pub(super) gtids: Option<Gtids>,
@@ -42,7 +42,7 @@ pub(super) struct Place {
 pub(super) struct Tables {
     pub(super) read: Vec<Table>,
     /// The newest of those that the log has made under other names: tools change a table by giving its name to a copy.
-    pub(super) others: Vec<(Name, Layout)>,
+    pub(super) others: Vec<(Name, TableLayout)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,15 +72,15 @@ pub(super) fn quoted(name: &str) -> String {
 pub(super) struct Table {
     pub(super) name: Name,
     #[serde(with = "shared")]
-    pub(super) layout: Arc<Layout>,
+    pub(super) layout: Arc<TableLayout>,
     /// `None`: the layout is that of the place in the log.
-    pub(super) assumed: Option<Assumed>,
-    pub(super) read: Read,
+    pub(super) assumed: Option<AssumedLayout>,
+    pub(super) read: SnapshotProgress,
 }
 
 /// Marks a table layout that was fetched from the server at a later binlog position than the one being read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Assumed {
+pub(super) struct AssumedLayout {
     pub(super) at: Offset,
     /// Rows were told by it.
     pub(super) is_used: bool,
@@ -88,7 +88,7 @@ pub(super) struct Assumed {
 
 /// Which rows of a table the snapshot has emitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Read {
+pub(super) enum SnapshotProgress {
     Nothing,
     /// Those up to the one with these values of the key, as the server writes them; without values none.
     UpTo {

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::layout::Layout;
-use super::place::Offset;
+use super::binlog_position::Offset;
+use super::layout::TableLayout;
 use super::progress::{KeyColumn, Name};
-use super::reading::Reading;
+use super::projection::TableProjection;
 use super::statements::Catalog;
-use super::texts::Texts;
-use super::window::Compare;
-use super::words::{Words, tokens};
+use super::text_rows::TextRows;
+use super::tokenizer::{TokenCursor, tokens};
+use super::window::KeyComparator;
 use crate::db::mysql::client::{Address, Connection, Value};
-use crate::db::{Failure, Role};
+use crate::db::{DatabaseError, TargetServerType};
 
 /// The SQLSTATE for a table that does not exist.
 const NO_TABLE: &str = "42S02";
@@ -68,7 +68,7 @@ impl Server {
         OperatorError::fatal(format!("MySQL at {}: {message}", place(&self.address)))
     }
 
-    pub(super) fn failed(&self, what: &str, mut failure: Failure) -> OperatorError {
+    pub(super) fn failed(&self, what: &str, mut failure: DatabaseError) -> OperatorError {
         if ["denied", "privilege"].iter().any(|word| failure.message.contains(word))
             && !failure.message.contains("using password")
         {
@@ -85,11 +85,11 @@ impl Server {
         self.connection = None;
     }
 
-    fn connection(&mut self) -> Result<&mut Connection, Failure> {
+    fn connection(&mut self) -> Result<&mut Connection, DatabaseError> {
         match &mut self.connection {
             Some(connection) => Ok(connection),
             none => {
-                let mut connection = Connection::open(&self.address, Role::Any)?;
+                let mut connection = Connection::open(&self.address, TargetServerType::Any)?;
                 connection.run(b"SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", &mut |_| true)?;
                 connection
                     .run(b"SET autocommit = 1, sql_select_limit = 18446744073709551615", &mut |_| true)?;
@@ -98,7 +98,7 @@ impl Server {
         }
     }
 
-    fn try_rows<const N: usize>(&mut self, query: &str) -> Result<Vec<[String; N]>, Failure> {
+    fn try_rows<const N: usize>(&mut self, query: &str) -> Result<Vec<[String; N]>, DatabaseError> {
         let mut rows = Vec::new();
         self.connection()?.run(query.as_bytes(), &mut |mut row| {
             rows.push(std::array::from_fn(|_| match row.next() {
@@ -133,9 +133,9 @@ impl Server {
     /// Appends the rows of a query of the reading's to `texts`, and calls `each` behind each. If that says no, the server is of no more use.
     pub(super) fn select(
         &mut self,
-        (reading, query): (&Reading, &str),
-        texts: &mut Texts,
-        mut each: impl FnMut(&mut Texts) -> bool,
+        (reading, query): (&TableProjection, &str),
+        texts: &mut TextRows,
+        mut each: impl FnMut(&mut TextRows) -> bool,
     ) -> OperatorResult<()> {
         let mut take = |connection: &mut Connection| {
             connection.run(query.as_bytes(), &mut |row| {
@@ -195,7 +195,7 @@ impl Server {
     }
 
     /// The layout that a table has now; `None`: there is no such table.
-    pub(super) fn layout_now(&mut self, name: &Name) -> OperatorResult<Option<Layout>> {
+    pub(super) fn layout_now(&mut self, name: &Name) -> OperatorResult<Option<TableLayout>> {
         // The query waits for an ALTER TABLE that is in the log and not done yet.
         let shown = self.try_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
         let text = match shown.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
@@ -204,9 +204,9 @@ impl Server {
             Err(failure) => return Err(self.failed(&format!("cannot inspect table {name}"), failure)),
         };
         let tokens = tokens(&text, true, usize::MAX);
-        let mut words = Words(&tokens);
+        let mut words = TokenCursor(&tokens);
         while { words }.enclosed().is_none() && words.skip() {}
-        let layout = Layout::created(words, || self.charset_of_database(&name.database))?;
+        let layout = TableLayout::created(words, || self.charset_of_database(&name.database))?;
         layout.map(Some).ok_or_else(|| self.fatal(format!("cannot parse the definition of table {name}")))
     }
 
@@ -229,7 +229,7 @@ impl Server {
 }
 
 impl Catalog for Server {
-    fn layout(&mut self, name: &Name) -> OperatorResult<Option<(Layout, Offset)>> {
+    fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
         loop {
             let (before, end) = (self.layout_now(name)?, self.end()?);
             if self.layout_now(name)? == before {
@@ -258,7 +258,7 @@ impl Catalog for Server {
     }
 }
 
-impl Compare for Server {
+impl KeyComparator for Server {
     fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
         let longest = keys.iter().map(String::len).max().unwrap_or_default() + last.len() + 10;
         let mut answers = Vec::with_capacity(keys.len());

@@ -7,19 +7,19 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
 
+use super::binlog_position::{Gtids, Offset};
 use super::layout::Kind;
-use super::place::{Gtids, Offset};
-use super::progress::{Assumed, Name, Place, Progress, Read, Table, Tables};
-use super::reading::Reading;
+use super::progress::{AssumedLayout, BinlogPosition, Name, Progress, SnapshotProgress, Table, Tables};
+use super::projection::TableProjection;
 use super::server::{Server, literal};
 use super::statements::Catalog;
-use super::{Settings, Start};
+use super::{MySqlStartupMode, Settings};
 
 /// Maximum attempts to read all table schemas without a concurrent schema change.
-const MOST_TRIES: u32 = 100;
+const MAX_SCHEMA_ATTEMPTS: u32 = 100;
 
 /// The required values of server variables, where the server has them.
-const NEEDED: [(&str, &str); 7] = [
+const REQUIRED_VARIABLES: [(&str, &str); 7] = [
     ("log_bin", "ON"),
     ("binlog_format", "ROW"),
     ("binlog_row_image", "FULL"),
@@ -40,7 +40,7 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
         "log_bin" => "start it with --log-bin".to_owned(),
         _ => format!("run SET GLOBAL {name} = '{value}' (it is {})", server.variable(name)),
     };
-    let advice: Vec<String> = NEEDED.iter().filter(is_wrong).map(advice).collect();
+    let advice: Vec<String> = REQUIRED_VARIABLES.iter().filter(is_wrong).map(advice).collect();
     if advice.is_empty() {
         return Ok(());
     }
@@ -54,11 +54,11 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
 impl Settings {
     /// The progress of a job that has read nothing.
     pub(super) fn begin(&self, server: &mut Server) -> OperatorResult<Progress> {
-        let (mut tables, mut at) = (self.tables(server)?, Place::default());
+        let (mut tables, mut at) = (self.tables(server)?, BinlogPosition::default());
         // Tables that are the same before and after a place was taken are so at that place.
-        let (mut is_settled, mut tries) = (self.start == Start::Snapshot, 0);
+        let (mut is_settled, mut tries) = (self.start == MySqlStartupMode::Snapshot, 0);
         while !is_settled {
-            if tries == MOST_TRIES {
+            if tries == MAX_SCHEMA_ATTEMPTS {
                 return Err(OperatorError::recoverable(format!(
                     "cannot read consistent schemas of the tables {}: their columns keep changing",
                     self.names
@@ -75,19 +75,23 @@ impl Settings {
             )));
         }
         let earlier = match &self.start {
-            Start::Initial | Start::Snapshot | Start::Latest => None,
-            Start::At(place) => Some(place.clone()),
-            Start::Earliest(not_before) => {
+            MySqlStartupMode::Initial | MySqlStartupMode::Snapshot | MySqlStartupMode::Latest => None,
+            MySqlStartupMode::At(place) => Some(place.clone()),
+            MySqlStartupMode::Earliest(not_before) => {
                 let [file] = server.row("cannot list the binlog files", "SHOW BINARY LOGS")?;
-                Some(Place { offset: Offset { file, bytes: 4 }, not_before: *not_before, ..Place::default() })
+                Some(BinlogPosition {
+                    offset: Offset { file, bytes: 4 },
+                    not_before: *not_before,
+                    ..BinlogPosition::default()
+                })
             }
         };
         for table in &mut tables {
-            table.assumed = earlier.as_ref().map(|_| Assumed { at: at.offset.clone(), is_used: false });
-            table.read = if matches!(self.start, Start::Initial | Start::Snapshot) {
-                Read::Nothing
+            table.assumed = earlier.as_ref().map(|_| AssumedLayout { at: at.offset.clone(), is_used: false });
+            table.read = if matches!(self.start, MySqlStartupMode::Initial | MySqlStartupMode::Snapshot) {
+                SnapshotProgress::Nothing
             } else {
-                Read::All
+                SnapshotProgress::All
             };
         }
         let zone = self.look_at(&tables, server)?;
@@ -118,7 +122,12 @@ impl Settings {
         let mut tables = Vec::new();
         for name in self.names(server)? {
             let layout = server.layout_now(&name)?.map(Arc::new);
-            tables.extend(layout.map(|layout| Table { name, layout, assumed: None, read: Read::Nothing }));
+            tables.extend(layout.map(|layout| Table {
+                name,
+                layout,
+                assumed: None,
+                read: SnapshotProgress::Nothing,
+            }));
         }
         Ok(tables)
     }
@@ -128,13 +137,13 @@ impl Settings {
         let mut needs_zone = false;
         for table in tables {
             let columns = &self.interest.wanted.columns;
-            let reading = Reading::new(table, columns, &self.interest.key, Zone::UTC)?;
+            let reading = TableProjection::new(table, columns, &self.interest.key, Zone::UTC)?;
             needs_zone |= reading.sources.iter().zip(columns).any(|(source, column)| {
                 let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
                 source.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
             });
         }
-        if self.start != Start::Snapshot {
+        if self.start != MySqlStartupMode::Snapshot {
             check_logged(tables, server)?;
         }
         let zone = server.variable("time_zone").to_owned();
@@ -164,7 +173,7 @@ impl Settings {
     /// Looks whether this server has what comes behind the progress, and fits its tables to the pattern.
     pub(super) fn go_on(&self, progress: &mut Progress, server: &mut Server) -> OperatorResult<()> {
         let is_other = progress.server != server.identity();
-        if self.start != Start::Snapshot {
+        if self.start != MySqlStartupMode::Snapshot {
             check_place(&progress.at, is_other, server)?;
         }
         let tables = &mut Arc::make_mut(&mut progress.tables).read;
@@ -183,20 +192,25 @@ impl Settings {
         }
         progress.names.clone_from(&self.names);
         tables.retain(|table| self.interest.pattern.has(&table.name.database, &table.name.table));
-        if let Some(table) = tables.iter().find(|table| table.read == Read::Some) {
+        if let Some(table) = tables.iter().find(|table| table.read == SnapshotProgress::Some) {
             return Err(server.fatal(format!(
                 "cannot resume the partial snapshot of table {}, which has no key. Restart the job \
                  from scratch; a PRIMARY KEY avoids this",
                 table.name
             )));
         }
-        if self.adds_tables && self.start == Start::Initial {
+        if self.adds_tables && self.start == MySqlStartupMode::Initial {
             for name in self.names(server)? {
                 if tables.iter().all(|table| table.name != name)
                     && let Some((layout, at)) = server.layout(&name)?
                 {
-                    let assumed = Some(Assumed { at, is_used: false });
-                    tables.push(Table { name, layout: Arc::new(layout), assumed, read: Read::Nothing });
+                    let assumed = Some(AssumedLayout { at, is_used: false });
+                    tables.push(Table {
+                        name,
+                        layout: Arc::new(layout),
+                        assumed,
+                        read: SnapshotProgress::Nothing,
+                    });
                 }
             }
         }
@@ -205,7 +219,7 @@ impl Settings {
 }
 
 /// Where the log ends. If there are GTIDs they count, and the offset is at them or behind them.
-fn end(server: &mut Server) -> OperatorResult<Place> {
+fn end(server: &mut Server) -> OperatorResult<BinlogPosition> {
     let what = "cannot query the current binlog position";
     let gtids = if server.is_mariadb() {
         Gtids::of_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
@@ -214,7 +228,7 @@ fn end(server: &mut Server) -> OperatorResult<Place> {
     } else {
         None
     };
-    Ok(Place { offset: server.end()?, gtids, ..Place::default() })
+    Ok(BinlogPosition { offset: server.end()?, gtids, ..BinlogPosition::default() })
 }
 
 /// Looks for changes of the tables that will not be in the log.
@@ -250,7 +264,7 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
     Ok(())
 }
 
-fn check_place(at: &Place, is_other: bool, server: &mut Server) -> OperatorResult<()> {
+fn check_place(at: &BinlogPosition, is_other: bool, server: &mut Server) -> OperatorResult<()> {
     match &at.gtids {
         None if is_other => Err(server.fatal(format!(
             "this is not the server whose binlog was read up to {}. Failing over to a replica \

@@ -6,20 +6,20 @@ use regex::Regex;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::codec::shorten;
 
-use super::layout::Layout;
-use super::place::Offset;
-use super::progress::{Assumed, Name, Read, Table, Tables};
-use super::words::{Token, Words, tokens};
+use super::binlog_position::Offset;
+use super::layout::TableLayout;
+use super::progress::{AssumedLayout, Name, SnapshotProgress, Table, Tables};
+use super::tokenizer::{Token, TokenCursor, tokens};
 
 /// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_OTHERS: usize = 16;
 /// A DML statement names its table within this many tokens.
-const HEAD: usize = 12;
+const MAX_HEAD_TOKENS: usize = 12;
 
 /// Fetches the server's current schema information, which the binlog does not contain.
 pub(super) trait Catalog {
     /// With the end of the log at that moment. `None`: there is no such table.
-    fn layout(&mut self, name: &Name) -> OperatorResult<Option<(Layout, Offset)>>;
+    fn layout(&mut self, name: &Name) -> OperatorResult<Option<(TableLayout, Offset)>>;
     /// The character set of new tables.
     fn charset_of_database(&mut self, database: &str) -> OperatorResult<String>;
     fn charset_of_collation(&mut self, number: u16) -> OperatorResult<String>;
@@ -53,7 +53,7 @@ pub(super) struct Statement<'a> {
 }
 
 /// Applies one statement to the tracked tables.
-pub(super) struct Follower<'a> {
+pub(super) struct DdlApplier<'a> {
     pub(super) statement: &'a Statement<'a>,
     pub(super) pattern: &'a Pattern,
     pub(super) tables: &'a mut Arc<Tables>,
@@ -62,16 +62,16 @@ pub(super) struct Follower<'a> {
     pub(super) touched: Vec<Name>,
 }
 
-impl Follower<'_> {
+impl DdlApplier<'_> {
     pub(super) fn follow(&mut self) -> OperatorResult<()> {
         let Statement { text, has_escapes, .. } = *self.statement;
-        let head = tokens(text, has_escapes, HEAD);
-        if Words(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
+        let head = tokens(text, has_escapes, MAX_HEAD_TOKENS);
+        if TokenCursor(&head).take_any(&["INSERT", "REPLACE", "UPDATE", "DELETE", "LOAD"]) {
             self.warn_of_written(&head);
             return Ok(());
         }
         let all = tokens(text, has_escapes, usize::MAX);
-        let mut words = Words(&all);
+        let mut words = TokenCursor(&all);
         if words.take("SET STATEMENT") {
             while !words.take("FOR") && words.skip() {}
         }
@@ -84,7 +84,7 @@ impl Follower<'_> {
             }
         } else if words.take_any(&["RENAME TABLE", "RENAME TABLES"]) {
             words.take("IF EXISTS");
-            let pair = |mut pair: Words<'_>| {
+            let pair = |mut pair: TokenCursor<'_>| {
                 let from = self.name(&mut pair)?;
                 while !pair.take("TO") && pair.skip() {}
                 Some((from, self.name(&mut pair)?))
@@ -134,7 +134,7 @@ impl Follower<'_> {
         if self.catalog.folds_names() { name.to_lowercase() } else { name.to_owned() }
     }
 
-    fn name(&self, words: &mut Words<'_>) -> Option<Name> {
+    fn name(&self, words: &mut TokenCursor<'_>) -> Option<Name> {
         let first = words.name()?;
         let (database, table) =
             if words.take_sign('.') { (first, words.name()?) } else { (self.statement.database, first) };
@@ -151,9 +151,9 @@ impl Follower<'_> {
     }
 
     /// The layout that a table has at this place, if it is known.
-    fn layout(&self, name: &Name) -> Option<Layout> {
+    fn layout(&self, name: &Name) -> Option<TableLayout> {
         match self.find(name).map(|at| &self.tables.read[at]) {
-            Some(table) => (!self.is_ahead(table)).then(|| Layout::clone(&table.layout)),
+            Some(table) => (!self.is_ahead(table)).then(|| TableLayout::clone(&table.layout)),
             None => {
                 self.tables.others.iter().find(|(other, _)| other == name).map(|(_, layout)| layout.clone())
             }
@@ -171,7 +171,7 @@ impl Follower<'_> {
     }
 
     /// Takes note of a table under a name that is free.
-    fn add(&mut self, name: Name, layout: Option<Layout>, read: Read) -> OperatorResult<()> {
+    fn add(&mut self, name: Name, layout: Option<TableLayout>, read: SnapshotProgress) -> OperatorResult<()> {
         if !self.pattern.has(&name.database, &name.table) {
             if let Some(layout) = layout {
                 let others = &mut Arc::make_mut(self.tables).others;
@@ -183,7 +183,7 @@ impl Follower<'_> {
         let (layout, assumed) = match layout {
             Some(layout) => (layout, None),
             None => match self.catalog.layout(&name)? {
-                Some((layout, at)) => (layout, Some(Assumed { at, is_used: false })),
+                Some((layout, at)) => (layout, Some(AssumedLayout { at, is_used: false })),
                 // If it has had rows, they tell.
                 None => return Ok(()),
             },
@@ -193,7 +193,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    fn create(&mut self, mut words: Words<'_>) -> OperatorResult<()> {
+    fn create(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         let may_exist = words.take("IF NOT EXISTS");
         let Some(name) = self.name(&mut words) else { return Ok(()) };
         if may_exist && (self.find(&name).is_some() || self.layout(&name).is_some()) {
@@ -202,14 +202,14 @@ impl Follower<'_> {
         let mut inner = { words }.enclosed().unwrap_or(words);
         let layout = match inner.take("LIKE") {
             true => self.name(&mut inner).and_then(|model| self.layout(&model)),
-            false => Layout::created(words, || self.catalog.charset_of_database(&name.database))?,
+            false => TableLayout::created(words, || self.catalog.charset_of_database(&name.database))?,
         };
         self.remove(&name);
         // All its rows are in the log.
-        self.add(name, layout, Read::All)
+        self.add(name, layout, SnapshotProgress::All)
     }
 
-    fn alter(&mut self, mut words: Words<'_>) -> OperatorResult<()> {
+    fn alter(&mut self, mut words: TokenCursor<'_>) -> OperatorResult<()> {
         words.take("IF EXISTS");
         let Some(name) = self.name(&mut words) else { return Ok(()) };
         if words.take("WAIT") {
@@ -222,9 +222,9 @@ impl Follower<'_> {
             self.touched.push(name.clone());
         } else if let Some(layout) = self.layout(&name) {
             self.remove(&name);
-            self.add(name.clone(), layout.altered(&clauses), Read::All)?;
+            self.add(name.clone(), layout.altered(&clauses), SnapshotProgress::All)?;
         }
-        let new_name = |mut clause: Words<'_>| {
+        let new_name = |mut clause: TokenCursor<'_>| {
             if !clause.take("RENAME") || clause.take_any(&["COLUMN", "INDEX", "KEY"]) {
                 return None;
             }
@@ -237,7 +237,7 @@ impl Follower<'_> {
         }
     }
 
-    fn alter_read(&mut self, at: usize, clauses: &[Words<'_>]) -> OperatorResult<()> {
+    fn alter_read(&mut self, at: usize, clauses: &[TokenCursor<'_>]) -> OperatorResult<()> {
         let table = &self.tables.read[at];
         let moves_rows = ["DROP PARTITION", "TRUNCATE PARTITION", "EXCHANGE PARTITION", "IMPORT"];
         if clauses.iter().any(|clause| { *clause }.take_any(&moves_rows)) {
@@ -250,8 +250,8 @@ impl Follower<'_> {
         let altered = table.layout.altered(clauses);
         if self.is_ahead(table) {
             // Done a second time, a change of columns changes nothing either.
-            let names_columns = |clause: &Words<'_>| {
-                let none = Layout { columns: Vec::new(), charset: String::new() };
+            let names_columns = |clause: &TokenCursor<'_>| {
+                let none = TableLayout { columns: Vec::new(), charset: String::new() };
                 none.altered(&[*clause]).is_none_or(|layout| !layout.columns.is_empty()) || { *clause }
                     .take("CONVERT TO")
             };
@@ -302,7 +302,7 @@ impl Follower<'_> {
                      existing rows"
                 ));
             }
-            self.add(to, layout, read.unwrap_or(Read::All))?;
+            self.add(to, layout, read.unwrap_or(SnapshotProgress::All))?;
             left.extend(moved.filter(|_| !is_read));
         }
         for Table { name, .. } in left {
@@ -335,7 +335,7 @@ pub(super) mod tests {
     pub(in super::super) struct Now;
 
     impl Catalog for Now {
-        fn layout(&mut self, _: &Name) -> OperatorResult<Option<(Layout, Offset)>> {
+        fn layout(&mut self, _: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
             Ok(Some((created("(now int)"), Offset { file: "bin.1".into(), bytes: 1000 })))
         }
 
@@ -361,7 +361,7 @@ pub(super) mod tests {
         for text in statements.split(';') {
             let at = Offset { file: "bin.1".into(), bytes: 100 };
             let statement = &Statement { text, database: "shop", has_escapes: true, at };
-            Follower { statement, pattern: &pattern(), tables, catalog: &mut Now, touched: Vec::new() }
+            DdlApplier { statement, pattern: &pattern(), tables, catalog: &mut Now, touched: Vec::new() }
                 .follow()?;
         }
         let shown = |table: &Table| {
@@ -377,7 +377,7 @@ pub(super) mod tests {
         let made = "CREATE TABLE t (a int); CREATE TABLE other.t (x int); CREATE TABLE IF NOT EXISTS t (z int); \
                     /* by a tool */ alter table `shop`.`t` add b int first; CREATE TABLE t2 LIKE t; CREATE TEMPORARY TABLE t3 (a int)";
         assert_eq!(follow(&mut tables, made).expect("followed"), "shop.t(b a) All, shop.t2(b a) All");
-        Arc::make_mut(&mut tables).read[0].read = Read::Nothing;
+        Arc::make_mut(&mut tables).read[0].read = SnapshotProgress::Nothing;
         let copied = "CREATE TABLE _new LIKE t; ALTER TABLE _new DROP b; RENAME TABLE t TO _old, _new TO t; DROP TABLE _old, t2";
         assert_eq!(follow(&mut tables, copied).expect("followed"), "shop.t(a) Nothing");
         let error = follow(&mut tables, "ALTER TABLE t DROP b").expect_err("it has none").to_string();

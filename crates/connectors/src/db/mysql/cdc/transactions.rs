@@ -6,25 +6,25 @@
 
 use streamkeeper_text::base64;
 
+use super::binlog_position::Gtid;
 use super::events::{self, Body, Event};
-use super::place::Gtid;
-use super::progress::Place;
+use super::progress::BinlogPosition;
 use super::statements::Pattern;
 use crate::db::mysql::client::Reader;
 
 /// Maximum bytes buffered per transaction. The events of a larger one are yielded before its outcome is
 /// known.
-const MAX_HELD: usize = 32 << 20;
+const MAX_BUFFERED_TRANSACTION_BYTES: usize = 32 << 20;
 /// Maximum total size of prepared XA transactions, which are stored in checkpoints.
 const MAX_PREPARED: usize = 16 << 20;
 
 pub(super) struct Transactions {
-    pub(super) at: Place,
+    pub(super) at: BinlogPosition,
     /// How many have ended.
     pub(super) count: u64,
     pattern: Pattern,
     has_checksums: bool,
-    open: Option<Open>,
+    open: Option<OpenTransaction>,
     /// Events, each behind its length.
     held: Vec<u8>,
     /// So much of them was given.
@@ -36,7 +36,7 @@ pub(super) struct Transactions {
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenTransaction {
     gtid: Option<Gtid>,
     is_single: bool,
     is_skipped: bool,
@@ -59,7 +59,7 @@ pub(super) enum Step<'a> {
 }
 
 impl Transactions {
-    pub(super) fn new(at: Place, is_begun: bool, pattern: Pattern) -> Self {
+    pub(super) fn new(at: BinlogPosition, is_begun: bool, pattern: Pattern) -> Self {
         let (held, tables) = (Vec::new(), Vec::new());
         Self { at, count: 0, pattern, has_checksums: false, open: None, held, given: 0, tables, is_begun }
     }
@@ -109,11 +109,15 @@ impl Transactions {
     }
 
     /// The transaction that an event of this time is in. Where reading begins at an offset, its first event may be missing.
-    fn open(&mut self, time: u32) -> &mut Open {
+    fn open(&mut self, time: u32) -> &mut OpenTransaction {
         self.open.get_or_insert_with(|| {
             // The log has whole seconds.
             self.at.not_before.take_if(|millis| i64::from(time) >= *millis / 1000);
-            Open { is_single: true, is_skipped: self.at.not_before.is_some(), ..Open::default() }
+            OpenTransaction {
+                is_single: true,
+                is_skipped: self.at.not_before.is_some(),
+                ..OpenTransaction::default()
+            }
         })
     }
 
@@ -121,7 +125,7 @@ impl Transactions {
         if !self.open(time).is_skipped {
             self.held.extend((event.len() as u32).to_le_bytes());
             self.held.extend_from_slice(event);
-            self.open(time).is_released |= self.held.len() > MAX_HELD;
+            self.open(time).is_released |= self.held.len() > MAX_BUFFERED_TRANSACTION_BYTES;
         }
     }
 
@@ -131,7 +135,7 @@ impl Transactions {
             return Err(format!(
                 "a transaction of more than {} MiB was not committed, but some of its rows were \
                  already emitted. Restart the job from scratch",
-                MAX_HELD >> 20
+                MAX_BUFFERED_TRANSACTION_BYTES >> 20
             ));
         }
         self.held.truncate(kept);
@@ -233,7 +237,7 @@ impl Transactions {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::place::Gtids;
+    use super::super::binlog_position::Gtids;
     use super::super::statements::tests::pattern;
     use super::*;
 
@@ -286,13 +290,13 @@ pub(super) mod tests {
         Ok(values)
     }
 
-    fn reader(at: Place) -> Transactions {
+    fn reader(at: BinlogPosition) -> Transactions {
         Transactions::new(at, false, pattern())
     }
 
     #[test]
     fn only_what_was_committed_is_given() {
-        let mut log = reader(Place { gtids: Gtids::of_mariadb(""), ..Place::default() });
+        let mut log = reader(BinlogPosition { gtids: Gtids::of_mariadb(""), ..BinlogPosition::default() });
         let words =
             "{|t|+1|o|+9|}|{|t|+2|{|t|+3|ROLLBACK|{|t|+4|SAVEPOINT `a`|+5|ROLLBACK TO `a`|+6|COMMIT|{|t|+7";
         assert_eq!(given(&mut log, words), Ok(vec![1, 4, 6]));
@@ -301,7 +305,7 @@ pub(super) mod tests {
 
     #[test]
     fn an_xa_transaction_waits_in_the_checkpoint_for_its_decision() {
-        let mut log = reader(Place::default());
+        let mut log = reader(BinlogPosition::default());
         assert_eq!(given(&mut log, "{|t|+1|XA END 'a'|xa|{|t|+2|XA END 'b'|xa|{|t|+3|}"), Ok(vec![3]));
         let mut log = reader(log.at);
         assert_eq!(given(&mut log, "[|XA ROLLBACK 'a'|[|XA COMMIT 'b'"), Ok(vec![2]));
@@ -310,16 +314,16 @@ pub(super) mod tests {
 
     #[test]
     fn reading_begins_at_a_time_and_not_within_a_transaction() {
-        let mut log = reader(Place { not_before: Some(2500), ..Place::default() });
+        let mut log = reader(BinlogPosition { not_before: Some(2500), ..BinlogPosition::default() });
         assert_eq!(given(&mut log, "{|t|+1|}|{|t|+2|}"), Ok(vec![2]));
-        assert!(given(&mut reader(Place::default()), "+1|}").is_err_and(|e| e.contains("middle")));
-        let mut begun = Transactions::new(Place::default(), true, pattern());
+        assert!(given(&mut reader(BinlogPosition::default()), "+1|}").is_err_and(|e| e.contains("middle")));
+        let mut begun = Transactions::new(BinlogPosition::default(), true, pattern());
         assert!(given(&mut begun, "{|t|+1|{").is_err_and(|e| e.contains("was not committed")));
     }
 
     #[test]
     fn a_damaged_event_is_noticed() {
-        let mut log = reader(Place::default());
+        let mut log = reader(BinlogPosition::default());
         let format = [&[0, 0, 0, 0, 15][..], &[0; 14], &[1, 0, 0, 0, 0]].concat();
         assert_eq!(log.take(&format), Ok(()));
         let event = &self::log("{")[0];

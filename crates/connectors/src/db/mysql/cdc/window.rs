@@ -1,4 +1,4 @@
-//! Reconciles a snapshot chunk with the changes made while it is read. Does I/O only through [`Compare`].
+//! Reconciles a snapshot chunk with the changes made while it is read. Does I/O only through [`KeyComparator`].
 //!
 //! A change to a row that was already emitted is emitted. For other rows, the latest version is buffered and
 //! replaces the query's result. So the chunk reflects the end of the window, whenever the query ran within
@@ -9,29 +9,29 @@ use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorResult;
 
-use super::reading::Reading;
-use super::texts::{Row, Texts};
+use super::projection::TableProjection;
+use super::text_rows::{Row, TextRows};
 
 /// If the buffered changes exceed this size, the chunk is read again.
 const MAX_BYTES: usize = 64 << 20;
 
 /// Compares keys on the server, because only the server knows the order of its collations.
-pub(super) trait Compare {
+pub(super) trait KeyComparator {
     /// For each key, whether it is `last` or comes before it. All are constants, separated by commas.
     fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>>;
 }
 
 /// The before or after image of a change, buffered until it is known whether to emit it.
 pub(super) struct Change {
-    pub(super) reading: Arc<Reading>,
-    pub(super) row: Texts,
+    pub(super) reading: Arc<TableProjection>,
+    pub(super) row: TextRows,
     pub(super) kind: i8,
     pub(super) is_new: bool,
     pub(super) time: i64,
 }
 
 #[derive(Default)]
-pub(super) struct Window {
+pub(super) struct ChunkWindow {
     undecided: Vec<Change>,
     /// The last change of each row that was not told, by its key.
     ahead: HashMap<Vec<u8>, Change>,
@@ -43,7 +43,7 @@ pub(super) struct Window {
 }
 
 /// What tells a row from all others.
-fn identify(reading: &Reading, row: Row<'_>, key: &mut Vec<u8>) {
+fn identify(reading: &TableProjection, row: Row<'_>, key: &mut Vec<u8>) {
     key.clear();
     for text in reading.key_of(row) {
         key.extend(text.len().to_le_bytes());
@@ -55,20 +55,20 @@ fn identify(reading: &Reading, row: Row<'_>, key: &mut Vec<u8>) {
 fn are_up_to<'a>(
     changes: &[Change],
     last: impl Iterator<Item = &'a [u8]>,
-    server: &mut dyn Compare,
+    server: &mut dyn KeyComparator,
 ) -> OperatorResult<Vec<bool>> {
     let Some(Change { reading, .. }) = changes.last() else { return Ok(Vec::new()) };
     let key = |change: &Change| change.reading.literals(change.reading.key_of(change.row.row())).join(", ");
     server.are_up_to(&changes.iter().map(key).collect::<Vec<_>>(), &reading.literals(last).join(", "))
 }
 
-impl Window {
+impl ChunkWindow {
     pub(super) fn add(&mut self, change: Change) {
         self.bytes += change.row.num_bytes();
         self.undecided.push(change);
     }
 
-    /// Whether it is time to [decide](Window::decide).
+    /// Whether it is time to [decide](ChunkWindow::decide).
     pub(super) fn is_full(&self) -> bool {
         self.undecided.len() >= 4096 || self.bytes > MAX_BYTES
     }
@@ -77,7 +77,7 @@ impl Window {
     pub(super) fn decide(
         &mut self,
         last: &[Vec<u8>],
-        server: &mut dyn Compare,
+        server: &mut dyn KeyComparator,
         mut take: impl FnMut(&Change, bool) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let changes = std::mem::take(&mut self.undecided);
@@ -105,9 +105,9 @@ impl Window {
     /// Gives the rows of a chunk as they are at the end of the window, all of whose changes are decided. `is_last`: no row was behind it.
     pub(super) fn finish(
         self,
-        reading: &Reading,
-        (chunk, is_last): (&Texts, bool),
-        server: &mut dyn Compare,
+        reading: &TableProjection,
+        (chunk, is_last): (&TextRows, bool),
+        server: &mut dyn KeyComparator,
         mut take: impl FnMut(Row<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let (mut key, mut last) = (Vec::new(), None);

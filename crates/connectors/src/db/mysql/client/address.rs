@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use crate::db::JdbcUrl;
-use crate::tls::{Mode, Trust};
+use crate::tls::{SslMode, TlsClientSettings};
 
 /// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Parameters that are silently ignored: JDBC driver tuning, and behavior that is always enabled here.
-const NEEDLESS: &[&str] = &[
+const SILENTLY_IGNORED_PARAMETERS: &[&str] = &[
     "allowMultiQueries",
     "alwaysSendSetIsolation",
     "autoReconnect",
@@ -38,7 +38,7 @@ const NEEDLESS: &[&str] = &[
 ];
 
 /// Parameters that have no effect and cause a warning, because users may rely on them.
-const WITHOUT_EFFECT: &[&str] = &[
+const INEFFECTIVE_PARAMETERS: &[&str] = &[
     "connectionCollation",
     "connectionTimeZone",
     "failOverReadOnly",
@@ -59,7 +59,7 @@ pub(crate) struct Address {
     pub(crate) user: String,
     pub(crate) password: Option<String>,
     pub(crate) database: String,
-    pub(crate) trust: Trust,
+    pub(crate) trust: TlsClientSettings,
     pub(crate) connect_timeout: Duration,
     /// How long a statement may be without an answer; `None`: as long as it takes.
     pub(crate) answer_timeout: Option<Duration>,
@@ -90,7 +90,7 @@ impl Address {
             user: url.user.or_else(|| std::env::var("USER").ok()).unwrap_or_default(),
             password: url.password,
             database: url.database,
-            trust: Trust::default(),
+            trust: TlsClientSettings::default(),
             connect_timeout: CONNECT_TIMEOUT,
             answer_timeout: None,
             takes_key: false,
@@ -141,29 +141,29 @@ impl Address {
                         _ => address.connect_timeout = timeout,
                     }
                 }
-                _ if NEEDLESS.contains(&name.as_str()) => {}
-                _ if WITHOUT_EFFECT.contains(&name.as_str()) => address.ignored.push(name),
+                _ if SILENTLY_IGNORED_PARAMETERS.contains(&name.as_str()) => {}
+                _ if INEFFECTIVE_PARAMETERS.contains(&name.as_str()) => address.ignored.push(name),
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }
         }
         address.trust.mode = mode.unwrap_or(match (uses, verifies, requires) {
-            (false, ..) => Mode::Disable,
-            (true, true, _) => Mode::VerifyCa,
-            (true, false, true) => Mode::Require,
-            (true, false, false) => Mode::Prefer,
+            (false, ..) => SslMode::Disable,
+            (true, true, _) => SslMode::VerifyCa,
+            (true, false, true) => SslMode::Require,
+            (true, false, false) => SslMode::Prefer,
         });
         Ok(address)
     }
 }
 
 /// By the names of both drivers.
-fn mode_of(name: &str) -> Result<Mode, String> {
+fn mode_of(name: &str) -> Result<SslMode, String> {
     match name.to_ascii_uppercase().replace('-', "_").as_str() {
-        "DISABLED" | "DISABLE" => Ok(Mode::Disable),
-        "PREFERRED" => Ok(Mode::Prefer),
-        "REQUIRED" | "TRUST" => Ok(Mode::Require),
-        "VERIFY_CA" => Ok(Mode::VerifyCa),
-        "VERIFY_IDENTITY" | "VERIFY_FULL" => Ok(Mode::VerifyFull),
+        "DISABLED" | "DISABLE" => Ok(SslMode::Disable),
+        "PREFERRED" => Ok(SslMode::Prefer),
+        "REQUIRED" | "TRUST" => Ok(SslMode::Require),
+        "VERIFY_CA" => Ok(SslMode::VerifyCa),
+        "VERIFY_IDENTITY" | "VERIFY_FULL" => Ok(SslMode::VerifyFull),
         _ => Err(format!(
             "valid: sslMode must be DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY, not \
              '{name}'"
@@ -180,12 +180,12 @@ mod tests {
         let mode = |parameters: &str| {
             Address::of_url(&format!("//h/d?{parameters}")).map(|address| address.trust.mode)
         };
-        assert_eq!(mode("serverTimezone=UTC&useUnicode=true"), Ok(Mode::Prefer));
-        assert_eq!(mode("useSSL=false"), Ok(Mode::Disable));
-        assert_eq!(mode("useSSL=true&requireSSL=true"), Ok(Mode::Require));
-        assert_eq!(mode("verifyServerCertificate=true"), Ok(Mode::VerifyCa));
-        assert_eq!(mode("useSSL=false&sslMode=VERIFY_IDENTITY"), Ok(Mode::VerifyFull));
-        assert_eq!(mode("sslMode=verify-ca"), Ok(Mode::VerifyCa));
+        assert_eq!(mode("serverTimezone=UTC&useUnicode=true"), Ok(SslMode::Prefer));
+        assert_eq!(mode("useSSL=false"), Ok(SslMode::Disable));
+        assert_eq!(mode("useSSL=true&requireSSL=true"), Ok(SslMode::Require));
+        assert_eq!(mode("verifyServerCertificate=true"), Ok(SslMode::VerifyCa));
+        assert_eq!(mode("useSSL=false&sslMode=VERIFY_IDENTITY"), Ok(SslMode::VerifyFull));
+        assert_eq!(mode("sslMode=verify-ca"), Ok(SslMode::VerifyCa));
     }
 
     #[test]

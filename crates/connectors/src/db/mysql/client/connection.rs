@@ -1,16 +1,16 @@
 //! A MySQL connection: executes statements and reads their result rows.
 //!
-//! A connection must be discarded after a [`Failure`], because its protocol state is unknown.
+//! A connection must be discarded after a [`DatabaseError`], because its protocol state is unknown.
 
 use std::io;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_net::stream::Stream;
 
-use super::packet::{Reader, Wire, unexpected};
+use super::packet::{PacketStream, Reader, unexpected};
 use super::{Address, login};
-use crate::db::{self, Failure, Role};
-use crate::tls::Mode;
+use crate::db::{self, DatabaseError, TargetServerType};
+use crate::tls::SslMode;
 
 /// The client's capability flags: protocol 4.1, authentication plugins, transactions and multi-statements.
 const CAPABILITIES: u32 = 1 | 4 | 0x200 | 0x2000 | 0x8000 | 0x1_0000 | 0x8_0000;
@@ -29,7 +29,7 @@ const DUMP_BY_GTIDS: u8 = 0x1e;
 /// The type of columns that hold bits.
 const BIT: u64 = 16;
 
-pub(crate) struct Connection(Wire);
+pub(crate) struct Connection(PacketStream);
 
 /// The server's initial handshake packet.
 struct Greeting {
@@ -61,13 +61,13 @@ impl Greeting {
 
 impl Connection {
     /// To the first of the hosts that answers and has the role.
-    pub(crate) fn open(address: &Address, role: Role) -> Result<Self, Failure> {
+    pub(crate) fn open(address: &Address, role: TargetServerType) -> Result<Self, DatabaseError> {
         let open = |host: &str, port: u16, mode| Self::open_at(host, port, address, mode);
         db::open_first(&address.hosts, (role, address.trust.mode), open, Self::is_read_only)
     }
 
     /// Whether it is a replica, or is to become one.
-    fn is_read_only(&mut self) -> Result<bool, Failure> {
+    fn is_read_only(&mut self) -> Result<bool, DatabaseError> {
         let mut is_read_only = false;
         // A number, or since MariaDB 12 a word.
         let query =
@@ -80,15 +80,20 @@ impl Connection {
     }
 
     /// With a failure comes whether it is one of TLS.
-    fn open_at(host: &str, port: u16, address: &Address, mode: Mode) -> Result<Self, (Failure, bool)> {
-        let lost = |e: io::Error| (Failure::lost(&e), false);
-        let other = |failure: Failure| (failure, false);
+    fn open_at(
+        host: &str,
+        port: u16,
+        address: &Address,
+        mode: SslMode,
+    ) -> Result<Self, (DatabaseError, bool)> {
+        let lost = |e: io::Error| (DatabaseError::lost(&e), false);
+        let other = |failure: DatabaseError| (failure, false);
         let socket = db::connect(host, port, address.connect_timeout).map_err(lost)?;
-        let mut wire = Wire::new(Stream::Plain(socket));
+        let mut wire = PacketStream::new(Stream::Plain(socket));
         let greeting = Greeting::read(wire.receive().map_err(other)?).ok_or_else(|| other(unexpected()))?;
         let database = if address.database.is_empty() { 0 } else { WITH_DATABASE };
         let mut capabilities = CAPABILITIES | database;
-        if mode != Mode::Disable && greeting.capabilities & TLS != 0 {
+        if mode != SslMode::Disable && greeting.capabilities & TLS != 0 {
             capabilities |= TLS;
             wire.send(&[&head(capabilities)]).map_err(other)?;
             let secured = |stream| match stream {
@@ -96,8 +101,8 @@ impl Connection {
                 Stream::Tls(_) => Ok(stream),
             };
             wire = wire.over(secured).map_err(|failure| (failure, true))?;
-        } else if mode > Mode::Prefer {
-            return Err(other(Failure::settings(
+        } else if mode > SslMode::Prefer {
+            return Err(other(DatabaseError::settings(
                 "the server does not support TLS: set sslMode=DISABLED to connect without it",
             )));
         }
@@ -113,7 +118,12 @@ impl Connection {
         Ok(connection)
     }
 
-    fn log_in(&mut self, address: &Address, capabilities: u32, greeting: Greeting) -> Result<(), Failure> {
+    fn log_in(
+        &mut self,
+        address: &Address,
+        capabilities: u32,
+        greeting: Greeting,
+    ) -> Result<(), DatabaseError> {
         let Greeting { mut nonce, mut plugin, .. } = greeting;
         let password = address.password.as_deref().unwrap_or_default();
         // The server asks again if it wants another plugin for this user.
@@ -140,7 +150,7 @@ impl Connection {
                         }
                         None => {
                             let why = if plugin == login::CLEAR { "without TLS" } else { "here" };
-                            return Err(Failure::settings(format!(
+                            return Err(DatabaseError::settings(format!(
                                 "the server requires the authentication plugin '{plugin}', which is \
                                  not supported {why}"
                             )));
@@ -159,12 +169,12 @@ impl Connection {
         }
     }
 
-    fn tell_password(&mut self, password: &str, nonce: &[u8], takes_key: bool) -> Result<(), Failure> {
+    fn tell_password(&mut self, password: &str, nonce: &[u8], takes_key: bool) -> Result<(), DatabaseError> {
         if self.0.stream().is_secret() {
             return self.0.send(&[password.as_bytes(), &[0]]);
         }
         if !takes_key {
-            return Err(Failure::settings(
+            return Err(DatabaseError::settings(
                 "the server requires the full password, but the connection has no TLS: set \
                  sslMode=REQUIRED, or allowPublicKeyRetrieval=true to encrypt the password with the \
                  server's public key",
@@ -174,13 +184,13 @@ impl Connection {
         let mut seed = [0; 20];
         SystemRandom::new()
             .fill(&mut seed)
-            .map_err(|_| Failure::settings("the system's random number generator failed"))?;
+            .map_err(|_| DatabaseError::settings("the system's random number generator failed"))?;
         let key = self.0.receive()?.strip_prefix(&[1]).ok_or_else(unexpected)?;
         let text = login::encrypted(password, nonce, key, seed).ok_or_else(unexpected)?;
         self.0.send(&[&text])
     }
 
-    fn begin(&mut self, address: &Address) -> Result<(), Failure> {
+    fn begin(&mut self, address: &Address) -> Result<(), DatabaseError> {
         // A row that does not fit is refused, as by the Java drivers. Whoever reads a table may rest for long, and a writer may have nothing to write.
         let usual = "NAMES utf8mb4, sql_mode = CONCAT(@@sql_mode, ',STRICT_TRANS_TABLES'), net_write_timeout = 2000000, wait_timeout = 2000000";
         let settings = address.settings.iter().fold(usual.to_owned(), |all, one| all + ", " + one);
@@ -192,7 +202,7 @@ impl Connection {
         &mut self,
         statements: &[u8],
         done: &mut dyn FnMut(Option<u64>),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DatabaseError> {
         self.0.command(QUERY, statements)?;
         loop {
             let mut message = Reader(self.0.receive()?);
@@ -215,12 +225,12 @@ impl Connection {
         &mut self,
         statement: &[u8],
         take: &mut dyn FnMut(Row<'_>) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DatabaseError> {
         self.0.command(QUERY, statement)?;
         let columns = match self.0.receive()? {
             [0, ..] => return Ok(()),
             [0xfb, ..] => {
-                return Err(Failure::settings(
+                return Err(DatabaseError::settings(
                     "the server requested a local file (LOAD DATA LOCAL), which is not supported",
                 ));
             }
@@ -247,7 +257,7 @@ impl Connection {
 /// The log, as a replica gets it. `replica` is an id that no other has: the server ends an earlier connection with the same.
 impl Connection {
     /// Asks for all events from a place on. MariaDB begins at `@slave_connect_state` instead, if that is set.
-    pub(crate) fn ask_for_log(&mut self, replica: u32, file: &str, offset: u32) -> Result<(), Failure> {
+    pub(crate) fn ask_for_log(&mut self, replica: u32, file: &str, offset: u32) -> Result<(), DatabaseError> {
         self.0.command(
             DUMP,
             &[&offset.to_le_bytes()[..], &[0; 2], &replica.to_le_bytes(), file.as_bytes()].concat(),
@@ -255,18 +265,18 @@ impl Connection {
     }
 
     /// Asks MySQL for all transactions but those of a set.
-    pub(crate) fn ask_for_log_without(&mut self, replica: u32, gtids: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn ask_for_log_without(&mut self, replica: u32, gtids: &[u8]) -> Result<(), DatabaseError> {
         let (flags, no_file, length) = (4u16.to_le_bytes(), [0; 4], (gtids.len() as u32).to_le_bytes());
         let request = [&flags[..], &replica.to_le_bytes(), &no_file, &4u64.to_le_bytes(), &length, gtids];
         self.0.command(DUMP_BY_GTIDS, &request.concat())
     }
 
     /// Waits for the next event.
-    pub(crate) fn event(&mut self) -> Result<&[u8], Failure> {
+    pub(crate) fn event(&mut self) -> Result<&[u8], DatabaseError> {
         match self.0.receive()? {
             [0, event @ ..] => Ok(event),
             // The server shuts down.
-            _ => Err(Failure::lost(&io::ErrorKind::UnexpectedEof.into())),
+            _ => Err(DatabaseError::lost(&io::ErrorKind::UnexpectedEof.into())),
         }
     }
 

@@ -5,23 +5,23 @@ use std::io::{BufReader, Read, Write};
 use streamkeeper_net::stream::Stream;
 
 use super::codes::answer;
-use crate::db::Failure;
+use crate::db::DatabaseError;
 
 /// Maximum payload of a packet. A longer message continues in the next packet.
-const LONGEST: usize = 0xff_ffff;
+const MAX_PACKET_BYTES: usize = 0xff_ffff;
 /// Maximum size of a message, which holds at most one row.
 const MAX_MESSAGE: usize = 256 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Sends and receives whole messages over a connection.
-pub(super) struct Wire {
+pub(super) struct PacketStream {
     stream: BufReader<Stream>,
     /// Of the next packet, whoever sends it.
     number: u8,
     message: Vec<u8>,
 }
 
-impl Wire {
+impl PacketStream {
     pub(super) fn new(stream: Stream) -> Self {
         let stream = BufReader::with_capacity(CHUNK_BYTES, stream);
         Self { stream, number: 0, message: Vec::new() }
@@ -39,14 +39,14 @@ impl Wire {
     /// Puts TLS on top of a connection on which nothing is on its way.
     pub(super) fn over(
         self,
-        secured: impl FnOnce(Stream) -> Result<Stream, Failure>,
-    ) -> Result<Self, Failure> {
+        secured: impl FnOnce(Stream) -> Result<Stream, DatabaseError>,
+    ) -> Result<Self, DatabaseError> {
         let stream = BufReader::with_capacity(CHUNK_BYTES, secured(self.stream.into_inner())?);
         Ok(Self { stream, ..self })
     }
 
     /// The server's next message, unless it is an error.
-    pub(super) fn receive(&mut self) -> Result<&[u8], Failure> {
+    pub(super) fn receive(&mut self) -> Result<&[u8], DatabaseError> {
         self.message.clear();
         loop {
             let mut head = [0; 4];
@@ -58,11 +58,14 @@ impl Wire {
             self.number = number.wrapping_add(1);
             let (begin, length) = (self.message.len(), u32::from_le_bytes([a, b, c, 0]) as usize);
             if begin + length > MAX_MESSAGE {
-                return Err(Failure::settings(format!("a row is larger than {} MiB", MAX_MESSAGE >> 20)));
+                return Err(DatabaseError::settings(format!(
+                    "a row is larger than {} MiB",
+                    MAX_MESSAGE >> 20
+                )));
             }
             self.message.resize(begin + length, 0);
             self.stream.read_exact(&mut self.message[begin..])?;
-            if length < LONGEST {
+            if length < MAX_PACKET_BYTES {
                 break;
             }
         }
@@ -74,12 +77,12 @@ impl Wire {
     }
 
     /// Sends what comes next in an exchange.
-    pub(super) fn send(&mut self, parts: &[&[u8]]) -> Result<(), Failure> {
+    pub(super) fn send(&mut self, parts: &[&[u8]]) -> Result<(), DatabaseError> {
         let message = parts.concat();
         let mut out = Vec::with_capacity(message.len() + 4);
         // One that is full has another behind it, if only an empty one.
-        for begin in (0..=message.len()).step_by(LONGEST) {
-            let packet = &message[begin..message.len().min(begin + LONGEST)];
+        for begin in (0..=message.len()).step_by(MAX_PACKET_BYTES) {
+            let packet = &message[begin..message.len().min(begin + MAX_PACKET_BYTES)];
             out.extend_from_slice(&(packet.len() as u32).to_le_bytes()[..3]);
             out.push(self.number);
             out.extend_from_slice(packet);
@@ -91,24 +94,24 @@ impl Wire {
     }
 
     /// Begins an exchange.
-    pub(super) fn command(&mut self, code: u8, text: &[u8]) -> Result<(), Failure> {
+    pub(super) fn command(&mut self, code: u8, text: &[u8]) -> Result<(), DatabaseError> {
         self.number = 0;
         self.send(&[&[code], text])
     }
 }
 
-pub(super) fn unexpected() -> Failure {
-    Failure::settings("the server's response does not follow MySQL's protocol: check the port")
+pub(super) fn unexpected() -> DatabaseError {
+    DatabaseError::settings("the server's response does not follow MySQL's protocol: check the port")
 }
 
 /// What an error says.
-fn said(error: &[u8]) -> Failure {
+fn said(error: &[u8]) -> DatabaseError {
     let mut error = Reader(error);
     let number = error.number(2).unwrap_or_default();
     let state = error.0.strip_prefix(b"#").and_then(|rest| rest.split_at_checked(5));
     let (code, message) = state.map_or((None, error.0), |(code, message)| (Some(code), message));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Failure::answered(code.map(text), text(message), answer(number))
+    DatabaseError::answered(code.map(text), text(message), answer(number))
 }
 
 /// A cursor that decodes the fields of a message.
@@ -163,14 +166,14 @@ mod tests {
     fn long_messages_go_over_several_packets() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
-        let ends = [LONGEST - 1, LONGEST, LONGEST + 5, 2 * LONGEST];
+        let ends = [MAX_PACKET_BYTES - 1, MAX_PACKET_BYTES, MAX_PACKET_BYTES + 5, 2 * MAX_PACKET_BYTES];
         let sender = std::thread::spawn(move || {
-            let mut wire = Wire::new(Stream::Plain(TcpStream::connect(address).expect("it listens")));
+            let mut wire = PacketStream::new(Stream::Plain(TcpStream::connect(address).expect("it listens")));
             for length in ends {
                 wire.command(3, &vec![7; length - 1]).expect("sent");
             }
         });
-        let mut wire = Wire::new(Stream::Plain(listener.accept().expect("a connection").0));
+        let mut wire = PacketStream::new(Stream::Plain(listener.accept().expect("a connection").0));
         for length in ends {
             wire.number = 0;
             let message = wire.receive().expect("it is whole");
@@ -182,8 +185,8 @@ mod tests {
     #[test]
     fn errors_say_whether_they_pass() {
         let failure = said(b"\x10\x04#08004Too many connections");
-        assert_eq!((failure.message.as_str(), failure.may_pass), ("Too many connections", true));
-        assert!(!said(b"\x15\x04#28000Access denied").may_pass);
+        assert_eq!((failure.message.as_str(), failure.is_transient), ("Too many connections", true));
+        assert!(!said(b"\x15\x04#28000Access denied").is_transient);
         assert_eq!(said(b"\x6a\x04Host '1.2.3.4' is not allowed").code, None);
     }
 }

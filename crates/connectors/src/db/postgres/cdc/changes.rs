@@ -7,17 +7,17 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::known::{Interest, Mode, Relations, row_text, texts_of, wanted_cells};
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use crate::db::cdc::Rows;
+use super::relations::{Mode, Relations, WalCaptureSpec, row_text, texts_of, wanted_cells};
+use crate::db::cdc::ChangeBatchBuilder;
 
 /// PostgreSQL's epoch (2000-01-01) in Unix milliseconds.
 const EPOCH_MS: i64 = 946_684_800_000;
 
 pub(super) struct Changes {
-    interest: Interest,
-    pub(super) rows: Rows,
+    interest: WalCaptureSpec,
+    pub(super) rows: ChangeBatchBuilder,
     pub(super) progress: Progress,
     relations: Relations,
     transaction: Option<Transaction>,
@@ -25,7 +25,7 @@ pub(super) struct Changes {
     pub(super) has_stranger: bool,
 }
 
-/// Fetches the current projected values of the row with the given key (the key of the [`Interest`]); `None`
+/// Fetches the current projected values of the row with the given key (the key of the [`WalCaptureSpec`]); `None`
 /// if the row does not exist.
 pub(super) type Fetch<'a> = dyn FnMut(&Table, &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> + 'a;
 
@@ -40,8 +40,8 @@ struct Transaction {
 }
 
 impl Changes {
-    pub(super) fn new(interest: Interest, progress: Progress) -> Self {
-        let rows = Rows::new(interest.wanted.clone());
+    pub(super) fn new(interest: WalCaptureSpec, progress: Progress) -> Self {
+        let rows = ChangeBatchBuilder::new(interest.wanted.clone());
         Self { interest, rows, progress, relations: Relations::new(), transaction: None, has_stranger: false }
     }
 
@@ -174,15 +174,15 @@ mod tests {
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, tuple, update};
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
-    use crate::db::cdc::Wanted;
+    use crate::db::cdc::CdcProjection;
 
     fn changes(mode: Mode, progress: Progress) -> Changes {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let table = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table, &request, Some("shop"), true).expect("both are there");
+        let wanted = CdcProjection::new(&table, &request, Some("shop"), true).expect("both are there");
         Changes::new(
-            Interest { mode, wanted: Arc::new(wanted), key: vec!["id".into()], lacks_rows: false },
+            WalCaptureSpec { mode, wanted: Arc::new(wanted), key: vec!["id".into()], lacks_rows: false },
             progress,
         )
     }
@@ -256,7 +256,7 @@ mod tests {
         assert!(said.contains("public.t: column `v`"), "{said}");
         let mut wanted = (*changes.interest.wanted).clone();
         wanted.marks_unchanged = true;
-        let interest = Interest { wanted: Arc::new(wanted), ..changes.interest.clone() };
+        let interest = WalCaptureSpec { wanted: Arc::new(wanted), ..changes.interest.clone() };
         let mut marking = Changes::new(interest, tables());
         let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
         messages.iter().for_each(|message| marking.take(message, &mut fetch).expect("it is fine"));
@@ -287,8 +287,8 @@ mod tests {
         let mut changes = changes(Mode::Upsert, tables());
         let mut wanted = (*changes.interest.wanted).clone();
         wanted.marks_unchanged = true;
-        changes.interest = Interest { wanted: Arc::new(wanted), lacks_rows: true, ..changes.interest };
-        changes.rows = Rows::new(changes.interest.wanted.clone());
+        changes.interest = WalCaptureSpec { wanted: Arc::new(wanted), lacks_rows: true, ..changes.interest };
+        changes.rows = ChangeBatchBuilder::new(changes.interest.wanted.clone());
         let (old, new) = ([Some("large"), Some("1")], [Some("\u{1}"), Some("1")]);
         let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
         messages.iter().for_each(|message| changes.take(message, &mut fetch).expect("it is fine"));

@@ -6,17 +6,17 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::changes::Changes;
 use super::progress::{Progress, Table};
-use super::stream::{News, Stream};
-use super::{Settings, Start, snapshot};
-use crate::db::cdc::{self, Log};
+use super::stream::{ReplicationEvent, Stream};
+use super::{PostgresStartupMode, Settings, snapshot};
+use crate::db::cdc::{self, ChangeLogReader};
 use crate::db::postgres::client::Connection;
 
 /// How often to check that the captured tables still exist.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) type Outlet = cdc::Outlet<Progress>;
+pub(super) type PostgresChangeSender = cdc::ChangeSender<Progress>;
 
-impl Log for Settings {
+impl ChangeLogReader for Settings {
     type Progress = Progress;
 
     const NAME: &str = "postgres-cdc";
@@ -26,7 +26,7 @@ impl Log for Settings {
     }
 
     fn is_bounded(&self) -> bool {
-        self.start == Start::Snapshot
+        self.start == PostgresStartupMode::Snapshot
     }
 
     fn has_unread(progress: &Progress) -> bool {
@@ -41,24 +41,28 @@ impl Log for Settings {
         self.kept_checkpoints
     }
 
-    fn attempt(&self, told: &mut Progress, outlet: &Outlet) -> OperatorResult<()> {
+    fn attempt(&self, told: &mut Progress, outlet: &PostgresChangeSender) -> OperatorResult<()> {
         let mut connection = self.connect(&outlet.wishes)?;
         if told.tables.is_empty() {
             *told = self.begin(&mut connection, outlet.is_first)?;
             if !outlet.send(None, told) {
                 return Ok(());
             }
-        } else if self.start != Start::Snapshot {
+        } else if self.start != PostgresStartupMode::Snapshot {
             self.check(&mut connection, told)?;
         }
         let is_wanted = self.read_tables(&mut connection, told, outlet)?;
         drop(connection);
-        if is_wanted && self.start != Start::Snapshot { self.follow(told, outlet) } else { Ok(()) }
+        if is_wanted && self.start != PostgresStartupMode::Snapshot {
+            self.follow(told, outlet)
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Settings {
-    fn follow(&self, told: &mut Progress, outlet: &Outlet) -> OperatorResult<()> {
+    fn follow(&self, told: &mut Progress, outlet: &PostgresChangeSender) -> OperatorResult<()> {
         let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
         let mut changes = Changes::new(self.interest.clone(), told.clone());
         let (mut sent_at, mut looked_at) = (Instant::now(), Instant::now());
@@ -66,15 +70,15 @@ impl Settings {
         let mut asked = None;
         while !outlet.wishes.are_over() {
             match stream.next()? {
-                Some(News::Message(message)) => {
+                Some(ReplicationEvent::Message(message)) => {
                     let fetch = &mut |table: &Table, key: &[&[u8]]| self.fetch(&mut asked, table, key);
                     changes.take(&message, fetch)?;
                 }
-                Some(News::Passed(place)) => changes.pass(place),
+                Some(ReplicationEvent::Passed(place)) => changes.pass(place),
                 None => asked = None,
             }
             stream.read = changes.progress.next;
-            if looked_at.elapsed() > LOOK_INTERVAL || std::mem::take(&mut changes.has_stranger) {
+            if looked_at.elapsed() > TABLE_CHECK_INTERVAL || std::mem::take(&mut changes.has_stranger) {
                 self.look_around(&mut changes.progress.tables)?;
                 looked_at = Instant::now();
             }

@@ -16,12 +16,12 @@ const OLDEST: u32 = 13;
 pub(super) struct Server {
     /// 15 of `15.4`.
     pub(super) version: u32,
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<WalOrigin>,
 }
 
 /// The system identifier and timeline that a WAL position belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Origin {
+pub(super) struct WalOrigin {
     /// PostgreSQL's number for a database cluster and its standbys.
     system: String,
     /// Which one it is of the histories that the cluster has had: each promotion of a standby begins a new one.
@@ -60,7 +60,7 @@ impl Settings {
         };
         let origin = rows.into_iter().next().and_then(|row| {
             let mut row = row.into_iter().flatten();
-            Some(Origin { system: row.next()?, timeline: u32::from_str_radix(&row.next()?, 16).ok()? })
+            Some(WalOrigin { system: row.next()?, timeline: u32::from_str_radix(&row.next()?, 16).ok()? })
         });
         Ok(Server { version, origin })
     }

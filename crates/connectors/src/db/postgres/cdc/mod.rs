@@ -17,31 +17,31 @@ mod changes;
 mod columns;
 mod follow;
 mod identity;
-mod known;
 mod options;
+pub mod orphaned_slots;
 mod pgoutput;
 mod progress;
+mod relations;
 mod rewind;
 mod rows;
 mod setup;
-mod shown;
 mod slot;
 mod snapshot;
 mod stream;
-pub mod unread;
+mod visibility;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use self::known::{Interest, Mode};
-use crate::api::connector::{Connector, Given, MetadataKeys};
+use self::relations::{Mode, WalCaptureSpec};
+use crate::api::connector::{Connector, MetadataKeys, OptionMap};
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::column_types::is_supported;
-use crate::db::cdc::{APPEND_ONLY, CdcSource, Wanted, is_append_only, metadata_type};
+use crate::db::cdc::{APPEND_ONLY, CdcProjection, CdcSource, is_append_only, metadata_type};
 use crate::db::postgres::client::{Address, Tls};
 
 pub(crate) const CONNECTOR: Connector = Connector {
@@ -57,7 +57,7 @@ const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' an
 
 /// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Start {
+enum PostgresStartupMode {
     /// With the tables, and then their log.
     Initial,
     /// With the tables, and nothing then.
@@ -90,8 +90,8 @@ struct Settings {
     failover: bool,
     publication: String,
     create: Publication,
-    start: Start,
-    interest: Interest,
+    start: PostgresStartupMode,
+    interest: WalCaptureSpec,
     /// How often a lost connection is tried again.
     retries: u32,
     /// How many complete checkpoints the server keeps the log for, beside the newest.
@@ -104,7 +104,7 @@ impl Settings {
     }
 }
 
-fn is_upsert(given: &Given) -> bool {
+fn is_upsert(given: &OptionMap) -> bool {
     given.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
 }
 
@@ -122,10 +122,10 @@ fn table_source(
         ));
     }
     let start = match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
-        None | Some("initial") => Start::Initial,
-        Some("snapshot") => Start::Snapshot,
-        Some("latest-offset") => Start::Latest,
-        Some("committed-offset") => Start::Committed,
+        None | Some("initial") => PostgresStartupMode::Initial,
+        Some("snapshot") => PostgresStartupMode::Snapshot,
+        Some("latest-offset") => PostgresStartupMode::Latest,
+        Some("committed-offset") => PostgresStartupMode::Committed,
         Some(other) => {
             let modes = "initial, latest-offset, committed-offset or snapshot";
             return Err(options.invalid("scan.startup.mode", other, modes));
@@ -156,9 +156,9 @@ fn table_source(
     let debezium = options.within("debezium.");
     let (publication, create) = publication(&debezium)?;
     let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
-    let mut wanted = Wanted::new(table, request, Some(&address.database), has_kinds)?;
+    let mut wanted = CdcProjection::new(table, request, Some(&address.database), has_kinds)?;
     wanted.marks_unchanged = mode == Mode::Upsert && has_kinds;
-    wanted.infinity = Infinity::of(options)?;
+    wanted.infinity = InfinityMode::of(options)?;
     let settings = Settings {
         schema: options.required("schema-name")?.to_owned(),
         table: options.required("table-name")?.to_owned(),
@@ -167,11 +167,11 @@ fn table_source(
         publication,
         create,
         start,
-        interest: Interest {
+        interest: WalCaptureSpec {
             mode,
             wanted: Arc::new(wanted),
             key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
-            lacks_rows: matches!(start, Start::Latest | Start::Committed),
+            lacks_rows: matches!(start, PostgresStartupMode::Latest | PostgresStartupMode::Committed),
         },
         retries: options.number("connect.max-retries")?.unwrap_or(3),
         kept_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),

@@ -1,11 +1,11 @@
 //! Declares the table options of `postgres-cdc`.
 
-use streamkeeper_formats::declared::{Declared, choice, flag, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
 
 use crate::db::cdc::APPEND_ONLY;
 
-pub(super) const OPTIONS: &[Declared] = &[
+pub(super) const OPTIONS: &[OptionSpec] = &[
     text("hostname", "required", ""),
     text("port", "5432", ""),
     text("username", "required", ""),

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::identity::Origin;
+use super::identity::WalOrigin;
 use super::pgoutput::Lsn;
 
 /// A column of a table's key.
@@ -84,7 +84,7 @@ pub(super) struct Progress {
     pub(super) within: Option<(Lsn, u64)>,
     /// Whose log it is; `None`: an earlier version did not ask.
     #[serde(default)]
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<WalOrigin>,
 }
 
 impl Progress {
@@ -97,7 +97,7 @@ impl Progress {
 
 /// A transaction snapshot, as returned by `pg_current_snapshot()`: the transactions visible at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Moment {
+pub(super) struct TransactionSnapshot {
     /// All below are over.
     first: u64,
     /// None from here on is.
@@ -106,7 +106,7 @@ pub(super) struct Moment {
     running: Vec<u64>,
 }
 
-impl Moment {
+impl TransactionSnapshot {
     /// From `first:next:running,running`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(':');
@@ -145,13 +145,13 @@ mod tests {
 
     #[test]
     fn a_moment_covers_another_once_all_that_the_other_shows_is_over() {
-        let moment = |text| Moment::parse(text).expect("a moment");
+        let moment = |text| TransactionSnapshot::parse(text).expect("a moment");
         let other = moment("10:20:12");
         assert!(moment("10:20:12").covers(&other));
         assert!(!moment("10:20:13").covers(&other), "13 is over there");
         assert!(!moment("10:18:").covers(&other));
         assert!(moment("20:25:22").is_behind(&other) && !moment("12:25:").is_behind(&other));
-        assert!(Moment::parse("10:x:").is_none());
+        assert!(TransactionSnapshot::parse("10:x:").is_none());
     }
 
     #[test]

@@ -9,48 +9,48 @@ use std::collections::{BTreeMap, HashMap};
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::known::{Interest, Known, Relations, texts_of, wanted_cells};
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::Table;
-use super::shown::Shown;
+use super::relations::{CapturedRelation, Relations, WalCaptureSpec, texts_of, wanted_cells};
+use super::visibility::VisibleTransactions;
 
 /// Maximum size of the buffered changed rows.
 const MAX_BYTES: usize = 1 << 30;
 
 /// A row's projected values, as text; `None` is NULL.
-pub(super) type Texts = Vec<Option<Box<[u8]>>>;
+pub(super) type RowValues = Vec<Option<Box<[u8]>>>;
 
 /// The state of a row at the start LSN.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Was {
+pub(super) enum OriginalRow {
     /// There was none.
     Absent,
-    Row(Texts),
+    Row(RowValues),
     /// The same, but for large values that an update has left as they were: the table has them, if it has the row still.
-    Partly(Texts),
+    Partly(RowValues),
     /// Only its key is known, and that it has gone since.
-    Gone(Texts),
+    Gone(RowValues),
 }
 
 /// The differences between a table at the start LSN and its current contents.
 #[derive(Default)]
-pub(super) struct Before {
+pub(super) struct TableUndo {
     /// By what [`Table::sorted`] makes of the key.
-    pub(super) rows: BTreeMap<Vec<u8>, Was>,
+    pub(super) rows: BTreeMap<Vec<u8>, OriginalRow>,
     /// Of a table without a key: how much more often each row was there.
-    pub(super) counts: HashMap<Texts, i64>,
+    pub(super) counts: HashMap<RowValues, i64>,
     /// The key behind which rows are of interest.
     behind: Option<Vec<u8>>,
 }
 
 pub(super) struct Rewind<'a> {
-    interest: &'a Interest,
+    interest: &'a WalCaptureSpec,
     tables: &'a [Table],
     relations: Relations,
-    before: Vec<Before>,
+    before: Vec<TableUndo>,
     num_bytes: usize,
     /// What the tables are read with.
-    shown: Shown,
+    shown: VisibleTransactions,
     /// Whether they have what the log's current transaction did.
     is_shown: bool,
     /// Where the log is.
@@ -58,10 +58,10 @@ pub(super) struct Rewind<'a> {
 }
 
 impl<'a> Rewind<'a> {
-    pub(super) fn new(interest: &'a Interest, tables: &'a [Table], shown: Shown) -> Self {
+    pub(super) fn new(interest: &'a WalCaptureSpec, tables: &'a [Table], shown: VisibleTransactions) -> Self {
         let behind = |table: &Table| table.last.as_ref().map(|last| table.sorted(last));
         let before =
-            tables.iter().map(|table| Before { behind: behind(table), ..Before::default() }).collect();
+            tables.iter().map(|table| TableUndo { behind: behind(table), ..TableUndo::default() }).collect();
         Self {
             interest,
             tables,
@@ -75,7 +75,7 @@ impl<'a> Rewind<'a> {
     }
 
     /// What was different in each table.
-    pub(super) fn finish(self) -> Vec<Before> {
+    pub(super) fn finish(self) -> Vec<TableUndo> {
         self.before
     }
 
@@ -120,7 +120,7 @@ impl<'a> Rewind<'a> {
         }
         let wanted = &self.interest.wanted.columns;
         let read = |tuple, old| texts(known, tuple, old, wanted.len());
-        let size = |row: &Texts| row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64;
+        let size = |row: &RowValues| row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64;
         if table.key.is_empty() {
             let (old_row, new_row) = (old.map(|row| read(row, None)), new.map(|row| read(row, old)));
             for (row, count) in [(old_row, 1), (new_row, -1)] {
@@ -132,31 +132,35 @@ impl<'a> Rewind<'a> {
             return Ok(());
         }
         let key = |tuple| table.sorted(&texts_of(tuple, &known.key));
-        let mut note = |key: Vec<u8>, was: Was| {
+        let mut note = |key: Vec<u8>, was: OriginalRow| {
             if before.behind.as_ref().is_some_and(|behind| key <= *behind) || before.rows.contains_key(&key) {
                 return;
             }
             self.num_bytes += key.len()
-                + if let Was::Row(row) | Was::Partly(row) | Was::Gone(row) = &was { size(row) } else { 64 };
+                + if let OriginalRow::Row(row) | OriginalRow::Partly(row) | OriginalRow::Gone(row) = &was {
+                    size(row)
+                } else {
+                    64
+                };
             before.rows.insert(key, was);
         };
         let old_key = old.map(key);
         if let (Some(old), Some(key)) = (old, &old_key) {
             let (row, _) = read(old, None)?;
             if !old.is_key {
-                note(key.clone(), Was::Row(row));
+                note(key.clone(), OriginalRow::Row(row));
             } else if row.iter().zip(wanted).all(|(text, column)| text.is_some() || column.data_type.nullable)
             {
-                note(key.clone(), Was::Gone(row));
+                note(key.clone(), OriginalRow::Gone(row));
             }
         }
         let Some(new) = new else { return Ok(()) };
         let new_key = key(new);
         if is_insert || old_key.is_some_and(|old| old != new_key) {
-            note(new_key, Was::Absent);
+            note(new_key, OriginalRow::Absent);
         } else if old.is_none() {
             let (row, is_whole) = read(new, None)?;
-            note(new_key, if is_whole { Was::Row(row) } else { Was::Partly(row) });
+            note(new_key, if is_whole { OriginalRow::Row(row) } else { OriginalRow::Partly(row) });
         }
         Ok(())
     }
@@ -164,11 +168,11 @@ impl<'a> Rewind<'a> {
 
 /// The values that are wanted of a row, and whether all of them are known.
 fn texts(
-    known: &Known,
+    known: &CapturedRelation,
     tuple: Tuple<'_>,
     old: Option<Tuple<'_>>,
     width: usize,
-) -> OperatorResult<(Texts, bool)> {
+) -> OperatorResult<(RowValues, bool)> {
     let (mut row, mut is_whole) = (vec![None; width], true);
     wanted_cells(known, tuple, old, |column, cell| {
         match cell {
@@ -187,20 +191,20 @@ mod tests {
 
     use streamkeeper_types::schema::{DataType, Field};
 
-    use super::super::known::Mode;
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, update};
     use super::super::progress::{KeyColumn, Order};
+    use super::super::relations::Mode;
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
-    use crate::db::cdc::Wanted;
+    use crate::db::cdc::CdcProjection;
 
-    fn before(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> Before {
+    fn before(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> TableUndo {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let of = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = Arc::new(Wanted::new(&of, &request, Some("shop"), true).expect("both are there"));
-        let interest = Interest { mode, wanted, key: Vec::new(), lacks_rows: false };
-        let shown = Shown::parse("9:11:10").expect("a snapshot");
+        let wanted = Arc::new(CdcProjection::new(&of, &request, Some("shop"), true).expect("both are there"));
+        let interest = WalCaptureSpec { mode, wanted, key: Vec::new(), lacks_rows: false };
+        let shown = VisibleTransactions::parse("9:11:10").expect("a snapshot");
         let mut rewind = Rewind::new(&interest, std::slice::from_ref(table), shown);
         let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
         // The same again, by one that was not over when the tables were read.
@@ -213,7 +217,7 @@ mod tests {
         rewind.finish().remove(0)
     }
 
-    fn texts(row: [&str; 2]) -> Texts {
+    fn texts(row: [&str; 2]) -> RowValues {
         row.map(|text| Some(text.as_bytes().into())).to_vec()
     }
 
@@ -233,13 +237,13 @@ mod tests {
             update(3, None, &row("\u{1}", "6")),
         ];
         let before = before(Mode::All, &table, &changes);
-        let found: Vec<(Vec<u8>, Was)> = before.rows.into_iter().collect();
+        let found: Vec<(Vec<u8>, OriginalRow)> = before.rows.into_iter().collect();
         let expected = [
-            ("2", Was::Absent),
-            ("3", Was::Row(texts(["3", "a"]))),
-            ("4", Was::Absent),
-            ("5", Was::Row(texts(["5", "n"]))),
-            ("6", Was::Partly(vec![Some(b"6"[..].into()), None])),
+            ("2", OriginalRow::Absent),
+            ("3", OriginalRow::Row(texts(["3", "a"]))),
+            ("4", OriginalRow::Absent),
+            ("5", OriginalRow::Row(texts(["5", "n"]))),
+            ("6", OriginalRow::Partly(vec![Some(b"6"[..].into()), None])),
         ];
         assert_eq!(found, expected.map(|(id, was)| (table.sorted(&[id]), was)));
     }

@@ -7,10 +7,10 @@ use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::time::{self, TimestampFormat};
 
 use super::pgoutput::Cell;
-use crate::db::cdc::Rows;
+use crate::db::cdc::ChangeBatchBuilder;
 
-impl Rows {
-    /// Appends a value of the row that [`Rows::end`] ends.
+impl ChangeBatchBuilder {
+    /// Appends a value of the row that [`ChangeBatchBuilder::end`] ends.
     ///
     /// # Errors
     /// When the column does not hold it.
@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
     use crate::api::table::{ScanRequest, TableDescriptor};
-    use crate::db::cdc::{Wanted, metadata_type};
+    use crate::db::cdc::{CdcProjection, metadata_type};
 
     fn table() -> TableDescriptor {
         let kinds = [
@@ -133,8 +133,8 @@ mod tests {
     #[test]
     fn texts_become_values() {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
-        let mut rows = Rows::new(Arc::new(wanted));
+        let wanted = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = ChangeBatchBuilder::new(Arc::new(wanted));
         let texts: [&[u8]; 6] =
             [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
         for (at, text) in texts.into_iter().enumerate() {
@@ -165,8 +165,8 @@ mod tests {
     #[test]
     fn a_value_that_does_not_fit_is_named_with_its_column() {
         let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
-        let mut rows = Rows::new(Arc::new(wanted));
+        let wanted = CdcProjection::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = ChangeBatchBuilder::new(Arc::new(wanted));
         let error = rows.push(0, Cell::Text(b"many")).expect_err("no number").to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
         assert!(rows.push(1, Cell::Text(b"\\x0")).is_err());

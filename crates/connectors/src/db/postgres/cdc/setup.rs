@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::columns::{WITH_GENERATED, has_generated};
-use super::known::{Mode, no_old_rows};
 use super::pgoutput::{Lsn, lsn_of, shown};
-use super::progress::{KeyColumn, Moment, Order, Progress, Table};
-use super::{Publication, Settings, Start};
-use crate::db::Failure;
+use super::progress::{KeyColumn, Order, Progress, Table, TransactionSnapshot};
+use super::relations::{Mode, no_old_rows};
+use super::{PostgresStartupMode, Publication, Settings};
+use crate::db::DatabaseError;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The OIDs of PostgreSQL's integer types.
-const WHOLE_NUMBERS: [&str; 3] = ["20", "21", "23"];
+const INTEGER_TYPE_OIDS: [&str; 3] = ["20", "21", "23"];
 const UUID: &str = "2950";
 
 /// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
@@ -26,16 +26,16 @@ impl Settings {
         OperatorError::fatal(format!("{}: {message}", self.place()))
     }
 
-    pub(super) fn failed(&self, what: &str) -> impl Fn(Failure) -> OperatorError + use<> {
+    pub(super) fn failed(&self, what: &str) -> impl Fn(DatabaseError) -> OperatorError + use<> {
         let what = format!("{}: {what}", self.place());
         move |failure| failure.during(&what)
     }
 
     /// Prepares everything, and says where to begin.
     pub(super) fn begin(&self, connection: &mut Connection, is_first: bool) -> OperatorResult<Progress> {
-        let is_read = matches!(self.start, Start::Latest | Start::Committed);
+        let is_read = matches!(self.start, PostgresStartupMode::Latest | PostgresStartupMode::Committed);
         let (tables, identities) = self.tables(connection, is_read)?;
-        if self.start == Start::Snapshot {
+        if self.start == PostgresStartupMode::Snapshot {
             return Ok(Progress { tables, ..Progress::default() });
         }
         let server = self.server(connection)?;
@@ -66,7 +66,8 @@ impl Settings {
             None => self.create_slot(connection, &server)?,
             // Nobody needs so much of what was before: what the tables have now is shorter.
             Some(confirmed)
-                if self.start == Start::Initial && end.saturating_sub(confirmed) > MAX_BACKLOG =>
+                if self.start == PostgresStartupMode::Initial
+                    && end.saturating_sub(confirmed) > MAX_BACKLOG =>
             {
                 let drop = format!("SELECT pg_drop_replication_slot({})", literal(&self.slot));
                 connection.query(&drop).map_err(self.failed("cannot recreate the slot"))?;
@@ -79,7 +80,7 @@ impl Settings {
                     self.wait(connection, |moment| moment.is_behind(&now))?;
                 }
                 match self.start {
-                    Start::Latest => end,
+                    PostgresStartupMode::Latest => end,
                     _ => confirmed,
                 }
             }
@@ -129,7 +130,7 @@ impl Settings {
             }
             if let (Some(name), Some(kind), Some(table)) = (text(), text(), tables.last_mut()) {
                 let order = match kind.as_str() {
-                    kind if WHOLE_NUMBERS.contains(&kind) => Order::Number,
+                    kind if INTEGER_TYPE_OIDS.contains(&kind) => Order::Number,
                     UUID => Order::Bytes,
                     _ => Order::Text,
                 };
@@ -200,7 +201,7 @@ impl Settings {
                     attempts += 1;
                     std::thread::sleep(Duration::from_millis(20));
                 }
-                Err(failure) if failure.may_pass => {
+                Err(failure) if failure.is_transient => {
                     return Err(self.failed("cannot create the publication")(failure));
                 }
                 Err(failure) => {
@@ -233,19 +234,19 @@ impl Settings {
     }
 
     /// What the database shows now.
-    fn moment(&self, connection: &mut Connection) -> OperatorResult<Moment> {
+    fn moment(&self, connection: &mut Connection) -> OperatorResult<TransactionSnapshot> {
         let rows = connection
             .query("SELECT pg_current_snapshot()")
             .map_err(self.failed("cannot query the transaction snapshot"))?;
         one(&rows)
-            .and_then(Moment::parse)
+            .and_then(TransactionSnapshot::parse)
             .ok_or_else(|| self.fatal("the server returned no transaction snapshot"))
     }
 
     pub(super) fn wait(
         &self,
         connection: &mut Connection,
-        is_due: impl Fn(&Moment) -> bool,
+        is_due: impl Fn(&TransactionSnapshot) -> bool,
     ) -> OperatorResult<()> {
         let mut tell_at = Instant::now() + Duration::from_secs(10);
         while !is_due(&self.moment(connection)?) {

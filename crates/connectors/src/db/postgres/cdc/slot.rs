@@ -8,7 +8,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use super::Settings;
 use super::identity::Server;
 use super::pgoutput::{Lsn, lsn_of, shown};
-use super::progress::Moment;
+use super::progress::TransactionSnapshot;
 use super::setup::one;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
@@ -16,7 +16,7 @@ use crate::db::postgres::client::{Connection, literal, quoted};
 const WITH_FAILOVER: u32 = 17;
 
 /// How long a new job waits for a slot that is in use.
-const PATIENCE: Duration = Duration::from_secs(4);
+const ACTIVE_SLOT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The state of an existing slot.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Settings {
             let slot = self.slot(connection)?;
             let Some(reader) = slot.as_ref().and_then(|slot| slot.reader.as_deref()) else { return Ok(slot) };
             // One who has just gone may be there for a moment, and longer if its machine has gone with it.
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > ACTIVE_SLOT_TIMEOUT {
                 let said = self.in_use(Some(reader));
                 return Err(if is_first {
                     OperatorError::fatal(said)
@@ -126,7 +126,7 @@ impl Settings {
             literal(text(2))
         );
         let before = connection.query(&query).map_err(&failed)?;
-        let before = one(&before).and_then(Moment::parse);
+        let before = one(&before).and_then(TransactionSnapshot::parse);
         let before = before.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
         // A transaction is in the log a moment before others see it, or long before if a standby has to confirm it.
         self.wait(connection, |moment| moment.covers(&before))?;

@@ -4,19 +4,19 @@
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT};
 
-use super::follow::Outlet;
-use super::known::{Interest, row_text};
+use super::follow::PostgresChangeSender;
 use super::pgoutput::{Cell, lsn_of};
 use super::progress::{Key, KeyColumn, Order, Progress, Table};
-use super::rewind::{Before, Rewind, Texts, Was};
-use super::shown::Shown;
-use super::stream::{News, Stream};
-use super::{Settings, Start};
-use crate::db::cdc::{Rows, Wanted};
+use super::relations::{WalCaptureSpec, row_text};
+use super::rewind::{OriginalRow, Rewind, RowValues, TableUndo};
+use super::stream::{ReplicationEvent, Stream};
+use super::visibility::VisibleTransactions;
+use super::{PostgresStartupMode, Settings};
+use crate::db::cdc::{CdcProjection, ChangeBatchBuilder};
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// The query for the rows behind a key: the columns of the key, then those that are wanted.
-fn query(table: &Table, wanted: &Wanted, behind: Option<&Key>) -> String {
+fn query(table: &Table, wanted: &CdcProjection, behind: Option<&Key>) -> String {
     let ordered = |column: &KeyColumn| match column.order {
         Order::Number | Order::Bytes => quoted(&column.name),
         Order::Text => format!("{}::text COLLATE \"C\"", quoted(&column.name)),
@@ -37,7 +37,7 @@ fn query(table: &Table, wanted: &Wanted, behind: Option<&Key>) -> String {
 }
 
 /// The query for the columns that are wanted of the row with a key.
-pub(super) fn row_query(table: &Table, interest: &Interest, key: &[&[u8]]) -> String {
+pub(super) fn row_query(table: &Table, interest: &WalCaptureSpec, key: &[&[u8]]) -> String {
     let names: Vec<String> = interest.wanted.columns.iter().map(|column| quoted(&column.name)).collect();
     let is_it = interest.key.iter().zip(key);
     let is_it =
@@ -88,7 +88,7 @@ impl Settings {
         &self,
         connection: &mut Connection,
         told: &mut Progress,
-        outlet: &Outlet,
+        outlet: &PostgresChangeSender,
     ) -> OperatorResult<bool> {
         if told.tables.iter().all(|table| table.is_read) {
             return Ok(true);
@@ -101,13 +101,13 @@ impl Settings {
             )));
         }
         // The log has all rows, whatever policies say of them: a user who sees some only is refused by the server.
-        let row_security = if self.start == Start::Snapshot { "on" } else { "off" };
+        let row_security = if self.start == PostgresStartupMode::Snapshot { "on" } else { "off" };
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL row_security = {row_security}; \
              SET LOCAL idle_in_transaction_session_timeout = 0; SELECT txid_current_snapshot()"
         );
         let shown = connection.query(&begin).map_err(self.failed("cannot read the tables"))?;
-        let shown = shown.first().and_then(|row| Shown::parse(row.first()?.as_deref()?));
+        let shown = shown.first().and_then(|row| VisibleTransactions::parse(row.first()?.as_deref()?));
         let shown = shown.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
         let Some(before) = self.rewind(told, shown, outlet)? else { return Ok(false) };
         for (at, before) in before.into_iter().enumerate() {
@@ -121,9 +121,14 @@ impl Settings {
 
     /// What was different in each table where the log begins, from how the database shows them since a moment ago. `None`: nobody wants
     /// it any more.
-    fn rewind(&self, told: &Progress, shown: Shown, outlet: &Outlet) -> OperatorResult<Option<Vec<Before>>> {
+    fn rewind(
+        &self,
+        told: &Progress,
+        shown: VisibleTransactions,
+        outlet: &PostgresChangeSender,
+    ) -> OperatorResult<Option<Vec<TableUndo>>> {
         let mut rewind = Rewind::new(&self.interest, &told.tables, shown);
-        if self.start != Start::Snapshot {
+        if self.start != PostgresStartupMode::Snapshot {
             // Everything that is shown is in the log before this message, which also makes it go on when nothing else happens.
             let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
             let mark = "SELECT pg_logical_emit_message(true, 'streamkeeper', '')";
@@ -138,8 +143,8 @@ impl Settings {
                     return Ok(None);
                 }
                 match stream.next()? {
-                    Some(News::Message(message)) => rewind.take(&message)?,
-                    Some(News::Passed(place)) => rewind.place = rewind.place.max(place),
+                    Some(ReplicationEvent::Message(message)) => rewind.take(&message)?,
+                    Some(ReplicationEvent::Passed(place)) => rewind.place = rewind.place.max(place),
                     None => stream.tell(true)?,
                 }
             }
@@ -152,8 +157,8 @@ impl Settings {
         connection: &mut Connection,
         told: &mut Progress,
         at: usize,
-        mut before: Before,
-        outlet: &Outlet,
+        mut before: TableUndo,
+        outlet: &PostgresChangeSender,
     ) -> OperatorResult<bool> {
         let table = told.tables[at].clone();
         let name = (table.schema.as_str(), table.name.as_str());
@@ -162,13 +167,13 @@ impl Settings {
         let wanted = &self.interest.wanted;
         let copy = format!("COPY ({}) TO STDOUT", query(&table, wanted, table.last.as_ref()));
         connection.copy_out(&copy).map_err(&failed)?;
-        let mut rows = Rows::new(wanted.clone());
+        let mut rows = ChangeBatchBuilder::new(wanted.clone());
         let (width, key_width) = (wanted.columns.len(), table.key.len());
         let (mut key, mut unescaped) = (vec![Vec::new(); key_width], Vec::new());
         let mut changed = std::mem::take(&mut before.rows).into_iter().peekable();
         let is_counted = !before.counts.is_empty();
         while let Some(line) = connection.copied().map_err(&failed)? {
-            let (mut is_told, mut row) = (false, Texts::new());
+            let (mut is_told, mut row) = (false, RowValues::new());
             let split = cells(&line, &mut unescaped, |at, cell| {
                 if let (Some(key), Cell::Text(text)) = (key.get_mut(at), cell) {
                     text.clone_into(key);
@@ -179,7 +184,7 @@ impl Settings {
                         tell(&mut rows, &was, name)?;
                     }
                     if let Some((_, was)) = changed.next_if(|(key, _)| *key == sorted)
-                        && !matches!(was, Was::Partly(_))
+                        && !matches!(was, OriginalRow::Partly(_))
                     {
                         tell(&mut rows, &was, name)?;
                         is_told = true;
@@ -225,7 +230,7 @@ impl Settings {
     }
 }
 
-fn push(rows: &mut Rows, row: &Texts, kind: i8, name: (&str, &str)) -> OperatorResult<()> {
+fn push(rows: &mut ChangeBatchBuilder, row: &RowValues, kind: i8, name: (&str, &str)) -> OperatorResult<()> {
     for (at, text) in row.iter().enumerate() {
         rows.push(at, text.as_deref().map_or(Cell::Null, Cell::Text))?;
     }
@@ -233,12 +238,12 @@ fn push(rows: &mut Rows, row: &Texts, kind: i8, name: (&str, &str)) -> OperatorR
     Ok(())
 }
 
-fn tell(rows: &mut Rows, was: &Was, name: (&str, &str)) -> OperatorResult<()> {
+fn tell(rows: &mut ChangeBatchBuilder, was: &OriginalRow, name: (&str, &str)) -> OperatorResult<()> {
     match was {
-        Was::Absent => Ok(()),
-        Was::Row(row) => push(rows, row, INSERT, name),
+        OriginalRow::Absent => Ok(()),
+        OriginalRow::Row(row) => push(rows, row, INSERT, name),
         // It is gone by now: what is not known of it is of interest to nobody for long.
-        Was::Partly(row) => {
+        OriginalRow::Partly(row) => {
             for (at, text) in row.iter().enumerate() {
                 match text {
                     Some(text) => rows.push(at, Cell::Text(text))?,
@@ -249,7 +254,7 @@ fn tell(rows: &mut Rows, was: &Was, name: (&str, &str)) -> OperatorResult<()> {
             Ok(())
         }
         // Whoever has seen it before a crash is to know that it is gone, and nobody believes that of a row that has not come.
-        Was::Gone(row) => push(rows, row, INSERT, name).and_then(|()| push(rows, row, DELETE, name)),
+        OriginalRow::Gone(row) => push(rows, row, INSERT, name).and_then(|()| push(rows, row, DELETE, name)),
     }
 }
 

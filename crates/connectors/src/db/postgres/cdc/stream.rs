@@ -14,8 +14,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use super::Settings;
 use super::pgoutput::{Lsn, shown};
 use super::setup::one;
-use crate::db::Failure;
-use crate::db::cdc::Wishes;
+use crate::db::DatabaseError;
+use crate::db::cdc::ReaderSignals;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
 /// How long a slot may stay in use by a consumer that has just disconnected.
@@ -25,20 +25,20 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// If the server ignores reply requests for this long, it is probed over another connection: it may be busy
 /// with a large transaction.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_PROBE_DELAY: Duration = Duration::from_secs(60);
 /// The minimum interval between probes, and the timeout of each.
-const LOOK_INTERVAL: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// A server that requests this many status updates without sending new WAL is waiting to shut down.
-const MAX_ASKED: u32 = 3;
+const MAX_IDLE_STATUS_REQUESTS: u32 = 3;
 /// How long to wait for a message before doing other work.
-const PATIENCE: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The SQLSTATEs of a server that is shutting down or starting up.
 const SHUTDOWN: [&str; 3] = ["57P01", "57P02", "57P03"];
 /// PostgreSQL's epoch (2000-01-01) in Unix seconds.
 const EPOCH_SECONDS: u64 = 946_684_800;
 
 /// An item of the replication stream: a message, or an LSN that has been reached.
-pub(super) enum News {
+pub(super) enum ReplicationEvent {
     /// One of `pgoutput`'s messages.
     Message(Bytes),
     /// All of interest before this place was sent.
@@ -47,7 +47,7 @@ pub(super) enum News {
 
 pub(super) struct Stream<'a> {
     settings: &'a Settings,
-    wishes: &'a Wishes,
+    wishes: &'a ReaderSignals,
     connection: Connection,
     /// How far was read.
     pub(super) read: Lsn,
@@ -63,7 +63,11 @@ pub(super) struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    pub(super) fn start(settings: &'a Settings, next: Lsn, wishes: &'a Wishes) -> OperatorResult<Self> {
+    pub(super) fn start(
+        settings: &'a Settings,
+        next: Lsn,
+        wishes: &'a ReaderSignals,
+    ) -> OperatorResult<Self> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names '{}')",
             quoted(&settings.slot),
@@ -76,7 +80,7 @@ impl<'a> Stream<'a> {
             let mut connection = connection.map_err(settings.failed("cannot connect"))?;
             let process = connection.query("SELECT pg_backend_pid()");
             let process = process.map_err(settings.failed("cannot stream the WAL"))?;
-            match connection.follow(&command, PATIENCE) {
+            match connection.follow(&command, POLL_TIMEOUT) {
                 Ok(()) => {
                     let now = Instant::now();
                     return Ok(Self {
@@ -106,12 +110,12 @@ impl<'a> Stream<'a> {
     }
 
     /// What comes next; `None`: nothing for now.
-    pub(super) fn next(&mut self) -> OperatorResult<Option<News>> {
+    pub(super) fn next(&mut self) -> OperatorResult<Option<ReplicationEvent>> {
         let news = self.connection.followed().map_err(|failure| self.settings.stopped(failure))?;
         self.keep_alive()?;
         let now = Instant::now();
         let Some(mut news) = news else {
-            if now - self.heard_at > SILENCE {
+            if now - self.heard_at > IDLE_PROBE_DELAY {
                 self.look()?;
                 self.heard_at = now;
             }
@@ -121,18 +125,20 @@ impl<'a> Stream<'a> {
         match (news.first(), news.len()) {
             (Some(b'w'), 25..) => {
                 news.advance(25);
-                Ok(Some(News::Message(news)))
+                Ok(Some(ReplicationEvent::Message(news)))
             }
             (Some(b'k'), 18..) => {
                 let place = news[1..9].iter().fold(0, |place, byte| place << 8 | Lsn::from(*byte));
                 if news[17] == 1 {
                     self.tell(false)?;
                     self.asked = (place, if self.asked.0 == place { self.asked.1 + 1 } else { 1 });
-                    if self.asked.1 > MAX_ASKED && self.looked_at.elapsed() > LOOK_INTERVAL / 4 {
+                    if self.asked.1 > MAX_IDLE_STATUS_REQUESTS
+                        && self.looked_at.elapsed() > PROBE_INTERVAL / 4
+                    {
                         self.look()?;
                     }
                 }
-                Ok(Some(News::Passed(place)))
+                Ok(Some(ReplicationEvent::Passed(place)))
             }
             _ => Err(self.settings.fatal("the replication stream is malformed")),
         }
@@ -142,14 +148,14 @@ impl<'a> Stream<'a> {
     pub(super) fn hold(&mut self) -> OperatorResult<()> {
         self.keep_alive()?;
         let idle = self.heard_at.elapsed().min(self.looked_at.elapsed());
-        if idle > LOOK_INTERVAL { self.look() } else { Ok(()) }
+        if idle > PROBE_INTERVAL { self.look() } else { Ok(()) }
     }
 
     /// Asks by another connection whether the server still wants to be followed.
     fn look(&mut self) -> OperatorResult<()> {
         self.looked_at = Instant::now();
         let (settings, mut address) = (self.settings, self.settings.address.clone());
-        address.connect_timeout = address.connect_timeout.min(LOOK_INTERVAL);
+        address.connect_timeout = address.connect_timeout.min(PROBE_INTERVAL);
         let query = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}",
             literal(&settings.slot)
@@ -204,7 +210,7 @@ impl<'a> Stream<'a> {
 
 impl Settings {
     /// Why the log does not go on, and what to do.
-    fn stopped(&self, failure: Failure) -> OperatorError {
+    fn stopped(&self, failure: DatabaseError) -> OperatorError {
         if failure.is("42704") {
             return self.fatal(format!(
                 "cannot stream the WAL: {}. The slot may be older than the publication. Restart the \
@@ -234,7 +240,7 @@ impl Settings {
     }
 
     /// A connection. A server that starts, or has not shut down yet, will be there in a moment.
-    pub(super) fn connect(&self, wishes: &Wishes) -> OperatorResult<Connection> {
+    pub(super) fn connect(&self, wishes: &ReaderSignals) -> OperatorResult<Connection> {
         let begun = Instant::now();
         loop {
             match Connection::open(&self.address) {

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use super::Tls;
-use crate::db::{JdbcUrl, Role};
+use crate::db::{JdbcUrl, TargetServerType};
 
 /// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// JDBC driver tuning parameters, which are silently ignored.
-const NEEDLESS: &[&str] = &[
+const SILENTLY_IGNORED_PARAMETERS: &[&str] = &[
     "adaptiveFetch",
     "allowEncodingChanges",
     "assumeMinServerVersion",
@@ -36,7 +36,7 @@ const NEEDLESS: &[&str] = &[
 ];
 
 /// Parameters that have no effect and cause a warning, because users may rely on them.
-const WITHOUT_EFFECT: &[&str] = &["autosave", "loadBalanceHosts", "maxResultBuffer", "tcpKeepAlive"];
+const INEFFECTIVE_PARAMETERS: &[&str] = &["autosave", "loadBalanceHosts", "maxResultBuffer", "tcpKeepAlive"];
 
 /// The hosts, credentials and connection settings of a database.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub(crate) struct Address {
     /// Tried in their order.
     pub(crate) hosts: Vec<(String, u16)>,
     /// Which of them is wanted.
-    pub(crate) role: Role,
+    pub(crate) role: TargetServerType,
     pub(crate) user: String,
     pub(crate) password: Option<String>,
     pub(crate) database: String,
@@ -62,7 +62,7 @@ impl Address {
     pub(crate) fn new(host: &str, port: u16, database: &str) -> Self {
         Self {
             hosts: vec![(host.to_owned(), port)],
-            role: Role::Any,
+            role: TargetServerType::Any,
             user: "postgres".into(),
             password: None,
             database: database.to_owned(),
@@ -102,10 +102,10 @@ impl Address {
                         _ => address.connect_timeout = timeout,
                     }
                 }
-                "targetServerType" => address.role = Role::of(&value)?,
+                "targetServerType" => address.role = TargetServerType::of(&value)?,
                 _ if name.starts_with("ssl") => tls.push((name, value)),
-                _ if NEEDLESS.contains(&name.as_str()) => {}
-                _ if WITHOUT_EFFECT.contains(&name.as_str()) => address.ignored.push(name),
+                _ if SILENTLY_IGNORED_PARAMETERS.contains(&name.as_str()) => {}
+                _ if INEFFECTIVE_PARAMETERS.contains(&name.as_str()) => address.ignored.push(name),
                 _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
             }
         }
@@ -145,7 +145,7 @@ mod tests {
         let standby =
             Address::of_url("jdbc:postgresql://a,b/d?targetServerType=preferSecondary&autosave=never");
         let standby = standby.map(|address| (address.role, address.ignored));
-        assert_eq!(standby, Ok((Role::PreferSecondary, vec!["autosave".to_owned()])));
+        assert_eq!(standby, Ok((TargetServerType::PreferSecondary, vec!["autosave".to_owned()])));
         assert_eq!(of("jdbc:postgresql://h/?user=al").map(|found| found.0), Ok("h:5432/al".into()));
     }
 

@@ -1,6 +1,6 @@
 //! A PostgreSQL connection: statements, `COPY` in both directions, and streaming from a replication slot.
 //!
-//! A connection must be discarded after a [`Failure`], because its protocol state is unknown.
+//! A connection must be discarded after a [`DatabaseError`], because its protocol state is unknown.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -16,8 +16,8 @@ use streamkeeper_net::stream::Stream;
 
 use super::Address;
 use super::codes::answer;
-use crate::db::{self, Answer, Failure, Role};
-use crate::tls::Mode;
+use crate::db::{self, DatabaseError, ErrorRecovery, TargetServerType};
+use crate::tls::SslMode;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum size of a message, which holds one row, or the old and new row of an update.
@@ -25,12 +25,12 @@ const MAX_MESSAGE: usize = 256 << 20;
 /// The tag of the `CopyBothResponse` message, which starts a bidirectional stream.
 const COPY_BOTH: u8 = b'W';
 
-fn unexpected(what: &str) -> Failure {
-    Failure::settings(format!("protocol violation: the server {what}; is it a PostgreSQL server?"))
+fn unexpected(what: &str) -> DatabaseError {
+    DatabaseError::settings(format!("protocol violation: the server {what}; is it a PostgreSQL server?"))
 }
 
 /// All that helps whoever has to find the cause; where the server was is kept apart, since it may have a whole row.
-fn said(fields: ErrorFields<'_>) -> Failure {
+fn said(fields: ErrorFields<'_>) -> DatabaseError {
     let (mut code, mut message, mut more) = (None, String::new(), String::new());
     let (mut context, mut column) = (None, None);
     let mut fields = fields;
@@ -48,8 +48,8 @@ fn said(fields: ErrorFields<'_>) -> Failure {
     if let Some(column) = column.filter(|column| !message.contains(column.as_str())) {
         message.push_str(&format!(", column {column}"));
     }
-    let answer = code.as_deref().map_or(Answer::Wrong, answer);
-    Failure { context, ..Failure::answered(code, message + &more, answer) }
+    let answer = code.as_deref().map_or(ErrorRecovery::Wrong, answer);
+    DatabaseError { context, ..DatabaseError::answered(code, message + &more, answer) }
 }
 
 pub(crate) struct Connection {
@@ -61,21 +61,25 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// To the first of the hosts that answers and has the role that the address asks for.
-    pub(crate) fn open(address: &Address) -> Result<Self, Failure> {
+    pub(crate) fn open(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role, &[])
     }
 
     /// To one that takes rows, if there is one.
-    pub(crate) fn open_to_write(address: &Address) -> Result<Self, Failure> {
+    pub(crate) fn open_to_write(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role.to_write(), &[])
     }
 
     /// One that follows a slot's log, and takes statements as well.
-    pub(crate) fn open_replication(address: &Address) -> Result<Self, Failure> {
+    pub(crate) fn open_replication(address: &Address) -> Result<Self, DatabaseError> {
         Self::open_with(address, address.role, &[("replication", "database")])
     }
 
-    fn open_with(address: &Address, role: Role, more: &[(&str, &str)]) -> Result<Self, Failure> {
+    fn open_with(
+        address: &Address,
+        role: TargetServerType,
+        more: &[(&str, &str)],
+    ) -> Result<Self, DatabaseError> {
         let open = |host: &str, port: u16, mode| Self::open_at(host, port, address, mode, more);
         // So is a standby.
         let is_read_only = |connection: &mut Self| {
@@ -90,12 +94,12 @@ impl Connection {
         host: &str,
         port: u16,
         address: &Address,
-        mode: Mode,
+        mode: SslMode,
         more: &[(&str, &str)],
-    ) -> Result<Self, (Failure, bool)> {
-        let plain = |e: io::Error| (Failure::lost(&e), false);
+    ) -> Result<Self, (DatabaseError, bool)> {
+        let plain = |e: io::Error| (DatabaseError::lost(&e), false);
         let socket = db::connect(host, port, address.connect_timeout).map_err(plain)?;
-        let stream = if mode == Mode::Disable {
+        let stream = if mode == SslMode::Disable {
             Stream::Plain(socket)
         } else {
             secured(socket, host, address, mode).map_err(|failure| (failure, true))?
@@ -112,7 +116,7 @@ impl Connection {
         Ok(connection)
     }
 
-    fn begin(&mut self, address: &Address, more: &[(&str, &str)]) -> Result<(), Failure> {
+    fn begin(&mut self, address: &Address, more: &[(&str, &str)]) -> Result<(), DatabaseError> {
         let fixed = [
             ("user", address.user.as_str()),
             ("database", address.database.as_str()),
@@ -125,7 +129,7 @@ impl Connection {
         self.send(|out| frontend::startup_message(parameters, out))?;
         let password = || {
             let password = address.password.as_deref();
-            password.ok_or_else(|| Failure::settings("the server asks for a password: set 'password'"))
+            password.ok_or_else(|| DatabaseError::settings("the server asks for a password: set 'password'"))
         };
         let mut scram = None;
         loop {
@@ -142,7 +146,7 @@ impl Connection {
                 Message::AuthenticationSasl(body) => {
                     let known = body.mechanisms().any(|mechanism| Ok(mechanism == sasl::SCRAM_SHA_256))?;
                     if !known {
-                        return Err(Failure::settings(
+                        return Err(DatabaseError::settings(
                             "the server requires a SASL mechanism other than SCRAM-SHA-256",
                         ));
                     }
@@ -171,7 +175,7 @@ impl Connection {
                 | Message::AuthenticationSspi
                 | Message::AuthenticationKerberosV5
                 | Message::AuthenticationScmCredential => {
-                    return Err(Failure::settings(
+                    return Err(DatabaseError::settings(
                         "the server requires an authentication method other than a password, which is \
                      not supported",
                     ));
@@ -181,15 +185,15 @@ impl Connection {
         }
     }
 
-    fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), Failure> {
+    fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), DatabaseError> {
         let mut out = BytesMut::new();
-        write(&mut out).map_err(|e| Failure::settings(e.to_string()))?;
+        write(&mut out).map_err(|e| DatabaseError::settings(e.to_string()))?;
         self.stream.write_all(&out)?;
         Ok(self.stream.flush()?)
     }
 
     /// The next message that is no news.
-    fn receive(&mut self) -> Result<Message, Failure> {
+    fn receive(&mut self) -> Result<Message, DatabaseError> {
         loop {
             while !self.has_message()? {
                 self.fill()?;
@@ -201,19 +205,19 @@ impl Connection {
     }
 
     /// Whether a whole message is at hand.
-    pub(crate) fn has_message(&self) -> Result<bool, Failure> {
+    pub(crate) fn has_message(&self) -> Result<bool, DatabaseError> {
         let Some(header) = Header::parse(&self.received)? else { return Ok(false) };
         let length = header.len() as usize + 1;
         if length > MAX_MESSAGE {
             let most = MAX_MESSAGE >> 20;
-            return Err(Failure::settings(format!("a row is larger than {most} MiB")));
+            return Err(DatabaseError::settings(format!("a row is larger than {most} MiB")));
         }
         Ok(self.received.len() >= length)
     }
 
-    fn fill(&mut self) -> Result<(), Failure> {
+    fn fill(&mut self) -> Result<(), DatabaseError> {
         match self.stream.read(&mut self.chunk) {
-            Ok(0) => Err(Failure::lost(&ErrorKind::UnexpectedEof.into())),
+            Ok(0) => Err(DatabaseError::lost(&ErrorKind::UnexpectedEof.into())),
             Ok(read) => {
                 self.received.extend_from_slice(&self.chunk[..read]);
                 Ok(())
@@ -224,7 +228,7 @@ impl Connection {
     }
 
     /// The message at hand, unless it is news.
-    fn take(&mut self) -> Result<Option<Message>, Failure> {
+    fn take(&mut self) -> Result<Option<Message>, DatabaseError> {
         match Message::parse(&mut self.received)? {
             Some(Message::ErrorResponse(body)) => Err(said(body.fields())),
             Some(
@@ -235,7 +239,7 @@ impl Connection {
     }
 
     /// Runs statements, and gives the rows of all of them.
-    pub(crate) fn query(&mut self, statements: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
+    pub(crate) fn query(&mut self, statements: &str) -> Result<Vec<Vec<Option<String>>>, DatabaseError> {
         self.send(|out| frontend::query(statements, out))?;
         let mut rows = Vec::new();
         loop {
@@ -256,7 +260,7 @@ impl Connection {
     }
 
     /// Begins a `COPY … TO STDOUT`, whose rows [`Connection::copied`] gives.
-    pub(crate) fn copy_out(&mut self, statement: &str) -> Result<(), Failure> {
+    pub(crate) fn copy_out(&mut self, statement: &str) -> Result<(), DatabaseError> {
         self.send(|out| frontend::query(statement, out))?;
         match self.receive()? {
             Message::CopyOutResponse(_) => Ok(()),
@@ -265,7 +269,7 @@ impl Connection {
     }
 
     /// The next row, with the end of its line; `None`: that was all.
-    pub(crate) fn copied(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) fn copied(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         loop {
             match self.receive()? {
                 Message::CopyData(data) => return Ok(Some(data.into_bytes())),
@@ -277,7 +281,10 @@ impl Connection {
 
     /// Runs statements with one value for each `$1`, `$2`, … as one transaction, and gives of each how many rows it has touched. Nothing stays in
     /// the server, so that a pool of connections may be in between.
-    pub(crate) fn run_all(&mut self, statements: &[(String, Vec<Vec<u8>>)]) -> Result<Vec<u64>, Failure> {
+    pub(crate) fn run_all(
+        &mut self,
+        statements: &[(String, Vec<Vec<u8>>)],
+    ) -> Result<Vec<u64>, DatabaseError> {
         for (statement, values) in statements {
             self.send(|out| {
                 frontend::parse("", statement, [], out)?;
@@ -306,7 +313,7 @@ impl Connection {
     }
 
     /// Waits for the end of a statement that has failed, so that the connection is of use again.
-    pub(crate) fn settle(&mut self) -> Result<(), Failure> {
+    pub(crate) fn settle(&mut self) -> Result<(), DatabaseError> {
         loop {
             while !self.has_message()? {
                 self.fill()?;
@@ -322,13 +329,13 @@ impl Connection {
         &mut self,
         statement: &str,
         pieces: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, DatabaseError> {
         self.send(|out| frontend::query(statement, out))?;
         if !matches!(self.receive()?, Message::CopyInResponse(_)) {
             return Err(unexpected("did not start the COPY"));
         }
         let mut waiting = BytesMut::with_capacity(2 * CHUNK_BYTES);
-        let write = |waiting: &mut BytesMut, stream: &mut Stream| -> Result<(), Failure> {
+        let write = |waiting: &mut BytesMut, stream: &mut Stream| -> Result<(), DatabaseError> {
             for piece in waiting.chunks(MAX_MESSAGE / 2) {
                 let mut out = BytesMut::with_capacity(piece.len() + 5);
                 frontend::CopyData::new(piece)?.write(&mut out);
@@ -359,7 +366,7 @@ impl Connection {
     }
 
     /// Begins to follow a slot. [`Connection::followed`] waits no longer than `patience` then.
-    pub(crate) fn follow(&mut self, command: &str, patience: Duration) -> Result<(), Failure> {
+    pub(crate) fn follow(&mut self, command: &str, patience: Duration) -> Result<(), DatabaseError> {
         self.send(|out| frontend::query(command, out))?;
         loop {
             while !self.has_message()? {
@@ -378,10 +385,10 @@ impl Connection {
     }
 
     /// What comes next of a slot that is followed; `None`: nothing for now.
-    pub(crate) fn followed(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) fn followed(&mut self) -> Result<Option<Bytes>, DatabaseError> {
         if !self.has_message()? {
             match self.stream.read(&mut self.chunk) {
-                Ok(0) => return Err(Failure::lost(&ErrorKind::UnexpectedEof.into())),
+                Ok(0) => return Err(DatabaseError::lost(&ErrorKind::UnexpectedEof.into())),
                 Ok(read) => self.received.extend_from_slice(&self.chunk[..read]),
                 Err(e)
                     if matches!(
@@ -397,12 +404,14 @@ impl Connection {
         match self.take()? {
             None => Ok(None),
             Some(Message::CopyData(data)) => Ok(Some(data.into_bytes())),
-            Some(_) => Err(Failure::lost(&io::Error::other("the server closed the replication stream"))),
+            Some(_) => {
+                Err(DatabaseError::lost(&io::Error::other("the server closed the replication stream")))
+            }
         }
     }
 
     /// Tells the server of a slot that is followed.
-    pub(crate) fn tell(&mut self, data: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn tell(&mut self, data: &[u8]) -> Result<(), DatabaseError> {
         self.send(|out| {
             frontend::CopyData::new(data)?.write(out);
             Ok(())
@@ -415,7 +424,12 @@ fn rows_of(tag: &str) -> u64 {
     tag.rsplit(' ').next().and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-fn secured(mut socket: TcpStream, host: &str, address: &Address, mode: Mode) -> Result<Stream, Failure> {
+fn secured(
+    mut socket: TcpStream,
+    host: &str,
+    address: &Address,
+    mode: SslMode,
+) -> Result<Stream, DatabaseError> {
     let mut request = BytesMut::new();
     frontend::ssl_request(&mut request);
     socket.write_all(&request)?;
@@ -423,12 +437,12 @@ fn secured(mut socket: TcpStream, host: &str, address: &Address, mode: Mode) -> 
     socket.read_exact(&mut answer)?;
     if answer != *b"S" {
         return match mode {
-            Mode::Prefer => Ok(Stream::Plain(socket)),
-            _ => Err(Failure::settings(
+            SslMode::Prefer => Ok(Stream::Plain(socket)),
+            _ => Err(DatabaseError::settings(
                 "the server does not support TLS: set 'ssl = on' on the server, or connect with \
                  sslmode=disable",
             )),
         };
     }
-    db::secured(socket, host, &address.tls.trust().map_err(Failure::settings)?)
+    db::secured(socket, host, &address.tls.trust().map_err(DatabaseError::settings)?)
 }

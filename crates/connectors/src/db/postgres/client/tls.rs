@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::tls::{Mode, Trust};
+use crate::tls::{SslMode, TlsClientSettings};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tls {
-    pub(super) mode: Mode,
+    pub(super) mode: SslMode,
     /// PEM.
     trusted: Option<PathBuf>,
     /// PEM or DER.
@@ -25,11 +25,11 @@ impl Tls {
         let (mut mode, mut has_ssl, mut trusts_all) = (None, false, false);
         for (name, value) in parameters {
             match (name, value) {
-                ("sslmode", "disable") => mode = Some(Mode::Disable),
-                ("sslmode", "allow" | "prefer") => mode = Some(Mode::Prefer),
-                ("sslmode", "require") => mode = Some(Mode::Require),
-                ("sslmode", "verify-ca") => mode = Some(Mode::VerifyCa),
-                ("sslmode", "verify-full") => mode = Some(Mode::VerifyFull),
+                ("sslmode", "disable") => mode = Some(SslMode::Disable),
+                ("sslmode", "allow" | "prefer") => mode = Some(SslMode::Prefer),
+                ("sslmode", "require") => mode = Some(SslMode::Require),
+                ("sslmode", "verify-ca") => mode = Some(SslMode::VerifyCa),
+                ("sslmode", "verify-full") => mode = Some(SslMode::VerifyFull),
                 ("sslmode", _) => {
                     return Err(format!(
                         "valid: sslmode must be disable, prefer, require, verify-ca or verify-full, \
@@ -46,9 +46,9 @@ impl Tls {
         }
         // `ssl=true` alone asks for everything, unless its factory trusts everybody.
         let of_ssl = match (has_ssl, trusts_all) {
-            (true, false) => Mode::VerifyFull,
-            (true, true) => Mode::Require,
-            (false, _) => Mode::default(),
+            (true, false) => SslMode::VerifyFull,
+            (true, true) => SslMode::Require,
+            (false, _) => SslMode::default(),
         };
         tls.mode = mode.unwrap_or(of_ssl);
         Ok(tls)
@@ -58,7 +58,7 @@ impl Tls {
     ///
     /// # Errors
     /// What is missing.
-    pub(super) fn trust(&self) -> Result<Trust, String> {
+    pub(super) fn trust(&self) -> Result<TlsClientSettings, String> {
         let usual = |given: &Option<PathBuf>, usual: &[&str]| given.clone().or_else(|| at_home(usual));
         let trusted = usual(&self.trusted, &["root.crt"]);
         let key = usual(&self.key, &["postgresql.key", "postgresql.pk8"]);
@@ -70,7 +70,7 @@ impl Tls {
             (None, Some(_)) if self.key.is_some() => return Err("sslkey needs sslcert as well".into()),
             _ => None,
         };
-        Ok(Trust { mode: self.mode, trusted, own })
+        Ok(TlsClientSettings { mode: self.mode, trusted, own })
     }
 }
 
@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn modes_are_those_of_the_java_driver() {
         let mode = |parameters: &[(&str, &str)]| Tls::new(parameters.iter().copied()).map(|tls| tls.mode);
-        assert_eq!(mode(&[]), Ok(Mode::Prefer));
-        assert_eq!(mode(&[("ssl", "true")]), Ok(Mode::VerifyFull));
-        assert_eq!(mode(&[("ssl", "true"), ("sslmode", "require")]), Ok(Mode::Require));
+        assert_eq!(mode(&[]), Ok(SslMode::Prefer));
+        assert_eq!(mode(&[("ssl", "true")]), Ok(SslMode::VerifyFull));
+        assert_eq!(mode(&[("ssl", "true"), ("sslmode", "require")]), Ok(SslMode::Require));
         let trusting = [("ssl", "true"), ("sslfactory", "org.postgresql.ssl.NonValidatingFactory")];
-        assert_eq!(mode(&trusting), Ok(Mode::Require));
-        assert_eq!(mode(&[("sslmode", "verify-ca")]), Ok(Mode::VerifyCa));
+        assert_eq!(mode(&trusting), Ok(SslMode::Require));
+        assert_eq!(mode(&[("sslmode", "verify-ca")]), Ok(SslMode::VerifyCa));
         assert!(mode(&[("sslpassword", "x")]).is_err_and(|e| e.contains("'sslpassword'")));
     }
 

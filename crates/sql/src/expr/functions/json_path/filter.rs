@@ -2,15 +2,15 @@
 
 use std::cmp::Ordering;
 
-use super::{Reader, Steps};
+use super::{PathParser, Steps};
 use crate::expr::functions::json_text::{Json, utf16_order};
-use crate::expr::functions::pattern::Patterns;
+use crate::expr::functions::pattern::RegexCache;
 
 #[derive(Debug)]
-pub(super) enum Test {
-    Any(Vec<Test>),
-    All(Vec<Test>),
-    Not(Box<Test>),
+pub(super) enum FilterPredicate {
+    Any(Vec<FilterPredicate>),
+    All(Vec<FilterPredicate>),
+    Not(Box<FilterPredicate>),
     /// The path leads to something.
     Leads(Operand),
     Compares(Operand, Comparison, Operand),
@@ -49,7 +49,7 @@ impl Operand {
     }
 }
 
-impl Test {
+impl FilterPredicate {
     pub(super) fn accepts(&self, here: &Json, root: &Json, lax: bool) -> bool {
         match self {
             Self::Any(tests) => tests.iter().any(|test| test.accepts(here, root, lax)),
@@ -86,7 +86,7 @@ impl Comparison {
             Self::AtLeast => order().is_some_and(Ordering::is_ge),
             Self::Matches => match (&left, &right) {
                 (Some(Json::Text(text) | Json::Number(text)), Some(Json::Text(pattern))) => {
-                    matches!(Patterns::default().get(pattern), Ok(Some(regex)) if regex.is_match(text))
+                    matches!(RegexCache::default().get(pattern), Ok(Some(regex)) if regex.is_match(text))
                 }
                 _ => false,
             },
@@ -108,27 +108,27 @@ fn equal(left: &Json, right: &Json) -> bool {
     }
 }
 
-impl Reader<'_> {
+impl PathParser<'_> {
     /// Conditions joined by `||`, which binds less than `&&`.
-    pub(super) fn test(&mut self) -> Option<Test> {
+    pub(super) fn test(&mut self) -> Option<FilterPredicate> {
         let mut any = vec![self.all()?];
         while self.takes("||") {
             any.push(self.all()?);
         }
-        if any.len() == 1 { any.pop() } else { Some(Test::Any(any)) }
+        if any.len() == 1 { any.pop() } else { Some(FilterPredicate::Any(any)) }
     }
 
-    fn all(&mut self) -> Option<Test> {
+    fn all(&mut self) -> Option<FilterPredicate> {
         let mut all = vec![self.single()?];
         while self.takes("&&") {
             all.push(self.single()?);
         }
-        if all.len() == 1 { all.pop() } else { Some(Test::All(all)) }
+        if all.len() == 1 { all.pop() } else { Some(FilterPredicate::All(all)) }
     }
 
-    fn single(&mut self) -> Option<Test> {
+    fn single(&mut self) -> Option<FilterPredicate> {
         if self.takes("!") {
-            return self.nested(Self::single).map(|test| Test::Not(Box::new(test)));
+            return self.nested(Self::single).map(|test| FilterPredicate::Not(Box::new(test)));
         }
         if self.takes("(") {
             let test = self.nested(Self::test)?;
@@ -148,9 +148,9 @@ impl Reader<'_> {
             ("empty ", Comparison::IsEmpty),
         ];
         match COMPARISONS.into_iter().find(|(text, _)| self.takes(text)) {
-            Some((_, comparison)) => Some(Test::Compares(left, comparison, self.operand()?)),
+            Some((_, comparison)) => Some(FilterPredicate::Compares(left, comparison, self.operand()?)),
             None if matches!(left, Operand::Value(_)) => None,
-            None => Some(Test::Leads(left)),
+            None => Some(FilterPredicate::Leads(left)),
         }
     }
 

@@ -5,7 +5,7 @@
 
 mod filter;
 
-use self::filter::{Operand, Test};
+use self::filter::{FilterPredicate, Operand};
 use super::json_text::Json;
 use crate::expr::budget;
 use crate::expr::cast_text::double_text;
@@ -13,11 +13,11 @@ use crate::expr::cast_text::double_text;
 /// Maximum nesting depth of filters and paths.
 const MAX_DEPTH: usize = 32;
 /// Maximum number of values that one path may match.
-const MAX_FOUND: usize = 1 << 20;
+const MAX_PATH_MATCHES: usize = 1 << 20;
 
 /// The path matches nothing.
 #[derive(Debug)]
-pub(super) struct Nowhere;
+pub(super) struct PathNotFound;
 
 /// A parsed path such as `lax $.a[0]`; without a mode it is strict.
 pub(crate) struct Path {
@@ -42,7 +42,7 @@ enum Step {
     /// `..`: the next step is taken from here and from everything below.
     Below,
     /// `[?(…)]`.
-    Filter(Test),
+    Filter(FilterPredicate),
     /// `.length()`.
     Function(Function, Vec<Operand>),
 }
@@ -74,7 +74,7 @@ impl Path {
         };
         // A path may begin with the name of a field.
         let from_root = if path.starts_with('$') { path.to_owned() } else { format!("$.{path}") };
-        let mut reader = Reader { rest: &from_root[1..], depth: 0 };
+        let mut reader = PathParser { rest: &from_root[1..], depth: 0 };
         let steps = reader.steps(false)?;
         reader.rest.is_empty().then_some(Self { lax, steps })
     }
@@ -87,15 +87,15 @@ impl Path {
 
 impl Steps {
     /// What they lead to from `json`, a part of `root`.
-    pub(super) fn find(&self, json: &Json, root: &Json, lax: bool) -> Result<Json, Nowhere> {
-        let mut walk = Walk { root, lax, found: Vec::new(), bytes: 0 };
+    pub(super) fn find(&self, json: &Json, root: &Json, lax: bool) -> Result<Json, PathNotFound> {
+        let mut walk = PathEvaluator { root, lax, found: Vec::new(), bytes: 0 };
         // A function behind `..` is of all that is found, not of each.
         if let [Step::Below, between @ .., Step::Function(function, _)] = self.0.as_slice() {
             walk.below(between, json)?;
-            return function.of(&Json::Array(std::mem::take(&mut walk.found)), &[]).ok_or(Nowhere);
+            return function.of(&Json::Array(std::mem::take(&mut walk.found)), &[]).ok_or(PathNotFound);
         }
         walk.step(&self.0, json, true)?;
-        if self.is_definite() { walk.found.pop().ok_or(Nowhere) } else { Ok(Json::Array(walk.found)) }
+        if self.is_definite() { walk.found.pop().ok_or(PathNotFound) } else { Ok(Json::Array(walk.found)) }
     }
 
     /// Whether they lead to one value at most.
@@ -109,7 +109,7 @@ impl Steps {
     }
 }
 
-struct Walk<'a> {
+struct PathEvaluator<'a> {
     root: &'a Json,
     lax: bool,
     found: Vec<Json>,
@@ -117,18 +117,18 @@ struct Walk<'a> {
     bytes: usize,
 }
 
-impl Walk<'_> {
+impl PathEvaluator<'_> {
     /// Asks the budget for a copy of `value`.
-    fn charge(&mut self, value: &Json) -> Result<(), Nowhere> {
+    fn charge(&mut self, value: &Json) -> Result<(), PathNotFound> {
         self.bytes += value.bytes();
-        budget::allow(self.bytes).ok_or(Nowhere)
+        budget::allow(self.bytes).ok_or(PathNotFound)
     }
 
     /// Takes the steps from `value`. `definite`: no step before could lead to several values, so that a missing one is an error.
-    fn step(&mut self, steps: &[Step], value: &Json, definite: bool) -> Result<(), Nowhere> {
+    fn step(&mut self, steps: &[Step], value: &Json, definite: bool) -> Result<(), PathNotFound> {
         let Some((step, rest)) = steps.split_first() else {
-            if self.found.len() >= MAX_FOUND {
-                return Err(Nowhere);
+            if self.found.len() >= MAX_PATH_MATCHES {
+                return Err(PathNotFound);
             }
             self.charge(value)?;
             self.found.push(value.clone());
@@ -136,9 +136,9 @@ impl Walk<'_> {
         };
         if !definite {
             // Nested scans take exponential time.
-            budget::poll(budget::BYTES_PER_STEP).ok_or(Nowhere)?;
+            budget::poll(budget::BYTES_PER_STEP).ok_or(PathNotFound)?;
         }
-        let missing = if definite && !self.lax { Err(Nowhere) } else { Ok(()) };
+        let missing = if definite && !self.lax { Err(PathNotFound) } else { Ok(()) };
         match (step, value) {
             (Step::Fields(names), Json::Object(fields)) => {
                 // Of equal names the last counts.
@@ -191,7 +191,7 @@ impl Walk<'_> {
             }
             (Step::Function(function, arguments), value) => {
                 let arguments = arguments.iter().filter_map(|a| a.value(value, self.root, self.lax));
-                let result = function.of(value, &arguments.collect::<Vec<_>>()).ok_or(Nowhere)?;
+                let result = function.of(value, &arguments.collect::<Vec<_>>()).ok_or(PathNotFound)?;
                 self.step(rest, &result, definite)
             }
             _ => missing,
@@ -199,7 +199,7 @@ impl Walk<'_> {
     }
 
     /// Takes the steps from `value` and from everything in it, the outer first.
-    fn below(&mut self, steps: &[Step], value: &Json) -> Result<(), Nowhere> {
+    fn below(&mut self, steps: &[Step], value: &Json) -> Result<(), PathNotFound> {
         // The objects in an array are asked themselves.
         if !matches!((steps.first(), value), (Some(Step::Filter(_)), Json::Array(_))) {
             self.step(steps, value, false)?;
@@ -280,12 +280,12 @@ impl Function {
 }
 
 /// Parses paths and their filters.
-pub(super) struct Reader<'a> {
+pub(super) struct PathParser<'a> {
     pub(super) rest: &'a str,
     pub(super) depth: usize,
 }
 
-impl Reader<'_> {
+impl PathParser<'_> {
     pub(super) fn blanks(&mut self) {
         self.rest = self.rest.trim_start();
     }

@@ -41,7 +41,7 @@ pub(super) fn instr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (start, which) = (optional(2), optional(3));
     let one = |i| {
         let number = |col: &Option<_>, default| match col {
-            Some(col) => crate::expr::eval::Col::<'_, Int32Array>::get(col, i),
+            Some(col) => crate::expr::eval::ArgColumn::<'_, Int32Array>::get(col, i),
             None => Some(default),
         };
         let (Some(text), Some(part), Some(start), Some(which)) =

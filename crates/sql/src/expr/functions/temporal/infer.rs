@@ -10,7 +10,7 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::fields::Field;
 use crate::expr::functions::math::literal_digits;
-use crate::expr::functions::signature::{Typed, nullable};
+use crate::expr::functions::signature::{TypedCall, nullable};
 use crate::expr::infer::{coerce, wrong_types};
 use crate::expr::temporal::DAY_MS;
 use crate::expr::types::{is_integer, is_numeric, is_string};
@@ -50,7 +50,7 @@ fn is_text_or_null(kind: &TypeKind) -> bool {
     is_string(kind) || *kind == TypeKind::Null
 }
 
-pub(super) fn extract_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+pub(super) fn extract_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let of = kind(&args, 1);
     let fits = match unit_of(&args[0]).as_deref().and_then(Field::of) {
         Some(field) if is_interval(&of) => field.is_of_interval(),
@@ -61,18 +61,18 @@ pub(super) fn extract_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError
     Ok(fits.then_some((args, data_type)))
 }
 
-pub(super) fn date_format_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+pub(super) fn date_format_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let value = kind(&args, 0);
     let fits = matches!(value, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)) || is_text_or_null(&value);
     Ok(if fits { Some((strings_of_null(args)?, DataType::string())) } else { None })
 }
 
-pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     if is_string(&kind(&args, 0)) {
         let texts = args.iter().all(|arg| is_text_or_null(&arg.data_type().kind));
         if args.get(1).and_then(unit_of).is_some_and(|pattern| has_offset(&pattern)) {
             // Said once: an expression is looked at again and again.
-            TOLD.call_once(|| {
+            OFFSET_WARNING.call_once(|| {
                 tracing::warn!(
                     "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
                      Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
@@ -101,7 +101,7 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<Typed, Func
     Ok(Some((vec![value, digits], TypeKind::TimestampLtz(precision).into())))
 }
 
-static TOLD: Once = Once::new();
+static OFFSET_WARNING: Once = Once::new();
 
 /// Whether a pattern, in capitals, has an offset or a zone outside of its quotes.
 fn has_offset(pattern: &str) -> bool {
@@ -121,7 +121,7 @@ pub(super) fn part(unit: &str, mut args: Vec<ScalarExpr>) -> Result<ScalarExpr, 
 }
 
 /// `CEIL(x TO unit)` and `FLOOR(x TO unit)`.
-pub(crate) fn floored(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+pub(crate) fn floored(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let unit = unit_of(&args[1]).as_deref().and_then(Field::of);
     if !unit.is_some_and(Field::is_of_floor) || !is_moment(&args[0].data_type().kind) {
         return Ok(None);
@@ -160,7 +160,7 @@ fn unit_ms_of(interval: &ScalarExpr) -> Option<i64> {
     }
 }
 
-pub(super) fn timestamp_diff_type(args: Vec<ScalarExpr>) -> Result<Typed, FunctionError> {
+pub(super) fn timestamp_diff_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
     let nullable = nullable(&args);
     let known = unit_of(&args[0]).as_deref().and_then(Field::of).is_some_and(Field::is_of_difference);
     let of = |test: fn(&TypeKind) -> bool| {

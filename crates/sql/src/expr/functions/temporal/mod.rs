@@ -21,8 +21,8 @@ use self::text::{
     convert_tz, date_format, from_unixtime, to_date, to_timestamp, to_timestamp_ltz, unix_timestamp,
 };
 use super::Kernel;
-use super::signature::Nulls::{Always, Never, OfArguments};
-use super::signature::Varies::ByBatch;
+use super::signature::ResultNullability::{Always, Never, OfArguments};
+use super::signature::Volatility::ByBatch;
 use super::signature::{Function, function, inferred, string, written};
 use crate::expr::eval::Args;
 use crate::expr::temporal::{DAY_MS, from_millis};

@@ -15,14 +15,14 @@ use streamkeeper_types::schema::{TypeKind, time_unit};
 use super::fields::local;
 use crate::expr::EvalError;
 use crate::expr::cast_text::parse_date;
-use crate::expr::eval::{Args, Col};
+use crate::expr::eval::{ArgColumn, Args};
 use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis};
 use crate::expr::types::is_string;
 use crate::zone::Zone;
 
 /// Caches the compiled date-time pattern while consecutive rows use the same one.
-struct Patterns<'a> {
-    texts: Option<Col<'a, StringArray>>,
+struct DatePatternCache<'a> {
+    texts: Option<ArgColumn<'a, StringArray>>,
     style: Style,
     known: Option<(&'a str, Option<Pattern>)>,
     /// One for all rows.
@@ -32,10 +32,10 @@ struct Patterns<'a> {
     same: Range<i64>,
 }
 
-impl<'a> Patterns<'a> {
+impl<'a> DatePatternCache<'a> {
     fn new(a: &Args<'a>, at: usize, style: Style, default: &'a str) -> Result<Self, EvalError> {
         let texts = (at < a.len()).then(|| a.str(at));
-        let constant = texts.as_ref().is_none_or(Col::is_constant);
+        let constant = texts.as_ref().is_none_or(ArgColumn::is_constant);
         let mut patterns = Self { texts, style, known: None, constant, text: String::new(), same: 0..0 };
         if patterns.texts.is_none() {
             patterns.compile(default)?;
@@ -71,7 +71,7 @@ impl<'a> Patterns<'a> {
     }
 }
 
-impl Patterns<'_> {
+impl DatePatternCache<'_> {
     /// Writes a time without an offset by the pattern of its row; `None` of NULL. `below` are its nanoseconds below a millisecond.
     fn write(&mut self, row: usize, ms: i64, below: i64, out: &mut String) -> Result<Option<()>, EvalError> {
         if !(self.constant && self.known.is_some()) && self.get(row)?.is_none() {
@@ -92,7 +92,7 @@ impl Patterns<'_> {
     }
 }
 
-const SECONDS: &str = "yyyy-MM-dd HH:mm:ss";
+const DEFAULT_PATTERN: &str = "yyyy-MM-dd HH:mm:ss";
 
 fn collect_strings(
     rows: usize,
@@ -111,13 +111,13 @@ fn collect_strings(
 }
 
 /// Caches time zones by name, so that each is looked up once.
-struct Zones<'a, Z> {
+struct ZoneCache<'a, Z> {
     find: fn(&str) -> Z,
     last: Option<(&'a str, Z)>,
     known: HashMap<&'a str, Z>,
 }
 
-impl<'a, Z: Copy> Zones<'a, Z> {
+impl<'a, Z: Copy> ZoneCache<'a, Z> {
     fn new(find: fn(&str) -> Z) -> Self {
         Self { find, last: None, known: HashMap::new() }
     }
@@ -140,8 +140,8 @@ fn moment_of_instant(ms: i64, offset: i64) -> Moment {
 
 pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if is_string(&a.types[0].kind) {
-        let input = Pattern::new(SECONDS, Style::Simple).map_err(EvalError)?;
-        let mut patterns = Patterns::new(a, 1, Style::Simple, SECONDS)?;
+        let input = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
+        let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
         let values = a.str(0);
         return collect_strings(a.rows, |row, out| {
             let Some(ms) = values.get(row).and_then(|text| input.read_instant(text, Zone::UTC)) else {
@@ -152,7 +152,7 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     }
     let (ms, below) = local(a, 0)?;
     let (ms, below) = (a.col(0, &ms), below.as_ref().map(|b| a.col(0, b)));
-    let mut patterns = Patterns::new(a, 1, Style::Formatter, SECONDS)?;
+    let mut patterns = DatePatternCache::new(a, 1, Style::Formatter, DEFAULT_PATTERN)?;
     collect_strings(a.rows, |row, out| {
         let Some(value) = ms.get(row) else { return Ok(None) };
         patterns.write(row, value, below.as_ref().and_then(|below| below.get(row)).unwrap_or(0), out)
@@ -161,7 +161,7 @@ pub(super) fn date_format(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 pub(super) fn from_unixtime(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let seconds = a.prim::<Int64Type>(0);
-    let mut patterns = Patterns::new(a, 1, Style::Simple, SECONDS)?;
+    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
     let offset = a.ctx.time_zone.offsets();
     collect_strings(a.rows, |row, out| {
         let Some(value) = seconds.get(row) else { return Ok(None) };
@@ -172,18 +172,18 @@ pub(super) fn from_unixtime(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 /// The value that Flink returns for a string that it cannot parse.
-const UNREADABLE: i64 = i64::MIN;
+const UNPARSABLE_RESULT: i64 = i64::MIN;
 
 pub(super) fn unix_timestamp(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if a.len() == 0 {
         return Ok(Arc::new(Int64Array::from(vec![a.ctx.now_ms().div_euclid(1000); a.rows])));
     }
     let texts = a.str(0);
-    let mut patterns = Patterns::new(a, 1, Style::Simple, SECONDS)?;
+    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
     let one = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
-        Ok(Some(pattern.read_instant(text, a.ctx.time_zone).map_or(UNREADABLE, |ms| ms / 1000)))
+        Ok(Some(pattern.read_instant(text, a.ctx.time_zone).map_or(UNPARSABLE_RESULT, |ms| ms / 1000)))
     };
     Ok(Arc::new((0..a.rows).map(one).collect::<Result<Int64Array, EvalError>>()?))
 }
@@ -197,11 +197,11 @@ pub(super) fn to_date(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         };
         return Ok(Arc::new((0..a.rows).map(one).collect::<Date32Array>()));
     }
-    let mut patterns = Patterns::new(a, 1, Style::Simple, SECONDS)?;
+    let mut patterns = DatePatternCache::new(a, 1, Style::Simple, DEFAULT_PATTERN)?;
     let one = |row| {
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(pattern) = patterns.get(row)? else { return Ok(None) };
-        let ms = pattern.read_instant(text, Zone::UTC).unwrap_or(UNREADABLE);
+        let ms = pattern.read_instant(text, Zone::UTC).unwrap_or(UNPARSABLE_RESULT);
         Ok(Some((ms / DAY_MS) as i32))
     };
     Ok(Arc::new((0..a.rows).map(one).collect::<Result<Date32Array, EvalError>>()?))
@@ -257,7 +257,7 @@ fn read_texts(a: &Args<'_>) -> impl FnMut(usize) -> Result<Option<Option<i64>>, 
         let Some(text) = texts.get(row) else { return Ok(None) };
         let Some(formats) = &formats else { return Ok(Some(read_timestamp(text))) };
         let Some(format) = formats.get(row) else { return Ok(None) };
-        if format == SECONDS {
+        if format == DEFAULT_PATTERN {
             return Ok(Some(read_timestamp(text)));
         }
         if known.as_ref().is_none_or(|(text, _)| text != format) {
@@ -282,7 +282,7 @@ pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if is_string(&a.types[0].kind) {
         let mut read = read_texts(a);
         let zones = (a.len() > 2).then(|| a.str(2));
-        let mut known = Zones::new(str::parse::<Zone>);
+        let mut known = ZoneCache::new(str::parse::<Zone>);
         let one = |row| {
             let Some(local) = read(row)? else { return Ok(None) };
             let Some(local) = local else {
@@ -326,9 +326,9 @@ pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 pub(super) fn convert_tz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let pattern = Pattern::new(SECONDS, Style::Simple).map_err(EvalError)?;
+    let pattern = Pattern::new(DEFAULT_PATTERN, Style::Simple).map_err(EvalError)?;
     let (texts, from, to) = (a.str(0), a.str(1), a.str(2));
-    let (mut from_zones, mut to_zones) = (Zones::new(Zone::of_any), Zones::new(Zone::of_any));
+    let (mut from_zones, mut to_zones) = (ZoneCache::new(Zone::of_any), ZoneCache::new(Zone::of_any));
     collect_strings(a.rows, |row, out| {
         let (Some(text), Some(from), Some(to)) = (texts.get(row), from.get(row), to.get(row)) else {
             return Ok(None);

@@ -1,0 +1,214 @@
+//! The public keys that verify an OpenID provider's tokens: a JSON Web Key Set (JWKS, RFC 7517), read from a
+//! file or fetched from the provider.
+//!
+//! Invariant: the keys are fetched again when a token names an unknown key, but at most once per [`MIN_REFRESH_INTERVAL`],
+//! whatever tokens arrive. While the provider is unreachable, the cached keys stay valid.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::http::Request;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use serde_json::Value;
+use streamkeeper_net::client::{Client, ClientSettings, trusting};
+use streamkeeper_tls::reload::Reloadable;
+
+/// Minimum time between two requests to the provider.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Cached keys are refreshed after this long, so that a revoked key does not stay valid forever.
+const MAX_KEY_AGE: Duration = Duration::from_secs(3600);
+
+/// Timeout of a request to the provider.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum size of the provider's response.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// A public key from a JWKS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct VerificationKey {
+    id: Option<String>,
+    kind: KeyMaterial,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum KeyMaterial {
+    Rsa {
+        modulus: Vec<u8>,
+        exponent: Vec<u8>,
+    },
+    /// A point on P-256.
+    Curve(Vec<u8>),
+}
+
+impl VerificationKey {
+    /// Whether it is the one that a token names, by its `kid`, and of the kind of its `alg`.
+    fn is(&self, id: Option<&str>, algorithm: &str) -> bool {
+        let fits = matches!(
+            (&self.kind, algorithm),
+            (KeyMaterial::Rsa { .. }, "RS256") | (KeyMaterial::Curve(_), "ES256")
+        );
+        fits && (id.is_none() || self.id.is_none() || self.id.as_deref() == id)
+    }
+
+    /// Whether it has signed this.
+    pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+        let verified = match &self.kind {
+            KeyMaterial::Rsa { modulus, exponent } => RsaPublicKeyComponents { n: modulus, e: exponent }
+                .verify(&RSA_PKCS1_2048_8192_SHA256, message, signature),
+            KeyMaterial::Curve(point) => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(message, signature)
+            }
+        };
+        verified.is_ok()
+    }
+}
+
+/// The keys of a set that can be used here; others are passed over.
+pub(super) fn parse(text: &[u8]) -> Result<Vec<VerificationKey>, String> {
+    let set: Value = serde_json::from_slice(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let keys = set["keys"].as_array().ok_or("not a JWKS: the `keys` array is missing")?;
+    let keys: Vec<VerificationKey> = keys.iter().filter_map(key).collect();
+    if keys.is_empty() { Err("the JWKS has no key for RS256 or ES256".into()) } else { Ok(keys) }
+}
+
+fn key(value: &Value) -> Option<VerificationKey> {
+    let bytes = |name: &str| URL_SAFE_NO_PAD.decode(value[name].as_str()?.trim_end_matches('=')).ok();
+    if value["use"].as_str().is_some_and(|purpose| purpose != "sig") {
+        return None;
+    }
+    let kind = match value["kty"].as_str()? {
+        "RSA" => KeyMaterial::Rsa { modulus: bytes("n")?, exponent: bytes("e")? },
+        "EC" if value["crv"] == "P-256" => KeyMaterial::Curve([vec![4], bytes("x")?, bytes("y")?].concat()),
+        _ => return None,
+    };
+    Some(VerificationKey { id: value["kid"].as_str().map(str::to_owned), kind })
+}
+
+/// The source of the JWKS: a file or the provider.
+#[derive(Debug)]
+pub(super) enum JwksSource {
+    File(Reloadable<Arc<Vec<VerificationKey>>>),
+    Provider(Box<OidcProvider>),
+}
+
+impl JwksSource {
+    pub(super) fn of_file(path: PathBuf) -> Result<Self, String> {
+        let read = {
+            let path = path.clone();
+            move || {
+                let wrong = |problem: &dyn std::fmt::Display| {
+                    format!("security.rest.oidc.keys {}: {problem}", path.display())
+                };
+                let text = std::fs::read(&path).map_err(|error| wrong(&error))?;
+                parse(&text).map(Arc::new).map_err(|error| wrong(&error))
+            }
+        };
+        let what = format!("token verification keys ({})", path.display());
+        Reloadable::new(what, vec![path], read).map(Self::File)
+    }
+
+    /// `url`: of the set; `None`: the issuer tells it.
+    pub(super) fn of_provider(issuer: String, url: Option<String>, authorities: Option<PathBuf>) -> Self {
+        let client = Client::new(ClientSettings::new(FETCH_TIMEOUT, trusting(authorities)));
+        Self::Provider(Box::new(OidcProvider { issuer, url, client, state: tokio::sync::Mutex::default() }))
+    }
+
+    /// The keys that a token may mean.
+    pub(super) async fn find(
+        &self,
+        id: Option<&str>,
+        algorithm: &str,
+    ) -> Result<Vec<VerificationKey>, String> {
+        let among =
+            |keys: &[VerificationKey]| keys.iter().filter(|key| key.is(id, algorithm)).cloned().collect();
+        match self {
+            Self::File(keys) => Ok(among(&keys.current())),
+            Self::Provider(provider) => provider.find(&among).await,
+        }
+    }
+}
+
+pub(super) struct OidcProvider {
+    issuer: String,
+    url: Option<String>,
+    client: Client<Body>,
+    state: tokio::sync::Mutex<JwksCache>,
+}
+
+impl std::fmt::Debug for OidcProvider {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Provider").field("issuer", &self.issuer).finish_non_exhaustive()
+    }
+}
+
+#[derive(Default)]
+struct JwksCache {
+    keys: Vec<VerificationKey>,
+    /// When the provider was asked last, and when it answered.
+    asked: Option<Instant>,
+    answered: Option<Instant>,
+}
+
+impl OidcProvider {
+    async fn find(
+        &self,
+        among: &(dyn Fn(&[VerificationKey]) -> Vec<VerificationKey> + Sync),
+    ) -> Result<Vec<VerificationKey>, String> {
+        let mut state = self.state.lock().await;
+        let found = among(&state.keys);
+        let is_old = |since: Option<Instant>, age| since.is_none_or(|since| since.elapsed() > age);
+        if (found.is_empty() || is_old(state.answered, MAX_KEY_AGE))
+            && is_old(state.asked, MIN_REFRESH_INTERVAL)
+        {
+            state.asked = Some(Instant::now());
+            match self.ask().await {
+                Ok(keys) => (state.keys, state.answered) = (keys, Some(Instant::now())),
+                Err(reason) => {
+                    tracing::warn!("cannot fetch the JWKS from {}: {reason}", self.issuer);
+                    if state.keys.is_empty() {
+                        return Err(format!("Cannot fetch the JWKS of {}: {reason}.", self.issuer));
+                    }
+                }
+            }
+            return Ok(among(&state.keys));
+        }
+        Ok(found)
+    }
+
+    async fn ask(&self) -> Result<Vec<VerificationKey>, String> {
+        let url = match &self.url {
+            Some(url) => url.clone(),
+            None => {
+                let about = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+                let about: Value =
+                    serde_json::from_slice(&self.get(&about).await?).map_err(|error| error.to_string())?;
+                let url = about["jwks_uri"].as_str();
+                url.ok_or("its OpenID configuration has no jwks_uri")?.to_owned()
+            }
+        };
+        parse(&self.get(&url).await?)
+    }
+
+    async fn get(&self, url: &str) -> Result<Vec<u8>, String> {
+        let asking = async {
+            let request = Request::get(url).body(Body::empty()).map_err(|error| error.to_string())?;
+            let answer =
+                self.client.ask(request, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;
+            match answer.status {
+                status if status.is_success() => Ok(answer.body.to_vec()),
+                status => Err(format!("{url} answers {status}")),
+            }
+        };
+        tokio::time::timeout(FETCH_TIMEOUT, asking)
+            .await
+            .map_err(|_| format!("the request to {url} timed out"))?
+    }
+}

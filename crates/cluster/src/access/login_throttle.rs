@@ -1,0 +1,213 @@
+//! Login throttling: decides which password is verified next. Performs no I/O.
+//!
+//! Invariant: a client whose address has recent failed attempts queues behind all others, and gets few queue
+//! entries. Among clients that share an address behind a proxy, the same applies per user name. No client
+//! waits for the verification of one with more failures. Brute-force attempts therefore delay only their own
+//! sender.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Maximum number of queued verifications, over all clients.
+const MAX_QUEUED: usize = 64;
+const MAX_QUEUED_PER_ADDRESS: usize = 8;
+
+/// Maximum number of concurrent verifications, so that brute-force attempts cannot saturate the machine.
+const MAX_CONCURRENT: usize = 2;
+
+/// How long a failed attempt counts against a client.
+const FAILURE_TTL: Duration = Duration::from_secs(300);
+
+/// Maximum number of clients whose failed attempts are tracked.
+const MAX_CLIENTS: usize = 10_000;
+
+/// The address and user name of a login attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct LoginClient {
+    pub(super) address: IpAddr,
+    /// As whom.
+    pub(super) name: String,
+}
+
+/// A queued verification. `T` notifies the requester when it may proceed.
+#[derive(Debug)]
+struct QueuedLogin<T> {
+    client: LoginClient,
+    turn: T,
+}
+
+/// The number of failed attempts, and the time of the last one.
+type FailedAttempts = (u32, Instant);
+
+/// Failed attempts from an address, and those among them for one user name. Lower ranks are served first.
+type FailureRank = (u32, u32);
+
+/// Identifies one password verification.
+pub(super) type VerificationId = u64;
+
+/// The queue of password verifications, ordered by each client's recent failures.
+#[derive(Debug)]
+pub(super) struct LoginThrottle<T> {
+    /// In the order in which they came.
+    waiting: Vec<QueuedLogin<T>>,
+    of_addresses: HashMap<IpAddr, FailedAttempts>,
+    of_clients: HashMap<LoginClient, FailedAttempts>,
+    /// Passwords that are being checked: each was begun by somebody with fewer guesses than those before.
+    checked: Vec<(VerificationId, FailureRank)>,
+    next: VerificationId,
+}
+
+impl<T> Default for LoginThrottle<T> {
+    fn default() -> Self {
+        Self {
+            waiting: Vec::new(),
+            of_addresses: HashMap::new(),
+            of_clients: HashMap::new(),
+            checked: Vec::new(),
+            next: 0,
+        }
+    }
+}
+
+impl<T> LoginThrottle<T> {
+    fn rank(&self, client: &LoginClient, now: Instant) -> FailureRank {
+        let count = |known: Option<&FailedAttempts>| match known {
+            Some((count, last)) if now.duration_since(*last) < FAILURE_TTL => *count,
+            _ => 0,
+        };
+        (count(self.of_addresses.get(&client.address)), count(self.of_clients.get(client)))
+    }
+
+    /// Somebody has a password to be checked. Who has to go for him, if there are too many, is dropped, which he notices.
+    pub(super) fn join(&mut self, client: LoginClient, turn: T, now: Instant) {
+        let address = client.address;
+        self.waiting.push(QueuedLogin { client, turn });
+        let of_address = self.waiting.iter().filter(|waiting| waiting.client.address == address).count();
+        let has_guessed = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
+        if of_address > MAX_QUEUED_PER_ADDRESS && self.of_addresses.get(&address).is_some_and(has_guessed) {
+            self.drop_worst(|client| client.address == address, now);
+        } else if self.waiting.len() > MAX_QUEUED {
+            self.drop_worst(|_| true, now);
+        }
+    }
+
+    /// The last of those with the most wrong guesses goes.
+    fn drop_worst(&mut self, is_meant: impl Fn(&LoginClient) -> bool, now: Instant) {
+        let meant = (0..self.waiting.len()).filter(|at| is_meant(&self.waiting[*at].client));
+        let worst = meant.max_by_key(|at| self.rank(&self.waiting[*at].client, now));
+        worst.map(|at| self.waiting.remove(at));
+    }
+
+    /// Whose turn it is, if it is anybody's.
+    pub(super) fn next(&mut self, now: Instant) -> Option<(VerificationId, T)> {
+        let ranks = self.waiting.iter().map(|waiting| self.rank(&waiting.client, now));
+        let (at, rank) = ranks.enumerate().min_by_key(|(_, rank)| *rank)?;
+        let is_free =
+            self.checked.len() < MAX_CONCURRENT && self.checked.iter().all(|(_, other)| rank < *other);
+        if !is_free {
+            return None;
+        }
+        self.next += 1;
+        self.checked.push((self.next, rank));
+        Some((self.next, self.waiting.remove(at).turn))
+    }
+
+    /// A check has ended, or its client is gone: the next one can begin.
+    pub(super) fn done(&mut self, number: VerificationId) {
+        self.checked.retain(|(checked, _)| *checked != number);
+    }
+
+    /// What has come of a client's password.
+    pub(super) fn learn(&mut self, client: &LoginClient, is_right: bool, now: Instant) {
+        if is_right {
+            self.of_addresses.remove(&client.address);
+            self.of_clients.remove(client);
+        } else {
+            count(&mut self.of_addresses, &client.address, now);
+            count(&mut self.of_clients, client, now);
+        }
+    }
+}
+
+fn count<K: Clone + Eq + std::hash::Hash>(known: &mut HashMap<K, FailedAttempts>, key: &K, now: Instant) {
+    let is_held = |(_, last): &FailedAttempts| now.duration_since(*last) < FAILURE_TTL;
+    if known.len() >= MAX_CLIENTS {
+        known.retain(|_, guesses| is_held(guesses));
+    }
+    if known.len() < MAX_CLIENTS || known.contains_key(key) {
+        let before = known.get(key).filter(|guesses| is_held(guesses)).map_or(0, |(count, _)| *count);
+        known.insert(key.clone(), (before.saturating_add(1), now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(last: u8) -> LoginClient {
+        named(last, "ann")
+    }
+
+    fn named(last: u8, name: &str) -> LoginClient {
+        LoginClient { address: IpAddr::from([10, 0, 0, last]), name: name.to_owned() }
+    }
+
+    #[test]
+    fn who_guesses_waits_behind_those_who_log_in() {
+        let now = Instant::now();
+        let mut turns = LoginThrottle::default();
+        turns.learn(&client(1), false, now);
+        (0..20).for_each(|_| turns.join(client(1), "guess", now));
+        assert_eq!(turns.waiting.len(), MAX_QUEUED_PER_ADDRESS);
+        assert_eq!(turns.next(now), Some((1, "guess")));
+        assert_eq!(turns.next(now), None, "one at a time");
+        (0..2).for_each(|_| turns.join(client(2), "login", now));
+        assert_eq!(turns.next(now), Some((2, "login")), "nobody waits for a guess");
+        assert_eq!(turns.next(now), None, "one at a time");
+        turns.done(1);
+        assert_eq!(turns.next(now), None, "one at a time");
+        turns.done(2);
+        assert_eq!(turns.next(now), Some((3, "login")));
+        turns.done(3);
+        // After a while it is forgotten, and after a right password at once.
+        turns.join(client(2), "login", now);
+        assert_eq!(turns.next(now + FAILURE_TTL), Some((4, "guess")));
+        turns.done(4);
+        turns.learn(&client(1), true, now);
+        assert_eq!(turns.next(now), Some((5, "guess")));
+    }
+
+    #[test]
+    fn many_may_log_in_at_once_from_where_nobody_has_guessed() {
+        let now = Instant::now();
+        let mut turns = LoginThrottle::default();
+        (0..MAX_QUEUED).for_each(|_| turns.join(client(1), "login", now));
+        assert_eq!(turns.waiting.len(), MAX_QUEUED);
+        turns.join(client(2), "login", now);
+        assert_eq!(turns.waiting.len(), MAX_QUEUED);
+    }
+
+    #[test]
+    fn who_shares_an_address_with_somebody_who_guesses_gets_his_turn() {
+        let now = Instant::now();
+        let mut turns = LoginThrottle::default();
+        turns.learn(&client(1), false, now);
+        (0..20).for_each(|_| turns.join(client(1), "guess", now));
+        turns.join(named(1, "bob"), "login", now);
+        assert_eq!((turns.waiting.len(), turns.next(now)), (MAX_QUEUED_PER_ADDRESS, Some((1, "login"))));
+    }
+
+    #[test]
+    fn a_full_queue_has_room_for_those_who_have_not_guessed() {
+        let now = Instant::now();
+        let mut turns = LoginThrottle::default();
+        for last in 0..8 {
+            turns.learn(&client(last), false, now);
+            (0..MAX_QUEUED_PER_ADDRESS).for_each(|_| turns.join(client(last), "guess", now));
+        }
+        assert_eq!(turns.waiting.len(), MAX_QUEUED);
+        turns.join(client(99), "login", now);
+        assert_eq!((turns.waiting.len(), turns.next(now)), (MAX_QUEUED, Some((1, "login"))));
+    }
+}

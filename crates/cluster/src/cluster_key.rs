@@ -1,0 +1,138 @@
+//! The shared HMAC key with which a cluster's processes authenticate each other. It is stored in the
+//! cluster's znodes. Once those are protected by ACLs, neither REST requests nor outsiders can read it.
+//!
+//! Invariant: a loaded key stays valid until it is replaced, even while ZooKeeper is unavailable.
+
+use std::time::{Duration, Instant};
+
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_coordination::Cluster;
+use streamkeeper_zookeeper::{CreateMode, Error as ZkError, State};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+const KEY_BYTES: usize = 32;
+
+/// Timeout for reading the key from ZooKeeper. Other requests wait meanwhile.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Delay between attempts to load a missing key.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Minimum time between reloads of the key after a signature mismatch, since the signature may be forged.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The cluster's key, loaded on first use.
+pub(crate) struct ClusterKey {
+    cluster: Cluster,
+    known: Mutex<CachedKey>,
+}
+
+#[derive(Default)]
+struct CachedKey {
+    key: Option<hmac::Key>,
+    looked: Option<Instant>,
+    /// Since when there may be another one.
+    doubted: Option<Instant>,
+}
+
+impl ClusterKey {
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self { cluster, known: Mutex::default() }
+    }
+
+    /// The key, for those who judge others by it: one is made if there is none. `None`: ZooKeeper has not given it yet. Whoever needs it meanwhile
+    /// waits as well.
+    pub(crate) async fn get(&self) -> Option<hmac::Key> {
+        let mut known = self.known.lock().await;
+        let pause = if known.key.is_some() { MIN_REFRESH_INTERVAL } else { RETRY_DELAY };
+        let is_due = known.looked.is_none_or(|looked| looked.elapsed() > pause);
+        if is_due && (known.key.is_none() || known.doubted.is_some()) {
+            match timeout(FETCH_TIMEOUT, self.look(true))
+                .await
+                .unwrap_or_else(|_| Err("the ZooKeeper request timed out".into()))
+            {
+                Ok(key) => known.key = key,
+                Err(error) => {
+                    tracing::warn!(
+                        "cannot load the cluster key, so processes may fail to authenticate each other: \
+                     {error}"
+                    )
+                }
+            }
+            (known.looked, known.doubted) = (Some(Instant::now()), None);
+        }
+        known.key.clone()
+    }
+
+    /// The key, for those who are judged by it. `None`: nobody has made one, or ZooKeeper has never given it, for which nobody waits while there is no
+    /// connection to it.
+    pub(crate) async fn shown(&self) -> Option<hmac::Key> {
+        let mut known = self.known.lock().await;
+        let is_connected = self.cluster.zookeeper().status().state == State::Connected;
+        if is_connected
+            && (known.key.is_none() || known.doubted.is_some())
+            && let Ok(Ok(Some(key))) = timeout(FETCH_TIMEOUT, self.look(false)).await
+        {
+            (known.key, known.doubted) = (Some(key), None);
+        }
+        known.key.clone()
+    }
+
+    /// Something did not fit: there may be another key by now. Whether that has been so for longer than the other side needs to make one.
+    pub(crate) async fn doubt(&self) -> bool {
+        self.known.lock().await.doubted.get_or_insert_with(Instant::now).elapsed()
+            > MIN_REFRESH_INTERVAL + RETRY_DELAY
+    }
+
+    async fn look(&self, makes: bool) -> Result<Option<hmac::Key>, String> {
+        let (zookeeper, path) = (self.cluster.zookeeper(), self.cluster.layout().rest_key());
+        let mut found = zookeeper.get(&path).await;
+        if matches!(found, Err(ZkError::NoNode { .. })) {
+            if !makes {
+                return Ok(None);
+            }
+            let mut new = [0; KEY_BYTES];
+            SystemRandom::new().fill(&mut new).map_err(|_| "the system's random number generator failed")?;
+            match zookeeper.create(&path, new, CreateMode::Persistent).await {
+                // Another one was faster.
+                Ok(_) | Err(ZkError::NodeExists { .. }) => found = zookeeper.get(&path).await,
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        let (bytes, _) = found.map_err(|error| error.to_string())?;
+        match bytes.len() {
+            KEY_BYTES => Ok(Some(hmac::Key::new(hmac::HMAC_SHA256, &bytes))),
+            _ => Err(format!("{path} does not contain a valid key; delete it to have a new one generated")),
+        }
+    }
+}
+
+/// Shows that whoever says this has the key.
+pub(crate) fn prove(key: &hmac::Key, said: &[u8]) -> String {
+    hmac::sign(key, said).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Whether it does.
+pub(crate) fn is_proven(key: &hmac::Key, said: &[u8], proof: &[u8]) -> bool {
+    let pairs = proof.chunks(2).map(|pair| std::str::from_utf8(pair).unwrap_or_default());
+    let sum: Vec<u8> = pairs.map_while(|pair| u8::from_str_radix(pair, 16).ok()).collect();
+    hmac::verify(key, said, &sum).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_key_proves_the_same_words() {
+        let [key, other] = [1, 2].map(|byte| hmac::Key::new(hmac::HMAC_SHA256, &[byte; KEY_BYTES]));
+        let proof = prove(&key, b"tm-1");
+        assert!(is_proven(&key, b"tm-1", proof.as_bytes()));
+        assert!(!is_proven(&key, b"tm-2", proof.as_bytes()) && !is_proven(&other, b"tm-1", proof.as_bytes()));
+        for made_up in ["", "none", "zz", &proof[2..]] {
+            assert!(!is_proven(&key, b"tm-1", made_up.as_bytes()), "{made_up}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Runs the planner on dedicated threads, so that the process survives whatever a job's text does to the
+//! planner.
+//!
+//! Invariant: the caller gets a result within a timeout, and the number of abandoned threads is bounded. A
+//! panic becomes an error. The planner bounds its own stack and memory use, because only it knows how far a
+//! text expands. The planner sees decrypted passwords; the caller sees only encrypted (sealed) ones.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use streamkeeper_coordination::catalog::{Catalog, ObjectName};
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::job::Reconfigurer;
+
+use crate::journal::JobJournal;
+use crate::planner::{JobPlan, PlanError, Planner};
+use crate::sealed;
+
+const STACK_BYTES: usize = 16 << 20;
+
+/// Timeout for planning one job. Ordinary jobs take milliseconds.
+const PLANNING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of timed-out planning threads that still run. Threads cannot be killed.
+const MAX_ABANDONED_THREADS: usize = 4;
+
+/// Wraps a planner so that its panics and hangs do not affect the caller.
+pub(crate) struct IsolatedPlanner {
+    planner: Arc<dyn Planner>,
+    patience: Duration,
+    left_behind: Arc<AtomicUsize>,
+}
+
+impl IsolatedPlanner {
+    pub(crate) fn planner(planner: Arc<dyn Planner>) -> Arc<dyn Planner> {
+        Arc::new(Self::patient(planner, PLANNING_TIMEOUT))
+    }
+
+    fn patient(planner: Arc<dyn Planner>, patience: Duration) -> Self {
+        Self { planner, patience, left_behind: Arc::default() }
+    }
+
+    fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Planner) -> T + Send + 'static,
+    ) -> Result<T, PlanError> {
+        let later = |reason: String| PlanError { reason, may_pass: true };
+        if self.left_behind.load(Ordering::Relaxed) >= MAX_ABANDONED_THREADS {
+            let busy = format!(
+                "{MAX_ABANDONED_THREADS} jobs that exceeded the planning timeout are still being planned; \
+                 try again later"
+            );
+            return Err(later(busy));
+        }
+        let (planner, left_behind) = (self.planner.clone(), self.left_behind.clone());
+        // Without room: it is known of every answer whether somebody has taken it.
+        let (answer, answered) = sync_channel(0);
+        let run = move || {
+            let done = catch_unwind(AssertUnwindSafe(|| work(&*planner)));
+            if answer.send(done).is_err() {
+                left_behind.fetch_sub(1, Ordering::Relaxed);
+            }
+        };
+        let thread = std::thread::Builder::new().name("job-planner".into()).stack_size(STACK_BYTES);
+        thread.spawn(run).map_err(|e| later(format!("cannot start a thread for planning: {e}")))?;
+        match answered.recv_timeout(self.patience) {
+            Ok(Ok(done)) => Ok(done),
+            Ok(Err(panic)) => Err(format!("the planner panicked: {}", message(&*panic)).into()),
+            Err(RecvTimeoutError::Disconnected) => Err("the planner exited without a result".into()),
+            Err(RecvTimeoutError::Timeout) => {
+                // Counted before the channel closes, which is what lets the thread count itself out.
+                self.left_behind.fetch_add(1, Ordering::Relaxed);
+                let seconds = self.patience.as_secs();
+                Err(later(format!("planning exceeded the limit of {seconds} seconds")))
+            }
+        }
+    }
+}
+
+impl Planner for IsolatedPlanner {
+    fn resolve(&self, spec: JobSpec) -> JobSpec {
+        sealed::seal_job(self.planner.resolve(spec))
+    }
+
+    fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
+        let spec = sealed::open_job(spec)?;
+        self.run(move |planner| planner.plan(&spec))?
+    }
+
+    fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
+        let checked = sealed::open_catalog(catalog);
+        self.run(move |planner| planner.check_catalog(&checked, complete)).unwrap_or_else(|error| {
+            let name = |(database, object): (&str, &str)| (database.to_owned(), object.to_owned());
+            let all = catalog.objects().map(|(database, object, _)| name((database, object)));
+            all.map(|name| (name, error.reason.clone())).collect()
+        })
+    }
+
+    fn follow(&self, spec: &JobSpec, job: Reconfigurer, notes: JobJournal) -> Option<Box<dyn Send + Sync>> {
+        // It was planned, so that it can be opened.
+        let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
+        self.run(move |planner| planner.follow(&spec, job, notes)).unwrap_or_else(|error| {
+            tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
+            None
+        })
+    }
+}
+
+fn message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+    use std::sync::mpsc::{Receiver, channel};
+
+    use super::*;
+
+    /// Does what a job's name says.
+    struct Odd(Mutex<Receiver<()>>);
+
+    impl Planner for Odd {
+        fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
+            match spec.name.as_str() {
+                "panic" => panic!("at the {}", "disco"),
+                "wait" => drop(self.0.lock().expect("no panic").recv()),
+                _ => {}
+            }
+            Err("it has ended".into())
+        }
+    }
+
+    #[test]
+    fn a_planner_that_panics_or_hangs_takes_nobody_along() {
+        let (go_on, waits) = channel();
+        let mut aside = IsolatedPlanner::patient(Arc::new(Odd(Mutex::new(waits))), PLANNING_TIMEOUT);
+        let plan = |aside: &IsolatedPlanner, name: &str| {
+            let planned = aside.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
+            let error = planned.err().expect("there is no plan");
+            (error.reason, error.may_pass)
+        };
+        assert_eq!(plan(&aside, "panic"), ("the planner panicked: at the disco".into(), false));
+        aside.patience = Duration::from_millis(10);
+        for _ in 0..MAX_ABANDONED_THREADS {
+            let (reason, may_pass) = plan(&aside, "wait");
+            assert!(reason.contains("exceeded the limit") && may_pass, "{reason}");
+        }
+        assert!(plan(&aside, "other").0.contains("still being planned"));
+        aside.patience = PLANNING_TIMEOUT;
+        drop(go_on);
+        while aside.left_behind.load(Ordering::Relaxed) > 0 {
+            std::thread::yield_now();
+        }
+        assert_eq!(plan(&aside, "other").0, "it has ended");
+    }
+}

@@ -1,0 +1,77 @@
+//! Retains the spec of a job that did not finish in the job's result, so that the job can be rerun.
+//!
+//! Invariant: the spec is retained as it was stored in ZooKeeper, so its passwords stay encrypted.
+
+use serde_json::Value;
+use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
+
+use crate::tables::TableMarker;
+
+/// The key of the spec in a result's details.
+const KEY: &str = "spec";
+
+/// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
+const MAX_BYTES: usize = 64 << 10;
+
+/// The configuration key of the checkpoint or savepoint from which a job starts.
+pub(crate) const PATH: &str = "execution.state-recovery.path";
+const CLAIM: &str = "execution.state-recovery.claim-mode";
+
+/// Keeps the spec of a job that ends in this state.
+pub(crate) fn keep(details: &mut Value, spec: &JobSpec, state: JobState) {
+    if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
+        return;
+    }
+    let text = serde_json::to_value(spec).ok();
+    if let Some(text) = text.filter(|text| text.to_string().len() <= MAX_BYTES) {
+        details[KEY] = text;
+    }
+}
+
+/// What a result keeps.
+pub(crate) fn kept(result: &JobResult) -> Option<JobSpec> {
+    serde_json::from_value(result.details.get(KEY)?.clone()).ok()
+}
+
+/// Whether the job can be run again.
+pub(crate) fn is_kept(result: &JobResult) -> bool {
+    result.details.get(KEY).is_some_and(|spec| !TableMarker::is_in(&spec["details"]))
+}
+
+/// The job that goes on from the checkpoint, or begins as the other one did.
+pub(crate) fn next(spec: JobSpec, from: Option<&str>) -> JobSpec {
+    let mut next = JobSpec { submitted_ms: 0, ..spec };
+    if let Some(from) = from {
+        next.configuration.insert(PATH.to_owned(), from.to_owned());
+        next.configuration.remove(CLAIM);
+    }
+    next
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_that_has_not_finished_keeps_its_spec_and_goes_on_from_its_checkpoint() {
+        let configuration = [(PATH, "/old"), (CLAIM, "CLAIM"), ("parallelism.default", "2")];
+        let configuration = configuration.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let spec = JobSpec { name: "a".into(), submitted_ms: 5, configuration, ..JobSpec::default() };
+        let spec = JobSpec { statements: vec!["INSERT".into()], ..spec };
+        let result = |state, spec: &JobSpec| {
+            let mut details = serde_json::json!({ "checkpointing": 1 });
+            keep(&mut details, spec, state);
+            JobResult { details, ..JobResult::default() }
+        };
+        let failed = result(JobState::Failed, &spec);
+        assert_eq!((kept(&failed).as_ref(), is_kept(&failed)), (Some(&spec), true));
+        assert!(!is_kept(&result(JobState::Finished, &spec)));
+        let large = JobSpec { statements: vec!["x".repeat(MAX_BYTES)], ..spec.clone() };
+        assert!(!is_kept(&result(JobState::Failed, &large)));
+        let from = next(spec.clone(), Some("/c/l/chk-7"));
+        let keys: Vec<_> =
+            from.configuration.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+        assert_eq!(keys, [(PATH, "/c/l/chk-7"), ("parallelism.default", "2")]);
+        assert_eq!(next(spec.clone(), None).configuration, spec.configuration, "it begins as it did");
+    }
+}

@@ -1,0 +1,211 @@
+//! Builds the journal events for a job. Performs no I/O.
+//!
+//! Invariant: routine events are not recorded: completed checkpoints, tasks that finish without an error, and
+//! commands that repeat an earlier one.
+
+use streamkeeper_dataflow::executor::order::{Report, Worker, WorkerId};
+use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_dataflow::notice::Notice;
+
+use super::ManagedJob;
+use super::messages::MasterAction;
+use crate::job_id::JobId;
+use crate::jobmanager::view::CheckpointOutcome;
+use crate::journal::{JournalEntry, Kind};
+
+/// Maximum number of slots that an event lists. The rest are only counted.
+const MAX_LISTED_SLOTS: usize = 32;
+
+/// Of what a TaskManager reports.
+pub(crate) fn of_report(
+    id: JobId,
+    job: &ManagedJob,
+    worker: &WorkerId,
+    report: &Report,
+) -> Option<JournalEntry> {
+    match report {
+        Report::Exited(task, Some(error)) => {
+            let (name, parallelism) = match job.graph.vertices.get(task.vertex) {
+                Some(shape) => (shape.name.as_str(), shape.parallelism),
+                None => ("a task", 0),
+            };
+            let subject = format!("{name} ({}/{parallelism}), attempt {}", task.subtask + 1, task.attempt);
+            let failed = JournalEntry::new(Kind::TaskFailed).job(id).actor(format!("taskmanager {worker}"));
+            Some(failed.subject(subject).reason(error))
+        }
+        Report::SnapshotFailed { checkpoint, reason } => {
+            let failed = checkpoint_failed(id, job, *checkpoint, reason)?;
+            Some(failed.actor(format!("taskmanager {worker}")))
+        }
+        Report::Notice(notice) => {
+            said(id, job, notice).map(|said| said.actor(format!("taskmanager {worker}")))
+        }
+        _ => None,
+    }
+}
+
+/// Of what a master has its TaskManagers do, each of them the same.
+pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
+    match action {
+        MasterAction::AbortCheckpoint(checkpoint) => {
+            checkpoint_failed(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
+        }
+        MasterAction::CompleteCheckpoint(checkpoint) => {
+            let known = job.graph.checkpoints.checkpoint(*checkpoint)?;
+            let path = known.savepoint.as_ref().filter(|_| known.outcome == CheckpointOutcome::InProgress)?;
+            let completed = JournalEntry::new(Kind::SavepointCompleted).job(id).actor("leader").subject(path);
+            Some(completed.reason(format!("checkpoint {checkpoint}, {} bytes", known.bytes())))
+        }
+        MasterAction::Notice(notice) => said(id, job, notice).map(|said| said.actor("leader")),
+        MasterAction::Deploy { .. }
+        | MasterAction::TriggerCheckpoint(..)
+        | MasterAction::Restart(_)
+        | MasterAction::NextTry(_) => None,
+    }
+}
+
+/// What a job says is written down once, however often it says it.
+fn said(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalEntry> {
+    let kind = if notice.kind.is_loss() { Kind::RowsLost } else { Kind::JobWarning };
+    (!job.graph.notices.has(notice))
+        .then(|| JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
+}
+
+fn checkpoint_failed(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str) -> Option<JournalEntry> {
+    let known = job.graph.checkpoints.checkpoint(checkpoint)?;
+    (known.outcome == CheckpointOutcome::InProgress).then(|| {
+        let what = if known.savepoint.is_some() { "savepoint" } else { "checkpoint" };
+        let failed = JournalEntry::new(Kind::CheckpointFailed).job(id).actor("leader");
+        failed.subject(format!("{what} {checkpoint}")).reason(reason)
+    })
+}
+
+/// Of what a job's master says, before the job is told.
+pub(crate) fn of_status(id: JobId, job: &ManagedJob, status: JobStatus) -> Option<JournalEntry> {
+    if job.status == status {
+        return None;
+    }
+    match status {
+        JobStatus::Running => {
+            let from = job.graph.checkpoints.last_restored.as_ref().map(|restored| restored.id);
+            let from = from.map(|checkpoint| format!("from checkpoint {checkpoint}")).unwrap_or_default();
+            Some(JournalEntry::new(Kind::JobRunning).job(id).subject(&job.name).reason(from))
+        }
+        JobStatus::Restarting => {
+            let restarting = JournalEntry::new(Kind::JobRestarting).job(id).subject(&job.name);
+            let Some(cause) = job.graph.failures.entries.back() else { return Some(restarting) };
+            let task = cause
+                .task
+                .as_ref()
+                .map(|(name, subtask, attempt)| format!("{name} ({}), attempt {attempt}: ", subtask + 1));
+            Some(restarting.reason(task.unwrap_or_default() + &cause.message))
+        }
+        _ => None,
+    }
+}
+
+/// The ids of slots' TaskManagers.
+pub(crate) fn ids(slots: &[Worker]) -> Vec<Option<WorkerId>> {
+    slots.iter().map(|worker| Some(worker.id.clone())).collect()
+}
+
+/// Which slots are somewhere else than they were; `None`: no slot is. Of those that nobody has yet nothing is said.
+pub(crate) fn moves(before: &[Option<WorkerId>], after: &[Option<WorkerId>]) -> Option<String> {
+    let old = |slot: usize| before.get(slot).and_then(Option::as_ref);
+    let now = after.iter().enumerate().filter_map(|(slot, worker)| Some((slot, worker.as_ref()?)));
+    let moved: Vec<String> = now
+        .filter(|(slot, worker)| old(*slot) != Some(*worker))
+        .map(|(slot, worker)| match old(slot) {
+            Some(old) => format!("slot {slot}: {old} -> {worker}"),
+            None => format!("slot {slot}: {worker}"),
+        })
+        .collect();
+    let more = moved.len().saturating_sub(MAX_LISTED_SLOTS);
+    let named = moved.iter().take(MAX_LISTED_SLOTS).cloned().collect::<Vec<_>>().join(", ");
+    let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
+    (!moved.is_empty()).then(|| named + &rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_dataflow::OperatorError;
+    use streamkeeper_dataflow::element::BarrierKind;
+    use streamkeeper_dataflow::notice;
+    use streamkeeper_dataflow::task::TaskId;
+
+    use super::*;
+    use crate::time::ClockReading;
+
+    const JOB: JobId = JobId([1; 16]);
+
+    fn shown(new: &JournalEntry) -> String {
+        format!("{new:?}")
+    }
+
+    #[test]
+    fn a_checkpoint_that_fails_is_told_once_and_one_that_completes_never() {
+        let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
+        for (checkpoint, savepoint) in [(1, None), (2, None), (3, Some("/s".to_owned()))] {
+            job.graph.on_action(
+                MasterAction::TriggerCheckpoint(checkpoint, BarrierKind::Checkpoint, savepoint),
+                ClockReading::default(),
+            );
+        }
+        assert_eq!(of_action(JOB, &job, &MasterAction::CompleteCheckpoint(1)), None);
+        let failed = of_action(JOB, &job, &MasterAction::AbortCheckpoint(2)).expect("told");
+        assert!(shown(&failed).contains("checkpoint 2"), "{failed:?}");
+        let savepoint = of_action(JOB, &job, &MasterAction::CompleteCheckpoint(3)).expect("told");
+        assert!(shown(&savepoint).contains("SavepointCompleted") && shown(&savepoint).contains("/s"));
+        job.graph.on_action(MasterAction::CompleteCheckpoint(3), ClockReading::default());
+        job.graph.on_action(MasterAction::AbortCheckpoint(2), ClockReading::default());
+        for action in [
+            MasterAction::AbortCheckpoint(2),
+            MasterAction::CompleteCheckpoint(3),
+            MasterAction::AbortCheckpoint(9),
+        ] {
+            assert_eq!(of_action(JOB, &job, &action), None);
+        }
+    }
+
+    #[test]
+    fn what_a_job_says_is_told_once_with_its_number_of_rows() {
+        let mut job = ManagedJob::new(1, "hourly".into(), ClockReading::default());
+        let text = "the broker has dropped them".to_owned();
+        let notice = Notice { source: 1, kind: notice::Kind::Uncommitted, text, times: 1, rows: 7 };
+        let report = Report::Notice(notice.clone());
+        let told = of_report(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        assert!(
+            shown(&told).contains("RowsLost") && shown(&told).contains("7 ROWS ARE LOST: the broker"),
+            "{told:?}"
+        );
+        job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
+        assert_eq!(of_report(JOB, &job, &"tm".to_owned(), &report), None);
+        assert_eq!(of_action(JOB, &job, &MasterAction::Notice(notice)), None, "whoever says it");
+        assert_eq!(job.graph.notices.rows_lost(), 7);
+    }
+
+    #[test]
+    fn a_restart_names_its_cause() {
+        let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
+        let task = TaskId { vertex: 0, subtask: 1, attempt: 4 };
+        let report = Report::Exited(task, Some(OperatorError::recoverable("the disk is full")));
+        let failed = of_report(JOB, &job, &"tm".to_owned(), &report).expect("told");
+        assert!(shown(&failed).contains("(2/0), attempt 4") && shown(&failed).contains("taskmanager tm"));
+        assert_eq!(of_report(JOB, &job, &"tm".to_owned(), &Report::Exited(task, None)), None);
+        job.graph.on_report(&"tm".to_owned(), &report, ClockReading::default());
+        job.status = JobStatus::Running;
+        let restarting = of_status(JOB, &job, JobStatus::Restarting).expect("told");
+        assert!(shown(&restarting).contains("attempt 4: ") && shown(&restarting).contains("disk is full"));
+        assert_eq!(of_status(JOB, &job, JobStatus::Running), None, "it runs already");
+    }
+
+    #[test]
+    fn only_slots_that_move_are_named() {
+        let worker = |id: &str| Worker { id: id.into(), exchange_address: String::new() };
+        let before = [Some("a".to_owned()), None, Some("b".to_owned())];
+        let after = ids(&["a", "b", "c"].map(worker));
+        assert_eq!(moves(&before, &after).as_deref(), Some("slot 1: b, slot 2: b -> c"));
+        assert_eq!(moves(&[Some("a".to_owned())], &[Some("a".to_owned()), None]), None);
+        assert!(moves(&[], &ids(&vec![worker("a"); 40])).expect("told").ends_with("slot 31: a and 8 more"));
+    }
+}

@@ -1,0 +1,54 @@
+//! Human-readable descriptions of what a job is waiting for.
+
+use std::collections::BTreeMap;
+
+use super::ManagedJob;
+use crate::lock::lock;
+
+/// Tasks that stop within this time are not reported.
+const REPORT_DELAY_MS: u64 = 2_000;
+
+impl ManagedJob {
+    /// To be tried again, for slots, or for tasks that do not stop: a sentence each.
+    pub(crate) fn waits_for(&self, now_ms: u64) -> Vec<String> {
+        let lacks = || self.phase.master().and_then(|master| lock(&master.lacks).clone());
+        let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(lacks);
+        start.into_iter().chain(self.rescale.waits_for()).chain(self.stops(now_ms)).collect()
+    }
+
+    /// The tasks that were told to stop and have not.
+    fn stops(&self, now_ms: u64) -> Option<String> {
+        let since_ms = now_ms.saturating_sub(self.cancelled_ms);
+        if !self.cancelled || since_ms < REPORT_DELAY_MS {
+            return None;
+        }
+        let mut tasks: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+        for ((vertex, subtask), task) in &self.graph.executions {
+            if task.state() != "CREATED" && !task.is_over() {
+                tasks.entry(*vertex).or_default().push(format!("{subtask} on {}", task.worker));
+            }
+        }
+        let name = |vertex: &usize| self.graph.vertices.get(*vertex).map_or("?", |shape| shape.name.as_str());
+        let tasks: Vec<String> = tasks
+            .iter()
+            .map(|(vertex, subtasks)| format!("{} (subtask {})", name(vertex), subtasks.join(", ")))
+            .collect();
+        let limit = self.graph.settings.as_ref().map(|settings| settings.cancellation.timeout);
+        let then = match limit {
+            _ if tasks.is_empty() => return None,
+            Some(Some(limit)) => {
+                format!(
+                    "tasks that have not stopped after {} s are abandoned (task.cancellation.timeout)",
+                    limit.as_secs()
+                )
+            }
+            Some(None) => "there is no time limit (task.cancellation.timeout is 0)".into(),
+            None => "they are stuck in a call".into(),
+        };
+        let seconds = since_ms / 1_000;
+        Some(format!(
+            "waiting for tasks that were cancelled {seconds} s ago to stop: {}; {then}",
+            tasks.join("; ")
+        ))
+    }
+}

@@ -1,0 +1,40 @@
+//! A background task that runs periodically, on its own thread, while this JobManager leads.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use super::handle::JobManagerHandle;
+use crate::error::{Error, Result};
+
+/// A handle to a periodic task. Dropping it stops the task.
+pub(super) struct PeriodicTask(#[expect(dead_code, reason = "ends with this")] mpsc::Sender<()>);
+
+impl PeriodicTask {
+    /// Does `work` every `interval` while this JobManager leads. `failure` says what it means when that fails; each reason is logged once.
+    ///
+    /// # Errors
+    /// When there is no thread.
+    pub(super) fn start(
+        handle: &JobManagerHandle,
+        failure: &'static str,
+        interval: Duration,
+        work: impl Fn(&JobManagerHandle) -> Result<()> + Send + 'static,
+    ) -> Result<Self> {
+        let (handle, (stop, stopped)) = (handle.clone(), mpsc::channel());
+        let run = move || {
+            let mut told = None;
+            while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                if !matches!(handle.leadership(), Ok((true, _))) {
+                    continue;
+                }
+                let reason = work(&handle).err().map(|error| error.to_string());
+                if let Some(reason) = reason.as_ref().filter(|_| reason != told) {
+                    tracing::warn!("{failure}: {reason}");
+                }
+                told = reason;
+            }
+        };
+        std::thread::Builder::new().name("chore".into()).spawn(run).map_err(Error::Thread)?;
+        Ok(Self(stop))
+    }
+}

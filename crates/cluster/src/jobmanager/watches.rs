@@ -1,0 +1,133 @@
+//! The JobManager's ZooKeeper watches: its election status, the leader, the TaskManagers and the jobs. They
+//! run in the background, and are re-established when they end.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use streamkeeper_coordination::election::{CandidateInfo, Election};
+use streamkeeper_coordination::{Cluster, Result as Coordinated, WatchedSubtree};
+use streamkeeper_zookeeper::{SpawnedTask, spawn};
+use tokio::sync::mpsc;
+
+use super::event::Event;
+use crate::error::Result;
+
+/// Delay before a watch is re-established.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum number of queued requests to depose a leader.
+const MAX_PENDING_DEPOSALS: usize = 16;
+
+/// The running watches. Dropping this stops them, and withdraws from the election.
+pub(super) struct JobManagerWatches {
+    _tasks: Vec<SpawnedTask>,
+    depose: mpsc::Sender<String>,
+}
+
+impl JobManagerWatches {
+    /// Takes the place of this leader, which is dead.
+    pub(super) fn depose(&self, leader: String) {
+        // Sixteen at a time are more than enough: there is one leader.
+        let _ = self.depose.try_send(leader);
+    }
+}
+
+#[cfg(test)]
+impl JobManagerWatches {
+    /// Of a simulation, which tells what is to be seen; and the leaders that it is to depose.
+    pub(super) fn simulated() -> (Self, mpsc::Receiver<String>) {
+        let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
+        (Self { _tasks: Vec::new(), depose }, deposed)
+    }
+}
+
+/// Follows everything, and stands for election.
+pub(super) fn follow(
+    cluster: &Cluster,
+    candidate: CandidateInfo,
+    events: Sender<Event>,
+) -> Result<JobManagerWatches> {
+    let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
+    let tasks = vec![
+        spawn(stand(cluster.clone(), candidate, events.clone(), deposed))?,
+        spawn(each(
+            "watch the leader",
+            cluster.clone(),
+            events.clone(),
+            |c| async move { c.watch_leader().await },
+            |leader| leader.as_ref().clone().map(Event::Leader),
+        ))?,
+        spawn(each(
+            "watch the TaskManagers",
+            cluster.clone(),
+            events.clone(),
+            |c| async move { c.watch_task_managers().await },
+            |members| Some(Event::TaskManagers(members)),
+        ))?,
+        spawn(each(
+            "watch the jobs",
+            cluster.clone(),
+            events,
+            |c| async move { c.watch_jobs().await },
+            |jobs| Some(Event::Jobs(jobs)),
+        ))?,
+    ];
+    Ok(JobManagerWatches { _tasks: tasks, depose })
+}
+
+async fn stand(
+    cluster: Cluster,
+    candidate: CandidateInfo,
+    events: Sender<Event>,
+    mut deposed: mpsc::Receiver<String>,
+) {
+    cluster.made().await;
+    let mut election = match Election::start(cluster, candidate) {
+        Ok(election) => election,
+        Err(error) => return tracing::error!("the JobManager cannot join the leader election: {error}"),
+    };
+    loop {
+        tokio::select! {
+            event = election.next() => match event {
+                Ok(event) => if events.send(Event::Election(event)).is_err() { return },
+                Err(error) => return tracing::debug!("{error}"),
+            },
+            Some(leader) = deposed.recv() => election.depose(&leader),
+        }
+    }
+}
+
+/// Sends what `watch` shows, whenever it has changed; `what` says what that is for.
+async fn each<T, F>(
+    what: &'static str,
+    cluster: Cluster,
+    events: Sender<Event>,
+    watch: impl Fn(Cluster) -> F + Send,
+    event: impl Fn(Arc<T>) -> Option<Event> + Send,
+) where
+    T: Send + Sync,
+    F: Future<Output = Coordinated<WatchedSubtree<T>>> + Send,
+{
+    cluster.made().await;
+    loop {
+        match watch(cluster.clone()).await {
+            Ok(mut followed) => {
+                cluster.has_succeeded(what);
+                let mut shown = followed.now();
+                loop {
+                    if event(shown).is_some_and(|event| events.send(event).is_err()) {
+                        return;
+                    }
+                    match followed.changed().await {
+                        Ok(now) => shown = now,
+                        Err(error) => break tracing::warn!("{error}; re-establishing the watch"),
+                    }
+                }
+            }
+            Err(error) => tokio::time::sleep(cluster.has_failed(what, &error)).await,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

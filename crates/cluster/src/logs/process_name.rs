@@ -1,0 +1,101 @@
+//! Allocates a process's name in its log directory: `jobmanager-0`, or the next number that no live process
+//! uses, as Flink numbers its logs.
+//!
+//! Invariant: two live processes never have the same name. A restarted process gets its previous name, unless
+//! another process took it first.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use streamkeeper_files::private;
+
+use super::LogFiles;
+
+/// Maximum number of processes of one kind that can share a log directory.
+const MAX_PROCESSES: usize = 1_000;
+
+/// A name in a log directory, reserved for this process until the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct LogNameLease {
+    directory: PathBuf,
+    name: String,
+    _lock: Arc<File>,
+}
+
+impl LogNameLease {
+    /// Takes a name for a process of this kind. The directory is made if it is not there.
+    ///
+    /// # Errors
+    /// When the directory cannot be made or written to, or is full of living processes.
+    pub fn take(directory: &Path, kind: &str) -> io::Result<Self> {
+        private::create_dir_all(directory)?;
+        for number in 0..MAX_PROCESSES {
+            let name = format!("{kind}-{number}");
+            let path = directory.join(format!(".{name}.lock"));
+            let lock = File::options().create(true).truncate(false).write(true).open(path)?;
+            if try_lock(&lock)? {
+                return Ok(Self { directory: directory.to_owned(), name, _lock: Arc::new(lock) });
+            }
+        }
+        Err(io::Error::other(format!("{MAX_PROCESSES} processes already write their logs to this directory")))
+    }
+
+    /// The name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The file of this name with an ending.
+    pub fn file(&self, ending: &str) -> PathBuf {
+        self.directory.join(format!("{}.{ending}", self.name))
+    }
+
+    /// All files of this name, to be read.
+    pub fn files(&self) -> LogFiles {
+        LogFiles::new(&self.directory, &self.name)
+    }
+}
+
+#[cfg(unix)]
+fn try_lock(file: &File) -> io::Result<bool> {
+    use rustix::fs::{FlockOperation, flock};
+    use rustix::io::Errno;
+    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(true),
+        Err(Errno::WOULDBLOCK) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Elsewhere all processes take the first name.
+#[cfg(not(unix))]
+fn try_lock(_: &File) -> io::Result<bool> {
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_one_processs_and_comes_back() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let take = |kind: &str| LogNameLease::take(&directory.path().join("log"), kind).expect("a name");
+        let (first, second, other) = (take("jobmanager"), take("jobmanager"), take("taskmanager"));
+        assert_eq!(
+            [first.name(), second.name(), other.name()],
+            ["jobmanager-0", "jobmanager-1", "taskmanager-0"]
+        );
+        drop(first);
+        assert_eq!(take("jobmanager").name(), "jobmanager-0");
+        assert!(second.file("log").ends_with("log/jobmanager-1.log"));
+    }
+
+    #[test]
+    fn what_is_no_directory_is_an_error() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        assert!(LogNameLease::take(file.path(), "jobmanager").is_err());
+    }
+}

@@ -1,0 +1,280 @@
+//! REST handlers for Streamkeeper's extensions to Flink's API, such as job submission, the catalog and leader
+//! discovery.
+
+use std::str::FromStr;
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use streamkeeper_coordination::catalog::Change;
+use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
+use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
+
+use super::api::{ApiState, Reply, RestError, RestRequest};
+use super::{events, upgrade};
+use crate::job_id::JobId;
+use crate::jobmanager::view::{CheckpointView, Failure, JobView, NoticeView, VertexView};
+use crate::time::now_ms;
+
+/// The endpoint at which a JobManager reports the leader, from its local state.
+pub(crate) const LEADER: &str = "/v1/streamkeeper/leader";
+
+/// The endpoint at which a JobManager lists the other JobManagers.
+pub(super) const JOB_MANAGERS: &str = "/v1/streamkeeper/jobmanagers";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SubmitJobRequest {
+    #[serde(default)]
+    id: Option<String>,
+    spec: JobSpec,
+}
+
+/// `POST /v1/streamkeeper/jobs`.
+pub(super) fn submit(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let SubmitJobRequest { id, spec } = serde_json::from_slice(&call.body)
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
+    let id = match id {
+        Some(id) => JobId::from_str(&id).map_err(RestError::bad_request)?,
+        None => JobId::random(),
+    };
+    let already = api.handle.submit(id, spec)? == SubmitOutcome::AlreadyThere;
+    Ok(Reply::Json(StatusCode::CREATED, json!({ "jobid": id.to_string(), "already": already })))
+}
+
+/// `GET /v1/streamkeeper/jobs`: all jobs, with what they wait for.
+pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+    let entry = |job: JobView| {
+        json!({
+            "jobid": job.id,
+            "name": job.name,
+            "state": job.state,
+            "submitted_ms": job.submitted_ms,
+            "started_ms": job.started_ms,
+            "ended_ms": job.ended_ms,
+            "restarts": job.restarts,
+            "parallelism": job.parallelism,
+            "can_rerun": job.can_rerun,
+            "problems": job.problems,
+        })
+    };
+    let jobs: Vec<Value> = api.handle.view()?.jobs.into_iter().map(entry).collect();
+    Ok(json!({ "jobs": jobs }).into())
+}
+
+/// `GET /v1/streamkeeper/jobs/:jobid`.
+pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let view = api.job(call)?;
+    let JobView { id, name, state, submitted_ms, started_ms, ended_ms, restarts, error, .. } = &view;
+    let history = &view.history;
+    let latest = history.latest_completed();
+    Ok(json!({
+        "jobid": id,
+        "name": name,
+        "state": state,
+        "submitted_ms": submitted_ms,
+        "started_ms": started_ms,
+        "ended_ms": ended_ms,
+        "restarts": restarts,
+        "parallelism": view.parallelism,
+        "error": error,
+        "lag_ms": view.lag_ms(now_ms()),
+        "can_rerun": view.can_rerun,
+        "problems": view.problems,
+        "last_failure": view.failures.entries.back().map(failure),
+        "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
+        "notices": view.notices.iter().map(notice).collect::<Vec<_>>(),
+        "upgrade": view.upgrade.as_ref().map(upgrade::shown),
+        "checkpoints": {
+            "retained": view.checkpoints,
+            "paths": view.checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),
+            "kept_paths": view.kept_checkpoints.iter().map(|id| view.checkpoint_path(*id)).collect::<Vec<_>>(),
+            "completed": history.completed,
+            "failed": history.failed,
+            "last_id": latest.map(|c| c.id),
+            "last_duration_ms": latest.map(|c| c.duration_ms()),
+            "last_size_bytes": latest.map(|c| c.bytes()),
+            "in_progress": history.in_progress().map(|checkpoint| under_way(&view, checkpoint)),
+        },
+        "vertices": view.vertices.iter().enumerate().map(|(at, of)| vertex(&view, at, of)).collect::<Vec<_>>(),
+    })
+    .into())
+}
+
+/// A checkpoint that is being taken, and for whom it waits.
+fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
+    let subtasks = |is: &dyn Fn(Subtask) -> bool| {
+        let of = |(v, vertex): (usize, &VertexView)| {
+            let found: Vec<usize> = (0..vertex.subtasks.len()).filter(|s| is((v, *s))).collect();
+            (!found.is_empty()).then(|| json!({ "task": job.title(v), "subtasks": found }))
+        };
+        job.vertices.iter().enumerate().filter_map(of).collect::<Vec<_>>()
+    };
+    let has_passed = |task: &Subtask| checkpoint.passed.contains_key(task);
+    let has_written = |task: &Subtask| checkpoint.acknowledged.contains_key(task);
+    json!({
+        "id": checkpoint.id,
+        "for_ms": now_ms() - checkpoint.triggered_ms,
+        "not_passed": subtasks(&|task| !has_passed(&task) && !has_written(&task)),
+        "not_written": subtasks(&|task| has_passed(&task) && !has_written(&task)),
+    })
+}
+
+/// Why it was last started again, or has failed.
+fn failure(failure: &Failure) -> Value {
+    let Failure { at_ms, message, task, worker } = failure;
+    let (task, subtask, attempt) = match task {
+        Some((task, subtask, attempt)) => (Some(task), Some(subtask), Some(attempt)),
+        None => (None, None, None),
+    };
+    json!({
+        "at_ms": at_ms,
+        "message": message,
+        "task": task,
+        "subtask": subtask,
+        "attempt": attempt,
+        "taskmanager": Some(worker).filter(|worker| !worker.is_empty()),
+    })
+}
+
+/// What the job has told whoever runs it.
+fn notice(notice: &NoticeView) -> Value {
+    json!({
+        "kind": notice.kind,
+        "text": notice.text,
+        "times": notice.times,
+        "rows": notice.rows,
+        "first_ms": notice.first_ms,
+        "last_ms": notice.last_ms,
+    })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CatalogChanges {
+    changes: Vec<Change>,
+}
+
+/// `GET /v1/streamkeeper/catalog`: the tables and views that are in force.
+pub(super) fn catalog(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+    let catalog = api.handle.catalog()?;
+    let databases = catalog.databases().map(|(name, database)| {
+        json!({ "database": name, "content": database.value, "version": database.version })
+    });
+    let objects = catalog.objects().map(|(database, name, object)| {
+        json!({ "database": database, "object": name, "content": object.value, "version": object.version })
+    });
+    let problems = catalog.problems().map(|(name, reason)| (name.to_owned(), json!(reason)));
+    Ok(json!({
+        "databases": databases.collect::<Vec<_>>(),
+        "objects": objects.collect::<Vec<_>>(),
+        "problems": problems.collect::<serde_json::Map<_, _>>(),
+    })
+    .into())
+}
+
+/// `POST /v1/streamkeeper/catalog`: changes of tables and views, all or none.
+pub(super) fn change_catalog(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let CatalogChanges { changes } = serde_json::from_slice(&call.body)
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a catalog change: {e}")))?;
+    api.handle.change_catalog(&changes)?;
+    Ok(json!({}).into())
+}
+
+/// `GET /v1/streamkeeper/tables`: how the materialized tables are.
+pub(super) fn tables(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+    Ok(json!({ "tables": api.handle.tables()? }).into())
+}
+
+/// What each operator of a vertex does, and what it takes: rows, time and state.
+fn operators(job: &JobView, at: usize, vertex: &VertexView) -> Vec<Value> {
+    let has_time = !job.state.is_terminal();
+    let operators = vertex.shape.chain.iter().zip(vertex.operators()).enumerate();
+    let shown = operators.map(|(operator, (shape, totals))| {
+        json!({
+            "name": shape.name,
+            "does": shape.does,
+            "rows_in": totals.rows_in,
+            "rows_out": totals.rows_out,
+            "busy_ms": totals.busy_ms,
+            "busy_percent": has_time.then_some(totals.busy_percent),
+            "state_bytes": job.state_bytes(at, operator),
+        })
+    });
+    shown.collect()
+}
+
+fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
+    let shape = &vertex.shape;
+    let inputs: Vec<_> =
+        shape.inputs.iter().map(|(from, exchange)| json!({ "vertex": from, "exchange": exchange })).collect();
+    let subtasks = vertex.subtasks.iter().enumerate().map(|(index, subtask)| {
+        let metrics = subtask.metrics.iter().map(|(name, value)| (name.to_string(), json!(value)));
+        let rates = subtask.rates.iter().map(|(name, rate)| (name.to_string(), json!(rate)));
+        let own = subtask.own.iter().map(|(name, value)| (name.clone(), json!(value)));
+        let call = subtask.call.as_ref();
+        let states = subtask.since.iter().map(|(state, at)| json!({ "state": state, "since_ms": at }));
+        json!({
+            "subtask": index,
+            "state": subtask.state,
+            "states": states.collect::<Vec<_>>(),
+            "attempt": subtask.attempt,
+            "started_ms": Some(subtask.start_ms()).filter(|at| *at >= 0),
+            "taskmanager": subtask.worker,
+            "metrics": Value::Object(metrics.collect()),
+            "rates": Value::Object(rates.collect()),
+            "doing": call.map(|call| json!({ "what": call.what, "for_ms": call.ms })),
+            "own_metrics": own.collect::<serde_json::Map<_, _>>(),
+            "hot_key": subtask.hot_key.as_ref().map(|hot| json!({ "key": hot.key, "percent": hot.percent })),
+        })
+    });
+    json!({
+        "id": shape.id,
+        "name": shape.name,
+        "title": job.title(at),
+        "parallelism": shape.parallelism,
+        "is_source": shape.is_source,
+        "is_unbounded": shape.is_unbounded,
+        "is_sink": shape.is_sink,
+        "inputs": inputs,
+        "operators": operators(job, at, vertex),
+        "subtasks": subtasks.collect::<Vec<_>>(),
+    })
+}
+
+/// `GET /v1/streamkeeper/openapi.json`: these paths, described.
+pub(super) fn openapi(_: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+    Ok(Reply::Text(super::api::JSON, Body::from(include_str!("openapi.json"))))
+}
+
+/// `GET /v1/streamkeeper/jobmanagers`: those that live, and where the web page of each is.
+pub(super) fn job_managers(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> {
+    let (own, scheme) = (api.handle.id(), api.options.scheme());
+    let found = events::others(api).map_err(|e| RestError::new(StatusCode::SERVICE_UNAVAILABLE, e))?;
+    let others = found.iter().filter(|other| !other.rest_address.is_empty());
+    let others =
+        others.map(|other| json!({ "id": other.id, "url": format!("{scheme}://{}", other.rest_address) }));
+    Ok(json!({ "id": own, "others": others.collect::<Vec<_>>() }).into())
+}
+
+/// `GET /v1/streamkeeper/leader`.
+pub(super) fn leader(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
+    let (leads, leader) = api.handle.leadership()?;
+    let leader = leader.filter(|leader| leader.epoch > 0);
+    Ok(json!({
+        "jobmanager": api.handle.id(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "leads": leads,
+        "leader": leader.map(|leader| json!({
+            "id": leader.leader,
+            "epoch": leader.epoch,
+            "rpc_address": leader.rpc_address,
+            "rest_address": leader.rest_address,
+        })),
+        "problem": api.handle.cluster().trouble(),
+        "warning": api.options.warning,
+        "user": { "name": call.user, "role": call.role.name() },
+    })
+    .into())
+}

@@ -1,0 +1,531 @@
+//! The TaskManager's main thread: executes the effects of the [`LeaderLink`], and relays commands and reports.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+use streamkeeper_coordination::membership::TaskManagerDocument;
+use streamkeeper_dataflow::executor::cancellation::left_behind;
+use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker};
+use streamkeeper_dataflow::network::Network;
+use streamkeeper_dataflow::results::Reply;
+use streamkeeper_dataflow::stall::BlockedTasks;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_zookeeper::block_on;
+use tokio::sync::watch;
+
+use super::hosted::{HostedJob, plan, tasks_of};
+use super::link::{self, Effect, LeaderLink};
+use super::pending::PendingJob;
+use crate::cluster_key::{ClusterKey, prove};
+use crate::job_id::JobId;
+use crate::logs::LogFiles;
+use crate::planner::{JobPlan, Planner};
+use crate::process::ProcessMeter;
+use crate::rpc::Heartbeat;
+use crate::rpc::connection::{self, Connection};
+use crate::rpc::message::{
+    Command, FromLeader, FromTaskManager, Hello, LogRequest, MIN_PROTOCOL, OpenJob, PROTOCOL, PeerRole,
+    Registration, UNAUTHENTICATED_REFUSAL,
+};
+use crate::rpc::server::negotiate;
+use crate::rpc::stream::{RpcTls, Stream};
+use crate::time::{monotonic_ms, now_ms};
+use crate::tls_mismatch;
+
+/// The key under which the TaskManager's document lists abandoned tasks, which did not stop when cancelled.
+pub(crate) const ABANDONED_TASKS_KEY: &str = "left_behind";
+
+/// Maximum number of abandoned tasks that are listed.
+const MAX_LISTED_TASKS: usize = 20;
+
+/// An event for the main thread.
+pub(super) enum Event {
+    /// Something for the link.
+    Link(link::Event),
+    /// The attempt with this number has reached a leader, of this epoch and with this protocol version, or not.
+    Reached(u64, io::Result<(Stream, u64, u32)>),
+    /// From the leader, by the connection of this attempt.
+    Rpc(u64, connection::Event<FromLeader>),
+    /// From an instance of a job here.
+    Report(JobId, u64, Report),
+    /// The blocked tasks of a job here.
+    Blocked(JobId, BlockedTasks),
+    /// What an instance of a job has, for the connection of this attempt, in answer to the request with this number.
+    Inventory(JobId, u64, u64, u64, Inventory),
+    /// A job is planned, and can be run here, or cannot.
+    Opened(JobId, Box<OperatorResult<HostedJob>>),
+    /// A job that runs here is planned anew, as was ordered by the connection of this attempt, or cannot be.
+    Replanned(u64, Box<(OpenJob, OperatorResult<JobPlan>)>),
+    /// The tasks of a job have stopped, or were left behind.
+    Closed(JobId),
+    /// Leave.
+    Stop,
+}
+
+/// The settings and services of the main thread.
+pub(super) struct TaskManagerSetup {
+    pub(super) cluster: String,
+    pub(super) worker: Worker,
+    pub(super) slots: usize,
+    pub(super) network: Option<Arc<dyn Network>>,
+    pub(super) heartbeat: Heartbeat,
+    pub(super) tls: RpcTls,
+    pub(super) key: Arc<ClusterKey>,
+    pub(super) grace: Duration,
+    pub(super) log_files: Option<LogFiles>,
+    /// What it says of itself in ZooKeeper.
+    pub(super) document: watch::Sender<TaskManagerDocument>,
+}
+
+fn no_thread(error: &io::Error) -> OperatorError {
+    OperatorError::recoverable(format!("cannot start a thread for planning: {error}"))
+}
+
+pub(super) struct TaskManagerThread {
+    setup: TaskManagerSetup,
+    planner: Arc<dyn Planner>,
+    events: Sender<Event>,
+    link: LeaderLink,
+    /// Of the leader that this is registered with, for what tasks log.
+    epoch: Arc<AtomicU64>,
+    /// What the last attempt reached, until it is taken over.
+    reached: Option<(Stream, u32)>,
+    connection: Option<(u64, Connection)>,
+    /// The protocol version of the connection.
+    protocol: u32,
+    jobs: BTreeMap<JobId, HostedJob>,
+    /// Jobs that are being planned, or whose tasks are being stopped.
+    pending: BTreeMap<JobId, PendingJob>,
+    /// Why jobs cannot be run here.
+    failed: BTreeMap<JobId, OperatorError>,
+    instances: u64,
+    next_progress: u64,
+    process: ProcessMeter,
+}
+
+impl TaskManagerThread {
+    pub(super) fn new(setup: TaskManagerSetup, planner: Arc<dyn Planner>, events: Sender<Event>) -> Self {
+        let link = LeaderLink::new(setup.grace, monotonic_ms());
+        Self {
+            setup,
+            planner,
+            events,
+            link,
+            epoch: Arc::default(),
+            reached: None,
+            connection: None,
+            protocol: PROTOCOL,
+            jobs: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            instances: 0,
+            next_progress: 0,
+            process: ProcessMeter::default(),
+        }
+    }
+
+    pub(super) fn run(mut self, inbox: &Receiver<Event>) {
+        loop {
+            let now = monotonic_ms();
+            let progress = self.connection.as_ref().map(|_| self.next_progress);
+            let due = self.link.next_tick().into_iter().chain(progress).min();
+            let event = match due {
+                None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                Some(due) => inbox.recv_timeout(Duration::from_millis(due.saturating_sub(now))),
+            };
+            match event {
+                Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(event) => self.on_event(event),
+                Err(RecvTimeoutError::Timeout) => {
+                    self.step(link::Event::Tick);
+                    self.tell_progress();
+                }
+            }
+        }
+        if let Some((_, connection)) = self.connection.take() {
+            connection.close();
+        }
+        let leaving: Vec<_> = std::mem::take(&mut self.jobs).into_values().map(HostedJob::leave).collect();
+        for thread in leaving.into_iter().flatten() {
+            // It says nothing at its end.
+            let _ = thread.join();
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Link(event) => self.step(event),
+            Event::Reached(attempt, Ok((stream, epoch, protocol))) => {
+                self.reached = Some((stream, protocol));
+                self.step(link::Event::Connected(attempt, epoch));
+                self.reached = None;
+            }
+            Event::Reached(attempt, Err(error)) => {
+                tracing::debug!("cannot connect to the leader: {error}");
+                self.step(link::Event::Closed(attempt));
+            }
+            Event::Rpc(attempt, connection::Event::Message(FromLeader { epoch, command })) => {
+                if self.link.obeys(attempt, epoch) {
+                    self.on_command(attempt, command);
+                } else if !matches!(command, Command::Heartbeat) {
+                    tracing::warn!(
+                        "ignoring a command from epoch {epoch}: the current epoch is {}",
+                        self.link.epoch()
+                    );
+                }
+            }
+            Event::Rpc(attempt, connection::Event::Closed(reason)) => {
+                tracing::info!("lost the connection to the leader: {reason}");
+                self.step(link::Event::Closed(attempt));
+            }
+            Event::Report(job, instance, report) => {
+                let here = self.jobs.get(&job).filter(|here| here.instance == instance);
+                // What is not sent is in the next inventory.
+                let Some(attempt) = here.and_then(|here| here.reported_on) else { return };
+                self.send(attempt, &FromTaskManager::Report(job, report));
+            }
+            Event::Blocked(job, blocked) => {
+                // The report is repeated, so it need not wait for a connection. An older leader has no stall detection.
+                if let Some((attempt, _)) = self.connection
+                    && self.protocol > MIN_PROTOCOL
+                {
+                    self.send(attempt, &FromTaskManager::Blocked(job, blocked));
+                }
+            }
+            Event::Inventory(job, instance, attempt, request, inventory) => {
+                let here = self.jobs.get_mut(&job).filter(|here| here.instance == instance);
+                if let Some(here) = here {
+                    here.reported_on = Some(attempt);
+                    self.send(attempt, &FromTaskManager::Inventory(job, request, Some(inventory)));
+                }
+            }
+            Event::Opened(job, opened) => self.on_opened(job, *opened),
+            Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
+            Event::Closed(job) => self.go_on(job),
+            // Ends the loop.
+            Event::Stop => {}
+        }
+    }
+
+    fn step(&mut self, event: link::Event) {
+        for effect in self.link.step(event, monotonic_ms()) {
+            match effect {
+                Effect::Connect { attempt, address } => self.connect(attempt, address),
+                Effect::Disconnect(attempt) => {
+                    if self.connection.as_ref().is_some_and(|(of, _)| *of == attempt) {
+                        self.disconnect();
+                    }
+                }
+                Effect::Register => self.register(),
+                Effect::LeaderLost => {
+                    self.disconnect();
+                    self.jobs.values().for_each(HostedJob::leader_lost);
+                }
+                Effect::Pause(pause) => {
+                    if pause {
+                        tracing::warn!("neither ZooKeeper nor a leader is reachable: pausing sources");
+                    }
+                    self.jobs.values().for_each(|job| job.pause_sources(pause));
+                }
+            }
+        }
+    }
+
+    fn connect(&mut self, attempt: u64, address: String) {
+        let (id, epoch) = (self.setup.worker.id.clone(), self.link.epoch());
+        let (cluster, key) = (self.setup.cluster.clone(), self.setup.key.clone());
+        let (events, failed) = (self.events.clone(), self.events.clone());
+        let tls = self.setup.tls.clone();
+        let reach = move || {
+            let proof = block_on(key.shown()).map_or_else(String::new, |key| prove(&key, id.as_bytes()));
+            let mut hello =
+                Hello { protocol: PROTOCOL, cluster, role: PeerRole::TaskManager { id, epoch, proof } };
+            let reached = negotiate(&address, &tls, &mut hello);
+            if let Err(refused) = &reached
+                && refused.to_string() == UNAUTHENTICATED_REFUSAL
+                && block_on(key.doubt())
+            {
+                tls_mismatch::warn(format!("the JobManager at {address}"), UNAUTHENTICATED_REFUSAL);
+            }
+            let _ = events.send(Event::Reached(
+                attempt,
+                reached.map(|(stream, epoch)| (stream, epoch, hello.protocol)),
+            ));
+        };
+        if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(reach) {
+            let _ = failed.send(Event::Reached(attempt, Err(error)));
+        }
+    }
+
+    fn disconnect(&mut self) {
+        if let Some((_, connection)) = self.connection.take() {
+            connection.close();
+        }
+    }
+
+    /// Takes the new connection over: says who is here, and what runs here.
+    fn register(&mut self) {
+        let Some((stream, protocol)) = self.reached.take() else { return };
+        self.protocol = protocol;
+        let attempt = self.link.attempt();
+        let events = self.events.clone();
+        let on_event = move |event| drop(events.send(Event::Rpc(attempt, event)));
+        let heartbeat = FromTaskManager::Heartbeat;
+        match Connection::open(stream, self.setup.heartbeat, &heartbeat, on_event) {
+            Ok(connection) => self.connection = Some((attempt, connection)),
+            Err(error) => {
+                tracing::warn!("cannot set up the connection to the leader: {error}");
+                let _ = self.events.send(Event::Link(link::Event::Closed(attempt)));
+                return;
+            }
+        }
+        self.epoch.store(self.link.epoch(), Ordering::Relaxed);
+        tracing::info!("registered with the leader of epoch {}", self.link.epoch());
+        let registration = Registration {
+            worker: self.setup.worker.clone(),
+            slots: self.setup.slots,
+            jobs: self.jobs.keys().copied().collect(),
+        };
+        self.send(attempt, &FromTaskManager::Register(registration));
+        self.next_progress = 0;
+        for job in self.jobs.values_mut() {
+            job.forget_told();
+            job.take_inventory(attempt, 0, &self.events);
+        }
+    }
+
+    fn send(&self, attempt: u64, message: &FromTaskManager) {
+        if let Some((of, connection)) = &self.connection
+            && *of == attempt
+        {
+            connection.send(message);
+        }
+    }
+
+    /// Says in ZooKeeper which tasks were left behind here: whoever looks at the cluster sees it, whoever leads.
+    fn tell_left_behind(&self) {
+        let tasks = left_behind().into_iter().map(|task| {
+            let since = task.since.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+            json!({ "job": task.job, "task": task.task, "since_ms": u64::try_from(since).unwrap_or_default() })
+        });
+        let tasks: Vec<Value> = tasks.take(MAX_LISTED_TASKS).collect();
+        self.setup.document.send_if_modified(|document| {
+            let known = document.details.get(ABANDONED_TASKS_KEY).and_then(Value::as_array);
+            if known.map_or(&[][..], Vec::as_slice) == tasks.as_slice() {
+                return false;
+            }
+            document.details[ABANDONED_TASKS_KEY] = tasks.into();
+            true
+        });
+    }
+
+    fn tell_progress(&mut self) {
+        let now = monotonic_ms();
+        let Some((attempt, _)) = self.connection else { return };
+        if now < self.next_progress {
+            return;
+        }
+        let interval = u64::try_from(self.setup.heartbeat.interval.as_millis()).unwrap_or(1000);
+        self.next_progress = now + interval.max(1);
+        self.tell_left_behind();
+        let process = self.process.read();
+        self.send(attempt, &FromTaskManager::Process(process, now_ms()));
+        let progress: BTreeMap<_, _> =
+            self.jobs.iter_mut().filter_map(|(id, job)| Some((*id, job.progress()?))).collect();
+        if !progress.is_empty() {
+            self.send(attempt, &FromTaskManager::Tasks(progress));
+        }
+    }
+
+    fn on_command(&mut self, attempt: u64, command: Command) {
+        let of_job = match &command {
+            Command::Open(open) => Some(open.job),
+            Command::Order(job, _) | Command::Close(job) | Command::TakeInventory(job, _) => Some(*job),
+            Command::Heartbeat | Command::ReadLog(..) | Command::FetchResults(..) => None,
+        };
+        let command = match of_job.and_then(|job| self.pending.get_mut(&job)) {
+            None => command,
+            Some(pending) => match pending.wait(attempt, command) {
+                None => return,
+                Some(command) => command,
+            },
+        };
+        match command {
+            Command::Heartbeat => {}
+            Command::Open(open) => self.open(attempt, *open),
+            Command::Order(job, order) => match self.jobs.get_mut(&job) {
+                Some(here) => here.order(&self.setup.worker, order),
+                None => self.refuse(attempt, job, &order),
+            },
+            Command::Close(job) => {
+                self.failed.remove(&job);
+                self.close(job);
+            }
+            Command::ReadLog(number, request) => self.read_log(number, request),
+            Command::FetchResults(number, job, request) => {
+                let reply = self.jobs.get(&job).map_or(Reply::NotYet, |here| here.fetch(&request));
+                self.send(attempt, &FromTaskManager::Results(number, reply));
+            }
+            Command::TakeInventory(job, request) => match self.jobs.get_mut(&job) {
+                Some(here) => {
+                    here.reported_on = None;
+                    here.take_inventory(attempt, request, &self.events);
+                }
+                None => self.send(attempt, &FromTaskManager::Inventory(job, request, None)),
+            },
+        }
+    }
+
+    /// Reads on a thread of its own: the disk may be slow.
+    fn read_log(&self, number: u64, request: LogRequest) {
+        let Some(connection) = self.connection.as_ref().map(|(_, connection)| connection.clone()) else {
+            return;
+        };
+        let files = self.setup.log_files.clone();
+        let read = move || {
+            let reply = request.answer(files.as_ref());
+            connection.send(&FromTaskManager::Log(number, reply));
+        };
+        if let Err(error) = std::thread::Builder::new().name("log-read".into()).spawn(read) {
+            tracing::warn!("cannot read the log: {error}");
+        }
+    }
+
+    fn open(&mut self, attempt: u64, open: OpenJob) {
+        let id = open.job;
+        if self.jobs.get(&id).is_some_and(|job| job.open == open) {
+            return;
+        }
+        if self.jobs.get(&id).is_some_and(|job| job.is_replanned_by(&open)) {
+            return self.plan_anew(attempt, open);
+        }
+        // Of another plan: nothing of it can be used.
+        self.close(id);
+        // What the former tasks write, they write under the same names.
+        if let Some(pending) = self.pending.get_mut(&id) {
+            // The first that waits has room.
+            let _ = pending.wait(attempt, Command::Open(Box::new(open)));
+            return;
+        }
+        self.instances += 1;
+        let instance = self.instances;
+        let (worker, network) = (self.setup.worker.clone(), self.setup.network.clone());
+        let (planner, epoch, events) = (self.planner.clone(), self.epoch.clone(), self.events.clone());
+        let plan = move || {
+            let told = events.clone();
+            let opened = HostedJob::open(open, instance, worker, network, planner.as_ref(), epoch, events);
+            // Nobody listens once the TaskManager has stopped.
+            let _ = told.send(Event::Opened(id, Box::new(opened)));
+        };
+        match std::thread::Builder::new().name("job-open".into()).spawn(plan) {
+            Ok(_) => drop(self.pending.insert(id, PendingJob::opening(attempt))),
+            Err(error) => drop(self.failed.insert(id, no_thread(&error))),
+        }
+    }
+
+    /// Plans a job anew that runs here, on a thread of its own, since the leader waits for nobody's plans. Its tasks go on meanwhile, or stand still.
+    fn plan_anew(&mut self, attempt: u64, open: OpenJob) {
+        let id = open.job;
+        let (worker, planner, events) =
+            (self.setup.worker.clone(), self.planner.clone(), self.events.clone());
+        let plan = move || {
+            let planned = plan(&open, &worker, planner.as_ref());
+            // Nobody listens once the TaskManager has stopped.
+            let _ = events.send(Event::Replanned(attempt, Box::new((open, planned))));
+        };
+        match std::thread::Builder::new().name("job-replan".into()).spawn(plan) {
+            Ok(_) => drop(self.pending.insert(id, PendingJob::opening(attempt))),
+            Err(error) => self.give_up(id, no_thread(&error)),
+        }
+    }
+
+    fn on_replanned(&mut self, attempt: u64, open: OpenJob, planned: OperatorResult<JobPlan>) {
+        let id = open.job;
+        let waiting = self.pending.remove(&id).map(PendingJob::over).unwrap_or_default();
+        // After another connection its tasks may have gone on: whoever leads now says what is to become of them.
+        if self.is_connected_by(attempt) {
+            match (self.jobs.get_mut(&id), planned) {
+                (Some(job), Ok(planned)) => job.replan(open, planned),
+                (_, Err(reason)) => self.give_up(id, reason),
+                (None, Ok(_)) => {}
+            }
+        }
+        self.carry_out(waiting);
+    }
+
+    /// A job cannot be run here as it is now.
+    fn give_up(&mut self, id: JobId, reason: OperatorError) {
+        tracing::warn!("giving up job {id} on this TaskManager: {reason}");
+        self.close(id);
+        self.failed.insert(id, reason);
+    }
+
+    fn is_connected_by(&self, attempt: u64) -> bool {
+        self.connection.as_ref().is_some_and(|(of, _)| *of == attempt)
+    }
+
+    fn on_opened(&mut self, id: JobId, opened: OperatorResult<HostedJob>) {
+        let connected = self.connection.as_ref().map(|(attempt, _)| *attempt);
+        let is_known = |pending: &PendingJob| connected.is_some_and(|attempt| pending.is_known_to(attempt));
+        let is_wanted = self.pending.get(&id).is_some_and(is_known);
+        match opened {
+            // The connection by which it was wanted is gone, and no leader would ever close it.
+            Ok(job) if !is_wanted => {
+                self.pending.remove(&id);
+                if job.close(self.events.clone()) {
+                    self.pending.insert(id, PendingJob::default());
+                }
+                return;
+            }
+            Ok(mut job) => {
+                // There is nothing yet that an inventory would tell.
+                job.reported_on = self.connection.as_ref().map(|(attempt, _)| *attempt);
+                self.failed.remove(&id);
+                self.jobs.insert(id, job);
+            }
+            Err(reason) => {
+                tracing::warn!("cannot run job {id} on this TaskManager: {reason}");
+                self.failed.insert(id, reason);
+            }
+        }
+        self.go_on(id);
+    }
+
+    fn close(&mut self, job: JobId) {
+        if let Some(here) = self.jobs.remove(&job)
+            && here.close(self.events.clone())
+        {
+            self.pending.insert(job, PendingJob::default());
+        }
+    }
+
+    /// Does what has waited for a job, unless who wanted it is gone.
+    fn go_on(&mut self, job: JobId) {
+        let waiting = self.pending.remove(&job).map(PendingJob::over).unwrap_or_default();
+        self.carry_out(waiting);
+    }
+
+    fn carry_out(&mut self, waiting: Vec<(u64, Command)>) {
+        for (attempt, command) in waiting {
+            if self.is_connected_by(attempt) {
+                self.on_command(attempt, command);
+            }
+        }
+    }
+
+    /// Says of tasks that cannot be started that they have ended, and why.
+    fn refuse(&self, attempt: u64, job: JobId, order: &Order) {
+        let Order::Deploy(deployment) = order else { return };
+        let unknown = || OperatorError::recoverable("the TaskManager does not know the job");
+        let failure = self.failed.get(&job).cloned().unwrap_or_else(unknown);
+        for task in tasks_of(deployment, &self.setup.worker) {
+            let report = Report::Exited(task, Some(failure.clone()));
+            self.send(attempt, &FromTaskManager::Report(job, report));
+        }
+    }
+}

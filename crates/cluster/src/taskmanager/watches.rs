@@ -1,0 +1,92 @@
+//! The TaskManager's ZooKeeper watches: the current leader, and the connection state. Also keeps the
+//! TaskManager's own znode registered.
+
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use streamkeeper_coordination::Cluster;
+use streamkeeper_coordination::membership::{Registration, TaskManagerDocument};
+use streamkeeper_zookeeper::{SpawnedTask, State, spawn};
+use tokio::sync::watch;
+
+use super::link;
+use super::main_thread::Event;
+use crate::error::Result;
+
+/// Delay before a watch is re-established.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The name of the operation, for diagnostics when it is blocked.
+const OPERATION: &str = "watch the leader";
+
+/// The running watches. Dropping this stops them.
+pub(super) struct TaskManagerWatches(#[expect(dead_code, reason = "ends with this")] [SpawnedTask; 2]);
+
+/// Follows both, and registers the TaskManager once the cluster is there, as `document` says it is by then.
+pub(super) fn follow(
+    cluster: &Cluster,
+    mut document: watch::Receiver<TaskManagerDocument>,
+    events: Sender<Event>,
+) -> Result<TaskManagerWatches> {
+    let mut status = cluster.zookeeper().watch_status();
+    let connected = events.clone();
+    let session = spawn(async move {
+        loop {
+            let is_connected = status.borrow_and_update().state == State::Connected;
+            let event = Event::Link(link::Event::ZooKeeper(is_connected));
+            if connected.send(event).is_err() || status.changed().await.is_err() {
+                return;
+            }
+        }
+    })?;
+    let cluster = cluster.clone();
+    let leader = spawn(async move {
+        let mut registration: Option<Registration> = None;
+        loop {
+            cluster.made().await;
+            if registration.is_none() {
+                let now = document.borrow_and_update().clone();
+                match cluster.register_task_manager(&now) {
+                    Ok(registered) => registration = Some(registered),
+                    Err(error) => tracing::error!("cannot register the TaskManager: {error}"),
+                }
+            }
+            let mut followed = match cluster.watch_leader().await {
+                Ok(followed) => followed,
+                Err(error) => {
+                    tokio::time::sleep(cluster.has_failed(OPERATION, &error)).await;
+                    continue;
+                }
+            };
+            cluster.has_succeeded(OPERATION);
+            let mut shown = followed.now();
+            loop {
+                if let Some(leader) = shown.as_ref() {
+                    let (epoch, address) = (leader.epoch, leader.rpc_address.clone());
+                    if events.send(Event::Link(link::Event::Leader { epoch, address })).is_err() {
+                        return;
+                    }
+                }
+                let changed = tokio::select! {
+                    changed = followed.changed() => changed,
+                    Ok(()) = document.changed() => {
+                        let details = document.borrow_and_update().details.clone();
+                        if let Some(registration) = &registration {
+                            registration.describe(details);
+                        }
+                        continue;
+                    }
+                };
+                match changed {
+                    Ok(now) => shown = now,
+                    Err(error) => {
+                        tracing::warn!("{error}; re-establishing the watch");
+                        break;
+                    }
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    })?;
+    Ok(TaskManagerWatches([session, leader]))
+}

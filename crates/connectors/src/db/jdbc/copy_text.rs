@@ -1,0 +1,245 @@
+//! Encodes rows in PostgreSQL's `COPY` text format: one line per row, with tab-separated values.
+//!
+//! Invariant: the content of a value is never interpreted as syntax. Every special character is escaped with
+//! a backslash. CSV cannot guarantee this, because a line `\.` inside a string ends the data.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::cells::{Column, TypedArray};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::Field;
+use streamkeeper_types::text::number::{
+    strip_trailing_zeros, write_decimal_plain, write_f32, write_f64, write_i64,
+};
+use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
+
+const NULL: &[u8] = b"\\N";
+/// Maximum length of a row quoted in an error message.
+const MAX_QUOTED_ROW_LENGTH: usize = 300;
+
+/// Encoder for the `COPY` text format.
+pub(super) struct CopyTextEncoder {
+    names: Vec<String>,
+    /// A value that cannot be stored is equal to none.
+    are_sought: bool,
+}
+
+impl CopyTextEncoder {
+    pub(super) fn new(columns: &[Field]) -> Self {
+        Self { names: columns.iter().map(|column| column.name.clone()).collect(), are_sought: false }
+    }
+
+    /// Of keys that are looked for.
+    pub(super) fn of_keys(columns: &[Field]) -> Self {
+        Self { are_sought: true, ..Self::new(columns) }
+    }
+}
+
+impl Encoder for CopyTextEncoder {
+    fn encode_rows(
+        &mut self,
+        batch: &RecordBatch,
+        out: &mut Vec<u8>,
+        ends: &mut Vec<usize>,
+    ) -> OperatorResult<()> {
+        let columns = batch.columns().iter().take(self.names.len()).map(|array| Column::new(array.as_ref()));
+        let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        for row in 0..batch.num_rows() {
+            let begin = out.len();
+            for (at, column) in columns.iter().enumerate() {
+                if at > 0 {
+                    out.push(b'\t');
+                }
+                if column.is_null(row) {
+                    out.extend_from_slice(NULL);
+                } else {
+                    write_value(&column.cells, row, out)?;
+                }
+            }
+            if memchr::memchr(0, &out[begin..]).is_some() {
+                if !self.are_sought {
+                    return Err(with_zero(&self.names, &out[begin..]));
+                }
+                out.truncate(begin);
+                out.extend_from_slice(&vec![NULL; columns.len()].join(&b'\t'));
+            }
+            ends.push(out.len());
+            out.push(b'\n');
+        }
+        Ok(())
+    }
+}
+
+fn with_zero(names: &[String], line: &[u8]) -> OperatorError {
+    let at = line.split(|byte| *byte == b'\t').position(|value| value.contains(&0)).unwrap_or_default();
+    let name = names.get(at).map_or("", String::as_str);
+    OperatorError::fatal(format!(
+        "column `{name}` contains the character U+0000, which PostgreSQL cannot store, in the row \
+         {}. To remove it, write REPLACE({name}, U&'\\0000', '') in the query",
+        shown(names, line)
+    ))
+}
+
+/// A row for a person: its columns, which may have quotes, and their values, as far as there is room.
+pub(super) fn shown(names: &[String], line: &[u8]) -> String {
+    let names: Vec<&str> = names.iter().map(|name| name.trim_matches(['"', '`'])).collect();
+    let text = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+    let text = text.replace('\t', ", ").replace('\0', "\\0").replace("\\N", "NULL");
+    let cut = text.char_indices().nth(MAX_QUOTED_ROW_LENGTH).map(|(at, _)| at);
+    let (text, more) = cut.map_or((text.as_str(), ""), |at| (&text[..at], "…"));
+    format!("({}) = ({text}{more})", names.join(", "))
+}
+
+/// Appends a value that is not NULL.
+fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+    match cells {
+        TypedArray::Text(c) => write_text(c.value(row).as_bytes(), out),
+        TypedArray::Binary(c) => {
+            const DIGITS: &[u8; 16] = b"0123456789abcdef";
+            out.extend_from_slice(b"\\\\x");
+            let digits = c.value(row).iter().flat_map(|byte| [byte >> 4, byte & 15]);
+            out.extend(digits.map(|digit| DIGITS[usize::from(digit)]));
+        }
+        // As it is read back where the column is a text.
+        TypedArray::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        TypedArray::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::Int(c) => write_i64(i64::from(c.value(row)), out),
+        TypedArray::BigInt(c) => write_i64(c.value(row), out),
+        TypedArray::Float(c) => write_f32(c.value(row), out),
+        TypedArray::Double(c) => write_f64(c.value(row), out),
+        TypedArray::Decimal(c, scale) => {
+            let (unscaled, scale) = strip_trailing_zeros(c.value(row), *scale);
+            write_decimal_plain(unscaled, scale, out);
+        }
+        TypedArray::Date(c) => write_date(i64::from(c.value(row)), out),
+        TypedArray::Time(c) => write_time(i64::from(c.value(row)) * 1_000_000, out),
+        TypedArray::Timestamp(values, per_second, zoned) => {
+            write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
+        }
+        TypedArray::List(..) | TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
+            return Err(OperatorError::fatal("cannot write a value of this type to PostgreSQL"));
+        }
+    }
+    Ok(())
+}
+
+fn write_text(text: &[u8], out: &mut Vec<u8>) {
+    if !text.iter().any(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t')) {
+        return out.extend_from_slice(text);
+    }
+    for byte in text {
+        match byte {
+            b'\\' => out.extend_from_slice(b"\\\\"),
+            b'\n' => out.extend_from_slice(b"\\n"),
+            b'\r' => out.extend_from_slice(b"\\r"),
+            b'\t' => out.extend_from_slice(b"\\t"),
+            byte => out.push(*byte),
+        }
+    }
+}
+
+/// Appends a line as an element of an array whose type is that of the table's rows, as in `{"(1,\"a\")"}`. `places`: which of the line's values each
+/// column of the table has.
+pub(super) fn write_element(line: &[u8], places: &[Option<usize>], out: &mut Vec<u8>) {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    let values: Vec<&[u8]> = line.split(|byte| *byte == b'\t').collect();
+    out.extend_from_slice(b"\"(");
+    for (at, place) in places.iter().enumerate() {
+        if at > 0 {
+            out.push(b',');
+        }
+        let Some(value) = place.and_then(|place| values.get(place)).filter(|value| **value != NULL) else {
+            continue;
+        };
+        out.extend_from_slice(b"\\\"");
+        // Twice for the row, and each of these for the array.
+        write_quoted(value, (b"\\\"\\\"", b"\\\\\\\\"), out);
+        out.extend_from_slice(b"\\\"");
+    }
+    out.extend_from_slice(b")\"");
+}
+
+/// What the values of a line mean; `None`: NULL.
+pub(super) fn text(line: &[u8]) -> impl Iterator<Item = Option<String>> {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    line.split(|byte| *byte == b'\t').map(|value| {
+        let mut text = Vec::new();
+        write_quoted(value, (b"\"", b"\\"), &mut text);
+        (value != NULL).then(|| String::from_utf8_lossy(&text).into_owned())
+    })
+}
+
+/// Appends a value of a line as an element of an array.
+pub(super) fn write_item(value: &[u8], out: &mut Vec<u8>) {
+    if value == NULL {
+        return out.extend_from_slice(b"NULL");
+    }
+    out.push(b'"');
+    write_quoted(value, (b"\\\"", b"\\\\"), out);
+    out.push(b'"');
+}
+
+/// Appends what a value of a line means, with other forms of quotes and backslashes.
+fn write_quoted(value: &[u8], (quote, backslash): (&[u8], &[u8]), out: &mut Vec<u8>) {
+    let mut bytes = value.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => out.extend_from_slice(quote),
+            b'\\' => match bytes.next() {
+                Some(b'n') => out.push(b'\n'),
+                Some(b'r') => out.push(b'\r'),
+                Some(b't') => out.push(b'\t'),
+                _ => out.extend_from_slice(backslash),
+            },
+            byte => out.push(*byte),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, BinaryArray, Int64Array, StringArray};
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
+    use super::*;
+
+    fn lines(texts: Vec<Option<&str>>) -> OperatorResult<Vec<u8>> {
+        let numbers: ArrayRef = Arc::new(Int64Array::from_iter_values(0..texts.len() as i64));
+        let bytes: ArrayRef = Arc::new(BinaryArray::from(vec![&b"\0\xff"[..]; texts.len()]));
+        let texts: ArrayRef = Arc::new(StringArray::from(texts));
+        let batch =
+            RecordBatch::try_from_iter([("id", numbers), ("t", texts), ("b", bytes)]).expect("columns");
+        let columns = ["id", "t", "b"].map(|name| Field {
+            name: name.into(),
+            data_type: DataType { kind: TypeKind::BigInt, nullable: true },
+        });
+        let mut out = Vec::new();
+        CopyTextEncoder::new(&columns).encode_rows(&batch, &mut out, &mut Vec::new())?;
+        Ok(out)
+    }
+
+    #[test]
+    fn no_value_is_syntax() {
+        let out = lines(vec![Some("\\."), Some("\\N"), None, Some("a\tb\n\\.\n")]).expect("all have a form");
+        let expected =
+            "0\t\\\\.\t\\\\x00ff\n1\t\\\\N\t\\\\x00ff\n2\t\\N\t\\\\x00ff\n3\ta\\tb\\n\\\\.\\n\t\\\\x00ff\n";
+        assert_eq!(String::from_utf8_lossy(&out), expected);
+    }
+
+    #[test]
+    fn a_line_becomes_a_row_of_the_whole_table() {
+        let mut out = Vec::new();
+        write_element(b"7\ta\"\\\\\\n,\t\\N\n", &[Some(1), None, Some(0), Some(2)], &mut out);
+        assert_eq!(String::from_utf8_lossy(&out), "\"(\\\"a\\\"\\\"\\\\\\\\\n,\\\",,\\\"7\\\",)\"");
+    }
+
+    #[test]
+    fn a_character_that_cannot_be_stored_is_named_with_its_row() {
+        let error = lines(vec![Some("a"), Some("b\0")]).expect_err("it has no form").to_string();
+        assert!(error.contains("column `t` contains the character U+0000"), "{error}");
+        assert!(error.contains("the row (id, t, b) = (1, b\\0, "), "{error}");
+    }
+}

@@ -1,0 +1,241 @@
+//! Decodes binlog values into the text that a query returns for the same values.
+//!
+//! Invariant: a row has the same text whether it comes from the binlog or from a query, so both share one
+//! conversion to batches.
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use streamkeeper_types::text::number::{write_f64, write_i64};
+use streamkeeper_types::text::time::civil_from_days;
+
+use super::json;
+use super::layout::Kind;
+use super::packed::{big_endian, decimal, decimal_bytes, write_clock, write_datetime, write_day};
+use crate::db::mysql::client::Reader;
+
+/// The storage format of a column's values in the binlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BinlogColumnType {
+    /// Of so many bytes.
+    Integer(usize),
+    Float,
+    Double,
+    /// Precision and scale.
+    Decimal(usize, usize),
+    /// Of so many bytes.
+    Bits(usize),
+    Year,
+    Date,
+    /// Each with the digits of its fractions.
+    Time(usize),
+    DateTime(usize),
+    Timestamp(usize),
+    /// The number of a label, or a bit for each, in so many bytes.
+    Choice(usize),
+    /// Behind a length of so many bytes.
+    Bytes(usize),
+    /// At most so many bytes, without those that only fill it up.
+    Fixed(usize),
+    /// These two are behind a length of so many bytes as well.
+    Json(usize),
+    Compressed(usize),
+}
+
+impl BinlogColumnType {
+    /// By the number of a type, and what a table map says beside it. `None`: it is unknown, or a time as it was stored before MySQL 5.6.
+    pub(super) fn of(code: u8, details: &mut Reader<'_>) -> Option<Self> {
+        let mut detail = |bytes| details.number(bytes).map(|number| number as usize);
+        let prefix = |most: usize| if most > 255 { 2 } else { 1 };
+        Some(match code {
+            1 => Self::Integer(1),
+            2 => Self::Integer(2),
+            9 => Self::Integer(3),
+            3 => Self::Integer(4),
+            8 => Self::Integer(8),
+            4 => detail(1).map(|_| Self::Float)?,
+            5 => detail(1).map(|_| Self::Double)?,
+            246 => Some((detail(1)?, detail(1)?))
+                .filter(|(all, scale)| scale <= all)
+                .map(|(p, s)| Self::Decimal(p, s))?,
+            16 => Self::Bits(detail(1)?.div_ceil(8) + detail(1)?),
+            13 => Self::Year,
+            10 | 14 => Self::Date,
+            17 => Self::Timestamp(detail(1)?.min(6)),
+            18 => Self::DateTime(detail(1)?.min(6)),
+            19 => Self::Time(detail(1)?.min(6)),
+            15 | 253 => Self::Bytes(prefix(detail(2)?)),
+            242 | 252 | 255 => Self::Bytes(detail(1)?),
+            245 => Self::Json(detail(1)?),
+            140 => Self::Compressed(detail(1)?),
+            141 => Self::Compressed(prefix(detail(2)?)),
+            254 => match (detail(1)?, detail(1)?) {
+                (247 | 248, bytes) => Self::Choice(bytes),
+                // Two more bits of the length are in the type, inverted.
+                (real, low) => Self::Fixed((!real & 0x30) << 4 | low),
+            },
+            _ => return None,
+        })
+    }
+
+    /// Whether a column of this kind is stored so.
+    pub(super) fn is_of(self, kind: &Kind) -> bool {
+        match self {
+            Self::Integer(_) => matches!(kind, Kind::Signed | Kind::Unsigned),
+            Self::Float | Self::Double => *kind == Kind::Float,
+            Self::Decimal(..) => *kind == Kind::Decimal,
+            Self::Bits(_) => matches!(kind, Kind::Bits(_)),
+            Self::Year => *kind == Kind::Year,
+            Self::Date => *kind == Kind::Date,
+            Self::Time(_) => *kind == Kind::Time,
+            Self::DateTime(_) => *kind == Kind::DateTime,
+            Self::Timestamp(_) => *kind == Kind::Timestamp,
+            Self::Choice(_) => matches!(kind, Kind::Enum(_) | Kind::Set(_)),
+            Self::Bytes(_) | Self::Compressed(_) => {
+                matches!(kind, Kind::Text(_) | Kind::Bytes | Kind::Json | Kind::Geometry)
+            }
+            Self::Fixed(_) => {
+                matches!(kind, Kind::Text(_) | Kind::Bytes | Kind::Uuid | Kind::Inet4 | Kind::Inet6)
+            }
+            Self::Json(_) => *kind == Kind::Json,
+        }
+    }
+
+    /// Takes the bytes of a value that is not NULL.
+    pub(super) fn take<'a>(self, row: &mut Reader<'a>) -> Option<&'a [u8]> {
+        let length = match self {
+            Self::Integer(bytes) | Self::Bits(bytes) | Self::Choice(bytes) => bytes,
+            Self::Float => 4,
+            Self::Double => 8,
+            Self::Decimal(precision, scale) => decimal_bytes(precision - scale) + decimal_bytes(scale),
+            Self::Year => 1,
+            Self::Date => 3,
+            Self::Time(digits) => 3 + digits.div_ceil(2),
+            Self::DateTime(digits) => 5 + digits.div_ceil(2),
+            Self::Timestamp(digits) => 4 + digits.div_ceil(2),
+            Self::Bytes(prefix) | Self::Json(prefix) | Self::Compressed(prefix) => {
+                row.number(prefix)? as usize
+            }
+            Self::Fixed(most) => row.number(if most > 255 { 2 } else { 1 })? as usize,
+        };
+        row.take(length)
+    }
+
+    /// Appends the text of what [`BinlogColumnType::take`] has given. `None`: it is malformed.
+    pub(super) fn write(self, kind: &Kind, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        let little = || Reader(bytes).number(bytes.len());
+        match self {
+            Self::Integer(size) if *kind == Kind::Signed => {
+                let unused = 64 - 8 * size;
+                write_i64((little()? << unused) as i64 >> unused, out);
+            }
+            Self::Integer(_) | Self::Choice(_) => write_u64(little()?, out),
+            Self::Bits(_) => write_u64(big_endian(bytes), out),
+            Self::Float => write_f64(f32::from_bits(little()? as u32).into(), out),
+            Self::Double => write_f64(f64::from_bits(little()?), out),
+            Self::Decimal(precision, scale) => decimal(bytes, precision, scale, out)?,
+            Self::Year => write_u64(little().map(|year| if year == 0 { 0 } else { 1900 + year })?, out),
+            Self::Date => little().map(|date| write_day(date >> 9, date >> 5 & 15, date & 31, out))?,
+            Self::Time(digits) => {
+                let fraction = 8 * digits.div_ceil(2);
+                let time = big_endian(bytes) as i64 - (0x80_0000 << fraction);
+                out.extend((time < 0).then_some(b'-'));
+                let (whole, micros) = split(time.unsigned_abs(), digits);
+                write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, digits, out);
+            }
+            Self::DateTime(digits) => {
+                let (whole, micros) = split(big_endian(bytes), digits);
+                write_datetime(whole & 0x7f_ffff_ffff, micros, digits, out);
+            }
+            Self::Timestamp(digits) => {
+                let (seconds, micros) = split(big_endian(bytes), digits);
+                let (year, month, day) = if seconds == 0 && micros == 0 {
+                    (0, 0, 0)
+                } else {
+                    civil_from_days(seconds as i64 / 86_400)
+                };
+                write_day(year as u64, month.into(), day.into(), out);
+                out.push(b' ');
+                write_clock([seconds / 3600 % 24, seconds / 60 % 60, seconds % 60], micros, digits, out);
+            }
+            Self::Bytes(_) => out.extend_from_slice(bytes),
+            Self::Fixed(size) => fixed(kind, bytes, size, out)?,
+            Self::Json(_) => json::write(bytes, out)?,
+            Self::Compressed(_) => return None,
+        }
+        Some(())
+    }
+}
+
+/// The whole seconds of a time, and its microseconds.
+fn split(number: u64, digits: usize) -> (u64, u64) {
+    let bytes = digits.div_ceil(2);
+    (number >> (8 * bytes), (number & ((1 << (8 * bytes)) - 1)) * [0, 10_000, 100, 1][bytes])
+}
+
+fn write_u64(number: u64, out: &mut Vec<u8>) {
+    match i64::try_from(number) {
+        Ok(number) => write_i64(number, out),
+        Err(_) => _ = write!(out, "{number}"),
+    }
+}
+
+fn fixed(kind: &Kind, bytes: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
+    let number = || {
+        let mut filled = [0; 16];
+        filled.get_mut(..bytes.len())?.copy_from_slice(bytes);
+        Some(u128::from_be_bytes(filled))
+    };
+    match kind {
+        Kind::Uuid => {
+            let uuid = number()?;
+            let [a, b, c, d] = [96, 80, 64, 48].map(|shift| (uuid >> shift) as u32);
+            let last = uuid as u64 & 0xffff_ffff_ffff;
+            write!(out, "{a:08x}-{:04x}-{:04x}-{:04x}-{last:012x}", b as u16, c as u16, d as u16).ok()
+        }
+        Kind::Inet4 => write!(out, "{}", Ipv4Addr::from((number()? >> 96) as u32)).ok(),
+        Kind::Inet6 => write!(out, "{}", Ipv6Addr::from(number()?)).ok(),
+        _ => {
+            let end = out.len() + if *kind == Kind::Bytes { size } else { bytes.len() };
+            out.extend_from_slice(bytes);
+            out.resize(end, 0);
+            Some(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_have_the_texts_of_a_query() {
+        let cases: [(BinlogColumnType, Kind, &[u8], &str); 9] = [
+            (BinlogColumnType::Integer(3), Kind::Signed, b"\xfe\xff\xff", "-2"),
+            (BinlogColumnType::Integer(8), Kind::Unsigned, &[0xff; 8], "18446744073709551615"),
+            (
+                BinlogColumnType::Decimal(14, 4),
+                Kind::Decimal,
+                b"\x7e\xf2\x04\xc7\x2d\xfb\x2d",
+                "-1234567890.1234",
+            ),
+            (BinlogColumnType::Decimal(2, 2), Kind::Decimal, b"\x85", "0.05"),
+            (BinlogColumnType::Date, Kind::Date, b"\x5d\xd0\x0f", "2024-02-29"),
+            (BinlogColumnType::Time(2), Kind::Time, b"\x7f\xff\xfe\xf6", "-00:00:01.10"),
+            (
+                BinlogColumnType::Timestamp(3),
+                Kind::Timestamp,
+                b"\0\x01\x51\x81\x13\x88",
+                "1970-01-02 00:00:01.500",
+            ),
+            (BinlogColumnType::Timestamp(0), Kind::Timestamp, &[0; 4], "0000-00-00 00:00:00"),
+            (BinlogColumnType::Fixed(3), Kind::Bytes, b"\x01a", "a\0\0"),
+        ];
+        for (stored, kind, bytes, expected) in cases {
+            let (mut row, mut text) = (Reader(bytes), Vec::new());
+            stored.take(&mut row).and_then(|value| stored.write(&kind, value, &mut text)).expect(expected);
+            assert_eq!((String::from_utf8_lossy(&text).as_ref(), row.0.len()), (expected, 0));
+            assert_eq!(stored.take(&mut Reader(&bytes[..bytes.len() - 1])), None);
+        }
+    }
+}

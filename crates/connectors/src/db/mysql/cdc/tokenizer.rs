@@ -1,0 +1,141 @@
+//! Tokenizes MySQL statements into keywords, identifiers, strings and punctuation.
+
+/// A token of a statement.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Token {
+    /// A keyword, a number, or a name without quotes.
+    Word(String),
+    /// A name or a text in quotes. Which of them, its place tells.
+    Quoted(String),
+    Sign(char),
+}
+
+/// The first `most` tokens of a statement. `has_escapes`: a backslash means something in its texts.
+pub(super) fn tokens(statement: &str, has_escapes: bool, most: usize) -> Vec<Token> {
+    let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$') || !c.is_ascii();
+    let (mut tokens, mut rest) = (Vec::new(), statement);
+    while let Some(first) = rest.chars().next().filter(|_| tokens.len() < most) {
+        let behind = &rest[first.len_utf8()..];
+        let is_dashes = rest.strip_prefix("--").is_some_and(|text| !text.starts_with(|c: char| c > ' '));
+        rest = if let Some(code) = rest.strip_prefix("/*!").or_else(|| rest.strip_prefix("/*M!")) {
+            // The server has run it: what it has left out is a plain comment in the log.
+            code.trim_start_matches(|c: char| c.is_ascii_digit())
+        } else if let Some(comment) = rest.strip_prefix("/*") {
+            comment.split_once("*/").map_or("", |(_, rest)| rest)
+        } else if let Some(rest) = rest.strip_prefix("*/") {
+            rest
+        } else if first == '#' || is_dashes {
+            rest.split_once('\n').map_or("", |(_, rest)| rest)
+        } else if matches!(first, '`' | '\'' | '"') {
+            let (text, rest) = quoted(behind, first, has_escapes && first != '`');
+            tokens.push(Token::Quoted(text));
+            rest
+        } else if is_letter(first) {
+            let (word, rest) = rest.split_at(rest.find(|c| !is_letter(c)).unwrap_or(rest.len()));
+            tokens.push(Token::Word(word.to_owned()));
+            rest
+        } else {
+            tokens.extend((first > ' ').then_some(Token::Sign(first)));
+            behind
+        };
+    }
+    tokens
+}
+
+/// What stands before the closing quote, and what behind it.
+fn quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
+    let (mut found, mut chars) = (String::new(), text.chars());
+    while let Some(c) = chars.next() {
+        if c == quote && !chars.as_str().starts_with(quote) {
+            break;
+        }
+        if c != quote && (c != '\\' || !has_escapes) {
+            found.push(c);
+            continue;
+        }
+        match chars.next() {
+            Some('0') => found.push('\0'),
+            Some('b') => found.push('\u{8}'),
+            Some('n') => found.push('\n'),
+            Some('r') => found.push('\r'),
+            Some('t') => found.push('\t'),
+            Some('Z') => found.push('\u{1a}'),
+            Some(wildcard @ ('%' | '_')) => found.extend(['\\', wildcard]),
+            other => found.extend(other),
+        }
+    }
+    (found, chars.as_str())
+}
+
+/// A cursor over tokens.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TokenCursor<'a>(pub(super) &'a [Token]);
+
+impl<'a> TokenCursor<'a> {
+    /// Takes these keywords, which are separated by spaces, if they all come next.
+    pub(super) fn take(&mut self, keywords: &str) -> bool {
+        let mut rest = self.0;
+        for keyword in keywords.split(' ') {
+            match rest {
+                [Token::Word(word), behind @ ..] if word.eq_ignore_ascii_case(keyword) => rest = behind,
+                _ => return false,
+            }
+        }
+        self.0 = rest;
+        true
+    }
+
+    /// Takes the first of these that comes next.
+    pub(super) fn take_any(&mut self, choices: &[&str]) -> bool {
+        choices.iter().any(|keywords| self.take(keywords))
+    }
+
+    pub(super) fn take_sign(&mut self, sign: char) -> bool {
+        let is_there = self.0.first() == Some(&Token::Sign(sign));
+        self.0 = &self.0[usize::from(is_there)..];
+        is_there
+    }
+
+    /// Takes a word or what is in quotes.
+    pub(super) fn name(&mut self) -> Option<&'a str> {
+        let [Token::Word(name) | Token::Quoted(name), rest @ ..] = self.0 else { return None };
+        self.0 = rest;
+        Some(name)
+    }
+
+    /// Takes parentheses, and gives what is in them.
+    pub(super) fn enclosed(&mut self) -> Option<Self> {
+        if self.0.first() != Some(&Token::Sign('(')) {
+            return None;
+        }
+        let mut depth = 0usize;
+        let end = self.0.iter().position(|token| {
+            depth += usize::from(*token == Token::Sign('('));
+            depth -= usize::from(*token == Token::Sign(')'));
+            depth == 0
+        });
+        let inner = &self.0[1..end.unwrap_or(self.0.len())];
+        self.0 = end.map_or(&[], |end| &self.0[end + 1..]);
+        Some(Self(inner))
+    }
+
+    /// Takes a token, or parentheses with all that is in them. False: there is nothing left.
+    pub(super) fn skip(&mut self) -> bool {
+        self.enclosed().is_some() || self.0.split_off_first().is_some()
+    }
+
+    /// What is between commas that are not in parentheses.
+    pub(super) fn list(mut self) -> Vec<Self> {
+        let (mut items, mut begin) = (Vec::new(), self.0);
+        loop {
+            let item = Self(&begin[..begin.len() - self.0.len()]);
+            if self.take_sign(',') {
+                items.push(item);
+                begin = self.0;
+            } else if !self.skip() {
+                items.push(item);
+                return items;
+            }
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Columns that are constant per file: metadata such as its name, size and modification time, and the
+//! partition values in its path (`dt=2024-05-01/kind=a`).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use arrow::array::{
+    ArrayRef, Int64Array, RecordBatch, RecordBatchOptions, StringArray, TimestampMillisecondArray,
+    UInt32Array,
+};
+use arrow::compute::take;
+use arrow::datatypes::Schema;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::disk;
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::file::partition_path::{escaped, unescaped};
+use streamkeeper_formats::file::zip;
+use streamkeeper_formats::json;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::time::TimestampFormat;
+
+/// The keys in `METADATA FROM`, for messages.
+pub(crate) const METADATA_KEYS: &str =
+    "'file.path', 'file.name', 'file.size' and 'file.modification-time', and those of its format";
+
+/// The type of a file's metadata, by its key.
+pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
+    let kind = match key {
+        "file.path" | "file.name" => DataType::string().kind,
+        "file.size" => TypeKind::BigInt,
+        "file.modification-time" => TypeKind::TimestampLtz(3),
+        _ => return metadata_type_of_format(key),
+    };
+    Some(DataType::from(kind).not_null())
+}
+
+fn metadata_type_of_format(key: &str) -> Option<DataType> {
+    json::metadata_type(of_format(key)?)
+}
+
+/// The key of what a format knows. In Kafka `value.` stands before it.
+pub(crate) fn of_format(key: &str) -> Option<&str> {
+    (!key.starts_with("file.")).then(|| key.strip_prefix("value.").unwrap_or(key))
+}
+
+/// A column whose value is the same for all rows of a file.
+#[derive(Debug, Clone)]
+pub(crate) enum FileConstant {
+    Metadata(String),
+    Partition(Field),
+}
+
+/// Whether an output column comes from the file's rows or is constant per file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum FileColumnSource {
+    /// The decoder's column.
+    Rows(usize),
+    /// The fact of this number.
+    File(usize),
+}
+
+/// The output columns of a scan, some of which are constant per file.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FileColumns {
+    pub(crate) known: Vec<FileConstant>,
+    pub(crate) output: Vec<FileColumnSource>,
+    /// What stands for NULL in the name of a partition.
+    pub(crate) default_partition: String,
+}
+
+impl FileColumns {
+    /// Their values for one file, a row each.
+    pub(crate) fn of(&self, path: &Path) -> OperatorResult<Vec<ArrayRef>> {
+        self.known.iter().map(|fact| self.value(fact, path)).collect()
+    }
+
+    /// Whether rows of a file with these values can fulfil the filters, which are on columns of the output.
+    pub(crate) fn may_match(&self, values: &[ArrayRef], filters: &[Filter]) -> bool {
+        filters.iter().all(|filter| match self.output.get(filter.column) {
+            Some(FileColumnSource::File(fact)) => filter.may_hold(&values[*fact], &values[*fact]),
+            _ => true,
+        })
+    }
+
+    fn value(&self, fact: &FileConstant, path: &Path) -> OperatorResult<ArrayRef> {
+        let meta = || {
+            let meta = disk::about(zip::stored_at(path));
+            meta.map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))
+        };
+        match fact {
+            FileConstant::Partition(field) => self.partition(field, path),
+            FileConstant::Metadata(key) => Ok(match key.as_str() {
+                "file.size" => Arc::new(Int64Array::from(vec![meta()?.length as i64])),
+                "file.modification-time" => {
+                    let modified = meta()?.modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+                    let ms = modified.map(|since| since.as_millis() as i64);
+                    Arc::new(TimestampMillisecondArray::from(vec![ms]).with_timezone("UTC"))
+                }
+                "file.name" => {
+                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                    Arc::new(StringArray::from(vec![name]))
+                }
+                _ => Arc::new(StringArray::from(vec![path.display().to_string()])),
+            }),
+        }
+    }
+
+    fn partition(&self, field: &Field, path: &Path) -> OperatorResult<ArrayRef> {
+        let name = &field.name;
+        let text = path.ancestors().skip(1).find_map(|directory| {
+            let (key, value) = directory.file_name()?.to_str()?.split_once('=')?;
+            (unescaped(key) == *name).then(|| unescaped(value))
+        });
+        let text = text.ok_or_else(|| {
+            let path = path.display();
+            OperatorError::fatal(format!("{path} is not below a partition directory `{name}=…`"))
+        })?;
+        let mut column = Column::new(&field.data_type);
+        let bytes = text.as_bytes();
+        let fits = match &mut column {
+            _ if text == self.default_partition => {
+                column.push_null();
+                true
+            }
+            Column::Text(texts) => {
+                texts.push(bytes);
+                true
+            }
+            Column::Boolean(values) => {
+                values.values.push(text.eq_ignore_ascii_case("true"));
+                text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
+            }
+            Column::Date(_) | Column::Time(_) | Column::Timestamp { .. } => {
+                column.push_time(text.replacen('T', " ", 1).as_bytes(), TimestampFormat::Sql)
+            }
+            _ => column.push_number(bytes),
+        };
+        if !fits {
+            let (path, data_type) = (path.display(), &field.data_type);
+            return Err(OperatorError::fatal(format!(
+                "{path}: the value of partition `{name}` is not a valid {data_type}: {text}"
+            )));
+        }
+        Ok(column.finish()?)
+    }
+
+    /// The output's columns, of the decoder's batch and the values for its file.
+    pub(crate) fn joined(
+        &self,
+        batch: RecordBatch,
+        values: &[ArrayRef],
+        columns: &[Field],
+    ) -> OperatorResult<RecordBatch> {
+        if self.known.is_empty() {
+            return Ok(batch);
+        }
+        let schema = batch.schema();
+        let rows = batch.num_rows();
+        let first = UInt32Array::from(vec![0; rows]);
+        let read = self.output.iter().filter(|from| matches!(from, FileColumnSource::Rows(_))).count();
+        let (mut fields, mut arrays) = (Vec::new(), Vec::new());
+        for (from, column) in self.output.iter().zip(columns) {
+            match from {
+                FileColumnSource::Rows(at) => {
+                    fields.push(schema.fields()[*at].clone());
+                    arrays.push(batch.column(*at).clone());
+                }
+                FileColumnSource::File(at) => {
+                    fields.push(Arc::new(column.data_type.to_arrow_field(&column.name)));
+                    arrays.push(take(&values[*at], &first, None)?);
+                }
+            }
+        }
+        // The row kind.
+        fields.extend(schema.fields()[read..].iter().cloned());
+        arrays.extend_from_slice(&batch.columns()[read..]);
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        Ok(RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), arrays, &options)?)
+    }
+}
+
+/// The directory of a partition, as Flink names it.
+pub(crate) fn directory<'a>(values: impl Iterator<Item = (&'a str, &'a str)>) -> PathBuf {
+    values.map(|(key, value)| format!("{}={}", escaped(key), escaped(value))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_partitions_are_escaped_as_in_flink() {
+        let named = directory([("dt", "2024-05-01 08:00"), ("a/b", "é=%")].into_iter());
+        assert_eq!(named, Path::new("dt=2024-05-01 08%3A00/a%2Fb=é%3D%25"));
+        let part = named.file_name().unwrap().to_str().unwrap().split_once('=').unwrap();
+        assert_eq!([unescaped(part.0), unescaped(part.1)], ["a/b", "é=%"]);
+    }
+}

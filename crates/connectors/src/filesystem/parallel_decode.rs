@@ -1,0 +1,226 @@
+//! Decodes a large text file in parallel, for tables with an inferred schema.
+//!
+//! Invariant: batches are returned in file order, with the same rows as sequential decoding. Anything
+//! unusual, including the end of the file, falls back to the sequential reader, which reports the location of
+//! errors.
+
+use std::collections::VecDeque;
+use std::io::Read;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arrow::array::RecordBatch;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::codec::{BATCH_ROWS, Decoder, ReportedWarnings};
+use streamkeeper_formats::csv::end_of_records;
+use streamkeeper_formats::file::input;
+use streamkeeper_formats::format::Format;
+use streamkeeper_types::schema::Field;
+
+use super::source::FileRange;
+
+/// The size of the chunk that one thread decodes at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+/// If less of the file remains, threads are not worth starting.
+const MIN_PARALLEL_BYTES: u64 = if cfg!(test) { 0 } else { 32 << 20 };
+/// Maximum number of decoder threads. More would only wait for the thread that consumes the rows.
+const MAX_DECODER_THREADS: usize = 8;
+
+/// Decoded batches, each with its end offset in the chunk; `None` if the chunk needs the sequential reader.
+type DecodedChunk = Option<Vec<(RecordBatch, u64)>>;
+
+struct Chunk {
+    text: Vec<u8>,
+    answer: Sender<DecodedChunk>,
+}
+
+pub(super) struct ParallelDecoder {
+    pub(super) range: FileRange,
+    format: Format,
+    text: Box<dyn Read + Send>,
+    /// Read, and not given to anybody; it begins at `at`, with a record.
+    rest: Vec<u8>,
+    at: u64,
+    is_at_end: bool,
+    /// Chunks that are being decoded, by where they begin.
+    waiting: VecDeque<(u64, Receiver<DecodedChunk>)>,
+    ready: VecDeque<(RecordBatch, u64)>,
+    cores: usize,
+    work: Sender<Chunk>,
+}
+
+/// The next result of parallel decoding.
+pub(super) enum ParallelPoll {
+    Batch(RecordBatch),
+    /// The other reader goes on, from where the range stands.
+    Over,
+}
+
+impl ParallelDecoder {
+    /// Goes on behind what was read of a file, if that is worth it.
+    pub(super) fn new(
+        format: &Format,
+        columns: &[Field],
+        projection: &[usize],
+        range: &FileRange,
+        told: &ReportedWarnings,
+    ) -> Option<Self> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_DECODER_THREADS);
+        let position = range.position?;
+        let length = std::fs::metadata(&range.path).ok()?.len();
+        let suits = cores > 1 && !is_remote(&range.path) && range.end.is_none() && has_plain_records(format);
+        if !suits || length < position + MIN_PARALLEL_BYTES {
+            return None;
+        }
+        let content = format.content(columns);
+        let input = input::open(&range.path, position, content).ok().filter(|input| input.is_plain)?;
+        let (work, chunks) = channel::<Chunk>();
+        let chunks = Arc::new(Mutex::new(chunks));
+        for _ in 0..cores {
+            let mut decoder = format.decoder(columns, projection);
+            if decoder.needs_header() {
+                let (start, _) = input::first_bytes(&range.path, CHUNK_BYTES, content).ok()?;
+                decoder.read_header(&start).ok()?;
+            }
+            decoder.stay_within();
+            let (chunks, told, path) = (chunks.clone(), told.clone(), range.path.clone());
+            let decode = move || {
+                loop {
+                    let next = chunks.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                    // Nobody reads the file any more.
+                    let Ok(Chunk { text, answer }) = next else { return };
+                    let _ = answer.send(decoded(&mut *decoder, &text, &path, &told));
+                }
+            };
+            std::thread::Builder::new().name("decode".into()).spawn(decode).ok()?;
+        }
+        Some(Self {
+            range: range.clone(),
+            format: format.clone(),
+            text: input.text,
+            rest: Vec::new(),
+            at: position,
+            is_at_end: false,
+            waiting: VecDeque::new(),
+            ready: VecDeque::new(),
+            cores,
+            work,
+        })
+    }
+
+    pub(super) fn next(&mut self) -> ParallelPoll {
+        loop {
+            if let Some((batch, position)) = self.ready.pop_front() {
+                self.range.position = Some(position);
+                return ParallelPoll::Batch(batch);
+            }
+            while self.waiting.len() < self.cores * 2 && self.hand_out() {}
+            let Some((start, answer)) = self.waiting.pop_front() else {
+                self.range.position = Some(self.at);
+                return ParallelPoll::Over;
+            };
+            let Ok(Some(batches)) = answer.recv() else {
+                self.range.position = Some(start);
+                return ParallelPoll::Over;
+            };
+            self.ready.extend(batches.into_iter().map(|(batch, end)| (batch, start + end)));
+        }
+    }
+
+    /// Lets somebody decode the next chunk. False: what is left is for the other reader.
+    fn hand_out(&mut self) -> bool {
+        // What ends a file is told from its rows by what follows, so a chunk more is at hand.
+        while !self.is_at_end && self.rest.len() < 2 * CHUNK_BYTES {
+            let read = (&mut self.text).take(CHUNK_BYTES as u64).read_to_end(&mut self.rest);
+            // What is wrong will be said by who reads it again.
+            self.is_at_end = !matches!(read, Ok(1..));
+        }
+        if self.is_at_end {
+            return false;
+        }
+        let end = match &self.format {
+            Format::Csv(options) => end_of_records(options, &self.rest[..CHUNK_BYTES]),
+            _ => memchr::memrchr(b'\n', &self.rest[..CHUNK_BYTES]).map_or(0, |end| end + 1),
+        };
+        let (answer, answered) = channel();
+        let following = self.rest.split_off(end);
+        let text = std::mem::replace(&mut self.rest, following);
+        if end == 0 || self.work.send(Chunk { text, answer }).is_err() {
+            self.is_at_end = true;
+            return false;
+        }
+        self.waiting.push_back((self.at, answered));
+        self.at += end as u64;
+        true
+    }
+}
+
+/// Whether each record of a format stands for itself.
+fn has_plain_records(format: &Format) -> bool {
+    match format {
+        Format::Csv(options) => !options.ignore_parse_errors && !options.allow_comments,
+        Format::Json(options) => !options.ignore_parse_errors && !options.multi_line,
+        _ => false,
+    }
+}
+
+fn decoded(decoder: &mut dyn Decoder, text: &[u8], path: &Path, told: &ReportedWarnings) -> DecodedChunk {
+    let (mut at, mut batches) = (0, Vec::new());
+    while at < text.len() {
+        let used = decoder.decode(&text[at..], false, usize::MAX, BATCH_ROWS).ok()?;
+        if used == 0 || !decoder.take_doubts().is_empty() {
+            return None;
+        }
+        at += used;
+        if decoder.rows() > 0 {
+            batches.push((decoder.finish().ok()?, at as u64));
+            // What is found out of whole batches is as usual.
+            decoder.take_doubts().iter().for_each(|(doubt, about)| told.tell(*doubt, path, about));
+        }
+    }
+    Some(batches)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+
+    use streamkeeper_formats::csv::CsvOptions;
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
+    use super::*;
+
+    #[test]
+    fn all_cores_find_the_rows_of_one_in_their_order() {
+        let mut text = String::from("Title\nt,n\n");
+        for n in 0..200_000 {
+            let _ = writeln!(text, "\"line\n{n}, \"\"quoted\"\"\",{n}");
+        }
+        text.push_str("Total,7\n");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.csv");
+        std::fs::write(&path, &text).unwrap();
+        let columns = [Field::new("n", TypeKind::BigInt.into()), Field::new("t", DataType::string())];
+        let format = Format::Csv(CsvOptions { by_name: true, ..CsvOptions::default() });
+        let start = text.find("\"line").unwrap() as u64;
+        let range = FileRange { path, start: 0, end: None, position: Some(start), version: None };
+        let Some(mut ahead) =
+            ParallelDecoder::new(&format, &columns, &[0], &range, &ReportedWarnings::default())
+        else {
+            // There is but one core.
+            return;
+        };
+        let mut next = 0;
+        while let ParallelPoll::Batch(batch) = ahead.next() {
+            for number in
+                arrow::array::AsArray::as_primitive::<arrow::datatypes::Int64Type>(batch.column(0)).values()
+            {
+                assert_eq!(*number, next);
+                next += 1;
+            }
+        }
+        let left = &text[ahead.range.position.unwrap() as usize..];
+        assert!(next > 50_000 && left.starts_with(&format!("\"line\n{next}, ")), "{next}: {}", &left[..20]);
+    }
+}

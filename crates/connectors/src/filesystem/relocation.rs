@@ -1,0 +1,163 @@
+//! Identifies a table's files, so that a job can resume after the table has moved to another directory.
+//!
+//! Invariant: two files are the same if they have the same name relative to the table's path and the same
+//! non-empty prefix. S3 objects are not compared: if the table is or was in S3, each file is resumed at its
+//! old location.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::source::Split;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::file::files::{InputFile, is_glob};
+
+use super::source::{FileRange, decode_split, encode_split};
+use super::version::{BEGINNING_BYTES, PrefixChecksum, beginning};
+
+/// Fingerprints of files, by name relative to a root directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FileFingerprints {
+    /// The table's.
+    path: PathBuf,
+    root: PathBuf,
+    files: BTreeMap<PathBuf, PrefixChecksum>,
+}
+
+/// What the names of a table's files are below: its folder, that of its one file, or the part of a glob before the first wildcard.
+pub(super) fn root(path: &Path) -> PathBuf {
+    let parent = |path: &Path| path.parent().map(Path::to_path_buf).unwrap_or_default();
+    if path.exists() {
+        return if path.is_dir() { path.to_owned() } else { parent(path) };
+    }
+    let fixed = path.ancestors().find(|ancestor| !is_glob(ancestor));
+    if is_glob(path) { fixed.map(Path::to_path_buf).unwrap_or_default() } else { path.to_owned() }
+}
+
+impl FileFingerprints {
+    /// The files of the table at `path`.
+    pub(super) fn of(path: &Path, files: &[InputFile]) -> OperatorResult<Self> {
+        let mut known = Self { path: path.to_owned(), root: root(path), files: BTreeMap::new() };
+        files.iter().try_for_each(|file| known.add(&file.path))?;
+        Ok(known)
+    }
+
+    /// Their paths.
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        self.files.keys().map(|name| self.root.join(name)).collect()
+    }
+
+    /// Whether it is those of the table at `path`, be they there or not.
+    pub(super) fn is_of(&self, path: &Path) -> bool {
+        self.path == path
+    }
+
+    fn add(&mut self, path: &Path) -> OperatorResult<()> {
+        let beginning = beginning(path, BEGINNING_BYTES)
+            .map_err(|e| OperatorError::recoverable(format!("cannot read {}: {e}", path.display())))?;
+        let name = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
+        self.files.insert(name, beginning);
+        Ok(())
+    }
+
+    /// Whether the file `name` below `root` is the one that is known by that name.
+    fn is_there(&self, root: &Path, name: &Path) -> bool {
+        let known = self.files.get(name).filter(|(bytes, _)| *bytes > 0);
+        known.is_some_and(|known| beginning(&root.join(name), known.0).is_ok_and(|there| there == *known))
+    }
+
+    /// Lets the table be at `path`, with `files`. Returns those that were not known.
+    pub(super) fn move_to(&mut self, path: &Path, files: Vec<InputFile>) -> OperatorResult<Vec<InputFile>> {
+        let root = root(path);
+        let is_new =
+            |file: &InputFile| !file.path.strip_prefix(&root).is_ok_and(|name| self.is_there(&root, name));
+        let new: Vec<InputFile> = files.into_iter().filter(is_new).collect();
+        (self.path, self.root) = (path.to_owned(), root);
+        new.iter().try_for_each(|file| self.add(&file.path))?;
+        Ok(new)
+    }
+
+    /// The rest of a file where that is now that the table is that of `now`; a file that is not there is read on where it was. `None`: it was
+    /// empty, and is gone.
+    pub(super) fn moved(&self, now: &Self, split: Split) -> OperatorResult<Option<Split>> {
+        let (range, root) = (decode_split(&split)?, &now.root);
+        let Ok(name) = range.path.strip_prefix(&self.root) else { return Ok(Some(split)) };
+        if self.is_there(root, name) {
+            let moved = encode_split(&FileRange { path: root.join(name), ..range })?;
+            return Ok(Some(Split { watermark: split.watermark, ..moved }));
+        }
+        if is_remote(&range.path) || range.path.exists() {
+            return Ok(Some(split));
+        }
+        if self.files.get(name).is_some_and(|(bytes, _)| *bytes == 0) {
+            return Ok(None);
+        }
+        Err(OperatorError::fatal(format!(
+            "the checkpoint has a read position in {}, but the file is neither there nor at {} in \
+             the table's path: restore it to one of these locations. Files are identified by their \
+             relative name and their first bytes",
+            range.path.display(),
+            root.join(name).display()
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_formats::file::files;
+
+    use super::*;
+
+    #[test]
+    fn names_are_below_the_folder_of_a_table() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        std::fs::write(at("a.csv"), "1\n").unwrap();
+        assert_eq!(root(dir.path()), dir.path());
+        assert_eq!(root(&at("a.csv")), dir.path());
+        assert_eq!(root(&at("*.csv")), dir.path());
+        assert_eq!(root(&at("2026-*/x?/a.csv")), dir.path());
+        assert_eq!(root(&at("gone")), at("gone"));
+    }
+
+    #[test]
+    fn a_file_is_known_by_its_name_and_its_beginning() {
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let write = |at: &Path, files: &[(&str, &str)]| {
+            files.iter().for_each(|(name, text)| std::fs::write(at.join(name), text).unwrap());
+        };
+        write(
+            old.path(),
+            &[("moved", "1\n"), ("other", "2\n"), ("stays", "3\n"), ("gone", "4\n"), ("empty", "")],
+        );
+        let before = FileFingerprints::of(old.path(), &files::list(old.path()).unwrap()).unwrap();
+        for name in ["gone", "empty"] {
+            std::fs::remove_file(old.path().join(name)).unwrap();
+        }
+        // A file may have grown meanwhile.
+        write(new.path(), &[("moved", "1\n5\n"), ("other", "8\n"), ("new", "9\n"), ("empty", "7\n")]);
+        let files = files::list(new.path()).unwrap();
+        let mut known = before.clone();
+        let unknown = known.move_to(new.path(), files.clone()).unwrap();
+        let names: Vec<_> = unknown.iter().map(|file| file.path.file_name().unwrap()).collect();
+        assert_eq!(names, ["empty", "new", "other"]);
+        assert_eq!(known.clone().move_to(new.path(), files).unwrap(), []);
+
+        let moved = |name: &str| {
+            let path = old.path().join(name);
+            let range = FileRange { path, start: 0, end: None, position: Some(2), version: None };
+            let split = Split { watermark: 7, ..encode_split(&range).unwrap() };
+            let Some(split) = before.moved(&known, split)? else { return OperatorResult::Ok(None) };
+            assert_eq!(split.watermark, 7);
+            let FileRange { path, position, .. } = decode_split(&split)?;
+            assert_eq!(position, Some(2));
+            Ok(Some(path))
+        };
+        assert_eq!(moved("moved").unwrap(), Some(new.path().join("moved")));
+        assert_eq!(moved("other").unwrap(), Some(old.path().join("other")));
+        assert_eq!(moved("stays").unwrap(), Some(old.path().join("stays")));
+        assert_eq!(moved("empty").unwrap(), None);
+        assert!(moved("gone").unwrap_err().to_string().contains("restore it"));
+    }
+}

@@ -1,0 +1,376 @@
+//! The full lookup cache for tables without a changelog: a thread periodically reloads the whole table, and
+//! emits the difference.
+//!
+//! Invariant: the changes emitted so far add up to the table as it was last read. The thread's copy of the
+//! table is charged to the state memory.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::time::{Duration, Instant};
+
+use arrow::array::{Int8Array, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::source::{Assignment, Poll, Source};
+use streamkeeper_dataflow::spill::memory::{MemoryShare, table_bytes};
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::declared::{OptionSpec, ignored, needless, only, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+
+use crate::api::connector::Connector;
+use crate::api::lookup::{LookupSource, LookupTable};
+use crate::api::table::{ScanRequest, TableDescriptor};
+
+pub(crate) const RELOAD: &str = "lookup.full-cache.periodic-reload.interval";
+
+/// Rows are compared and sent in batches of about this size, so that those in flight take little memory.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The allocator's overhead per row.
+const ROW_OVERHEAD_BYTES: usize = 16;
+
+/// Options of connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). The full cache
+/// makes the ignored options unnecessary.
+pub(crate) const OPTIONS: &[OptionSpec] = &[
+    text(RELOAD, "10 s", "how often a lookup table is reloaded"),
+    only("lookup.cache", "FULL"),
+    needless("lookup.full-cache.periodic-reload.schedule-mode"),
+    only("lookup.full-cache.reload-strategy", "PERIODIC"),
+    needless("lookup.max-retries"),
+    needless("lookup.partial-cache.cache-missing-key"),
+    ignored("lookup.partial-cache.expire-after-access"),
+    ignored("lookup.partial-cache.expire-after-write"),
+    needless("lookup.partial-cache.max-rows"),
+];
+
+/// Whether an option says how a copy is kept, so that whoever gives it wants one.
+#[cfg(feature = "db")]
+pub(crate) fn is_of_copy(option: &str) -> bool {
+    option.starts_with("lookup.full-cache.")
+}
+
+/// A lookup table that is reloaded periodically.
+pub(crate) struct ReloadingLookupSource {
+    source: Arc<dyn Source<RecordBatch>>,
+    name: String,
+    interval: Duration,
+}
+
+impl ReloadingLookupSource {
+    pub(crate) fn new(
+        connector: &Connector,
+        table: &TableDescriptor,
+        request: &ScanRequest,
+    ) -> Result<Self, ConnectorError> {
+        let interval =
+            Options::new(&table.name, "", &table.options).duration(RELOAD, Duration::from_secs(10))?;
+        let source = connector.create_source(table, request)?.source;
+        if !source.is_bounded() {
+            return Err(ConnectorError::invalid(format!(
+                "table `{}` is unbounded, so it cannot be used in a lookup join",
+                table.name
+            )));
+        }
+        Ok(Self { source, name: table.name.clone(), interval })
+    }
+}
+
+impl LookupSource for ReloadingLookupSource {
+    fn follow(&self, context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
+        let (changes, received) = sync_channel(16);
+        let (source, waker, interval) = (self.source.clone(), Arc::clone(&context.waker), self.interval);
+        let is_gone = Arc::new(AtomicBool::new(false));
+        let (of_thread, name) = (is_gone.clone(), self.name.clone());
+        let memory = Arc::clone(&context.memory);
+        let read = move || {
+            // The table's reader has this thread to itself.
+            let (context, mut known) = (
+                OperatorContext::detached("lookup", 0, 1),
+                CachedRows::new(name.clone(), MemoryShare::new(memory)),
+            );
+            let (mut is_complete, mut is_newest) = (false, true);
+            while !of_thread.load(Ordering::Relaxed) {
+                let has_told = Cell::new(false);
+                let tell = |told: ReloadEvent| {
+                    has_told.set(true);
+                    let is_told = changes.send(told).is_ok();
+                    waker.notify();
+                    is_told
+                };
+                match known.reload(&source, &context, &tell) {
+                    Ok(()) => (is_complete, is_newest) = (true, true),
+                    // What was copied last is whole.
+                    Err(error) if is_complete && error.is_recoverable() && !has_told.get() => {
+                        if is_newest {
+                            tracing::warn!(
+                                "{error}; using the cached rows of `{name}` until it can be reloaded"
+                            );
+                        }
+                        is_newest = false;
+                    }
+                    Err(error) => {
+                        tell(ReloadEvent::Failed(error));
+                        return;
+                    }
+                }
+                if !tell(ReloadEvent::Complete) {
+                    return;
+                }
+                let next = Instant::now() + interval;
+                while Instant::now() < next && !of_thread.load(Ordering::Relaxed) {
+                    std::thread::sleep(Duration::from_millis(50).min(interval));
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name(format!("lookup {}", self.name))
+            .spawn(read)
+            .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
+        Ok(Box::new(ReloadingLookupTable {
+            changes: received,
+            next: RefCell::default(),
+            is_complete: false,
+            is_gone,
+        }))
+    }
+}
+
+enum ReloadEvent {
+    Changes(RecordBatch),
+    /// The whole table was told.
+    Complete,
+    Failed(OperatorError),
+}
+
+/// The rows emitted so far, with their counts.
+struct CachedRows {
+    table: String,
+    rows: HashMap<Box<[u8]>, Counts>,
+    /// The memory that the keys of `rows` take.
+    row_bytes: usize,
+    /// Once there was a row.
+    shape: Option<(SchemaRef, RowConverter)>,
+    share: MemoryShare,
+}
+
+/// How often a row was sent, and how often the current reload has read it.
+struct Counts {
+    sent: u32,
+    read: u32,
+}
+
+impl CachedRows {
+    fn new(table: String, share: MemoryShare) -> Self {
+        Self { table, rows: HashMap::new(), row_bytes: 0, shape: None, share }
+    }
+
+    /// Reads the table, and tells new rows at once and in the end those that are gone.
+    fn reload(
+        &mut self,
+        source: &Arc<dyn Source<RecordBatch>>,
+        context: &OperatorContext,
+        tell: &dyn Fn(ReloadEvent) -> bool,
+    ) -> OperatorResult<()> {
+        let (mut enumerator, mut reader) = (source.enumerator(1, None)?, source.reader(context)?);
+        self.rows.values_mut().for_each(|counts| counts.read = 0);
+        loop {
+            while let Some(split) = reader.found() {
+                reader.add_split(split)?;
+            }
+            match reader.poll(SystemClock.now_ms())? {
+                Poll::Batch { batch, .. } => {
+                    let (rows, bytes) = (batch.num_rows(), batch.num_bytes());
+                    let step = (rows * BATCH_BYTES / bytes.max(1)).max(1);
+                    for start in (0..rows).step_by(step) {
+                        let part = batch.slice(start, step.min(rows - start));
+                        self.charge(part.num_rows(), bytes)?;
+                        let new = UInt32Array::from(self.new_rows(&part)?);
+                        if !new.is_empty()
+                            && !tell(ReloadEvent::Changes(with_kind(&take_record_batch(&part, &new)?, 0)?))
+                        {
+                            return Ok(());
+                        }
+                    }
+                }
+                Poll::NeedSplit => match enumerator.next_split(0) {
+                    Assignment::Split(split) => reader.add_split(split)?,
+                    Assignment::NoMoreSplits => break,
+                },
+                Poll::WaitUntil(_) => std::thread::sleep(Duration::from_millis(1)),
+                Poll::SplitEnd(_) => {}
+            }
+        }
+        self.send_deletions(tell)?;
+        self.charge(0, 0)
+    }
+
+    /// Sends the rows that the last reload has not read, and drops them.
+    fn send_deletions(&mut self, tell: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
+        let Some((schema, converter)) = &self.shape else { return Ok(()) };
+        let parser = converter.parser();
+        let deletions =
+            self.rows.iter().flat_map(|(row, counts)| (counts.read..counts.sent).map(move |_| row));
+        let mut deletions = deletions.peekable();
+        while deletions.peek().is_some() {
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            while let Some(row) = deletions.next_if(|_| bytes < BATCH_BYTES) {
+                bytes += row.len() + ROW_OVERHEAD_BYTES;
+                rows.push(parser.parse(row));
+            }
+            let batch = RecordBatch::try_new(schema.clone(), converter.convert_rows(rows)?)?;
+            if !tell(ReloadEvent::Changes(with_kind(&batch, 3)?)) {
+                break;
+            }
+        }
+        self.rows.retain(|_, counts| {
+            counts.sent = counts.read;
+            counts.read > 0
+        });
+        self.row_bytes = self.rows.keys().map(|row| row.len() + ROW_OVERHEAD_BYTES).sum();
+        Ok(())
+    }
+
+    /// Charges the copy, and checks that there is room for `more` rows and the reader's next batch.
+    fn charge(&mut self, more: usize, batch_bytes: usize) -> OperatorResult<()> {
+        let table = self.rows.capacity() * size_of::<(Box<[u8]>, Counts)>();
+        let grown = table_bytes(table, self.rows.capacity(), self.rows.len() + more);
+        // The copy cannot spill, but operators make room for it.
+        self.share.is_too_large(self.row_bytes + grown + batch_bytes);
+        self.share.check_growth(grown - table + batch_bytes).map_err(|error| {
+            OperatorError::fatal(format!(
+                "a lookup join caches all of table `{}` in each subtask; look up fewer columns, or join without FOR \
+                 SYSTEM_TIME AS OF, which spills: {error}",
+                self.table
+            ))
+        })
+    }
+
+    /// The rows of a batch that were not told, or less often than they have come now.
+    fn new_rows(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        if self.shape.is_none() {
+            let types = batch.columns().iter().map(|column| SortField::new(column.data_type().clone()));
+            self.shape = Some((batch.schema(), RowConverter::new(types.collect())?));
+        }
+        let Some((_, converter)) = &self.shape else { return Ok(Vec::new()) };
+        let mut new = Vec::new();
+        for (at, row) in (0u32..).zip(converter.convert_columns(batch.columns())?.iter()) {
+            let Some(counts) = self.rows.get_mut(row.data()) else {
+                self.row_bytes += row.data().len() + ROW_OVERHEAD_BYTES;
+                self.rows.insert(row.data().into(), Counts { sent: 1, read: 1 });
+                new.push(at);
+                continue;
+            };
+            counts.read += 1;
+            if counts.sent < counts.read {
+                counts.sent += 1;
+                new.push(at);
+            }
+        }
+        Ok(new)
+    }
+}
+
+fn with_kind(batch: &RecordBatch, kind: i8) -> OperatorResult<RecordBatch> {
+    let mut fields: Vec<_> = batch.schema().fields().iter().cloned().collect();
+    fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
+    let mut columns = batch.columns().to_vec();
+    columns.push(Arc::new(Int8Array::from(vec![kind; batch.num_rows()])));
+    Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)
+}
+
+struct ReloadingLookupTable {
+    changes: Receiver<ReloadEvent>,
+    /// What was received and not taken.
+    next: RefCell<Option<ReloadEvent>>,
+    is_complete: bool,
+    is_gone: Arc<AtomicBool>,
+}
+
+impl Drop for ReloadingLookupTable {
+    fn drop(&mut self) {
+        self.is_gone.store(true, Ordering::Relaxed);
+    }
+}
+
+impl LookupTable for ReloadingLookupTable {
+    fn changes(&mut self) -> OperatorResult<Option<RecordBatch>> {
+        loop {
+            let told = match self.next.take() {
+                Some(told) => told,
+                None => match self.changes.try_recv() {
+                    Ok(told) => told,
+                    Err(TryRecvError::Empty) => return Ok(None),
+                    Err(TryRecvError::Disconnected) => {
+                        return Err(OperatorError::recoverable(
+                            "the thread that reloads the table has exited",
+                        ));
+                    }
+                },
+            };
+            match told {
+                ReloadEvent::Changes(batch) => return Ok(Some(batch)),
+                ReloadEvent::Complete => self.is_complete = true,
+                ReloadEvent::Failed(error) => return Err(error),
+            }
+        }
+    }
+
+    fn has_changes(&self) -> bool {
+        let mut next = self.next.borrow_mut();
+        if next.is_none() {
+            *next = self.changes.try_recv().ok();
+        }
+        next.is_some()
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{ArrayRef, AsArray, StringArray};
+    use streamkeeper_dataflow::spill::machine::MemoryLimit;
+    use streamkeeper_dataflow::spill::memory::StateMemory;
+
+    use super::*;
+
+    fn batch(values: &[&str]) -> RecordBatch {
+        RecordBatch::try_from_iter([("v", Arc::new(StringArray::from(values.to_vec())) as ArrayRef)]).unwrap()
+    }
+
+    #[test]
+    fn the_copy_is_charged_until_its_rows_are_deleted_and_fails_the_job_when_memory_is_gone() {
+        let exhausted = || Some(MemoryLimit { all: 1 << 30, free: 0 });
+        let memory = Arc::new(StateMemory::new(1 << 20, std::env::temp_dir()).on(exhausted));
+        let mut known = CachedRows::new("rates".into(), MemoryShare::new(memory.clone()));
+        let wide = "x".repeat(5 << 20);
+        assert_eq!(known.new_rows(&batch(&["a", &wide, "a"])).unwrap(), [0, 1, 2]);
+        let error = known.charge(0, 0).unwrap_err();
+        assert!(!error.is_recoverable() && error.to_string().contains("all of table `rates`"), "{error}");
+
+        known.rows.values_mut().for_each(|counts| counts.read = 0);
+        assert_eq!(known.new_rows(&batch(&["a", "b"])).unwrap(), [1]);
+        let deleted = RefCell::new(Vec::new());
+        let collect = |told| {
+            let ReloadEvent::Changes(rows) = told else { return false };
+            deleted.borrow_mut().extend(rows.column(0).as_string::<i32>().iter().flatten().map(str::len));
+            true
+        };
+        known.send_deletions(&collect).unwrap();
+        deleted.borrow_mut().sort_unstable();
+        assert_eq!(deleted.into_inner(), [1, wide.len()]);
+        known.charge(0, 0).unwrap();
+        assert!((1..1000).contains(&memory.used()), "{} bytes", memory.used());
+    }
+}

@@ -1,0 +1,148 @@
+//! Selects the snapshots to read from a table's options (pure).
+
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use super::super::format::metadata::{MAIN, Metadata, Snapshot};
+
+pub(super) const STRATEGIES: &[&str] = &[
+    "TABLE_SCAN_THEN_INCREMENTAL",
+    "INCREMENTAL_FROM_LATEST_SNAPSHOT",
+    "INCREMENTAL_FROM_LATEST_SNAPSHOT_EXCLUSIVE",
+    "INCREMENTAL_FROM_EARLIEST_SNAPSHOT",
+    "INCREMENTAL_FROM_SNAPSHOT_ID",
+    "INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP",
+];
+
+/// A snapshot, as specified by an option.
+#[derive(Debug, Clone)]
+enum SnapshotSelector {
+    Id(i64),
+    Reference(String),
+    /// The one that was the table then.
+    AsOf(i64),
+    /// The first one from then on.
+    Since(i64),
+    Earliest,
+}
+
+/// Where a scan starts.
+#[derive(Debug, Clone)]
+enum ScanStart {
+    /// With all that the last snapshot has.
+    Whole,
+    With(SnapshotSelector),
+    Behind(SnapshotSelector),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct SnapshotSelection {
+    pub(super) branch: String,
+    start: ScanStart,
+    /// `None`: where the branch is.
+    end: Option<SnapshotSelector>,
+}
+
+/// A snapshot selection resolved against a table. A table without a snapshot is empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SnapshotRange {
+    Whole(Option<i64>),
+    /// What was appended behind the one, up to the other.
+    Between(Option<i64>, Option<i64>),
+}
+
+impl SnapshotSelection {
+    pub(super) fn of(table: &str, options: &Options<'_>, streams: bool) -> Result<Self, ConnectorError> {
+        let wrong = |why: &str| ConnectorError::invalid(format!("table `{table}`: {why}"));
+        let given = |names: &[&'static str]| -> Vec<&str> {
+            names.iter().copied().filter(|name| options.get(name).is_some()).collect()
+        };
+        let named = |names: &[&str]| match *names {
+            [] => Ok(None),
+            [name] if name.ends_with("tag") => {
+                Ok(Some(SnapshotSelector::Reference(options.required(name)?.to_owned())))
+            }
+            [name @ "as-of-timestamp"] => Ok(options.number(name)?.map(SnapshotSelector::AsOf)),
+            [name @ "start-snapshot-timestamp"] => Ok(options.number(name)?.map(SnapshotSelector::Since)),
+            [name] => Ok(options.number(name)?.map(SnapshotSelector::Id)),
+            _ => Err(wrong(&format!("set only one of '{}'", names.join("', '")))),
+        };
+        let first = named(&given(&["start-snapshot-id", "start-tag", "start-snapshot-timestamp"]))?;
+        let ends = given(&["snapshot-id", "as-of-timestamp", "tag", "end-snapshot-id", "end-tag"]);
+        let end = named(&ends)?;
+        let branch = options.get("branch").unwrap_or(MAIN).to_owned();
+        if let Some(end) = ends.first() {
+            if streams {
+                return Err(wrong(&format!(
+                    "a 'streaming' read is unbounded, and cannot be combined with '{end}'"
+                )));
+            }
+            if end.starts_with("end-") != first.is_some() {
+                return Err(wrong(&format!(
+                    "'{end}' is not valid with these options: read either one snapshot, or from \
+                     'start-snapshot-id' to 'end-snapshot-id'"
+                )));
+            }
+            if branch != MAIN && first.is_none() {
+                return Err(wrong(&format!("set only one of 'branch', '{end}'")));
+            }
+        }
+        let strategy = options.get("starting-strategy").filter(|_| streams);
+        let number = strategy.map(|given| {
+            let number = STRATEGIES.iter().position(|known| known.eq_ignore_ascii_case(given));
+            number.ok_or_else(|| {
+                options.invalid("starting-strategy", given, &format!("one of {}", STRATEGIES.join(", ")))
+            })
+        });
+        let start = match (number.transpose()?, first) {
+            (None | Some(0), None) => ScanStart::Whole,
+            (Some(1), None) => ScanStart::With(SnapshotSelector::Reference(branch.clone())),
+            (Some(2), None) => ScanStart::Behind(SnapshotSelector::Reference(branch.clone())),
+            (Some(3), None) => ScanStart::With(SnapshotSelector::Earliest),
+            (Some(4), Some(first @ (SnapshotSelector::Id(_) | SnapshotSelector::Reference(_))))
+            | (None | Some(5), Some(first @ SnapshotSelector::Since(_))) => ScanStart::With(first),
+            (None, Some(first)) => ScanStart::Behind(first),
+            _ => {
+                return Err(wrong(
+                    "'start-snapshot-id' goes with 'starting-strategy' = \
+                     'INCREMENTAL_FROM_SNAPSHOT_ID', and 'start-snapshot-timestamp' with \
+                     'INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP'; the other strategies accept neither",
+                ));
+            }
+        };
+        Ok(Self { branch, start, end })
+    }
+
+    pub(super) fn span(&self, table: &Metadata) -> Result<SnapshotRange, String> {
+        let reference = |name: &str| match table.reference(name) {
+            None if name != MAIN => Err(format!("there is no branch or tag '{name}'")),
+            found => Ok(found),
+        };
+        let head = reference(&self.branch)?;
+        let find = |named: &SnapshotSelector| -> Result<Option<&Snapshot>, String> {
+            let id = match named {
+                SnapshotSelector::Id(id) => Some(*id),
+                SnapshotSelector::Reference(name) => reference(name)?,
+                SnapshotSelector::AsOf(time_ms) => Some(
+                    table.as_of(*time_ms).ok_or(format!("there is no snapshot as of timestamp {time_ms}"))?,
+                ),
+                SnapshotSelector::Earliest => return Ok(table.ancestors(head).last()),
+                SnapshotSelector::Since(time_ms) => {
+                    let first = table.ancestors(head).take_while(|s| s.time_ms >= *time_ms).last();
+                    Some(first.ok_or(format!("there is no snapshot at or after timestamp {time_ms}"))?.id)
+                }
+            };
+            id.map(|id| table.snapshot(id)).transpose()
+        };
+        let end = self.end.as_ref().map_or(Ok(head), |end| Ok::<_, String>(find(end)?.map(|s| s.id)))?;
+        let behind = match &self.start {
+            ScanStart::Whole => return Ok(SnapshotRange::Whole(end)),
+            ScanStart::With(named) => find(named)?.and_then(|snapshot| snapshot.parent),
+            // It may have expired itself.
+            ScanStart::Behind(SnapshotSelector::Id(id)) => Some(*id),
+            ScanStart::Behind(named) => find(named)?.map(|snapshot| snapshot.id),
+        };
+        table.between(behind, end)?;
+        Ok(SnapshotRange::Between(behind, end))
+    }
+}

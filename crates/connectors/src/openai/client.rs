@@ -1,0 +1,215 @@
+//! Sends one input to a model, and retries until it succeeds or the retries are exhausted.
+//!
+//! Invariant: each input gets exactly one reply within the timeout, unless the caller has cancelled it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_net::blocking::{Body, Request, spawn};
+use streamkeeper_net::client::{Client, ClientSettings, trusting};
+use streamkeeper_net::proxy::Proxy;
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Model;
+
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// The delay before the first retry. It doubles with each retry, up to a maximum.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// Used to estimate token usage if the server does not report it.
+const BYTES_PER_TOKEN: usize = 4;
+
+/// The outcome of a model request, and the tokens that it used.
+#[derive(Debug)]
+pub struct Reply {
+    /// What the model has made of it.
+    pub predictions: Result<Vec<Prediction>, Failure>,
+    /// What that has cost.
+    pub tokens: u64,
+}
+
+/// One result of a model.
+#[derive(Debug)]
+pub enum Prediction {
+    /// Of a chat.
+    Text(String),
+    /// An embedding.
+    Vector(Vec<f32>),
+}
+
+impl Prediction {
+    pub(super) fn text(&self) -> Option<&str> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    pub(super) fn vector(&self) -> Option<&[f32]> {
+        if let Self::Vector(vector) = self { Some(vector) } else { None }
+    }
+}
+
+/// The error of a failed model request.
+#[derive(Debug, Default)]
+pub struct Failure {
+    /// For people.
+    pub reason: String,
+    /// The same request may succeed after so long; `None`: never.
+    pub again: Option<Duration>,
+    /// Of the server's answer, if there was one.
+    pub(super) status: Option<u16>,
+    pub(super) headers: BTreeMap<String, Vec<String>>,
+}
+
+/// Sends requests to a model. Clones share their connections.
+#[derive(Clone)]
+pub struct ModelClient {
+    model: Arc<Model>,
+    client: Arc<Client<Body>>,
+    timeout: Duration,
+}
+
+/// An in-flight model request. Dropping it cancels the request.
+pub struct PendingPrediction(JoinHandle<()>);
+
+impl Drop for PendingPrediction {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl ModelClient {
+    /// One that gives each text `timeout`, with all its retries.
+    pub fn new(model: Arc<Model>, timeout: Duration) -> Self {
+        let timeout = timeout.min(Duration::from_secs(86_400));
+        let settings =
+            ClientSettings { proxy: Proxy::of_environment(), ..ClientSettings::new(timeout, trusting(None)) };
+        Self { model, client: Arc::new(Client::new(settings)), timeout }
+    }
+
+    /// Begins to ask; `done` is called on another thread.
+    ///
+    /// # Errors
+    /// When there are no threads.
+    pub fn ask(
+        &self,
+        text: &str,
+        done: impl FnOnce(Reply) + Send + 'static,
+    ) -> io::Result<PendingPrediction> {
+        let (asker, body) = (self.clone(), self.model.body(text));
+        spawn(async move { done(asker.reply(body).await) }).map(PendingPrediction)
+    }
+
+    async fn reply(&self, body: String) -> Reply {
+        let end = Instant::now() + self.timeout;
+        let (mut pause, mut tokens, mut retries) = (INITIAL_RETRY_DELAY, 0, 0);
+        loop {
+            let reply = timeout_at(end, self.once(&body)).await.unwrap_or_else(|_| {
+                let reason = format!("no response within {} s", self.timeout.as_secs_f32());
+                Reply::failed(Failure { reason, again: Some(Duration::ZERO), ..Failure::default() })
+            });
+            tokens = reply.tokens.saturating_add(tokens);
+            let Err(mut failure) = reply.predictions else { return Reply { tokens, ..reply } };
+            // Those that were refused together do not all come back together.
+            let spread = pause.mul_f64((xxhash_rust::xxh3::xxh3_64(body.as_bytes()) % 100) as f64 / 400.0);
+            let left = end.saturating_duration_since(Instant::now());
+            let wait = failure.again.map(|again| again.max(pause - spread));
+            let Some(wait) = wait.filter(|wait| retries < self.model.retries && *wait < left) else {
+                if retries > 0 {
+                    failure.reason += &format!(" (after {} attempts)", u64::from(retries) + 1);
+                }
+                return Reply { predictions: Err(failure), tokens };
+            };
+            sleep(wait).await;
+            (pause, retries) = ((2 * pause).min(MAX_RETRY_DELAY), retries + 1);
+        }
+    }
+
+    async fn once(&self, body: &str) -> Reply {
+        let request = Request::post(&self.model.endpoint)
+            .header("authorization", format!("Bearer {}", self.model.api_key))
+            .header("content-type", "application/json")
+            .body(Body::from(body.to_owned()));
+        let unanswered = |reason, again| Reply::failed(Failure { reason, again, ..Failure::default() });
+        let answer = match request {
+            Ok(request) => self.client.ask(request, MAX_RESPONSE_BYTES).await,
+            Err(error) => return unanswered(error.to_string(), None),
+        };
+        match answer {
+            Ok(answer) => self.model.read(&answer, body.len()),
+            Err(error) => unanswered(error.to_string(), error.is_transient().then_some(Duration::ZERO)),
+        }
+    }
+}
+
+impl Reply {
+    /// Of a row without a text, for which nobody is asked.
+    pub fn nothing() -> Self {
+        Self { predictions: Ok(Vec::new()), tokens: 0 }
+    }
+
+    fn failed(failure: Failure) -> Self {
+        Self { predictions: Err(failure), tokens: 0 }
+    }
+}
+
+impl Model {
+    /// What an answer to a request of so many bytes means.
+    fn read(&self, answer: &BufferedResponse, sent: usize) -> Reply {
+        let json: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let failure = |what: &str, again| {
+            let mut headers = BTreeMap::<_, Vec<_>>::new();
+            for (name, value) in &answer.headers {
+                headers
+                    .entry(name.to_string())
+                    .or_default()
+                    .push(String::from_utf8_lossy(value.as_bytes()).into_owned());
+            }
+            // Some servers quote a key that they refuse. A short one is a placeholder, and may be any word.
+            let mut said = answer.clone();
+            if self.api_key.len() >= 8 {
+                said.body = answer.text().replace(&self.api_key, "******").into();
+            }
+            Failure {
+                reason: format!("{what}{}", said.said()),
+                again,
+                status: Some(answer.status.as_u16()),
+                headers,
+            }
+        };
+        let again = match answer.meaning() {
+            ResponseClass::Done => {
+                let estimate = (sent + answer.body.len()).div_ceil(BYTES_PER_TOKEN) as u64;
+                let tokens = json["usage"]["total_tokens"].as_u64().unwrap_or(estimate);
+                let predictions =
+                    self.predictions(&json).ok_or_else(|| failure("the response has no result: ", None));
+                return Reply { predictions, tokens };
+            }
+            // It has the status of too many requests, but no money comes by waiting.
+            ResponseClass::Again(_) if json["error"]["code"] == "insufficient_quota" => None,
+            ResponseClass::Again(pause) => Some(pause),
+            ResponseClass::Wrong if answer.status == 409 => Some(Duration::ZERO),
+            ResponseClass::Wrong | ResponseClass::Refused => None,
+        };
+        Reply::failed(failure("", again))
+    }
+
+    fn predictions(&self, answer: &Value) -> Option<Vec<Prediction>> {
+        let text = |choice: &Value| {
+            let content = choice.get("message")?["content"].as_str();
+            Some(Prediction::Text(content.unwrap_or_default().to_owned()))
+        };
+        let vector = |data: &Value| {
+            let numbers = data["embedding"].as_array()?.iter().map(|number| Some(number.as_f64()? as f32));
+            numbers.collect::<Option<_>>().map(Prediction::Vector)
+        };
+        let all: Option<Vec<_>> = match self.system_prompt {
+            Some(_) => answer["choices"].as_array()?.iter().map(text).collect(),
+            None => answer["data"].as_array()?.iter().map(vector).collect(),
+        };
+        all.filter(|all| !all.is_empty())
+    }
+}

@@ -1,0 +1,114 @@
+//! Tracks ZooKeeper errors that block a process until an administrator intervenes: a missing permission,
+//! rejected credentials, or a full disk.
+//!
+//! The operation is still retried. The cause is logged once, and is reported to callers for as long as it
+//! lasts. Lost connections are reported by the session instead.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::cluster::Cluster;
+use crate::error::Error;
+
+/// Delay before a retry after a transient error.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Delay before a retry after an error that requires intervention.
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The current error of each operation that is blocked.
+#[derive(Debug, Default)]
+pub(crate) struct BlockingErrors(Mutex<BTreeMap<&'static str, String>>);
+
+impl BlockingErrors {
+    fn known(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether that is news.
+    fn add(&self, what: &'static str, reason: String) -> bool {
+        self.known().insert(what, reason.clone()).is_none_or(|before| before != reason)
+    }
+}
+
+/// Whether an error is one that others than the session's keeper have to be told of.
+fn is_told(error: &Error) -> bool {
+    match error {
+        Error::ZooKeeper(error) => error.is_refusal(),
+        Error::Contended { .. }
+        | Error::Unresolved { .. }
+        | Error::Changed { .. }
+        | Error::Deposed { .. } => false,
+        _ => true,
+    }
+}
+
+impl Cluster {
+    /// `what` (to …) has failed and will be tried again, after the pause that this gives.
+    pub fn has_failed(&self, what: &'static str, error: &Error) -> Duration {
+        if !is_told(error) {
+            tracing::debug!("cannot {what}: {error}");
+            return RETRY_DELAY;
+        }
+        if self.troubles().add(what, error.to_string()) {
+            let place = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
+            tracing::warn!("cannot {what} at {place}: {error}; retrying");
+        }
+        match error {
+            Error::ZooKeeper(error) if error.is_transient() => RETRY_DELAY,
+            _ => LONG_RETRY_DELAY,
+        }
+    }
+
+    /// `what` has succeeded.
+    pub fn has_succeeded(&self, what: &'static str) {
+        if self.troubles().known().remove(what).is_some() {
+            tracing::info!("recovered: able to {what} again");
+        }
+    }
+
+    /// Why this process cannot do its work in ZooKeeper, if somebody has to mend that.
+    pub fn trouble(&self) -> Option<String> {
+        if let Some(behind) = self.zookeeper().behind() {
+            return Some(format!("cannot use ZooKeeper: {behind}"));
+        }
+        let known = self.troubles().known();
+        known.iter().next().map(|(what, reason)| format!("cannot {what}: {reason}"))
+    }
+
+    /// Makes the cluster if it is not there, and tries until it is.
+    pub async fn made(&self) {
+        const OPERATION: &str = "create or open the cluster";
+        while let Err(error) = self.prepare().await {
+            tokio::time::sleep(self.has_failed(OPERATION, &error)).await;
+        }
+        self.has_succeeded(OPERATION);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_zookeeper::{Error as ZkError, Options, ZooKeeper};
+
+    use super::*;
+    use crate::layout::Layout;
+
+    #[test]
+    fn what_somebody_has_to_mend_is_told_as_long_as_it_lasts() {
+        let zookeeper = ZooKeeper::open(Options::new("127.0.0.1:1")).expect("opens");
+        let cluster = Cluster::at(zookeeper, Layout::default());
+        let lost = ZkError::ConnectionLost { operation: "get /a".into(), reason: "it is gone".into() };
+        let lost = Error::from(ZkError::Multi { index: 0, source: Box::new(lost) });
+        assert_eq!((cluster.has_failed("stand", &lost), cluster.trouble()), (RETRY_DELAY, None));
+        let refused = Error::from(ZkError::NoAuth { path: "/a".into() });
+        assert_eq!(cluster.clone().has_failed("stand", &refused), LONG_RETRY_DELAY);
+        let full = ZkError::Unavailable { operation: "set /a".into(), reason: "its disk is full" };
+        assert_eq!(cluster.has_failed("write", &full.into()), RETRY_DELAY);
+        assert!(cluster.trouble().is_some_and(|told| told.contains("/a: not permitted")));
+        cluster.has_succeeded("stand");
+        assert!(cluster.trouble().is_some_and(|told| told.contains("its disk is full")));
+        cluster.has_succeeded("write");
+        assert_eq!(cluster.trouble(), None);
+    }
+}

@@ -1,0 +1,166 @@
+//! Cleans up the external side effects (transactions, uploads, hidden files) of a job that was cancelled or
+//! has failed permanently, so that they block no other system.
+//!
+//! Invariants: the committables of the last completed checkpoint are committed before anything is aborted.
+//! Those of a later savepoint are left for the job that starts from it. Only attempts of this master and its
+//! predecessors are touched, since another master may be the leader by now. A stuck or unreachable system
+//! delays the end of the job by at most [`SINK_CLEANUP_TIMEOUT`].
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use super::deploy::items;
+use super::{Master, MasterEvent};
+use crate::checkpoint::savepoint;
+use crate::error::{Error, OperatorError};
+use crate::executor::order::Report;
+use crate::notice::{self, Notices, committing};
+use crate::sink::{COMMITTABLES, Committable, Committer};
+use crate::state::StateSegment;
+
+/// How long sinks may take to commit or abort their pending output.
+const SINK_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Delay before a retry after a transient error.
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The cleanup work of one sink.
+struct SinkCleanup {
+    committer: std::sync::Arc<dyn Committer>,
+    lineage: String,
+    attempt: u32,
+    committables: Vec<Committable>,
+    held: Vec<Committable>,
+}
+
+impl SinkCleanup {
+    fn run(&self, until: Instant) -> Result<(), OperatorError> {
+        loop {
+            let Self { committer, lineage, attempt, committables, held } = self;
+            match committing(|| committer.conclude(lineage, *attempt, committables, held)) {
+                Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < until => {
+                    std::thread::sleep(CLEANUP_RETRY_DELAY);
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Master {
+    /// Takes note of a checkpoint that completed while tasks were told to end. False: somebody else leads.
+    pub(super) fn hear_last_words(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> bool {
+        while let Ok(event) = inbox.try_recv() {
+            match event {
+                MasterEvent::Written(checkpoint, result) => self.note_written(checkpoint, &result),
+                MasterEvent::Report(_, Report::Notice(notice)) => self.note_lost(&notice),
+                MasterEvent::Abandon => return false,
+                _ => {}
+            }
+        }
+        true
+    }
+
+    /// Has the sinks commit what the last complete checkpoint holds, and end all else that they have begun.
+    pub(super) fn conclude(&self) {
+        let endings = match self.endings() {
+            Ok(endings) => endings,
+            Err(error) => {
+                let what =
+                    "the job's pending output (transactions, uploads, hidden files) was not cleaned up";
+                return notice::warn(format_args!(
+                    "{what}, because its last checkpoint cannot be read: {error}"
+                ));
+            }
+        };
+        let (done, ended) = mpsc::channel();
+        let until = Instant::now() + SINK_CLEANUP_TIMEOUT;
+        let mut waiting: Vec<String> = Vec::new();
+        for (name, ending) in endings {
+            let (done, notices, of) = (done.clone(), Notices::current(), name.clone());
+            let run = move || {
+                notices.enter();
+                // Nobody listens any more when it took too long.
+                let _ = done.send((of, ending.run(until)));
+            };
+            match std::thread::Builder::new().name("conclude".into()).spawn(run) {
+                Ok(_) => waiting.push(name),
+                Err(error) => left_open(&name, &error),
+            }
+        }
+        drop(done);
+        while !waiting.is_empty() {
+            match ended.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                Ok((name, result)) => {
+                    if let Some(at) = waiting.iter().position(|other| *other == name) {
+                        waiting.swap_remove(at);
+                    }
+                    if let Err(error) = result {
+                        left_open(&name, &error);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {
+                    let late = format!("the cleanup timed out after {} s", SINK_CLEANUP_TIMEOUT.as_secs());
+                    return waiting.iter().for_each(|name| left_open(name, &late));
+                }
+                Err(RecvTimeoutError::Disconnected) => {
+                    return waiting.iter().for_each(|name| left_open(name, &"its committer panicked"));
+                }
+            }
+        }
+    }
+
+    /// What there is to do, with the names of the sinks' tasks.
+    fn endings(&self) -> Result<Vec<(String, SinkCleanup)>, Error> {
+        let sinks =
+            || self.graph.vertices.iter().enumerate().filter(|(_, vertex)| !vertex.committers.is_empty());
+        if sinks().next().is_none() {
+            return Ok(Vec::new());
+        }
+        let committables = |name: &str| name == COMMITTABLES.0;
+        let last = match self.latest {
+            None => None,
+            Some(checkpoint) => {
+                let last =
+                    self.storage.read_for(&self.graph, checkpoint, |entry| committables(&entry.name))?;
+                // What another job had held back was committed when this one began.
+                last.manifest.origin.is_none().then_some(last)
+            }
+        };
+        let since = match &self.savepoint {
+            None => None,
+            Some((checkpoint, path)) => {
+                let savepoint = savepoint::storage(path)?;
+                Some(savepoint.read_where(*checkpoint, |entry| committables(&entry.name))?)
+            }
+        };
+        let none = Vec::new();
+        let last: &[StateSegment] = last.as_ref().map_or(&none, |last| &last.segments);
+        let since: &[StateSegment] = since.as_ref().map_or(&none, |since| &since.segments);
+        let mut endings = Vec::new();
+        for (v, vertex) in sinks() {
+            // Where nothing was ever started, nothing was begun. Tasks may be gone with a worker, and with the master that knew them.
+            let Some(attempt) = self.attempts.get(&v).copied().filter(|_| self.begun.contains(&v)) else {
+                continue;
+            };
+            for (uid, committer) in &vertex.committers {
+                let ending = SinkCleanup {
+                    committer: committer.clone(),
+                    lineage: self.config.lineage.clone(),
+                    attempt: attempt + 1,
+                    committables: items(last, uid, COMMITTABLES.0),
+                    held: items(since, uid, COMMITTABLES.0),
+                };
+                endings.push((vertex.name.clone(), ending));
+            }
+        }
+        Ok(endings)
+    }
+}
+
+fn left_open(sink: &str, why: &dyn std::fmt::Display) {
+    notice::warn(format_args!(
+        "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
+         block readers until it times out: {why}"
+    ));
+}

@@ -1,0 +1,221 @@
+//! A spill run together with a bitmap of the rows that were removed from it.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::RowBytes;
+use super::run::Run;
+use crate::read_ahead::read_ahead;
+
+/// Maximum number of blocks per run in one page of results.
+const PAGE_BLOCKS: usize = 64;
+
+/// Rows that were read are passed on once they total this many bytes.
+const READ_BUFFER_BYTES: usize = 32 << 10;
+
+#[derive(Debug, Clone)]
+pub(super) struct LiveRun {
+    pub(super) run: Arc<Run>,
+    pub(super) gone: RowBitmap,
+    /// The last turn in which any of its rows was written.
+    pub(super) turn: u32,
+    /// Grows with each run that is added. Runs that are merged all have the greatest of theirs, so that they are asked together: a place is taken out of
+    /// all of them or none.
+    pub(super) number: u64,
+    /// The first block, and the first place, of which [`LiveRun::take_before`] has left something.
+    first: (usize, u64),
+}
+
+impl LiveRun {
+    pub(super) fn new(run: Run, turn: u32, number: u64) -> Self {
+        let gone = RowBitmap::new(run.rows());
+        Self { run: Arc::new(run), gone, turn, number, first: (0, 0) }
+    }
+
+    /// Rows that are still there.
+    pub(super) fn rows(&self) -> u64 {
+        self.run.rows() - self.gone.count
+    }
+
+    /// Takes out the rows of these places, which are in their order and differ. `buffer` is for use.
+    pub(super) fn take(
+        &mut self,
+        places: &[u64],
+        buffer: &mut Vec<u8>,
+        mut each: impl FnMut(u64, &[u8]),
+    ) -> io::Result<()> {
+        let Self { run, gone, .. } = self;
+        let candidates = run.candidates(places);
+        let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1);
+        let (mut has_asked, mut found) = (false, CandidateRows::default());
+        while let Some(places) = blocks.next() {
+            let at = places[0].1;
+            if has_asked || !run.read_at_once(at, buffer)? {
+                // A disk reads many blocks at a time in little more than it takes for one.
+                if !std::mem::replace(&mut has_asked, true) {
+                    blocks.clone().for_each(|places| run.ask_for(places[0].1));
+                }
+                run.read(at..at + 1, buffer)?;
+            }
+            let block = run.view(buffer, at, at);
+            for (place, _) in places {
+                for row in block.of(*place) {
+                    found.numbers.push((*place, block.before + row as u64));
+                    found.rows.push(block.row(row));
+                }
+            }
+            if found.rows.bytes() >= READ_BUFFER_BYTES {
+                found.take(gone, &mut each);
+            }
+        }
+        found.take(gone, &mut each);
+        Ok(())
+    }
+
+    /// The place with which the block begins that is so many behind the first one with rows; `None`: there is none.
+    pub(super) fn place_behind(&self, blocks: usize) -> Option<u64> {
+        self.run.place_of(self.first.0 + blocks)
+    }
+
+    /// Takes out the rows of all places before `end`.
+    pub(super) fn take_before(
+        &mut self,
+        end: u64,
+        buffer: &mut Vec<u8>,
+        mut each: impl FnMut(u64, &[u8]),
+    ) -> io::Result<()> {
+        let Self { run, gone, first, .. } = self;
+        while first.1 < end && first.0 < run.blocks() {
+            run.read(first.0..first.0 + 1, buffer)?;
+            let block = run.view(buffer, first.0, first.0);
+            let due = block.rows_before(end);
+            for row in (0..due).filter(|row| gone.set(block.before + *row as u64)) {
+                each(block.place(row), block.row(row));
+            }
+            if due < block.len() {
+                first.1 = block.place(due);
+            } else {
+                *first = (first.0 + 1, run.place_of(first.0 + 1).unwrap_or(u64::MAX));
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the rows of these places.
+    pub(super) fn retain(&mut self, places: &Range<u64>) -> io::Result<()> {
+        let stays = self.rows_of(places)?;
+        self.gone.fill(0..stays.start);
+        self.gone.fill(stays.end..self.run.rows());
+        Ok(())
+    }
+
+    /// Drops the rows of these places.
+    pub(super) fn remove(&mut self, places: &Range<u64>) -> io::Result<()> {
+        self.gone.fill(self.rows_of(places)?);
+        Ok(())
+    }
+
+    /// The numbers of the rows that some places have.
+    fn rows_of(&self, places: &Range<u64>) -> io::Result<Range<u64>> {
+        let mut buffer = Vec::new();
+        let mut rows_before = |place| {
+            let Some(block) = self.run.find(place) else { return Ok(0) };
+            self.run.read(block..block + 1, &mut buffer)?;
+            let block = self.run.view(&buffer, block, block);
+            io::Result::Ok(block.before + block.rows_before(place) as u64)
+        };
+        Ok(rows_before(places.start)?..rows_before(places.end)?)
+    }
+}
+
+/// Rows that were read from a run. They are checked against the removal bitmap in bulk.
+#[derive(Default)]
+struct CandidateRows {
+    /// The place of each, and its number in the run.
+    numbers: Vec<(u64, u64)>,
+    rows: RowBytes,
+}
+
+impl CandidateRows {
+    fn take(&mut self, gone: &mut RowBitmap, mut each: impl FnMut(u64, &[u8])) {
+        read_ahead(&gone.words, self.numbers.iter().map(|(_, number)| (number / 64) as usize));
+        for ((place, number), row) in self.numbers.drain(..).zip(self.rows.iter()) {
+            if gone.set(number) {
+                each(place, row);
+            }
+        }
+        self.rows.clear();
+    }
+}
+
+/// Adds the first rows that some runs have of `places` to `into`, in their order, and leaves the places of the others.
+pub(super) fn page(runs: &[LiveRun], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
+    let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start).unwrap_or(0)).collect();
+    let ends = runs.iter().zip(&firsts).filter_map(|(kept, first)| kept.run.place_of(first + PAGE_BLOCKS));
+    let end = ends.fold(places.end, u64::min);
+    let mut read = Vec::with_capacity(runs.len());
+    for (kept, first) in runs.iter().zip(firsts) {
+        let Some(last) = kept.run.find(end - 1).filter(|last| *last >= first) else { continue };
+        let mut bytes = Vec::new();
+        kept.run.read(first..last + 1, &mut bytes)?;
+        read.push((kept, first..last + 1, bytes));
+    }
+    let mut rows = Vec::new();
+    for (kept, blocks, bytes) in &read {
+        for block in blocks.clone().map(|block| kept.run.view(bytes, blocks.start, block)) {
+            let of_page = block.rows_before(places.start)..block.rows_before(end);
+            let there = of_page.filter(|row| !kept.gone.has(block.before + *row as u64));
+            rows.extend(there.map(|row| (block.place(row), block.row(row))));
+        }
+    }
+    rows.sort_by_key(|(place, _)| *place);
+    rows.into_iter().for_each(|(_, row)| into.push(row));
+    places.start = end;
+    Ok(())
+}
+
+/// A bit for each row.
+#[derive(Debug, Clone)]
+pub(super) struct RowBitmap {
+    words: Vec<u64>,
+    /// How many are set.
+    count: u64,
+}
+
+impl RowBitmap {
+    fn new(rows: u64) -> Self {
+        Self { words: vec![0; rows.div_ceil(64) as usize], count: 0 }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.words.len() * 8
+    }
+
+    #[inline]
+    pub(super) fn has(&self, row: u64) -> bool {
+        self.words[(row / 64) as usize] >> (row % 64) & 1 == 1
+    }
+
+    /// False if it was set before.
+    fn set(&mut self, row: u64) -> bool {
+        let is_new = !self.has(row);
+        self.words[(row / 64) as usize] |= 1 << (row % 64);
+        self.count += u64::from(is_new);
+        is_new
+    }
+
+    fn fill(&mut self, rows: Range<u64>) {
+        let mut row = rows.start;
+        while row < rows.end {
+            if row.is_multiple_of(64) && row + 64 <= rows.end {
+                let word = &mut self.words[(row / 64) as usize];
+                self.count += u64::from(word.count_zeros());
+                (*word, row) = (u64::MAX, row + 64);
+            } else {
+                self.set(row);
+                row += 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Shuts down an application-mode process when its job has ended (as in Flink), or on a signal.
+//!
+//! Invariant: a JobManager keeps serving requests for a while after the job has ended, so that waiting
+//! clients can fetch the result.
+
+use std::sync::OnceLock;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use streamkeeper_cluster::JobId;
+use streamkeeper_cluster::config::ClusterConfig;
+use streamkeeper_coordination::Cluster;
+use streamkeeper_coordination::jobs::{JobResult, JobState, JobsView};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_datastream::Error;
+use streamkeeper_zookeeper::{ZooKeeper, block_on};
+
+use crate::roles::ClusterProcess;
+
+/// How often the process checks whether the job has ended. The check uses local state only.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Delay between attempts to reach ZooKeeper.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long clients have to fetch the job's result.
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
+
+/// Waits until the job has ended, or the process is `told` to stop, or is of no use since there is a `refusal`. Gives the result, if there is one. Where the
+/// configuration says that processes outlive their job, its end does not count.
+pub(super) fn wait(
+    process: &ClusterProcess,
+    config: &Config,
+    job: JobId,
+    told: &Receiver<()>,
+    refusal: &OnceLock<String>,
+) -> Option<JobResult> {
+    let ends_with_job = ClusterConfig::new(config.clone()).ends_with_application();
+    let id = job.to_string();
+    let result = |jobs: &JobsView| Some(jobs.job(&id)?.result.as_ref()?.value.clone());
+    let mut jobs = None;
+    loop {
+        if jobs.is_none() {
+            let followed = cluster(process, config).and_then(|cluster| Ok(block_on(cluster.watch_jobs())?));
+            jobs = followed
+                .inspect_err(|error| tracing::debug!("cannot determine the job's status: {error}"))
+                .ok();
+        }
+        let ended = jobs.as_ref().and_then(|jobs| result(&jobs.peek()));
+        if let Some(ended) = ended.as_ref().filter(|_| ends_with_job) {
+            tracing::info!("job {id} ({}) has ended ({}); shutting down", ended.name, name(ended.state));
+            if process.handle().is_some() {
+                // Told to stop, it does so at once.
+                let _ = told.recv_timeout(SHUTDOWN_DELAY);
+            }
+            return Some(ended.clone());
+        }
+        if refusal.get().is_some() {
+            // The JobManager is to hear of it as well.
+            let _ = told.recv_timeout(SHUTDOWN_DELAY);
+            return None;
+        }
+        match told.recv_timeout(if jobs.is_some() { POLL_INTERVAL } else { RETRY_DELAY }) {
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => return ended,
+        }
+    }
+}
+
+/// The cluster's documents. A TaskManager reads them as a client of its own.
+fn cluster(process: &ClusterProcess, config: &Config) -> Result<Cluster, Box<dyn std::error::Error>> {
+    if let Some(handle) = process.handle() {
+        return Ok(handle.cluster().clone());
+    }
+    let config = ClusterConfig::new(config.clone());
+    let zookeeper = block_on(ZooKeeper::connect(config.zookeeper()?))?;
+    Ok(block_on(Cluster::open(zookeeper, config.layout()?))?)
+}
+
+/// What `execute` returns: the job's end, or that it goes on without this process.
+pub(super) fn status(result: Option<JobResult>) -> Result<JobStatus, Error> {
+    let Some(result) = result else { return Ok(JobStatus::Suspended) };
+    match result.state {
+        JobState::Failed => {
+            let reason = result.error.unwrap_or_else(|| "the job failed".into());
+            let source = streamkeeper_dataflow::Error::InvalidJob(reason);
+            Err(Error::Job { name: result.name, source })
+        }
+        JobState::Canceled => Ok(JobStatus::Canceled),
+        _ => Ok(JobStatus::Finished),
+    }
+}
+
+fn name(state: JobState) -> &'static str {
+    match state {
+        JobState::Failed => "FAILED",
+        JobState::Canceled => "CANCELED",
+        _ => "FINISHED",
+    }
+}

@@ -1,0 +1,257 @@
+//! MIN and MAX for insert-only input, which store only the current result of each group.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, PrimitiveArray};
+use arrow::buffer::{NullBuffer, ScalarBuffer};
+use arrow::datatypes::{
+    ArrowPrimitiveType, DataType as ArrowType, Date32Type, Decimal128Type, Float32Type, Float64Type,
+    Int8Type, Int16Type, Int32Type, Int64Type, Time32MillisecondType, TimeUnit, TimestampMicrosecondType,
+    TimestampMillisecondType, TimestampNanosecondType,
+};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::rows::RowCodec;
+use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize};
+
+/// The accumulator of MIN, or MAX (`greatest`), over a column of type `argument`.
+pub(super) fn extreme(argument: &ArrowType, greatest: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    fn of<T: ArrowPrimitiveType>(data_type: &ArrowType, greatest: bool) -> Box<dyn Accumulator> {
+        let data_type = data_type.clone();
+        Box::new(MinMaxAccumulator::<T> { values: Vec::new(), present: Vec::new(), data_type, greatest })
+    }
+    Ok(match argument {
+        ArrowType::Int8 => of::<Int8Type>(argument, greatest),
+        ArrowType::Int16 => of::<Int16Type>(argument, greatest),
+        ArrowType::Int32 => of::<Int32Type>(argument, greatest),
+        ArrowType::Int64 => of::<Int64Type>(argument, greatest),
+        ArrowType::Float32 => of::<Float32Type>(argument, greatest),
+        ArrowType::Float64 => of::<Float64Type>(argument, greatest),
+        ArrowType::Decimal128(..) => of::<Decimal128Type>(argument, greatest),
+        ArrowType::Date32 => of::<Date32Type>(argument, greatest),
+        ArrowType::Time32(TimeUnit::Millisecond) => of::<Time32MillisecondType>(argument, greatest),
+        ArrowType::Timestamp(TimeUnit::Millisecond, _) => of::<TimestampMillisecondType>(argument, greatest),
+        ArrowType::Timestamp(TimeUnit::Microsecond, _) => of::<TimestampMicrosecondType>(argument, greatest),
+        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => of::<TimestampNanosecondType>(argument, greatest),
+        other => {
+            let codec = RowCodec::new(other)?;
+            Box::new(EncodedMinMaxAccumulator { codec, values: Vec::new(), heap: 0, greatest })
+        }
+    })
+}
+
+struct MinMaxAccumulator<T: ArrowPrimitiveType> {
+    values: Vec<T::Native>,
+    present: Vec<bool>,
+    data_type: ArrowType,
+    greatest: bool,
+}
+
+impl<T: ArrowPrimitiveType> MinMaxAccumulator<T> {
+    #[inline]
+    fn step(&mut self, group: u32, value: T::Native) {
+        let group = group as usize;
+        let held = self.values[group];
+        let better = if self.greatest { value > held } else { value < held };
+        if better || !self.present[group] {
+            self.values[group] = value;
+            self.present[group] = true;
+        }
+    }
+
+    fn array(&self, values: Vec<T::Native>, present: Vec<bool>) -> ArrayRef {
+        let nulls = Some(NullBuffer::from(present)).filter(|nulls| nulls.null_count() > 0);
+        Arc::new(
+            PrimitiveArray::<T>::new(ScalarBuffer::from(values), nulls)
+                .with_data_type(self.data_type.clone()),
+        )
+    }
+}
+
+impl<T: ArrowPrimitiveType> Accumulator for MinMaxAccumulator<T> {
+    fn grow(&mut self, groups: usize) {
+        if groups > self.values.len() {
+            self.values.resize(groups, T::default_value());
+            self.present.resize(groups, false);
+        }
+    }
+
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        let values = args[0].as_primitive::<T>();
+        match values.nulls().filter(|nulls| nulls.null_count() > 0) {
+            None => groups.iter().zip(values.values()).for_each(|(group, value)| self.step(*group, *value)),
+            Some(nulls) => {
+                for ((group, value), valid) in groups.iter().zip(values.values()).zip(nulls.iter()) {
+                    if valid {
+                        self.step(*group, *value);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
+        Err(OperatorError::fatal("MIN and MAX were planned for insert-only input, but a row was retracted"))
+    }
+
+    fn reset(&mut self, group: u32) {
+        self.present[group as usize] = false;
+    }
+
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        groups.apply(&mut self.values);
+        groups.apply(&mut self.present);
+        Ok(())
+    }
+
+    fn bytes(&self, groups: usize) -> usize {
+        vector_bytes(&self.values, groups) + vector_bytes(&self.present, groups)
+    }
+
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        let values = groups.iter().map(|group| self.values[*group as usize]).collect();
+        let present = groups.iter().map(|group| self.present[*group as usize]).collect();
+        Ok(self.array(values, present))
+    }
+
+    fn state_types(&self) -> Vec<ArrowType> {
+        vec![self.data_type.clone()]
+    }
+
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        Ok(vec![self.evaluate(groups)?])
+    }
+
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
+        self.update(groups, state)
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        if steps.is_some_and(|steps| steps.contains(&-1)) {
+            self.retract(groups, args)?;
+        }
+        let column = args[0].as_primitive::<T>();
+        let mut values = Vec::with_capacity(groups.len());
+        let mut present = Vec::with_capacity(groups.len());
+        for (row, (group, value)) in groups.iter().zip(column.values()).enumerate() {
+            if column.is_valid(row) && steps.is_none_or(|steps| steps[row] != 0) {
+                self.step(*group, *value);
+            }
+            values.push(self.values[*group as usize]);
+            present.push(self.present[*group as usize]);
+        }
+        Ok(self.array(values, present))
+    }
+}
+
+/// MIN and MAX for strings and booleans, using an order-preserving encoding.
+struct EncodedMinMaxAccumulator {
+    codec: RowCodec,
+    /// Shared with the results after each row.
+    values: Vec<Option<Arc<[u8]>>>,
+    /// Bytes that the values have there.
+    heap: usize,
+    greatest: bool,
+}
+
+impl EncodedMinMaxAccumulator {
+    fn step(&mut self, group: u32, value: &[u8]) {
+        let held = &mut self.values[group as usize];
+        let better =
+            held.as_deref().is_none_or(|held| if self.greatest { value > held } else { value < held });
+        if better {
+            self.heap += 2 * BOX_OVERHEAD_BYTES + value.len();
+            self.heap -= held.replace(value.into()).map_or(0, |held| 2 * BOX_OVERHEAD_BYTES + held.len());
+        }
+    }
+}
+
+impl Accumulator for EncodedMinMaxAccumulator {
+    fn grow(&mut self, groups: usize) {
+        if groups > self.values.len() {
+            self.values.resize(groups, None);
+        }
+    }
+
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        let rows = self.codec.encode(&args[0])?;
+        for (row, group) in groups.iter().enumerate() {
+            if args[0].is_valid(row) {
+                self.step(*group, rows.row(row).data());
+            }
+        }
+        Ok(())
+    }
+
+    fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
+        Err(OperatorError::fatal("MIN and MAX were planned for insert-only input, but a row was retracted"))
+    }
+
+    fn reset(&mut self, group: u32) {
+        self.heap -= self.values[group as usize].take().map_or(0, |held| 2 * BOX_OVERHEAD_BYTES + held.len());
+    }
+
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        groups.apply(&mut self.values);
+        self.heap = self.values.iter().flatten().map(|held| 2 * BOX_OVERHEAD_BYTES + held.len()).sum();
+        Ok(())
+    }
+
+    fn bytes(&self, groups: usize) -> usize {
+        vector_bytes(&self.values, groups) + self.heap
+    }
+
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        self.codec.decode(groups.iter().map(|group| self.values[*group as usize].as_deref()))
+    }
+
+    fn result_size(&self) -> ResultSize {
+        ResultSize::one_of(&self.codec.data_type)
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += self.values[*group as usize].as_deref().map_or(0, <[u8]>::len);
+        }
+    }
+
+    fn state_types(&self) -> Vec<ArrowType> {
+        vec![self.codec.data_type.clone()]
+    }
+
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        Ok(vec![self.evaluate(groups)?])
+    }
+
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
+        self.update(groups, state)
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        if steps.is_some_and(|steps| steps.contains(&-1)) {
+            self.retract(groups, args)?;
+        }
+        let rows = self.codec.encode(&args[0])?;
+        let mut results = Vec::with_capacity(groups.len());
+        for (row, group) in groups.iter().enumerate() {
+            if args[0].is_valid(row) && steps.is_none_or(|steps| steps[row] != 0) {
+                self.step(*group, rows.row(row).data());
+            }
+            results.push(self.values[*group as usize].clone());
+        }
+        self.codec.decode(results.iter().map(Option::as_deref))
+    }
+}

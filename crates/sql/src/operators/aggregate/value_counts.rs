@@ -1,0 +1,342 @@
+//! Accumulators that count the occurrences of each value in a group: MIN and MAX with retraction, and
+//! COLLECT.
+//!
+//! Invariant: the result of a [partially spilled](super::wide) group is always in memory. A spilled value is
+//! reloaded before its count changes.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Int64Array, MapArray, StructArray, new_empty_array};
+use arrow::buffer::OffsetBuffer;
+use arrow::compute::cast;
+use arrow::datatypes::{DataType as ArrowType, Int64Type};
+use arrow::row::Rows;
+use streamkeeper_dataflow::key_group::hash_bytes;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::rows::{RowCodec, list, list_type, unlist};
+use super::wide::SpilledValueFormat;
+use super::{Accumulator, BOX_OVERHEAD_BYTES, GrowthGuard, ResultSize, TREE_ENTRY_BYTES, row_by_row};
+use crate::expr::equality::in_order;
+
+/// The result to compute from the value counts.
+pub(super) enum ValueCountResult {
+    /// The smallest.
+    Min,
+    /// The greatest.
+    Max,
+    /// All, as a MULTISET of this Arrow type.
+    All(ArrowType),
+}
+
+/// Finds the minimum or maximum value of a group.
+type FindExtreme = fn(&ValueCountAccumulator, u32) -> Option<&[u8]>;
+
+/// The values of each group, with their counts. A negative count records a retraction that arrived before its
+/// insert.
+pub(super) struct ValueCountAccumulator {
+    codec: RowCodec,
+    groups: Vec<BTreeMap<Box<[u8]>, i64>>,
+    /// Bytes that the values have on the heap.
+    heap: usize,
+    give: ValueCountResult,
+    wide: WideKeyStore,
+    format: SpilledValueFormat,
+    /// Of wide groups: no value on disk that occurs is nearer to the extreme than this.
+    bounds: BTreeMap<u32, Box<[u8]>>,
+}
+
+/// The fraction (1/n) of a partially spilled group's values that stays in memory or is reloaded at once:
+/// those closest to the minimum or maximum.
+const RESIDENT_DIVISOR: usize = 8;
+
+fn heap_of(value: &[u8]) -> usize {
+    value.len() + BOX_OVERHEAD_BYTES + TREE_ENTRY_BYTES
+}
+
+impl ValueCountAccumulator {
+    pub(super) fn new(argument: &ArrowType, give: ValueCountResult) -> OperatorResult<Self> {
+        Ok(Self {
+            codec: RowCodec::new(argument)?,
+            groups: Vec::new(),
+            heap: 0,
+            give,
+            wide: WideKeyStore::default(),
+            format: SpilledValueFormat::new(std::slice::from_ref(argument), 1)?,
+            bounds: BTreeMap::new(),
+        })
+    }
+
+    /// Encodes values, and has in memory how often their groups have them.
+    fn prepare(&mut self, groups: &[u32], values: &ArrayRef) -> OperatorResult<Rows> {
+        let rows = self.codec.encode(&in_order(values)?)?;
+        if !self.wide.is_empty() {
+            self.bring(groups.iter().zip(&rows).map(|(group, value)| (*group, hash_bytes(value.data()))))?;
+        }
+        Ok(rows)
+    }
+
+    /// Brings back values by their groups and hashes.
+    fn bring(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
+        let (owners, entries) = self.wide.take(wanted)?;
+        for (group, entry) in owners.into_iter().zip(entries.iter()) {
+            let (counts, value) = self.format.parts(entry);
+            self.step(group, value, counts.sum());
+        }
+        Ok(())
+    }
+
+    /// The order in which values become the result.
+    fn nearness(&self, one: &[u8], other: &[u8]) -> Ordering {
+        if matches!(self.give, ValueCountResult::Max) { other.cmp(one) } else { one.cmp(other) }
+    }
+
+    /// Brings back the values of a group that are next to the extreme, if its result may be among them.
+    fn refill(&mut self, group: u32) -> OperatorResult<()> {
+        let (Some(bound), Some(extreme)) = (self.bounds.get(&group), self.extreme()) else { return Ok(()) };
+        if extreme(self, group).is_some_and(|result| self.nearness(result, bound).is_le()) {
+            return Ok(());
+        }
+        let most = (self.wide.count(group).min(self.wide.room() / heap_of(bound)) / RESIDENT_DIVISOR).max(1);
+        let mut near: Vec<Box<[u8]>> = Vec::new();
+        let cut = |near: &mut Vec<Box<[u8]>>| {
+            near.sort_unstable_by(|one, other| self.nearness(one, other));
+            near.truncate(most);
+            near.last().cloned()
+        };
+        let mut last: Option<Box<[u8]>> = None;
+        self.wide.read(group, |entry| {
+            let (counts, value) = self.format.parts(entry);
+            if counts.sum::<i64>() > 0 && last.as_ref().is_none_or(|last| self.nearness(value, last).is_lt())
+            {
+                near.push(value.into());
+            }
+            if near.len() == 2 * most {
+                last = cut(&mut near);
+            }
+        })?;
+        match cut(&mut near) {
+            Some(bound) => self.bounds.insert(group, bound),
+            None => self.bounds.remove(&group),
+        };
+        self.bring(near.iter().map(|value| (group, hash_bytes(value))))
+    }
+
+    fn add(&mut self, groups: &[u32], values: &ArrayRef, count: impl Fn(usize) -> i64) -> OperatorResult<()> {
+        let rows = self.prepare(groups, values)?;
+        for (row, group) in groups.iter().enumerate() {
+            if values.is_valid(row) {
+                self.step(*group, rows.row(row).data(), count(row));
+            }
+        }
+        if self.bounds.is_empty() { Ok(()) } else { groups.iter().try_for_each(|group| self.refill(*group)) }
+    }
+
+    fn step(&mut self, group: u32, value: &[u8], count: i64) {
+        let held = &mut self.groups[group as usize];
+        match held.get_mut(value) {
+            Some(total) => {
+                *total += count;
+                if *total == 0 {
+                    held.remove(value);
+                    self.heap -= heap_of(value);
+                }
+            }
+            None => {
+                held.insert(value.into(), count);
+                self.heap += heap_of(value);
+            }
+        }
+    }
+
+    /// The value that MIN or MAX gives; `None` where all are asked for.
+    fn extreme(&self) -> Option<FindExtreme> {
+        match self.give {
+            ValueCountResult::Min => Some(|held, group| held.present(group).next().map(|entry| entry.0)),
+            ValueCountResult::Max => Some(|held, group| held.present(group).next_back().map(|entry| entry.0)),
+            ValueCountResult::All(_) => None,
+        }
+    }
+
+    fn present(&self, group: u32) -> impl DoubleEndedIterator<Item = (&[u8], i64)> {
+        let held = self.groups[group as usize].iter();
+        held.filter(|(_, count)| **count > 0).map(|(value, count)| (value.as_ref(), *count))
+    }
+}
+
+impl Accumulator for ValueCountAccumulator {
+    fn grow(&mut self, groups: usize) {
+        if groups > self.groups.len() {
+            self.groups.resize_with(groups, BTreeMap::new);
+        }
+    }
+
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.add(groups, &args[0], |_| 1)
+    }
+
+    fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.add(groups, &args[0], |_| -1)
+    }
+
+    fn reset(&mut self, group: u32) {
+        self.wide.forget(group);
+        self.bounds.remove(&group);
+        let gone = std::mem::take(&mut self.groups[group as usize]);
+        self.heap -= gone.keys().map(|value| heap_of(value)).sum::<usize>();
+    }
+
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        groups.apply(&mut self.groups);
+        self.wide.renumber(groups);
+        let bounds = std::mem::take(&mut self.bounds).into_iter();
+        self.bounds = bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
+        self.heap = self.groups.iter().flat_map(BTreeMap::keys).map(|value| heap_of(value)).sum();
+        Ok(())
+    }
+
+    fn bytes(&self, groups: usize) -> usize {
+        vector_bytes(&self.groups, groups) + self.heap + self.wide.bytes()
+    }
+
+    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        if self.extreme().is_none() {
+            return Ok(false);
+        }
+        let (mut entries, mut cuts, mut all) = (Vec::new(), Vec::new(), self.groups.len());
+        for (group, held) in (0u32..).zip(&self.groups) {
+            all += held.len();
+            if held.len() < room.least_entries() {
+                continue;
+            }
+            // The last value that stays.
+            let (present, stay) =
+                (held.iter().filter(|(_, count)| **count > 0), held.len().div_ceil(RESIDENT_DIVISOR));
+            let last = match self.give {
+                ValueCountResult::Max => present.rev().take(stay).last(),
+                _ => present.take(stay).last(),
+            };
+            let Some((last, _)) = last else { continue };
+            let far = held.iter().filter(|(value, _)| self.nearness(value, last).is_gt());
+            entries.extend(far.map(|(value, count)| (group, hash_bytes(value), (value.as_ref(), *count))));
+            cuts.push((group, last.clone()));
+        }
+        if !is_good_part(entries.len(), all) {
+            return Ok(false);
+        }
+        self.wide.prepare(room);
+        self.wide.put(entries, |values, out| {
+            values.iter().for_each(|(value, count)| out.push_both(&count.to_le_bytes(), value));
+            Ok(())
+        })?;
+        for (group, last) in cuts {
+            let mut held = std::mem::take(&mut self.groups[group as usize]);
+            let mut freed = 0;
+            held.retain(|value, _| {
+                let stays = self.nearness(value, &last).is_le();
+                freed += if stays { 0 } else { heap_of(value) };
+                stays
+            });
+            (self.groups[group as usize], self.heap) = (held, self.heap - freed);
+            if self.bounds.get(&group).is_none_or(|bound| self.nearness(&last, bound).is_lt()) {
+                self.bounds.insert(group, last);
+            }
+        }
+        Ok(true)
+    }
+
+    fn wide(&self) -> Option<(&WideKeyStore, SpilledValueFormat)> {
+        Some((&self.wide, self.format.clone()))
+    }
+
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        if let Some(extreme) = self.extreme() {
+            return self.codec.decode(groups.iter().map(|group| extreme(self, *group)));
+        }
+        let ValueCountResult::All(ArrowType::Map(entries, sorted)) = &self.give else {
+            return Err(OperatorError::fatal("the result type of COLLECT must be a MULTISET"));
+        };
+        let ArrowType::Struct(fields) = entries.data_type() else {
+            return Err(OperatorError::fatal("a MULTISET must hold entries"));
+        };
+        let present = || groups.iter().flat_map(|group| self.present(*group));
+        let keys = self.codec.decode(present().map(|entry| Some(entry.0)))?;
+        let counts: ArrayRef = Arc::new(Int64Array::from_iter_values(present().map(|entry| entry.1)));
+        let counts = cast(&counts, fields[1].data_type())?;
+        let offsets = OffsetBuffer::from_lengths(groups.iter().map(|group| self.present(*group).count()));
+        let columns = StructArray::try_new(fields.clone(), vec![keys, counts], None)?;
+        Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, columns, None, *sorted)?))
+    }
+
+    fn result_size(&self) -> ResultSize {
+        if self.extreme().is_some() {
+            ResultSize::one_of(&self.codec.data_type)
+        } else {
+            ResultSize::AllValues
+        }
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += match self.extreme() {
+                Some(extreme) => extreme(self, *group).map_or(0, <[u8]>::len),
+                None => self.present(*group).map(|(value, _)| value.len()).sum(),
+            };
+        }
+    }
+
+    fn state_types(&self) -> Vec<ArrowType> {
+        vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)]
+    }
+
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let lengths = || groups.iter().map(|group| self.groups[*group as usize].len());
+        let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize]);
+        let values = self.codec.decode(entries().map(|entry| Some(entry.0.as_ref())))?;
+        let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
+        Ok(vec![list(values, lengths())?, list(Arc::new(counts), lengths())?])
+    }
+
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
+        let (values, owners) = unlist(&state[0], groups)?;
+        let (counts, _) = unlist(&state[1], groups)?;
+        let counts = counts.as_primitive::<Int64Type>().values().clone();
+        if counts.len() != owners.len() {
+            return Err(OperatorError::fatal(
+                "corrupt aggregate state: the numbers of values and counts differ",
+            ));
+        }
+        let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
+        self.add(&owners, &values, |row| counts[row])
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        let Some(extreme) = self.extreme() else {
+            return row_by_row(self, groups, args, steps);
+        };
+        let values = &args[0];
+        let rows = self.prepare(groups, values)?;
+        let (mut results, mut growth) = (Vec::with_capacity(groups.len()), GrowthGuard::default());
+        for (row, group) in groups.iter().enumerate() {
+            let step = steps.map_or(1, |steps| steps[row]);
+            if step != 0 && values.is_valid(row) {
+                self.step(*group, rows.row(row).data(), i64::from(step));
+                self.refill(*group)?;
+            }
+            let result = extreme(self, *group);
+            growth.add(result.map_or(0, <[u8]>::len))?;
+            results.push(result.map(Box::<[u8]>::from));
+        }
+        self.codec.decode(results.iter().map(Option::as_deref))
+    }
+}

@@ -1,0 +1,445 @@
+//! The state of one input of a regular join: its rows by key, with an index by content for retractions.
+//!
+//! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
+//! to its top. Rows are identified by a 128-bit hash of all their columns; the seeds are random per process,
+//! so input cannot be crafted to collide.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, Int32Array, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use arrow::row::{RowConverter, SortField};
+use foldhash::quality::RandomState;
+use hashbrown::HashTable;
+use streamkeeper_dataflow::read_ahead::{self, read_ahead};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
+use super::state::fingerprint;
+use crate::expr::equality::in_order;
+use crate::operators::keyed::KeyedStateDescriptor;
+
+/// Rows stored by key, such as those of one join input.
+pub(crate) struct KeyedRows {
+    pub(crate) name: &'static str,
+    pub(crate) columns: Vec<Field>,
+    pub(crate) keys: Vec<usize>,
+    /// Rows without partners are emitted with NULLs.
+    pub(crate) outer: bool,
+    /// The input has a row-kind column.
+    pub(crate) changelog: bool,
+    pub(crate) rows: RowStore,
+    /// First and last row, by key.
+    ends: Vec<(u32, u32)>,
+    /// Previous and next row of the same key, by slot.
+    links: Vec<(u32, u32)>,
+    /// How many partners a row has, by slot; empty when nobody asks.
+    associations: Vec<i32>,
+    counts: bool,
+    index: Option<ContentIndex>,
+}
+
+/// Finds rows by content.
+struct ContentIndex {
+    converter: RowConverter,
+    seeds: [RandomState; 2],
+    tops: HashTable<u32>,
+    /// By slot.
+    hashes: Vec<u128>,
+    /// The row below in the stack of equal rows, by slot.
+    below: Vec<u32>,
+}
+
+impl KeyedRows {
+    /// An empty side. `counts`: the number of partners of each row is kept.
+    pub(crate) fn new(
+        name: &'static str,
+        columns: &[Field],
+        keys: &[usize],
+        outer: bool,
+        changelog: bool,
+        counts: bool,
+    ) -> Self {
+        Self {
+            name,
+            columns: columns.to_vec(),
+            keys: keys.to_vec(),
+            outer,
+            changelog,
+            rows: RowStore::new(&to_arrow_schema(columns)),
+            ends: Vec::new(),
+            links: Vec::new(),
+            associations: Vec::new(),
+            counts,
+            index: None,
+        }
+    }
+
+    /// Prepares for retractions if there will be any.
+    pub(crate) fn open(&mut self) -> OperatorResult<()> {
+        if self.changelog {
+            let fields = self.columns.iter().map(|c| SortField::new(c.data_type.to_arrow())).collect();
+            let converter = RowConverter::new(fields).map_err(|e| {
+                OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
+            })?;
+            self.index = Some(ContentIndex {
+                converter,
+                seeds: [RandomState::default(), RandomState::default()],
+                tops: HashTable::new(),
+                hashes: Vec::new(),
+                below: Vec::new(),
+            });
+        }
+        Ok(())
+    }
+
+    /// What a checkpoint has of the rows: each with a number, where these are kept.
+    pub(crate) fn declared(&self) -> KeyedStateDescriptor {
+        KeyedStateDescriptor {
+            name: self.name,
+            fingerprint: fingerprint(&self.columns, &self.keys),
+            keys: self.keys.clone(),
+            schema: self.stored_schema(),
+            layout: None,
+        }
+    }
+
+    /// The columns of these rows.
+    pub(crate) fn stored_schema(&self) -> SchemaRef {
+        let schema = to_arrow_schema(&self.columns);
+        if self.counts { RowStore::stored_schema(&schema) } else { schema }
+    }
+
+    /// Adds such rows behind those that their keys have; the answer is their slots.
+    pub(crate) fn restore(
+        &mut self,
+        stored: RecordBatch,
+        key: impl Fn(usize) -> u32,
+    ) -> OperatorResult<Vec<u32>> {
+        let (rows, associations) = self.split(stored)?;
+        let content = self.content(&rows)?;
+        let slots = self.add(rows)?;
+        for (row, slot) in slots.iter().enumerate() {
+            self.link(*slot, key(row), content.get(row).copied(), associations[row]);
+        }
+        Ok(slots)
+    }
+
+    /// Takes the rows of a key out of its list, so that others can come before them; the answer is for [`KeyedRows::attach`].
+    pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
+        std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
+    }
+
+    /// Puts them behind those that it has now; the answer is their slots.
+    pub(crate) fn attach(&mut self, key: u32, ends: (u32, u32)) -> Vec<u32> {
+        if ends.0 == NO_ROW {
+            return Vec::new();
+        }
+        let (first, last) = std::mem::replace(&mut self.ends[key as usize], ends);
+        let slots = self.of_key(key).collect();
+        if first != NO_ROW {
+            self.ends[key as usize].0 = first;
+            self.links[last as usize].1 = ends.0;
+            self.links[ends.0 as usize].0 = last;
+        }
+        slots
+    }
+
+    /// All rows for a checkpoint, each with its number in `numbers`, by slot; `None`: with that which it was linked with.
+    pub(crate) fn captured(&self, numbers: Option<&[i32]>) -> Vec<CapturedChunk> {
+        let numbers = numbers.unwrap_or(&self.associations);
+        let number = |slot: u32| numbers[slot as usize];
+        self.rows.capture(if self.counts { Some(&number) } else { None })
+    }
+
+    /// The rows of some keys as a checkpoint has them, with the place of each one's key among `keys`.
+    pub(crate) fn rows_of(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        let mut slots = Vec::new();
+        for (owner, key) in (0u32..).zip(keys) {
+            slots.extend(self.of_key(*key));
+            owners.resize(slots.len(), owner);
+        }
+        self.stored_rows(&slots, || slots.iter().map(|slot| self.associations[*slot as usize]).collect())
+    }
+
+    /// The rows in these slots, with the numbers that they have in a checkpoint.
+    pub(crate) fn stored_rows(
+        &self,
+        slots: &[u32],
+        numbers: impl FnOnce() -> Vec<i32>,
+    ) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.rows.gather(slots)?;
+        if self.counts {
+            columns.push(Arc::new(Int32Array::from(numbers())));
+        }
+        Ok(columns)
+    }
+
+    /// Rows of a checkpoint, and the number of each.
+    pub(crate) fn split(&self, stored: RecordBatch) -> OperatorResult<(RecordBatch, Vec<i32>)> {
+        if self.counts {
+            return split_extra(&stored);
+        }
+        let numbers = vec![0; stored.num_rows()];
+        Ok((stored, numbers))
+    }
+
+    /// About how much memory the rows take, and what finds them.
+    pub(crate) fn bytes(&self) -> usize {
+        let index = self.index.as_ref().map_or(0, |index| {
+            vector_bytes(&index.hashes, index.hashes.len())
+                + vector_bytes(&index.below, index.below.len())
+                + index.tops.allocation_size()
+        });
+        let of_keys = vector_bytes(&self.ends, self.ends.len());
+        let of_rows = vector_bytes(&self.links, self.links.len())
+            + vector_bytes(&self.associations, self.associations.len());
+        self.rows.bytes() + of_keys + of_rows + index
+    }
+
+    /// Begins without rows.
+    pub(crate) fn clear(&mut self) -> OperatorResult<()> {
+        self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        (self.ends, self.links, self.associations) = (Vec::new(), Vec::new(), Vec::new());
+        self.open()
+    }
+
+    /// One hash per row of `batch`, where rows can be retracted.
+    pub(crate) fn content(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
+        let Some(index) = &self.index else { return Ok(Vec::new()) };
+        let columns = batch.columns().iter().map(in_order).collect::<Result<Vec<_>, _>>()?;
+        let rows = index.converter.convert_columns(&columns)?;
+        let hash = |bytes: &[u8]| {
+            let [high, low] = index.seeds.each_ref().map(|seed| u128::from(seed.hash_one(bytes)));
+            high << 64 | low
+        };
+        Ok(rows.iter().map(|row| hash(row.data())).collect())
+    }
+
+    /// Makes room for keys below `capacity`.
+    pub(crate) fn reserve_keys(&mut self, capacity: usize) {
+        self.ends.resize(capacity.max(self.ends.len()), (NO_ROW, NO_ROW));
+    }
+
+    /// Prepares for rows that are linked to these keys.
+    pub(crate) fn read_ahead(&self, keys: &[u32]) {
+        read_ahead(&self.ends, read_ahead::places(keys));
+        let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
+        read_ahead(&self.links, read_ahead::places(keys).map(last));
+    }
+
+    pub(crate) fn has_rows(&self, key: u32) -> bool {
+        self.ends[key as usize].0 != NO_ROW
+    }
+
+    /// Slots of a key's rows, in their order of arrival.
+    pub(crate) fn of_key(&self, key: u32) -> impl Iterator<Item = u32> + '_ {
+        let first = self.ends[key as usize].0;
+        std::iter::successors((first != NO_ROW).then_some(first), |slot| {
+            let next = self.links[*slot as usize].1;
+            (next != NO_ROW).then_some(next)
+        })
+    }
+
+    /// The slot of a key's last row.
+    pub(crate) fn last_of_key(&self, key: u32) -> Option<u32> {
+        let last = self.ends[key as usize].1;
+        (last != NO_ROW).then_some(last)
+    }
+
+    /// What a linked row was found by.
+    pub(crate) fn content_of(&self, slot: u32) -> Option<u128> {
+        self.index.as_ref()?.hashes.get(slot as usize).copied()
+    }
+
+    /// Keeps the rows of `batch`, which are found only once they are linked.
+    pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
+        let slots = self.rows.add(batch)?;
+        let capacity = self.rows.capacity();
+        self.links.resize(capacity, (NO_ROW, NO_ROW));
+        if self.counts {
+            self.associations.resize(capacity, 0);
+        }
+        if let Some(index) = &mut self.index {
+            index.hashes.resize(capacity, 0);
+            index.below.resize(capacity, NO_ROW);
+        }
+        Ok(slots)
+    }
+
+    /// Makes a row known under its key.
+    pub(crate) fn link(&mut self, slot: u32, key: u32, content: Option<u128>, associations: i32) {
+        let (first, last) = &mut self.ends[key as usize];
+        self.links[slot as usize] = (*last, NO_ROW);
+        if *first == NO_ROW {
+            *first = slot;
+        } else {
+            self.links[*last as usize].1 = slot;
+        }
+        *last = slot;
+        if self.counts {
+            self.associations[slot as usize] = associations;
+        }
+        if let (Some(index), Some(content)) = (&mut self.index, content) {
+            index.insert(slot, content);
+        }
+    }
+
+    /// The same among rows that are in the order of their numbers.
+    pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
+        self.associations[slot as usize] = number;
+        let mut before = self.ends[key as usize].1;
+        while before != NO_ROW && self.associations[before as usize] > number {
+            before = self.links[before as usize].0;
+        }
+        let next = match before {
+            NO_ROW => &mut self.ends[key as usize].0,
+            _ => &mut self.links[before as usize].1,
+        };
+        let behind = std::mem::replace(next, slot);
+        self.links[slot as usize] = (before, behind);
+        match behind {
+            NO_ROW => self.ends[key as usize].1 = slot,
+            _ => self.links[behind as usize].0 = slot,
+        }
+        if let Some(index) = &mut self.index {
+            index.insert(slot, content);
+            index.sink(slot, content, &self.associations);
+        }
+    }
+
+    /// The number of a row that comes behind all others of its key.
+    pub(crate) fn next_number(&mut self, key: u32) -> i32 {
+        let Some(last) = self.last_of_key(key) else { return 0 };
+        if let Some(next) = self.associations[last as usize].checked_add(1) {
+            return next;
+        }
+        let slots: Vec<u32> = self.of_key(key).collect();
+        (0i32..).zip(&slots).for_each(|(number, slot)| self.associations[*slot as usize] = number);
+        slots.len() as i32
+    }
+
+    /// Forgets a row of this key and content; the answer is the slot that it had, `None` when there is none.
+    pub(crate) fn retract(&mut self, key: u32, content: u128) -> Option<u32> {
+        let slot = self.index.as_mut()?.pop(content)?;
+        let (previous, next) = self.links[slot as usize];
+        match previous {
+            NO_ROW => self.ends[key as usize].0 = next,
+            _ => self.links[previous as usize].1 = next,
+        }
+        match next {
+            NO_ROW => self.ends[key as usize].1 = previous,
+            _ => self.links[next as usize].0 = previous,
+        }
+        self.rows.remove(slot);
+        Some(slot)
+    }
+
+    /// Forgets the rows of a key.
+    pub(crate) fn clear_key(&mut self, key: u32) {
+        let slots: Vec<u32> = self.of_key(key).collect();
+        for slot in slots {
+            // Equal rows have one key, so that all of them go; those that are detached came before, and are below.
+            if let Some(index) = &mut self.index {
+                index.pop(index.hashes[slot as usize]);
+            }
+            self.rows.remove(slot);
+        }
+        self.ends[key as usize] = (NO_ROW, NO_ROW);
+    }
+
+    /// Keeps the rows of keys that stay.
+    pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        let mut stays = vec![false; self.rows.capacity()];
+        for key in (0..self.ends.len() as u32).filter(|key| keys.get(*key).is_some()) {
+            self.of_key(key).for_each(|slot| stays[slot as usize] = true);
+        }
+        let slots = self.rows.retain(&stays)?;
+        let renumber = |(first, second): &mut (u32, u32)| {
+            *first = slots.get(*first).unwrap_or(NO_ROW);
+            *second = slots.get(*second).unwrap_or(NO_ROW);
+        };
+        keys.apply(&mut self.ends);
+        self.ends.iter_mut().for_each(renumber);
+        slots.apply(&mut self.links);
+        self.links.iter_mut().for_each(renumber);
+        slots.apply(&mut self.associations);
+        if let Some(index) = &mut self.index {
+            index.renumber(&slots);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn associations(&self, slot: u32) -> i32 {
+        self.associations[slot as usize]
+    }
+
+    pub(crate) fn add_association(&mut self, slot: u32, change: i32) {
+        self.associations[slot as usize] += change;
+    }
+}
+
+impl ContentIndex {
+    fn insert(&mut self, slot: u32, content: u128) {
+        self.hashes[slot as usize] = content;
+        self.below[slot as usize] = NO_ROW;
+        let hashes = &self.hashes;
+        let found = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content);
+        match found {
+            Some(top) => {
+                self.below[slot as usize] = *top;
+                *top = slot;
+            }
+            None => {
+                self.tops.insert_unique(content as u64, slot, |top| hashes[*top as usize] as u64);
+            }
+        }
+    }
+
+    /// Moves the row that was put on a stack below those with greater numbers.
+    fn sink(&mut self, slot: u32, content: u128, numbers: &[i32]) {
+        let number = |slot: u32| numbers[slot as usize];
+        let top = self.below[slot as usize];
+        if top == NO_ROW || number(top) <= number(slot) {
+            return;
+        }
+        let mut above = top;
+        while self.below[above as usize] != NO_ROW && number(self.below[above as usize]) > number(slot) {
+            above = self.below[above as usize];
+        }
+        self.below[slot as usize] = std::mem::replace(&mut self.below[above as usize], slot);
+        let hashes = &self.hashes;
+        if let Some(found) = self.tops.find_mut(content as u64, |top| hashes[*top as usize] == content) {
+            *found = top;
+        }
+    }
+
+    /// Keeps the rows that stay. Equal rows have the same key, so that a stack stays or goes as a whole.
+    fn renumber(&mut self, slots: &Renumbering) {
+        slots.apply(&mut self.hashes);
+        slots.apply(&mut self.below);
+        self.below.iter_mut().for_each(|below| *below = slots.get(*below).unwrap_or(NO_ROW));
+        self.tops.retain(|top| slots.get(*top).map(|new| *top = new).is_some());
+        if self.tops.len() < self.tops.capacity() / 2 {
+            let hashes = &self.hashes;
+            self.tops.shrink_to_fit(|top| hashes[*top as usize] as u64);
+        }
+    }
+
+    fn pop(&mut self, content: u128) -> Option<u32> {
+        let hashes = &self.hashes;
+        let mut found = self.tops.find_entry(content as u64, |top| hashes[*top as usize] == content).ok()?;
+        let slot = *found.get();
+        match self.below[slot as usize] {
+            NO_ROW => {
+                found.remove();
+            }
+            below => *found.get_mut() = below,
+        }
+        Some(slot)
+    }
+}

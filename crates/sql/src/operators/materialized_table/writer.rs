@@ -1,0 +1,147 @@
+//! The final operator of a materialized table's job: applies the changelog to the table's state, and serves
+//! the rows to readers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use arrow::array::{AsArray, Int64Array, RecordBatch};
+use arrow::datatypes::{Int8Type, SchemaRef};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::queryable::{ShardRegistration, serve};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::to_arrow_schema;
+
+use super::Shape;
+use super::history::{Barrier, History};
+use super::rows::counted;
+use super::shard::{Shard, ShardHandle, ShardState};
+use crate::operators::account::{Footprint, SqlOperator};
+use crate::operators::keyed::KeyedOperator;
+
+/// Operator that maintains and serves one shard of a materialized table.
+pub(crate) struct ShardWriter {
+    shape: Shape,
+    /// Of rows with their counts.
+    schema: SchemaRef,
+    open: Option<OpenShard>,
+    builds_on: Option<CheckpointId>,
+    has_ended: bool,
+}
+
+struct OpenShard {
+    shard: Arc<Shard>,
+    /// For the history, which cannot go to disk.
+    memory: MemoryShare,
+    _served: ShardRegistration,
+}
+
+impl Drop for OpenShard {
+    fn drop(&mut self) {
+        self.shard.close();
+    }
+}
+
+impl ShardWriter {
+    pub(crate) fn new(shape: Shape) -> Self {
+        let schema = to_arrow_schema(&counted(&shape.columns));
+        Self { shape, schema, open: None, builds_on: None, has_ended: false }
+    }
+
+    fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
+        let open = self.open.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
+        let (done, bytes) = open.shard.with(|kept| Ok((work(kept)?, kept.history.bytes())))?;
+        // The rows make room for it.
+        open.memory.is_too_large(bytes);
+        open.memory.check_growth(0)?;
+        Ok(done)
+    }
+}
+
+fn end_epoch(kept: &mut ShardState, checkpoint: CheckpointId, is_final: bool) -> OperatorResult<()> {
+    let rows = &mut kept.rows.held.state;
+    let (epoch, total) = (rows.epoch, u64::try_from(rows.total).unwrap_or(0));
+    rows.epoch += 1;
+    kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final })
+}
+
+impl SqlOperator for ShardWriter {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.open.as_ref().map(|open| &open.memory))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for ShardWriter {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        let rows = KeyedOperator::restored(
+            &self.shape.columns,
+            self.shape.kept_by(),
+            self.shape.key.is_empty(),
+            context,
+        )?;
+        let mut kept = ShardState { rows, history: History::default() };
+        if !context.restored.is_empty() {
+            end_epoch(&mut kept, 0, false)?;
+            kept.history.complete(0);
+        }
+        let shard = Arc::new(Shard::new(&self.shape, kept, context));
+        let served = serve(&context.lineage, context.subtask, Arc::new(ShardHandle(shard.clone())));
+        self.open =
+            Some(OpenShard { shard, memory: MemoryShare::new(context.memory.clone()), _served: served });
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (columns, kinds) = batch.columns().split_at(self.shape.columns.len());
+        let gone = if self.shape.key.is_empty() { -1 } else { 0 };
+        let counts = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
+            Some(kinds) => kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { 1 } else { gone }),
+            None => Int64Array::from_value(1, batch.num_rows()),
+        };
+        let rows = RecordBatch::try_new(self.schema.clone(), [columns, &[Arc::new(counts)]].concat())?;
+        self.with(|kept| {
+            kept.rows.on_batch(0, rows, out)?;
+            let rows = &mut kept.rows.held.state;
+            rows.changed.take().into_iter().for_each(|changed| kept.history.note(rows.epoch, changed));
+            Ok(())
+        })
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.has_ended = watermark == MAX_WATERMARK;
+        Ok(watermark)
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.builds_on = Some(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let (builds_on, has_ended) = (self.builds_on.take(), self.has_ended);
+        self.with(|kept| {
+            builds_on.into_iter().for_each(|latest| kept.rows.builds_on(latest));
+            end_epoch(kept, checkpoint, has_ended)?;
+            kept.rows.snapshot(checkpoint)
+        })
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        if self.with(|kept| Ok(kept.history.complete(checkpoint)))? {
+            self.open.iter().for_each(|open| open.shard.tell_followers());
+        }
+        Ok(())
+    }
+}

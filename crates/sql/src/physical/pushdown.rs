@@ -1,0 +1,146 @@
+//! Filter pushdown into sources: extracts the comparisons of columns with constants from a downstream filter.
+//! The filter itself stays in the plan.
+
+use arrow::array::{Array, ArrayRef};
+use arrow::compute::cast;
+use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use crate::expr::{ScalarExpr, conjuncts};
+
+/// The comparisons that all rows fulfil which `condition` lets pass. `columns`: what the source reads.
+pub(super) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> {
+    conjuncts(condition).iter().filter_map(|condition| comparison(condition, columns)).collect()
+}
+
+/// A predicate that restricts a column to a list of values.
+pub(super) struct InListPredicate {
+    pub(super) column: usize,
+    /// Each an array of one.
+    pub(super) values: Vec<ArrayRef>,
+}
+
+/// What `=` and `IN` say of all rows that `condition` lets pass.
+pub(super) fn listed(condition: &ScalarExpr, columns: &[usize]) -> Vec<InListPredicate> {
+    conjuncts(condition).iter().filter_map(|condition| one_of(condition, columns)).collect()
+}
+
+fn one_of(condition: &ScalarExpr, columns: &[usize]) -> Option<InListPredicate> {
+    match condition {
+        ScalarExpr::Call { function: "OR", args, .. } => {
+            let mut each = args.iter().map(|arg| one_of(arg, columns));
+            let first = each.next()??;
+            each.try_fold(first, |mut all, next| {
+                all.values.extend(next.filter(|next| next.column == all.column)?.values);
+                Some(all)
+            })
+        }
+        ScalarExpr::Call { function: "IN", args, .. } if args.len() > 1 => {
+            let (index, data_type) = column_of(&args[0])?;
+            let value = |arg: &ScalarExpr| match arg {
+                ScalarExpr::Literal { value, .. } => exactly(value, data_type),
+                _ => None,
+            };
+            Some(InListPredicate {
+                column: *columns.get(index)?,
+                values: args[1..].iter().map(value).collect::<Option<_>>()?,
+            })
+        }
+        _ => {
+            let Filter { column, value, .. } =
+                comparison(condition, columns).filter(|filter| filter.comparison == Comparison::Equal)?;
+            Some(InListPredicate { column, values: vec![value] })
+        }
+    }
+}
+
+fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
+    let ScalarExpr::Call { function, args, .. } = condition else { return None };
+    let [left, right] = args.as_slice() else { return None };
+    let (column, value, is_flipped) = match (column_of(left), column_of(right)) {
+        (Some(column), None) => (column, right, false),
+        (None, Some(column)) => (column, left, true),
+        _ => return None,
+    };
+    let comparison = match (*function, is_flipped) {
+        ("=", _) => Comparison::Equal,
+        ("<", false) | (">", true) => Comparison::Less,
+        ("<=", false) | (">=", true) => Comparison::LessOrEqual,
+        (">", false) | ("<", true) => Comparison::Greater,
+        (">=", false) | ("<=", true) => Comparison::GreaterOrEqual,
+        _ => return None,
+    };
+    let ScalarExpr::Literal { value, .. } = value else { return None };
+    let (index, data_type) = column;
+    Some(Filter { column: *columns.get(index)?, comparison, value: exactly(value, data_type)? })
+}
+
+/// A column, also if it is compared as a type that holds all its values in the same order.
+fn column_of(expr: &ScalarExpr) -> Option<(usize, &DataType)> {
+    match expr {
+        ScalarExpr::Column { index, data_type, .. } => Some((*index, data_type)),
+        ScalarExpr::Cast { input, data_type, .. } => {
+            let column = column_of(input)?;
+            let (from, to) = (&column.1.kind, &data_type.kind);
+            let is_wider = match (bytes(from), bytes(to)) {
+                (Some(from), Some(to)) => from <= to,
+                _ => false,
+            };
+            is_wider.then_some(column)
+        }
+        _ => None,
+    }
+}
+
+/// Of an integer type.
+fn bytes(kind: &TypeKind) -> Option<u8> {
+    match kind {
+        TypeKind::TinyInt => Some(1),
+        TypeKind::SmallInt => Some(2),
+        TypeKind::Int => Some(4),
+        TypeKind::BigInt => Some(8),
+        _ => None,
+    }
+}
+
+/// A constant as a value of the column's type, if that has it.
+fn exactly(value: &ArrayRef, data_type: &DataType) -> Option<ArrayRef> {
+    let wanted = data_type.to_arrow();
+    if value.is_null(0) {
+        return None;
+    }
+    if *value.data_type() == wanted {
+        return Some(value.clone());
+    }
+    let fitted = cast(value, &wanted).ok()?;
+    let again = cast(&fitted, value.data_type()).ok()?;
+    (again.to_data() == value.to_data()).then_some(fitted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expr::{call, literal_bigint};
+
+    #[test]
+    fn comparisons_with_constants_are_passed_on() {
+        let column =
+            |kind: TypeKind| ScalarExpr::Column { index: 1, name: "a".into(), data_type: kind.into() };
+        let found = |function, args| {
+            let filters = filters(&call(function, args).unwrap(), &[4, 7]);
+            filters
+                .into_iter()
+                .map(|f| (f.column, f.comparison, f.value.data_type().clone()))
+                .collect::<Vec<_>>()
+        };
+        let long = column(TypeKind::BigInt);
+        let bigint = arrow::datatypes::DataType::Int64;
+        assert_eq!(
+            found("<", vec![long.clone(), literal_bigint(5)]),
+            [(7, Comparison::Less, bigint.clone())]
+        );
+        assert_eq!(found("<", vec![literal_bigint(5), long.clone()]), [(7, Comparison::Greater, bigint)]);
+        assert_eq!(found("<", vec![long.clone(), long.clone()]), []);
+        assert_eq!(found("<>", vec![long, literal_bigint(5)]), []);
+    }
+}

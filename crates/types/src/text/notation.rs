@@ -1,0 +1,535 @@
+//! Normalizes localized numbers and dates, as written by people, spreadsheets and programs, to the form that
+//! the formats parse.
+//!
+//! Invariant: a value is rewritten only if nothing is lost except a currency symbol, a percent sign and digit
+//! group separators.
+
+use super::time::days_from_civil;
+
+/// The number and date notation of a text; `None` means the standard machine-readable form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Notation {
+    /// What stands before the fraction of a number.
+    pub decimal: Option<u8>,
+    pub dates: Option<DateOrder>,
+}
+
+impl Notation {
+    /// The same with a decimal comma in the place of a point, and a point in that of a comma.
+    pub fn with_other_decimal(self) -> Self {
+        Self { decimal: Some(if self.decimal == Some(b',') { b'.' } else { b',' }), ..self }
+    }
+}
+
+/// The order of the three numbers in a date. A date with dots always starts with the day, and a four-digit
+/// first number is always the year.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DateOrder {
+    Ymd,
+    Dmy,
+    Mdy,
+}
+
+impl DateOrder {
+    pub const ALL: [(&'static str, Self); 3] = [("YMD", Self::Ymd), ("DMY", Self::Dmy), ("MDY", Self::Mdy)];
+
+    pub fn name(self) -> &'static str {
+        Self::ALL.iter().find(|(_, order)| *order == self).map_or("", |(name, _)| name)
+    }
+}
+
+/// The unit of a number, if it has one: `%` or a currency code.
+pub type Unit = Option<&'static str>;
+
+/// Currency symbols and their codes.
+const CURRENCIES: [(&str, &str); 40] = [
+    ("€", "EUR"),
+    ("EUR", "EUR"),
+    ("Euro", "EUR"),
+    ("US$", "USD"),
+    ("USD", "USD"),
+    ("$", "USD"),
+    ("£", "GBP"),
+    ("GBP", "GBP"),
+    ("CHF", "CHF"),
+    ("SFr.", "CHF"),
+    ("Fr.", "CHF"),
+    ("¥", "JPY"),
+    ("JPY", "JPY"),
+    ("CNY", "CNY"),
+    ("RMB", "CNY"),
+    ("₹", "INR"),
+    ("INR", "INR"),
+    ("₽", "RUB"),
+    ("RUB", "RUB"),
+    ("₺", "TRY"),
+    ("TRY", "TRY"),
+    ("₩", "KRW"),
+    ("₴", "UAH"),
+    ("₪", "ILS"),
+    ("R$", "BRL"),
+    ("BRL", "BRL"),
+    ("CA$", "CAD"),
+    ("CAD", "CAD"),
+    ("A$", "AUD"),
+    ("AUD", "AUD"),
+    ("SEK", "SEK"),
+    ("NOK", "NOK"),
+    ("DKK", "DKK"),
+    ("kr.", "kr"),
+    ("kr", "kr"),
+    ("PLN", "PLN"),
+    ("zł", "PLN"),
+    ("Kč", "CZK"),
+    ("CZK", "CZK"),
+    ("Ft", "HUF"),
+];
+
+/// Appends a number as programs write it: `-1234.5` of `1.234,50- €` with a decimal comma. `None`: it is none, and nothing was appended.
+pub fn number(text: &[u8], decimal: u8, out: &mut Vec<u8>) -> Option<Unit> {
+    let mut rest = std::str::from_utf8(text).ok()?.trim();
+    let (mut is_negative, mut unit) = (false, None);
+    if let Some(inner) = rest.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
+        (is_negative, rest) = (true, inner.trim());
+    }
+    // At most a sign and a currency stand on each side.
+    for _ in 0..2 {
+        if rest.starts_with(|c: char| c.is_ascii_digit()) {
+            break;
+        }
+        if let Some(behind) = rest.strip_prefix(['-', '\u{2212}']).filter(|_| !is_negative) {
+            (is_negative, rest) = (true, behind.trim_start());
+        } else if let Some((behind, code)) =
+            CURRENCIES.iter().find_map(|(sign, code)| Some((rest.strip_prefix(sign)?, *code)))
+        {
+            (unit, rest) = (Some(code), behind.trim_start());
+        }
+    }
+    for _ in 0..2 {
+        if rest.ends_with(|c: char| c.is_ascii_digit()) {
+            break;
+        }
+        let round = [",-", ",--", ",\u{2013}"].iter().find_map(|end| rest.strip_suffix(end));
+        if let Some(before) = round.filter(|_| decimal == b',') {
+            // A price without cents.
+            rest = before;
+        } else if let Some(before) = rest.strip_suffix(['-', '\u{2212}']).filter(|_| !is_negative) {
+            (is_negative, rest) = (true, before.trim_end());
+        } else if let Some(before) = rest.strip_suffix('%').filter(|_| unit.is_none()) {
+            (unit, rest) = (Some("%"), before.trim_end());
+        } else if unit.is_none()
+            && let Some((before, code)) =
+                CURRENCIES.iter().find_map(|(sign, code)| Some((rest.strip_suffix(sign)?, *code)))
+        {
+            (unit, rest) = (Some(code), before.trim_end());
+        }
+    }
+    let start = out.len();
+    if is_negative {
+        out.push(b'-');
+    }
+    if digits(rest, char::from(decimal), out).is_none() {
+        out.truncate(start);
+        return None;
+    }
+    Some(unit)
+}
+
+/// Whether a dash stands where there is no number, as accountants write it: `-`, ` -   € `.
+#[inline]
+pub fn is_dash(text: &[u8]) -> bool {
+    let Some(mut rest) = std::str::from_utf8(text).ok().map(str::trim) else { return false };
+    if let Some((sign, _)) =
+        CURRENCIES.iter().find(|(sign, _)| rest.starts_with(sign) || rest.ends_with(sign))
+    {
+        rest = rest.strip_prefix(sign).or_else(|| rest.strip_suffix(sign)).unwrap_or(rest).trim();
+    }
+    matches!(rest, "-" | "\u{2013}" | "\u{2014}" | "\u{2212}")
+}
+
+/// Appends digits without the marks between thousands, with a point before the fraction.
+fn digits(text: &str, decimal: char, out: &mut Vec<u8>) -> Option<()> {
+    let (mantissa, exponent) = match text.find(['e', 'E']) {
+        Some(at) => (&text[..at], Some(&text[at + 1..])),
+        None => (text, None),
+    };
+    // Only programs write an exponent, and no marks between thousands with it.
+    let decimal = exponent.and_then(|_| mantissa.chars().find(|c| matches!(c, '.' | ','))).unwrap_or(decimal);
+    let (whole, fraction) = match mantissa.split_once(decimal) {
+        Some((whole, fraction)) => (whole, Some(fraction)),
+        None => (mantissa, None),
+    };
+    let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    match whole.chars().find(|c| !c.is_ascii_digit()) {
+        None => out.extend_from_slice(whole.as_bytes()),
+        Some(mark) => {
+            let known =
+                matches!(mark, '.' | ',' | ' ' | '\'' | '\u{2019}' | '\u{a0}' | '\u{202f}' | '\u{2009}');
+            let mut groups = whole.split(mark);
+            let first = groups.next().filter(|first| all_digits(first) && first.len() <= 3)?;
+            // What begins with 0 is a fraction, or no number.
+            if !known || mark == decimal || first.starts_with('0') {
+                return None;
+            }
+            out.extend_from_slice(first.as_bytes());
+            let mut groups = groups.peekable();
+            while let Some(group) = groups.next() {
+                // In India only the last three digits are a group of three.
+                let is_lakh = mark == ',' && first.len() <= 2 && group.len() == 2 && groups.peek().is_some();
+                if !all_digits(group) || (group.len() != 3 && !is_lakh) {
+                    return None;
+                }
+                out.extend_from_slice(group.as_bytes());
+            }
+        }
+    }
+    if let Some(fraction) = fraction {
+        all_digits(fraction).then_some(())?;
+        out.push(b'.');
+        out.extend_from_slice(fraction.as_bytes());
+    } else if whole.is_empty() {
+        return None;
+    }
+    if let Some(exponent) = exponent {
+        all_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)).then_some(())?;
+        out.push(b'E');
+        out.extend_from_slice(exponent.as_bytes());
+    }
+    Some(())
+}
+
+/// The first letters of the months, in the languages of most files.
+const MONTHS: [&[&str]; 12] = [
+    &["jan", "jän", "ene", "gen"],
+    &["feb", "fév", "fev"],
+    &["mar", "mär", "mrz", "maa", "mrt"],
+    &["apr", "avr", "abr"],
+    &["may", "mai", "mei", "mag"],
+    &["jun", "juin", "giu"],
+    &["jul", "juil", "lug"],
+    &["aug", "aoû", "aou", "ago"],
+    &["sep", "set"],
+    &["oct", "okt", "ott", "out"],
+    &["nov"],
+    &["dec", "dez", "déc", "dic"],
+];
+
+const WEEKDAYS: [&str; 14] =
+    ["mon", "tue", "wed", "thu", "fri", "sat", "sun", "mo", "di", "mi", "do", "fr", "sa", "so"];
+
+struct Cursor<'a>(&'a str);
+
+impl<'a> Cursor<'a> {
+    fn take(&mut self, is_part: impl Fn(char) -> bool) -> &'a str {
+        let end = self.0.find(|c| !is_part(c)).unwrap_or(self.0.len());
+        let (taken, rest) = self.0.split_at(end);
+        self.0 = rest;
+        taken
+    }
+
+    /// A number of so many digits.
+    fn number(&mut self, digits: std::ops::RangeInclusive<usize>) -> Option<(u32, usize)> {
+        let taken = self.take(|c| c.is_ascii_digit());
+        digits.contains(&taken.len()).then(|| Some((taken.parse().ok()?, taken.len())))?
+    }
+
+    fn passes(&mut self, text: &str) -> bool {
+        let rest = self.0.strip_prefix(text);
+        self.0 = rest.unwrap_or(self.0);
+        rest.is_some()
+    }
+
+    fn month(&mut self) -> Option<u32> {
+        let name = self.take(char::is_alphabetic).to_lowercase();
+        self.passes(".");
+        let begins = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+        // The longer beginnings are those of names that begin as others do.
+        let found =
+            if name.starts_with("juil") { Some(6) } else { MONTHS.iter().position(|starts| begins(starts)) };
+        found.map(|at| at as u32 + 1)
+    }
+
+    /// Days since 1970.
+    fn date(&mut self, order: DateOrder) -> Option<i64> {
+        if self.0.starts_with(char::is_alphabetic) {
+            let before = self.0;
+            let word = self.take(char::is_alphabetic).to_lowercase();
+            if WEEKDAYS.contains(&word.as_str())
+                || WEEKDAYS.iter().any(|day| word.len() > 4 && word.starts_with(day))
+            {
+                self.passes(".");
+                self.passes(",");
+                self.0 = self.0.trim_start();
+            } else {
+                self.0 = before;
+            }
+        }
+        if self.0.starts_with(char::is_alphabetic) {
+            // Dec 31, 2025
+            let month = self.month()?;
+            self.0 = self.0.trim_start_matches([' ', '-']);
+            let (day, _) = self.number(1..=2)?;
+            self.passes(",");
+            self.0 = self.0.trim_start_matches([' ', '-']);
+            return self.year_of(day, month, true);
+        }
+        let (first, length) = self.number(1..=8)?;
+        if length == 8 && self.0.starts_with('T') {
+            return days(first / 10_000, first / 100 % 100, first % 100);
+        }
+        let mark = self.0.chars().next().filter(|mark| matches!(mark, '-' | '/' | '.' | ' '))?;
+        self.0 = &self.0[1..];
+        if mark == '.' {
+            self.passes(" ");
+        }
+        let is_named = self.0.starts_with(char::is_alphabetic);
+        let (second, digits) = if is_named { (self.month()?, 0) } else { self.number(1..=2)? };
+        // 31. December 2025, 31-Dec 2025
+        let is_apart = is_named && self.passes(" ");
+        if !is_apart {
+            self.0 = self.0.strip_prefix(mark)?;
+            if mark == '.' {
+                self.passes(" ");
+            }
+        }
+        // 1.10.15 is a version, and 10-12-25 a number of something.
+        let is_whole = match mark {
+            '.' if !is_named => length == 2 && digits == 2,
+            '-' => is_named,
+            _ => true,
+        };
+        match (length, order) {
+            (4, _) => {
+                let (day, _) = self.number(1..=2)?;
+                days(first, second, day)
+            }
+            (1 | 2, _) if is_named || mark == '.' => self.year_of(first, second, is_whole),
+            (1 | 2, DateOrder::Dmy) if mark != ' ' => self.year_of(first, second, is_whole),
+            (1 | 2, DateOrder::Mdy) if mark != ' ' => self.year_of(second, first, is_whole),
+            _ => None,
+        }
+    }
+
+    /// The year behind a day and a month. One of two digits, if it may be so short, is of the hundred years that spreadsheets take it to be of.
+    fn year_of(&mut self, day: u32, month: u32, may_be_short: bool) -> Option<i64> {
+        self.passes("'");
+        let year = match self.number(2..=4)? {
+            (year, 2) if may_be_short => year + if year < 30 { 2000 } else { 1900 },
+            (year, 4) => year,
+            _ => return None,
+        };
+        days(year, month, day)
+    }
+
+    /// Nanoseconds of the day.
+    fn time(&mut self) -> Option<i64> {
+        let (mut hour, length) = self.number(1..=6)?;
+        let (minute, mut second, mut nanos) = match length {
+            6 => (hour / 100 % 100, hour % 100, 0),
+            4 => (hour % 100, 0, 0),
+            1 | 2 if self.passes(":") => (self.number(2..=2)?.0, 0, 0),
+            _ => return None,
+        };
+        match length {
+            6 => hour /= 10_000,
+            4 => hour /= 100,
+            _ if self.passes(":") => second = self.number(2..=2)?.0,
+            _ => {}
+        }
+        if self.passes(".") || self.passes(",") {
+            let digits = self.take(|c| c.is_ascii_digit());
+            let fraction: i64 = digits.parse().ok().filter(|_| digits.len() <= 9)?;
+            nanos = fraction * 10i64.pow(9 - digits.len() as u32);
+        }
+        let before = self.0;
+        let half = self.0.trim_start().to_ascii_lowercase();
+        let noon = [("am", 0), ("a.m.", 0), ("pm", 12), ("p.m.", 12)].into_iter();
+        if let Some((name, hours)) = noon.clone().find(|(name, _)| half.starts_with(name)) {
+            if !(1..=12).contains(&hour) {
+                return None;
+            }
+            hour = hour % 12 + hours;
+            self.0 = &before.trim_start()[name.len()..];
+        } else if half == "uhr" {
+            self.0 = "";
+        }
+        (hour < 24 && minute < 60 && second < 60).then_some(())?;
+        Some(i64::from(hour * 3600 + minute * 60 + second) * 1_000_000_000 + nanos)
+    }
+
+    /// How many minutes the clock is ahead of UTC; `None` within: it does not say.
+    fn offset(&mut self) -> Option<Option<i64>> {
+        self.0 = self.0.trim_start();
+        if self.0.is_empty() {
+            return Some(None);
+        }
+        let is_utc = ["Z", "z", "UTC", "GMT"].iter().any(|name| self.passes(name));
+        let sign = match self.0.chars().next() {
+            None if is_utc => return Some(Some(0)),
+            Some('+') => 1,
+            Some('-' | '\u{2212}') => -1,
+            _ => return None,
+        };
+        self.0 = &self.0[self.0.chars().next()?.len_utf8()..];
+        let (hours, minutes) = match self.number(1..=4)? {
+            (hours, 1 | 2) if self.passes(":") => (hours, self.number(2..=2)?.0),
+            (hours, 1 | 2) => (hours, 0),
+            (both, 4) => (both / 100, both % 100),
+            _ => return None,
+        };
+        // Java adds the zone's name.
+        if self.0.starts_with('[') && self.0.ends_with(']') {
+            self.0 = "";
+        }
+        (hours <= 18 && minutes < 60).then_some(Some(sign * i64::from(hours * 60 + minutes)))
+    }
+}
+
+/// Days since 1970 of a date that the calendar has.
+fn days(year: u32, month: u32, day: u32) -> Option<i64> {
+    let is_valid = (1..=9999).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    let days = is_valid.then(|| days_from_civil(i64::from(year), month, day))?;
+    (super::time::civil_from_days(days) == (i64::from(year), month, day)).then_some(days)
+}
+
+/// A date or a time of a day: days since 1970, nanoseconds of the day if it has a time, and whether that is in UTC, since the text tells its
+/// offset.
+pub fn moment(text: &[u8], order: DateOrder) -> Option<(i64, Option<i64>, bool)> {
+    const DAY: i64 = 86_400_000_000_000;
+    let text = std::str::from_utf8(text).ok()?.trim();
+    if text.len() < 6 || text.len() > 80 {
+        return None;
+    }
+    let mut cursor = Cursor(text);
+    let days = cursor.date(order)?;
+    if cursor.0.is_empty() {
+        return Some((days, None, false));
+    }
+    let passed = cursor.passes("T") || cursor.passes("t") || cursor.passes(", ") || cursor.passes(" ");
+    passed.then_some(())?;
+    cursor.0 = cursor.0.trim_start();
+    let nanos = cursor.time()?;
+    let offset = cursor.offset()?;
+    cursor.0.is_empty().then_some(())?;
+    let Some(offset) = offset else { return Some((days, Some(nanos), false)) };
+    let nanos = nanos - offset * 60_000_000_000;
+    let days = days + nanos.div_euclid(DAY);
+    (days_from_civil(1, 1, 1)..=days_from_civil(9999, 12, 31)).contains(&days).then_some(())?;
+    Some((days, Some(nanos.rem_euclid(DAY)), true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::text::time::{write_date, write_time};
+
+    #[test]
+    fn numbers_as_people_write_them() {
+        let read = |text: &str, decimal| {
+            let mut out = Vec::new();
+            let unit = number(text.as_bytes(), decimal, &mut out)?;
+            Some(String::from_utf8(out).unwrap() + unit.unwrap_or_default())
+        };
+        for (text, comma, point) in [
+            ("1234", Some("1234"), Some("1234")),
+            ("1.234,50", Some("1234.50"), None),
+            ("1,234.50", None, Some("1234.50")),
+            ("1.234", Some("1234"), Some("1.234")),
+            ("0.125", None, Some("0.125")),
+            ("1 234\u{a0}567,5", None, None),
+            ("1\u{a0}234\u{a0}567,5", Some("1234567.5"), None),
+            ("1'234.50", None, Some("1234.50")),
+            ("12,34,567", None, Some("1234567")),
+            ("-5,5 €", Some("-5.5EUR"), None),
+            ("$ 1,234", Some("1.234USD"), Some("1234USD")),
+            ("-$5", Some("-5USD"), Some("-5USD")),
+            ("(1.5)", None, Some("-1.5")),
+            ("1,5-", Some("-1.5"), None),
+            ("\u{2212}3", Some("-3"), Some("-3")),
+            ("12,5 %", Some("12.5%"), None),
+            ("19,-", Some("19"), None),
+            ("1,5E+03", Some("1.5E+03"), Some("1.5E+03")),
+            ("1.005E+03", Some("1.005E+03"), Some("1.005E+03")),
+            ("+49123", None, None),
+            ("12 kg", None, None),
+            ("31.12.2025", None, None),
+            ("", None, None),
+            ("-", None, None),
+            ("€", None, None),
+            ("1.2.3", None, None),
+        ] {
+            assert_eq!(read(text, b',').as_deref(), comma, "{text} with a decimal comma");
+            assert_eq!(read(text, b'.').as_deref(), point, "{text} with a decimal point");
+        }
+    }
+
+    #[test]
+    fn a_dash_is_no_number() {
+        assert!(["-", " -   € ", "$ -", "\u{2013}"].iter().all(|text| is_dash(text.as_bytes())));
+        assert!(!["", "-5", "--", "€"].iter().any(|text| is_dash(text.as_bytes())));
+    }
+
+    #[test]
+    fn times_as_people_and_programs_write_them() {
+        let read = |text: &str, order| {
+            let (days, nanos, is_utc) = moment(text.as_bytes(), order)?;
+            let mut out = Vec::new();
+            write_date(days, &mut out);
+            if let Some(nanos) = nanos {
+                out.push(b' ');
+                write_time(nanos, &mut out);
+            }
+            Some(String::from_utf8(out).unwrap() + if is_utc { "Z" } else { "" })
+        };
+        for (text, expected) in [
+            ("2025-12-31", "2025-12-31"),
+            ("2025/12/31", "2025-12-31"),
+            ("31.12.2025", "2025-12-31"),
+            ("01.02.25", "2025-02-01"),
+            ("1. 2. 2025", "2025-02-01"),
+            ("31-Dec-25", "2025-12-31"),
+            ("31. Dezember 2025", "2025-12-31"),
+            ("5 juillet 2025", "2025-07-05"),
+            ("5 juin 2025", "2025-06-05"),
+            ("Dec 31, 2025", "2025-12-31"),
+            ("Wed, 31 Dec 2025 10:00:00 GMT", "2025-12-31 10:00:00Z"),
+            ("2025-01-01T10:00:00", "2025-01-01 10:00:00"),
+            ("2025-01-01T10:00", "2025-01-01 10:00:00"),
+            ("2025-01-01T10:00:00Z", "2025-01-01 10:00:00Z"),
+            ("2025-01-01T00:30:00.250+01:00", "2024-12-31 23:30:00.25Z"),
+            ("2025-01-01 10:00:00+0530", "2025-01-01 04:30:00Z"),
+            ("2025-01-01 10:00:00 -05", "2025-01-01 15:00:00Z"),
+            ("2025-01-01T10:00+01:00[Europe/Berlin]", "2025-01-01 09:00:00Z"),
+            ("20250101T100000Z", "2025-01-01 10:00:00Z"),
+            ("31.12.2025 14:30", "2025-12-31 14:30:00"),
+            ("31.12.2025 14:30 Uhr", "2025-12-31 14:30:00"),
+            ("2025-12-31 1:30 PM", "2025-12-31 13:30:00"),
+            ("2025-12-31 12:05 a.m.", "2025-12-31 00:05:00"),
+        ] {
+            for (name, order) in DateOrder::ALL {
+                assert_eq!(read(text, order).as_deref(), Some(expected), "{text} in {name}");
+            }
+        }
+        assert_eq!(read("12/31/2025", DateOrder::Mdy).as_deref(), Some("2025-12-31"));
+        assert_eq!(read("1/2/25 9:05", DateOrder::Dmy).as_deref(), Some("2025-02-01 09:05:00"));
+        for bad in [
+            "12/31/2025",
+            "30.02.2025",
+            "2025",
+            "20250101",
+            "1.2",
+            "10:00",
+            "2025-01-01x",
+            "2025-01-01 25:00",
+            "2025-01-01 10:00 CET",
+            "Maria 5 2025x",
+            "1.234,50",
+            "12-34-56-78",
+            "1.10.15",
+            "10-12-25",
+            "",
+        ] {
+            assert_eq!(read(bad, DateOrder::Ymd), None, "{bad}");
+        }
+    }
+}
