@@ -7,6 +7,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use streamkeeper_node::address_space::is_address_space_limited;
 
 use crate::commands::{cluster, completion, config, example, keeper, manual, sql, user, zk};
+use crate::output::messages::{self, JsonLogWriter};
 use crate::output::screen;
 use crate::{Failure, allocator, doctor, flink, help, version};
 
@@ -117,7 +118,15 @@ pub fn command_line<X: ExtraCommands>() -> clap::Command {
 /// Runs the command that the process's arguments name, and returns the exit code.
 pub fn main<X: ExtraCommands>() -> ExitCode {
     explain_panics();
-    let matches = command_line::<X>().get_matches();
+    let matches = match command_line::<X>().try_get_matches() {
+        Ok(matches) => matches,
+        Err(error) if error.use_stderr() && messages::is_json() => {
+            let failure = Failure::new(error.to_string().trim_end().to_owned(), 2);
+            failure.report();
+            return ExitCode::from(failure.code);
+        }
+        Err(error) => error.exit(),
+    };
     let command = Cli::<X>::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     let server = matches!(
         command,
@@ -162,11 +171,7 @@ pub fn main<X: ExtraCommands>() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Nothing is left to tell it to when standard error is closed.
-            let _ = std::io::Write::write_all(
-                &mut std::io::stderr(),
-                format!("{}\n", screen::visible(&failure.message)).as_bytes(),
-            );
+            failure.report();
             streamkeeper_node::interrupt::end_if_interrupted();
             ExitCode::from(failure.code)
         }
@@ -183,11 +188,18 @@ fn start_logging(server: bool) {
         .unwrap_or_else(|_| {
             tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
         });
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| screen::StderrWriter);
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_target(false).without_time();
+    if messages::is_json() {
+        return log
+            .with_ansi(false)
+            .with_level(false)
+            .with_writer(JsonLogWriter(tracing::Level::INFO))
+            .init();
+    }
     // Colours are for eyes; see no-color.org.
     let coloured =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
-    log.with_ansi(coloured).with_target(false).without_time().init();
+    log.with_ansi(coloured).with_writer(|| screen::StderrWriter).init();
 }
 
 /// Rust's default panic message says where in our code; a user is told that it is ours to mend.

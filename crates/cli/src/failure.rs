@@ -1,8 +1,13 @@
 //! The error of a command: a message and an exit code.
 
+use std::io::Write;
+
 use streamkeeper_node::live_config;
+use streamkeeper_sql::error::SqlError;
 
 use crate::commands::config;
+use crate::output::messages::{self, Message, Position};
+use crate::output::screen::visible;
 
 /// A command's error message and exit code.
 #[derive(Debug)]
@@ -11,6 +16,15 @@ pub struct Failure {
     pub message: String,
     /// Exit code.
     pub code: u8,
+    /// Set if a SQL statement was rejected.
+    pub(crate) sql: Option<Box<SqlDetails>>,
+}
+
+/// The parts of a SQL error that JSON messages report separately.
+#[derive(Debug)]
+pub(crate) struct SqlDetails {
+    message: String,
+    position: Option<Position>,
 }
 
 impl From<streamkeeper_cluster::Error> for Failure {
@@ -20,9 +34,14 @@ impl From<streamkeeper_cluster::Error> for Failure {
 }
 
 impl Failure {
+    /// A failure whose message is printed without an `error: ` prefix.
+    pub(crate) fn new(message: String, code: u8) -> Self {
+        Self { message, code, sql: None }
+    }
+
     /// A job failed: exit code 1.
     pub fn job(message: impl std::fmt::Display) -> Self {
-        Self { message: format!("error: {message}"), code: 1 }
+        Self::new(format!("error: {message}"), 1)
     }
 
     /// Documents of the configuration cannot be had.
@@ -36,6 +55,33 @@ impl Failure {
 
     /// The user's text or options are wrong: exit code 2.
     pub fn usage(message: impl std::fmt::Display) -> Self {
-        Self { message: format!("error: {message}"), code: 2 }
+        Self::new(format!("error: {message}"), 2)
+    }
+
+    /// A statement of the script `text` was rejected: exit code 2.
+    pub(crate) fn sql(error: &SqlError, text: &str, file: Option<&str>) -> Self {
+        let position = error.location.as_ref().map(|location| Position {
+            file: file.map(str::to_owned),
+            line: location.line,
+            column: location.column,
+        });
+        let details = SqlDetails { message: error.told(text), position };
+        Self { sql: Some(Box::new(details)), ..Self::usage(error.render(text, file)) }
+    }
+
+    /// Writes the error to standard error, as text or as a JSON message.
+    pub(crate) fn report(&self) {
+        if !messages::is_json() {
+            // A closed standard error cannot be reported anywhere.
+            let _ = std::io::stderr().write_all(format!("{}\n", visible(&self.message)).as_bytes());
+            return;
+        }
+        let rendered = self.message.strip_prefix("error: ").unwrap_or(&self.message);
+        let (kind, message, position) = match &self.sql {
+            Some(sql) => ("sql", sql.message.as_str(), sql.position.as_ref()),
+            None if self.code == 2 => ("usage", rendered, None),
+            None => ("job", rendered, None),
+        };
+        Message::Error { kind, message: &visible(message), rendered: &visible(rendered), position }.emit();
     }
 }

@@ -53,8 +53,7 @@ impl SessionFile {
             read => read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?,
         };
         let name = path.display().to_string();
-        let statements =
-            parse_script(&text).map_err(|error| Failure::usage(error.render(&text, Some(&name))))?;
+        let statements = parse_script(&text).map_err(|error| Failure::sql(&error, &text, Some(&name)))?;
         // A table that was dropped once may be there again.
         session.set_external_changes(ExternalChanges::Skipped);
         for statement in statements {

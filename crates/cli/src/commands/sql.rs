@@ -206,7 +206,7 @@ impl Script {
     }
 
     fn rejected(&self, error: &SqlError) -> Failure {
-        Failure::usage(error.render(&self.text, self.name.as_deref()))
+        Failure::sql(error, &self.text, self.name.as_deref())
     }
 
     /// What a session begins with. As in Flink, no job is in it.

@@ -132,7 +132,7 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
             total - equal - failed
         ),
     };
-    Err(Failure { message, code: if failed > 0 { EXIT_FAILED } else { EXIT_DIFFERENT } })
+    Err(Failure::new(message, if failed > 0 { EXIT_FAILED } else { EXIT_DIFFERENT }))
 }
 
 /// The Flink session and the local session that a comparison uses.

@@ -51,7 +51,7 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn new((text, name): (String, Option<String>)) -> Result<Self, Failure> {
-        let statements = parse_script(&text).map_err(|e| Failure::usage(e.render(&text, name.as_deref())))?;
+        let statements = parse_script(&text).map_err(|e| Failure::sql(&e, &text, name.as_deref()))?;
         if statements.is_empty() {
             return Err(Failure::usage("the script has no statement: there is nothing to run"));
         }
@@ -73,7 +73,7 @@ impl Script {
     }
 
     pub(super) fn reject(&self, error: &SqlError) -> Failure {
-        Failure::usage(error.render(&self.shown, self.name.as_deref()))
+        Failure::sql(error, &self.shown, self.name.as_deref())
     }
 
     /// A session here that finds the script's files.

@@ -167,7 +167,7 @@ impl FlinkRun<'_> {
         if matches!(taken, Err(Error::Interrupted)) && begun {
             results.finish().map_err(Failure::job)?;
             let message = "The query was stopped; it may have had more rows".to_owned();
-            return Err(Failure { message, code: 1 }.into());
+            return Err(Failure::new(message, 1).into());
         }
         taken?;
         Ok(results.finish().map_err(Failure::job)?)

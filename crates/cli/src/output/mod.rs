@@ -3,7 +3,9 @@
 //! - `results`: a query's rows as tables, files and charts
 //! - `progress`: the progress line and a job's summary; [`numbers`]: human-readable counts and sizes
 //! - `screen`: redraws a live view without mixing it with log lines
+//! - `messages`: standard error as JSON lines
 
+pub(crate) mod messages;
 pub mod numbers;
 pub(crate) mod progress;
 pub(crate) mod results;

@@ -9,11 +9,17 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK};
 use streamkeeper_text::one_line;
 
+use super::messages::{self, Message};
 use super::numbers::count;
+use super::screen::tell;
 use crate::resource_usage::Usage;
 
 /// Time between two progress lines when the output is not a terminal.
 const NON_TTY_INTERVAL: Duration = Duration::from_secs(10);
+
+fn shows_spinner() -> bool {
+    std::io::stderr().is_terminal() && !messages::is_json()
+}
 
 /// A temporary terminal line that shows what a command is waiting for, and for how long.
 pub(crate) struct WaitIndicator(Option<ProgressBar>);
@@ -21,7 +27,7 @@ pub(crate) struct WaitIndicator(Option<ProgressBar>);
 impl WaitIndicator {
     /// Begins to wait; `quiet` shows nothing.
     pub(crate) fn for_what(what: &str, quiet: bool) -> Self {
-        let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
+        let bar = (!quiet && shows_spinner()).then(|| {
             let bar = ProgressBar::new_spinner().with_message(what.to_owned());
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}  {elapsed}") {
                 bar.set_style(style);
@@ -103,16 +109,21 @@ impl Totals {
 
 /// Prints the tasks of a job before it runs.
 pub(crate) fn print_tasks(name: &str, vertices: &[VertexProgress]) {
-    eprintln!("Job {}: {} tasks", one_line(name), vertices.len());
+    tell(&format!("Job {}: {} tasks", one_line(name), vertices.len()));
     for (i, vertex) in vertices.iter().enumerate() {
-        eprintln!("  {:>2}  {} (parallelism {})", i + 1, shorten(&vertex.name, 100), vertex.subtasks.len());
+        tell(&format!(
+            "  {:>2}  {} (parallelism {})",
+            i + 1,
+            shorten(&vertex.name, 100),
+            vertex.subtasks.len()
+        ));
     }
 }
 
 /// Follows a job to its end; `quiet` prints nothing. As soon as `is_unwanted` the job is cancelled.
 pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> bool) {
     let started = Instant::now();
-    let bar = (!quiet && std::io::stderr().is_terminal()).then(|| {
+    let bar = (!quiet && shows_spinner()).then(|| {
         let bar = ProgressBar::new_spinner();
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
             bar.set_style(style);
@@ -143,7 +154,12 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
             bar.tick();
         } else if !quiet && last_line.elapsed() >= NON_TTY_INTERVAL {
             last_line = Instant::now();
-            eprintln!("{:>6.0} s  {}", started.elapsed().as_secs_f64(), line(job, &totals, rate));
+            let status = line(job, &totals, rate);
+            if messages::is_json() {
+                Message::Progress { message: &status }.emit();
+            } else {
+                eprintln!("{:>6.0} s  {status}", started.elapsed().as_secs_f64());
+            }
         }
     }
     if let Some(bar) = bar {
@@ -196,32 +212,32 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
     let totals = Totals::of(&vertices);
     let seconds = elapsed.as_secs_f64();
     let metrics = job.metrics();
-    eprintln!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status());
-    eprintln!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out));
+    tell(&format!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status()));
+    tell(&format!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out)));
     if totals.late > 0 {
-        eprintln!("  dropped    {} late rows", count(totals.late));
+        tell(&format!("  dropped    {} late rows", count(totals.late)));
     }
     if totals.malformed > 0 {
-        eprintln!("  malformed  {} (fields set to NULL, or records skipped)", count(totals.malformed));
+        tell(&format!("  malformed  {} (fields set to NULL, or records skipped)", count(totals.malformed)));
     }
-    eprintln!(
+    tell(&format!(
         "  speed      {} rows/s, {:.2} CPU s, peak memory {} MiB",
         count((totals.rows_in as f64 / seconds.max(1e-9)) as u64),
         usage.cpu_s,
         usage.peak_bytes >> 20
-    );
-    eprintln!(
+    ));
+    tell(&format!(
         "  checkpoints {} completed, {} failed, last {} KiB in {} ms; {} restarts",
         metrics.number_of_completed_checkpoints.get(),
         metrics.number_of_failed_checkpoints.get(),
         metrics.last_checkpoint_size.get().div_euclid(1024),
         metrics.last_checkpoint_duration.get(),
         metrics.num_restarts.get()
-    );
+    ));
     for vertex in vertices.iter().filter(|vertex| vertex.is_sink) {
         let rows: u64 = vertex.subtasks.iter().map(|metrics| metrics.num_records_out.get()).sum();
         let sink = vertex.name.rsplit(" -> ").next().unwrap_or(&vertex.name);
-        eprintln!("  {} rows  {}", count(rows), shorten(sink, 90));
+        tell(&format!("  {} rows  {}", count(rows), shorten(sink, 90)));
     }
 }
 

@@ -8,6 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(crate) use streamkeeper_text::visible;
 use unicode_width::UnicodeWidthChar;
 
+use super::messages::{self, Message};
+
 /// The height of the live display that is currently on the terminal. There is one terminal, so there is one
 /// display.
 static LIVE_DISPLAY_LINES: Mutex<usize> = Mutex::new(0);
@@ -18,6 +20,9 @@ fn picture() -> MutexGuard<'static, usize> {
 
 /// Says what is no result, on standard error.
 pub(crate) fn tell(text: &str) {
+    if messages::is_json() {
+        return Message::Log { level: "INFO", message: text }.emit();
+    }
     // Nothing is left to tell it to when standard error is closed.
     let _ = writeln!(StderrWriter, "{}", visible(text));
 }

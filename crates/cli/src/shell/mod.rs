@@ -212,7 +212,7 @@ impl Shell {
             let next = match command(statement) {
                 Some(command) => self.obey(command.map_err(Failure::usage)?)?,
                 None => {
-                    let reject = |error: SqlError| Failure::usage(error.render(text, file));
+                    let reject = |error: SqlError| Failure::sql(&error, text, file);
                     // In its place, so that errors name that.
                     let placed = blank(&text[..part.start]) + statement;
                     for statement in parse_script(&placed).map_err(reject)? {

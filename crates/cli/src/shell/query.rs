@@ -99,7 +99,7 @@ impl Shell {
         results.finish().map_err(Failure::job)?;
         if status != JobStatus::Finished && !results.is_satisfied() {
             let message = "The query was stopped; it may have had more rows".to_owned();
-            return Err(Failure { message, code: 1 });
+            return Err(Failure::new(message, 1));
         }
         Ok(())
     }

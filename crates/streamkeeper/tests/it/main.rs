@@ -15,6 +15,7 @@ mod iceberg;
 mod live_config;
 mod manual;
 mod materialized;
+mod messages;
 mod operate;
 mod oracle;
 mod queries;

@@ -209,7 +209,7 @@ pub(super) fn specs(
     name: Option<&str>,
     session: &mut Session,
 ) -> Result<Vec<Submission>, Failure> {
-    let reject = |error: SqlError| Failure::usage(error.render(text, name));
+    let reject = |error: SqlError| Failure::sql(&error, text, name);
     let directory = std::env::current_dir()
         .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
     session.set_base_directory(directory.clone());
