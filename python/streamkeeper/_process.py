@@ -13,13 +13,13 @@ import subprocess
 import threading
 import time
 import warnings
-from collections import deque
 from typing import TYPE_CHECKING, cast
 
 import pyarrow as pa
 
 from ._binary import binary
-from ._errors import from_output
+from ._errors import JobError
+from ._messages import ENVIRONMENT, Messages
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 # As much as the kernel gives to a pipe of a plain user.
 _PIPE_BYTES = 1 << 20
-# The last words of a failed job are enough.
-_TOLD_LINES = 2000
 # A cancelled job ends within it, or is killed.
 _PATIENCE_S = 10
 
@@ -44,7 +42,7 @@ class Process:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             bufsize=_PIPE_BYTES,
-            env={**os.environ, "NO_COLOR": "1", **(environment or {})},
+            env={**os.environ, **ENVIRONMENT, **(environment or {})},
             # Ctrl-C is for this interpreter, which ends the process then.
             start_new_session=True,
         )
@@ -53,20 +51,18 @@ class Process:
         self._stderr = cast("BufferedReader", self._process.stderr)
         with contextlib.suppress(OSError, AttributeError):  # A small pipe is slower, no more.
             fcntl.fcntl(self._stdout, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        self._told: deque[str] = deque(maxlen=_TOLD_LINES)
-        self.progress = ""
+        self._messages = Messages()
         self._listener = threading.Thread(target=self._listen, name="streamkeeper", daemon=True)
         self._listener.start()
 
     def _listen(self) -> None:
         for line in self._stderr:
-            text = line.decode(errors="replace").rstrip("\n")
-            # `    10 s  RUNNING  in 1,000 rows …`
-            seconds, unit, rest = text.strip().partition(" s  ")
-            if unit and seconds.isdigit():
-                self.progress = rest
-            else:
-                self._told.append(text)
+            self._messages.read(line)
+
+    @property
+    def progress(self) -> str:
+        """The latest status line of the running job."""
+        return self._messages.progress
 
     def has_output(self, timeout: float) -> bool:
         """Whether something can be read, or the end of it, within so many seconds."""
@@ -98,11 +94,9 @@ class Process:
             raise
         self._close()
         if code:
-            raise from_output("\n".join(self._told), code)
-        for line in self._told:
-            level, found, warning = line.partition("WARN ")
-            if found and not level.strip():
-                warnings.warn(warning.strip(), stacklevel=5)
+            raise self._messages.error(code)
+        for warning in self._messages.warnings:
+            warnings.warn(warning, stacklevel=5)
 
     def fail(self) -> NoReturn:
         """Raises why the output ended too soon."""
@@ -113,7 +107,7 @@ class Process:
         finally:
             self.stop()
         message = "the streamkeeper command ended before its result did"
-        raise from_output(message, 1)
+        raise JobError(message)
 
     def stop(self) -> None:
         """Ends the process, if it has not ended: as Ctrl-C does, so that it leaves nothing half done."""
@@ -145,8 +139,11 @@ def run(arguments: Sequence[str], environment: Mapping[str, str] | None = None) 
         stdin=subprocess.DEVNULL,
         capture_output=True,
         check=False,
-        env={**os.environ, "NO_COLOR": "1", **(environment or {})},
+        env={**os.environ, **ENVIRONMENT, **(environment or {})},
     )
     if done.returncode:
-        raise from_output(done.stderr.decode(errors="replace"), done.returncode)
+        messages = Messages()
+        for line in done.stderr.splitlines():
+            messages.read(line)
+        raise messages.error(done.returncode)
     return done.stdout.decode()

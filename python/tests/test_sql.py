@@ -98,6 +98,7 @@ def test_errors_have_their_place():
         sk.sql("SELECT a,\n  nothing FROM (VALUES (1)) AS t (a)")
     assert (caught.value.line, caught.value.column) == (2, 3)
     assert "^^^^^^^" in str(caught.value)
+    assert str(caught.value).startswith(f"2:3: {caught.value.message}\n")
     with pytest.raises(sk.JobError, match="(?i)zero"):
         sk.sql("SELECT 1 / n FROM (VALUES (0)) AS t (n)").df()
 
