@@ -1,7 +1,7 @@
 //! The heap backend: one value per key.
 //!
 //! Invariant: a checkpoint has the state by key group, so that a rescale moves whole key groups. In memory there is one table;
-//! groups are told apart when a snapshot is written, off the task's thread, rather than for each record.
+//! groups are separated when a snapshot is written, off the task's thread, rather than for each record.
 
 #![allow(deprecated, reason = "it implements a deprecated type for released programs")]
 

@@ -35,7 +35,7 @@
 //!
 //! impl Source<Records<(u64, u64)>> for Ticks {
 //!     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-//!         // From a checkpoint: the clocks that nobody had begun to read.
+//!         // From a checkpoint: the clocks that no reader had started.
 //!         let pending = match restored {
 //!             Some(clocks) => clocks.iter().map(|clock| split(u64::from(*clock), 0)).collect(),
 //!             None => (0..self.clocks).map(|clock| split(clock, 0)).collect(),

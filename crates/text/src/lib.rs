@@ -6,7 +6,7 @@
 //! - [`read`], [`read_file`]: read a whole text, up to a limit
 //! - [`encoding`], [`Utf16Reader`]: streaming detection and conversion
 //! - [`Charset`], [`CharsetReader`]: legacy encodings
-//! - [`base64`]: Base64
+//! - [`base64`]: Base64 encoding and decoding
 //! - [`visible`], [`one_line`]: escape text for terminals and logs
 //! - [`NotUtf8`]: the error for invalid UTF-8
 

@@ -326,7 +326,7 @@ fn meta(scope: &Scope, document: &Document) -> Value {
 
 /// A revision without its content, for a person.
 fn line(document: &Document) -> String {
-    let author = if document.author.is_empty() { "somebody" } else { &one_line(&document.author) };
+    let author = if document.author.is_empty() { "unknown" } else { &one_line(&document.author) };
     let mut line = format!("revision {} by {author}", document.revision);
     if !document.time.is_empty() {
         line += &format!(" at {}", document.time);

@@ -93,7 +93,7 @@ impl TokenSettings {
             return Err("The token is not valid yet.".to_owned());
         }
         let name = ["preferred_username", "email", "sub"].iter().find_map(|name| claims[*name].as_str());
-        let name = name.unwrap_or("somebody").chars().filter(|char| !char.is_control()).take(200).collect();
+        let name = name.unwrap_or("unknown").chars().filter(|char| !char.is_control()).take(200).collect();
         let said = self.claim.split('.').fold(claims, |inside, name| &inside[name]);
         let said = said.as_array().map_or_else(|| std::slice::from_ref(said), Vec::as_slice);
         let role = said.iter().filter_map(|value| self.role(value.as_str()?)).max();

@@ -147,7 +147,7 @@ impl LeaderStore for SimulatedStore {
     }
 
     fn put_back_spec(&self, _: &str, spec: &JobSpec) -> Result<bool, StoreError> {
-        panic!("nobody has changed the spec: {spec:?}");
+        panic!("the spec was never changed: {spec:?}");
     }
 
     fn complete_checkpoint(&self, _: &str, pointer: &CheckpointPointer) -> Result<(), StoreError> {

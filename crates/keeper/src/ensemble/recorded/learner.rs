@@ -10,7 +10,7 @@ const ITS_OWN: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEPOCH", "ACK"];
 /// The known differences between a peer and a recorded learner, by recording and connection, and why they are
 /// acceptable.
 const DIFFERENCES: [(&str, u64, &str); 2] = [("busy_3.8", 13, ACKS_MORE), ("diff_3.8", 13, ACKS_MORE)];
-const ACKS_MORE: &str = "3.8.0 also acknowledges transactions that came with their commits. Nobody waits for that; 3.9.5 does not.";
+const ACKS_MORE: &str = "3.8.0 also acknowledges transactions that came with their commits. The leader does not wait for that; 3.9.5 does not.";
 
 /// What a peer says to whom this learner has followed.
 fn in_place_of(

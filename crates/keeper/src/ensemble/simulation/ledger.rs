@@ -35,7 +35,7 @@ impl Ledger {
 
     /// A transaction as it was proposed.
     pub(super) fn txn(&self, zxid: i64) -> &Arc<[u8]> {
-        self.proposed.get(&zxid).unwrap_or_else(|| panic!("Integrity: nobody has proposed 0x{zxid:x}"))
+        self.proposed.get(&zxid).unwrap_or_else(|| panic!("Integrity: no leader proposed 0x{zxid:x}"))
     }
 
     /// A server hears of a transaction.

@@ -29,7 +29,7 @@ pub(super) enum Port {
 
 /// An address on which this server listens, and its purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Place {
+struct Binding {
     /// `None`: on all of the machine's addresses.
     host: Option<String>,
     port: u16,
@@ -41,9 +41,9 @@ pub(in crate::server) struct Ports {
     id: ServerId,
     listen_on_all: bool,
     observer_port: Option<u16>,
-    wanted: Vec<Place>,
+    wanted: Vec<Binding>,
     /// One for each token.
-    listeners: Vec<Option<(Place, TcpListener)>>,
+    listeners: Vec<Option<(Binding, TcpListener)>>,
     /// Where the event loop waits for them, and the first one's token.
     registry: Option<(Registry, usize)>,
     /// When those are tried again that could not be had.
@@ -82,7 +82,7 @@ impl Ports {
     }
 
     /// Where this server is to listen. Who is no member stays where it is.
-    fn places(&self, members: &Members) -> Vec<Place> {
+    fn places(&self, members: &Members) -> Vec<Binding> {
         let Some(own) = members.get(self.id) else { return self.wanted.clone() };
         let observers = self.observer_port.filter(|_| !own.observer);
         let mut places = Vec::new();
@@ -90,7 +90,7 @@ impl Ports {
             let host = Some(address.host.clone()).filter(|_| !self.listen_on_all);
             let ports = [(address.election_port, Port::Election), (address.quorum_port, Port::Quorum)];
             let all = ports.into_iter().chain(observers.map(|port| (port, Port::Observer)));
-            places.extend(all.map(|(port, of)| Place { host: host.clone(), port, of }));
+            places.extend(all.map(|(port, of)| Binding { host: host.clone(), port, of }));
             if self.listen_on_all {
                 break;
             }
@@ -157,7 +157,7 @@ impl Ports {
         }
     }
 
-    fn add(&mut self, place: &Place) -> Result<(), ServerError> {
+    fn add(&mut self, place: &Binding) -> Result<(), ServerError> {
         let mut listener = listen(place, 1)?;
         let at = self.listeners.iter().position(Option::is_none).unwrap_or(self.listeners.len());
         if let Some((registry, first)) = &self.registry {
@@ -174,7 +174,7 @@ impl Ports {
 }
 
 /// Listens in one place. An address that the machine or its name server does not know yet may come: it is tried so often; 0: until it is there.
-fn listen(place: &Place, tries: u32) -> Result<TcpListener, ServerError> {
+fn listen(place: &Binding, tries: u32) -> Result<TcpListener, ServerError> {
     let mut tried = 1;
     loop {
         match listen_once(place) {
@@ -199,7 +199,7 @@ fn may_come(error: &ServerError) -> bool {
     }
 }
 
-fn listen_once(place: &Place) -> Result<TcpListener, ServerError> {
+fn listen_once(place: &Binding) -> Result<TcpListener, ServerError> {
     let (host, port) = (place.host.as_deref().unwrap_or("::"), place.port);
     let resolve = |source| ServerError::Resolve { host: host.to_owned(), source };
     let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs().map_err(resolve)?.collect();
