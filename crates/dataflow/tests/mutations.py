@@ -16,7 +16,7 @@ MUTATIONS = [
     ("checkpoints are taken of tasks that stand still", "checkpoint/coordinator.rs", "self.suspended |= flight.barrier.kind == BarrierKind::Rescale;", ""),
     ("nobody goes on when the checkpoint is given up", "executor/mod.rs", ".is_some_and(|standing| standing.checkpoint > self.completed_checkpoint)", ".is_some_and(|_| false)"),
     ("a barrier that comes too late holds its task", "executor/mod.rs", "                    if checkpoint <= closed {", "                    if false {"),
-    ("nobody goes on when the leader is gone", "executor/mod.rs", "        self.tasks.values_mut().for_each(Hosted::resume);", ""),
+    ("nobody goes on when the leader is gone", "executor/mod.rs", "        self.tasks.values_mut().for_each(HostedTask::resume);", ""),
     ("a master that changes nothing forgets who stands still", "job/master/adopt.rs", "            self.broadcast(&Order::Resume(vertices.iter().copied().collect()));", ""),
     ("tasks that stand still are stopped", "job/master/adopt.rs", "if !goes_on && self.stands(&vertices, &adoption) {", "if false {"),
     ("state of another checkpoint is kept", "executor/deploy.rs", "filter(|standing| Some(standing.checkpoint) == restore)", "filter(|_| restore.is_some())"),

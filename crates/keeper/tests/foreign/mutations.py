@@ -20,8 +20,8 @@ SRC = "crates/keeper/src/"
 
 # name, who catches it, file, text, text in its place
 MUTATIONS = [
-    ("answered before it is durable", "tests", "core/apply.rs", "self.proposed.push_back(Proposed { header, txn: logged.txn, asked, bytes, digest, audited });",
-     "self.apply(Proposed { header, txn: logged.txn, asked, bytes, digest, audited });"),
+    ("answered before it is durable", "tests", "core/apply.rs", "self.proposed.push_back(ProposedTxn { header, txn: logged.txn, asked, bytes, digest, audited });",
+     "self.apply(ProposedTxn { header, txn: logged.txn, asked, bytes, digest, audited });"),
     ("a read overtakes its own session's write", "tests", "core/requests.rs", "if !connection.queue.is_empty() || connection.unsent_bytes()", "if connection.unsent_bytes()"),
     ("a failed write takes no zxid", "differential", "core/prep.rs", "self.last_zxid += 1;\n",
      "if cxid % 7 != 0 { self.last_zxid += 1; } else { self.last_zxid += 2; }\n"),
@@ -29,7 +29,7 @@ MUTATIONS = [
     ("a wrong password is taken", "tests", "core/requests.rs", "let known = request.passwd == passwd::of_session(session_id)", "let known = true"),
     ("anybody has all znodes from anywhere", "tests", "admin/login.rs", "false if !client.is_local =>", "false if !client.is_local && client.ids.is_empty() =>"),
     ("anybody here has what is not for everybody", "tests", "admin/login.rs", "false if core.tree().has_private_znodes() =>", "false if core.tree().is_empty() =>"),
-    ("reads do not keep a session alive", "tests", "core/mod.rs", "Part::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),", "Part::Makes => {}"),
+    ("reads do not keep a session alive", "tests", "core/mod.rs", "WriteRole::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),", "WriteRole::Makes => {}"),
     ("an expired session keeps its ephemerals", "tests", "core/prep.rs", "let mut paths: Vec<Arc<str>> = tree.ephemerals_of(session_id).into_iter().map(Arc::from).collect();",
      "let mut paths: Vec<Arc<str>> = Vec::new(); let _ = tree;"),
     ("watchers are told what they may not read", "tests", "core/apply.rs", "if access.check(change.acls, crate::acl::perms::READ, &connection.ids).is_err() {", "if false {"),
