@@ -38,7 +38,7 @@ ARGUMENTS = {
 }
 # It measures for minutes, and submits a job in between: it is tried as nobody only.
 LONG = {"bench cluster"}
-REFUSED = re.compile(r"needs a login|has the role `\w+`, and .* needs")
+REFUSED = re.compile(r"Authentication required|has the role `\w+`, but .* requires")
 
 
 def plain(path):
@@ -107,7 +107,9 @@ def commands(binary):
     """Each command that has an option for a JobManager, with its subcommands."""
     def told(*words):
         done = subprocess.run([binary, *words, "--help"], capture_output=True, text=True, timeout=60, check=True)
-        listed = done.stdout.split("Commands:\n")[1].split("\n\n")[0] if "Commands:\n" in done.stdout else ""
+        # The top level lists its commands under several headings, between the usage and the options.
+        section = r"\nCommands:\n(.*?)\n\n" if words else r"\nUsage: (.*?)\nOptions:\n"
+        listed = "".join(re.findall(section, done.stdout, re.DOTALL))
         return done.stdout, [name for name in re.findall(r"^  ([a-z]+)\b", listed, re.MULTILINE) if name != "help"]
     for name in told()[1]:
         text, below = told(name)

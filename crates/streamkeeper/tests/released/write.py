@@ -131,7 +131,8 @@ def options(binary: str, command: list[str]) -> list[str]:
     text = subprocess.run([binary, *command, "--help"], check=True, capture_output=True, text=True).stdout
     lines = re.findall(r"^ +(-.*)|\[aliases: (.*)\]", text, re.MULTILINE)
     known = sorted({word for line in lines for part in line for word in re.findall(r"(?<![\w-])--?[a-zA-Z][\w-]*", re.split("  ", part)[0])})
-    below = re.search(r"\nCommands:\n(.*?)\n\n", text, re.DOTALL)
+    # The top level lists its commands between the usage and the options, under one heading or several.
+    below = re.search(r"\nCommands:\n(.*?)\n\n" if command else r"\nUsage: (.*?)\nOptions:\n", text, re.DOTALL)
     names = re.findall(r"^  (\w[\w-]*)", below[1], re.MULTILINE) if below else []
     own = [f"{' '.join(command)}: {' '.join(known)}"]
     return own + [line for name in names if name != "help" for line in options(binary, [*command, name])]
