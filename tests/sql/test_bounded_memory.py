@@ -76,8 +76,10 @@ class Case:
     ordered: bool = False
     # The sink has the primary key `a`, and the state is that of ON CONFLICT.
     upserts: bool = False
-    # Event time advances, for operators that spill their history but not the rows that wait for the watermark.
+    # The watermark advances, so the state is the operator's history. Otherwise it is the rows that wait for the watermark.
     advances: bool = False
+    # Definitions of further tables.
+    tables: str = ""
 
 
 def groups(events, key=lambda e: e.k):
@@ -244,6 +246,14 @@ CASES = [
     ),
     Case("on-conflict", "SELECT pad, k AS a, k AS b FROM events", lambda events: {(e.tag, e.k, e.k) for e in events}, updates=True, upserts=True),
 ]
+CASES += [dataclasses.replace(case, name=f"{case.name}-backlog", advances=False) for case in CASES if case.advances]
+
+# It ends at a fixed offset, which the topic reaches only after the kill.
+UPSERT_TABLE = """
+CREATE TABLE upserts (k BIGINT, n BIGINT, pad STRING, PRIMARY KEY (k) NOT ENFORCED) WITH (
+  'connector' = 'upsert-kafka', 'properties.bootstrap.servers' = '{address}', 'topic' = 'upserts', 'key.format' = 'json', 'value.format' = 'json',
+  'scan.bounded.mode' = 'specific-offsets', 'scan.bounded.specific-offsets' = 'partition:0,offset:{end}');
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -273,7 +283,7 @@ def script(case, data, directory, tail_rate, interval):
         delay = "'1' SECOND" if case.advances else "'30' DAY"
         return TABLE.format(name=name, data=data.directory, keys=data.keys, repeats=PAD_BYTES // 32, step=DAY // data.keys, rate=rate, delay=delay)
 
-    tables = table("head", ROWS_PER_SECOND) + table("tail", tail_rate)
+    tables = table("head", ROWS_PER_SECOND) + table("tail", tail_rate) + case.tables
     return SCRIPT.format(
         mode=case.mode,
         interval=interval,
@@ -357,7 +367,7 @@ def read_results(case, directory):
     return list(+counts if case.upserts else counts.elements())
 
 
-def run_case(args, case, data, directory):
+def run_case(args, case, data, directory, before_restore=lambda: None):
     """Runs a case, and returns its figures."""
     stored = Files(f"{directory}/checkpoints")
 
@@ -378,6 +388,7 @@ def run_case(args, case, data, directory):
     state = checkpoint_bytes(stored) // MIB
     if "state exceeds the memory limit" not in log_of(directory):
         raise Failure(f"{state} MiB of state did not spill; peak {running} MiB")
+    before_restore()
     sql = script(case, data, directory, rate if case.upserts else ROWS_PER_SECOND, "5s")
     restored = run(args, directory, sql, ["--parallelism", "2", "--from-checkpoint", stored.directory])
     actual, expected = read_results(case, directory), list(case.oracle(data.events))
@@ -392,7 +403,7 @@ def run_case(args, case, data, directory):
     return figures
 
 
-SHORT_ROUND = {"group-by", "hop-many-slices", "session-table-function", "over", "over-batch", "order-by"}
+SHORT_ROUND = {"group-by", "first-row-backlog", "hop-many-slices", "session-table-function", "over", "over-batch", "order-by"}
 
 
 @pytest.fixture(scope="module")
@@ -408,3 +419,28 @@ def data(args, module_directory):
 @pytest.mark.parametrize("case", [pytest.param(case, id=case.name, marks=[] if case.name in SHORT_ROUND else pytest.mark.nightly) for case in CASES])
 def test_operator_stays_within_its_budget(args, case, data, directory):
     print(run_case(args, case, data, directory))
+
+
+@pytest.mark.nightly
+def test_changelog_normalize_stays_within_its_budget(args, data, directory, kafka):
+    """The planner adds ChangelogNormalize only after an upsert source, so this case reads a topic instead of the files."""
+    kafka.create("upserts", partitions=1)
+    producer = kafka.producer()
+
+    def produce(events):
+        for event in events:
+            pad = hashlib.md5(str(event.k).encode()).hexdigest() * (PAD_BYTES // 32)
+            producer.produce("upserts", key=json.dumps({"k": event.k}), value=json.dumps({"k": event.k, "n": event.n, "pad": pad}))
+            if len(producer) >= 1000:
+                producer.flush()
+        producer.flush()
+
+    case = Case(
+        "changelog-normalize",
+        "SELECT pad, n AS a, k AS b FROM upserts",
+        lambda events: [(rows[-1].tag, rows[-1].n, rows[0].k) for rows in groups(events)],
+        updates=True,
+        tables=UPSERT_TABLE.format(address=kafka.address, end=len(data.events)),
+    )
+    produce(data.events[: data.keys])
+    print(run_case(args, case, data, directory, before_restore=lambda: produce(data.events[data.keys :])))
