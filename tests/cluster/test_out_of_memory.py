@@ -1,8 +1,9 @@
-"""A job whose state cannot spill fails with an explanation before it exhausts its TaskManager's memory.
+"""A job whose state cannot spill fails with an explanation before it exhausts the memory of its process.
 
-The process and its other job survive. The test needs `prlimit` from util-linux.
+A TaskManager and its other job survive; that test needs `prlimit` from util-linux.
 """
 
+import os
 import re
 import subprocess
 
@@ -18,6 +19,13 @@ STEADY = "SELECT COUNT(*) FROM ticks GROUP BY n"
 GREEDY = "SELECT CHAR_LENGTH(text) FROM (SELECT text, ROW_NUMBER() OVER (ORDER BY n) AS place FROM ticks) WHERE place <= 100000000"
 # What the process may have beyond what it has reserved when the jobs come.
 ROOM = 512 << 20
+ADDRESS_SPACE_MIB = 1400
+# Wide values fill the memory within seconds, even with a debug binary. The rate limit keeps batches small.
+WITHOUT_CHECKPOINT_DIRECTORY = """SET 'execution.checkpointing.interval' = '1 s';
+CREATE TABLE ticks (n BIGINT, text AS CAST(n AS STRING) || REPEAT('.', 8000))
+  WITH ('connector' = 'datagen', 'rows-per-second' = '10000', 'fields.n.kind' = 'sequence', 'fields.n.start' = '0', 'fields.n.end' = '400000');
+CREATE TABLE seen (n BIGINT, text STRING) WITH ('connector' = 'blackhole');
+INSERT INTO seen SELECT n, MAX(text) FROM ticks GROUP BY n;"""
 
 
 def subtasks(cluster, job):
@@ -50,3 +58,16 @@ def test_only_the_greedy_job_fails(binary, directory, cleanup):
     cluster.until("the other job goes on", lambda: rows(cluster, steady) > before)
     check(all(subtask["attempt"] == 0 for subtask in subtasks(cluster, steady)), "the other job has restarted")
     print(f"within {most >> 20} MiB one job went on, and one failed: {re.search('out of memory[^.]*', told)[0]}")
+
+
+def test_checkpoints_in_memory_fail_the_job(binary, directory):
+    """The state spills, but without a directory each checkpoint of it is stored in memory."""
+    command = ["bash", "-c", f'ulimit -v {ADDRESS_SPACE_MIB << 10} && exec "$@"', "bash", binary, "sql", "--quiet", "--parallelism", "1"]
+    command += ["--set", "taskmanager.memory.managed.size=32m", "--set", f"io.tmp.dirs={directory}", "-e", WITHOUT_CHECKPOINT_DIRECTORY]
+    # glibc would reserve 64 MiB of address space for each thread, until none is left.
+    environment = os.environ | {"MALLOC_ARENA_MAX": "1"}
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, timeout=600, check=False)
+    check(done.returncode == 1, f"exit status {done.returncode} instead of 1: {done.stderr}")
+    # A warning may name the key too.
+    error = done.stderr.partition("error: ")[2]
+    check("memory" in error and "execution.checkpointing.dir" in error, f"the error does not name the remedy: {done.stderr}")
