@@ -1,0 +1,104 @@
+"""The manual, messages, module headers and names use the standard terms of the field.
+
+Other comments have an allowance per crate, which may only shrink.
+"""
+
+import collections
+import functools
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from harness.sources import Text, markdown_files, relative, rust_texts
+
+# A regular expression for each banned phrase, and what to write instead.
+PHRASES = {
+    r"may pass(?! (?:an?|the|it|its)\b)": "is transient, is retryable",
+    r"(?:puts?|putting) away": "spill",
+    r"(?:takes?|taken|taking|took) back": "retract, roll back",
+    r"whoever|somebody|everybody": "the caller, client, user or operator",
+    r"nobody": "no client, no task, no user",
+    r"for people": "human-readable",
+    r"see the module": "a comment that stands alone",
+    r"damaged": "corrupt",
+    r"(?:lets?|letting) in": "authenticate, admit",
+    r"vouch(?:es|ed)?": "verify, sign",
+    r"(?:is|are|was|were) told": "is reported, is logged, is notified",
+    r"(?:that|which) (?:does|do) not end": "unbounded",
+    r"(?:gives?|giving|gave) way": "is evicted, yields",
+    r"hardly": "rarely, probably not",
+}
+NAMES = {
+    r"\w*PATIENCE\w*": "…_TIMEOUT",
+    r"MOST(?:_\w+)?": "MAX_…",
+    r"LEAST(?:_\w+)?|FEWEST(?:_\w+)?": "MIN_…",
+    r"Place": "Offset, Position, Location or Permit, with a qualifier",
+    r"Found|Held|Known|Wanted|Asked|Kept|Told|Fate|Way|Look": "a noun that says what the type holds",
+}
+# Banned phrases in comments other than module headers. Lower a number when you reword a comment; never raise one.
+COMMENT_ALLOWANCE = {
+    "bench": 8,
+    "cli": 66,
+    "cluster": 221,
+    "connectors": 121,
+    "coordination": 37,
+    "dataflow": 132,
+    "datastream": 15,
+    "files": 14,
+    "formats": 35,
+    "kafka": 39,
+    "keeper": 90,
+    "net": 21,
+    "node": 22,
+    "postgres": 9,
+    "sql": 101,
+    "types": 2,
+    "zk-client": 7,
+    "zookeeper": 12,
+}
+
+PHRASE = re.compile(r"\b(?:" + "|".join(f"({phrase})" for phrase in PHRASES).replace(" ", r"\s+") + r")\b", re.IGNORECASE)
+
+
+def banned_phrases(path: str, line: int, text: str) -> Iterator[str]:
+    for match in PHRASE.finditer(text):
+        instead = next(term for term, group in zip(PHRASES.values(), match.groups(), strict=True) if group)
+        offset = text.count("\n", 0, match.start())
+        yield f"{path}:{line + offset}: {' '.join(match[0].split())!r}; write: {instead}"
+
+
+@functools.cache
+def rust_hits(kind: str) -> list[tuple[Text, str]]:
+    return [(text, hit) for text in rust_texts() if text.kind == kind for hit in banned_phrases(text.path, text.line, text.text)]
+
+
+def test_markdown():
+    hits = [hit for path in markdown_files() for hit in banned_phrases(relative(path), 1, path.read_text())]
+    assert not hits, "\n".join(hits)
+
+
+@pytest.mark.parametrize("kind", ["message", "header"])
+def test_rust_text(kind):
+    hits = [hit for _, hit in rust_hits(kind)]
+    assert not hits, "\n".join(hits)
+
+
+def test_names_of_types_and_constants():
+    names = [text for text in rust_texts() if text.kind == "name"]
+    hits = [f"{name.path}:{name.line}: {name.text}; write: {term}" for name in names for banned, term in NAMES.items() if re.fullmatch(banned, name.text)]
+    assert not hits, "\n".join(hits)
+
+
+def test_other_comments_stay_within_their_allowance():
+    by_crate = collections.defaultdict(list)
+    for text, hit in rust_hits("comment"):
+        by_crate[text.path.split("/")[1]].append(hit)
+    problems = []
+    for crate in sorted({*by_crate, *COMMENT_ALLOWANCE}):
+        hits, allowed = by_crate[crate], COMMENT_ALLOWANCE.get(crate, 0)
+        if len(hits) > allowed:
+            problems += [f"{crate} has {len(hits)} banned phrases in comments, but only {allowed} are allowed:", *hits]
+        elif len(hits) < allowed:
+            problems.append(f"lower the allowance of {crate} to {len(hits)}")
+    assert not problems, "\n".join(problems)
