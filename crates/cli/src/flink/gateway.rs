@@ -50,7 +50,7 @@ impl From<Failure> for Error {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
-            Error::Interrupted => Self { message: "Interrupted".into(), code: 1 },
+            Error::Interrupted => Self::new("Interrupted".into(), 1),
             Error::Refused(cause) => Self::job(format!("Flink: {}", cause.message)),
             Error::Gateway(reason) => Self::job(reason),
             Error::Here(failure) => failure,
