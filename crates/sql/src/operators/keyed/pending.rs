@@ -4,8 +4,8 @@
 //! them ([`KeyedLogic::due`](super::KeyedLogic::due)). Spilling and incremental checkpoints therefore need the rows by
 //! key. That index is built on demand, so adding and removing rows does not pay for it.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::OnceLock;
 
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
@@ -25,7 +25,7 @@ pub(crate) struct PendingRows<T> {
     /// The number of rows of each key.
     counts: Vec<u32>,
     /// Sorted by key and position. Every change drops it.
-    by_key: OnceCell<Vec<PendingRow<T>>>,
+    by_key: OnceLock<Vec<PendingRow<T>>>,
 }
 
 /// An entry of the index by key.
@@ -40,7 +40,7 @@ pub(crate) struct PendingRow<T> {
 
 impl<T: Copy> PendingRows<T> {
     pub(crate) fn new() -> Self {
-        Self { by_time: BTreeMap::new(), counts: Vec::new(), by_key: OnceCell::new() }
+        Self { by_time: BTreeMap::new(), counts: Vec::new(), by_key: OnceLock::new() }
     }
 
     /// Makes room for the key ids below `keys`.
