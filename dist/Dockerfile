@@ -1,7 +1,10 @@
-# An image of one's own, for functions in Python: the command comes with the package for pip.
-#     docker build -t streamkeeper-python dist
+# An image for Python UDFs, built from the wheel, which includes the streamkeeper binary. From the repository root:
+#     dist/build wheel
+#     docker build -t streamkeeper-python -f dist/Dockerfile target/dist
 FROM python:3.13-slim
-RUN pip install --no-cache-dir streamkeeper-sql pandas && useradd --uid 10001 --create-home --home-dir /data streamkeeper
+RUN --mount=type=bind,target=/dist \
+    pip install --no-cache-dir /dist/streamkeeper_sql-*"$(uname -m)".whl pandas \
+    && useradd --uid 10001 --create-home --home-dir /data streamkeeper
 USER 10001
 WORKDIR /data
 VOLUME /data
