@@ -1,7 +1,7 @@
-# Rules for Prometheus: `rule_files: [prometheus-rules.yml]`. Scrape /metrics of all JobManagers.
+# Prometheus alerting rules: `rule_files: [prometheus-rules.yml]`. Scrape /metrics on all JobManagers.
 #
-# The first group is for what a cluster cannot tell by itself, and belongs into every Prometheus. The second one is for those who want
-# Prometheus to tell everything, in place of `streamkeeper alerts`: its rules are described in docs/alerts.md.
+# Always load the first group: it covers failures that a cluster cannot report itself. Load the second group to
+# route all alerts through Prometheus instead of `streamkeeper alerts`; docs/alerts.md describes its rules.
 groups:
   - name: streamkeeper-outside
     rules:
@@ -10,19 +10,19 @@ groups:
         for: 1m
         labels: { severity: error }
         annotations:
-          summary: No JobManager says that it leads
-          description: Nobody starts, moves or ends jobs, and nobody sends alerts. Start a JobManager, or see its log.
+          summary: No JobManager is the leader
+          description: Jobs cannot be started, moved or stopped, and no alerts are sent. Start a JobManager, or check its log.
       - alert: StreamkeeperWithoutZooKeeper
         expr: max(streamkeeper_zookeeper_connected) == 0
         for: 1m
         labels: { severity: error }
         annotations:
-          summary: No JobManager has a connection to ZooKeeper
-          description: Jobs run on, but no checkpoint completes, and nobody can take over. `streamkeeper doctor` says which servers are away.
+          summary: No JobManager is connected to ZooKeeper
+          description: Jobs keep running, but checkpoints cannot complete and failover is impossible. `streamkeeper doctor` lists the unreachable servers.
 
   - name: streamkeeper
     rules:
-      # Whatever the cluster notices itself, by its rule.
+      # Forwards the cluster's built-in alerts, by rule.
       - alert: StreamkeeperAlert
         expr: max by (rule) (streamkeeper_alerts_firing) > 0
         labels: { severity: warning }
@@ -32,7 +32,7 @@ groups:
         expr: increase(flink_jobmanager_job_numRestarts[10m]) >= 3
         labels: { severity: error }
         annotations:
-          summary: "{{ $labels.job_name }} restarts again and again"
+          summary: "{{ $labels.job_name }} is restarting repeatedly"
       - alert: StreamkeeperNoCheckpoint
         expr: time() * 1000 - (flink_jobmanager_job_lastCheckpointCompletedTimestamp > 0) > 600000
         labels: { severity: error }
@@ -43,7 +43,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job_name }}: {{ $labels.task_name }} waits for those behind it"
+          summary: "{{ $labels.job_name }}: {{ $labels.task_name }} is backpressured"
       - alert: StreamkeeperLateRows
         expr: >
           sum by (job_id, job_name) (rate(flink_taskmanager_job_task_numLateRecordsDropped[5m]))
@@ -57,7 +57,7 @@ groups:
           / sum by (job_id, job_name) (rate(flink_taskmanager_job_task_numRecordsIn{task_name=~".*Source.*"}[5m])) > 0.01
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job_name }}: {{ $value | humanizePercentage }} of the rows cannot be read"
+          summary: "{{ $labels.job_name }}: {{ $value | humanizePercentage }} of the rows are malformed"
       - alert: StreamkeeperTaskManagerLost
         expr: sum(flink_jobmanager_numRegisteredTaskManagers) < max_over_time(sum(flink_jobmanager_numRegisteredTaskManagers)[1h:1m])
         for: 1m
@@ -69,4 +69,4 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: ZooKeeper takes {{ $value }} ms to answer
+          summary: ZooKeeper's p95 request latency is {{ $value }} ms
