@@ -21,5 +21,5 @@ def binary() -> str:
             return str(command)
     if found := shutil.which("streamkeeper"):
         return found
-    message = "the streamkeeper command is not installed: pip install --force-reinstall streamkeeper-sql"
+    message = "cannot find the streamkeeper binary: reinstall this package, or set STREAMKEEPER_BINARY to its path"
     raise FileNotFoundError(message)
