@@ -34,8 +34,8 @@ const CONNECTORS: &[&str] = &[
     "api",
     // Shared by several connectors.
     "column_types",
-    "pace",
-    "reloaded",
+    "rate_limit",
+    "full_cache",
     "split_queue",
     "tls",
     // The connectors.
