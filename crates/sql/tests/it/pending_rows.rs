@@ -54,11 +54,11 @@ where
     O: Operator<RecordBatch, RecordBatch> + 'static,
 {
     let memory = Arc::new(StateMemory::new(budget, std::env::temp_dir()));
-    let open = |now, state: &[StateSegment]| {
-        Harness::restore_with_clock(Arc::new(ManualClock::new(now)), memory.clone(), make(), state, 0, 1)
-            .unwrap()
+    let clock = Arc::new(ManualClock::new(0));
+    let open = |state: &[StateSegment]| {
+        Harness::restore_with_clock(clock.clone(), memory.clone(), make(), state, 0, 1).unwrap()
     };
-    let (mut task, mut random, mut peak) = (open(0, &[]), Random(7), 0);
+    let (mut task, mut random, mut peak) = (open(&[]), Random(7), 0);
     for round in 1..=BACKLOG_BATCHES {
         input.push(&mut task, &mut random);
         peak = peak.max(memory.used());
@@ -66,11 +66,12 @@ where
             let state = task.checkpoint(true).unwrap();
             if round == BACKLOG_BATCHES / 2 {
                 drop(task);
-                task = open(0, &state);
+                task = open(&state);
             }
         }
     }
     // The TTL passes while the watermark stands still. Pending rows must outlive it.
+    clock.set(3 * TTL_MS);
     task.processing_time(3 * TTL_MS).unwrap();
     let mut output = Vec::new();
     for watermark in (0..SPAN_MS as i64).step_by(9_000).chain([MAX_WATERMARK]) {
