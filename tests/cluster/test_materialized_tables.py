@@ -171,7 +171,8 @@ def read_otherwise(bank):
 
 def end(bank):
     def has_files(job):
-        return bool(glob.glob(f"{bank.host.directory}/checkpoints/{job}/chk-*/*"))
+        # Only completed checkpoints. A state file that is still being written when the job ends is left to the periodic sweep.
+        return bool(glob.glob(f"{bank.host.directory}/checkpoints/{job}/chk-*/_metadata"))
     old = bank.status()["jobid"]
     for path in glob.glob(f"{bank.host.directory}/transfers/file-*"):
         os.remove(path)

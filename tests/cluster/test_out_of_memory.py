@@ -19,7 +19,8 @@ STEADY = "SELECT COUNT(*) FROM ticks GROUP BY n"
 GREEDY = "SELECT CHAR_LENGTH(text) FROM (SELECT text, ROW_NUMBER() OVER (ORDER BY n) AS place FROM ticks) WHERE place <= 100000000"
 # What the process may have beyond what it has reserved when the jobs come.
 ROOM = 512 << 20
-ADDRESS_SPACE_MIB = 1400
+# A debug binary maps more than 1,400 MiB before it runs a job.
+ADDRESS_SPACE_MIB = 2000
 # Wide values fill the memory within seconds, even with a debug binary. The rate limit keeps batches small.
 WITHOUT_CHECKPOINT_DIRECTORY = """SET 'execution.checkpointing.interval' = '1 s';
 CREATE TABLE ticks (n BIGINT, text AS CAST(n AS STRING) || REPEAT('.', 8000))

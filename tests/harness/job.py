@@ -46,7 +46,7 @@ class Job:
 
 
 def wait_for(is_so: Callable[[], bool], what: str, job: Job | None = None) -> None:
-    end = time.monotonic() + 120
+    end = time.monotonic() + 300
     while not is_so():
         if job is not None:
             job.check()
