@@ -15,9 +15,9 @@
 //! - [`access`]: authentication, authorization and the audit log of the REST API
 //! - [`documents`]: updates of configuration documents
 //! - [`console`]: server-side SQL planning; `trends`: recent metric history
-//! - `placement`: slot placement; `aside`: planning that is isolated from the process; `sealed`: encryption
+//! - `placement`: slot placement; `isolated_planning`: planning that is isolated from the process; `sealed`: encryption
 //!   of passwords in SQL
-//! - `rpc`: commands, reports and heartbeats; `key`: mutual authentication of processes; `misfit`:
+//! - `rpc`: commands, reports and heartbeats; `cluster_key`: mutual authentication of processes; `tls_mismatch`:
 //!   diagnostics for mismatched TLS settings
 //! - `peer`: HTTP requests between JobManagers
 //! - [`tables`]: locating and reading materialized tables

@@ -14,7 +14,7 @@
 //! - [`tree`]: read-only browsing of the cluster's znodes
 //! - `guard`: fencing of a leader's writes, and resolution of lost responses
 //! - `follow`: watching a subtree
-//! - `trouble`: ZooKeeper errors that require an administrator's intervention
+//! - `blocking_errors`: ZooKeeper errors that require an administrator's intervention
 
 pub mod alerts;
 mod blocking_errors;

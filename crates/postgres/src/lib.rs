@@ -10,7 +10,7 @@
 //!   (no I/O)
 //! - `connection`: the simple and the extended query protocol
 //! - `session`: statement execution, transactions, settings and cursors; `statement`: prepared statements
-//! - `lookup`: key lookups; `query`: queries that run as jobs, limited by `places`; `translate`: translation
+//! - `lookup`: key lookups; `query`: queries that run as jobs, limited by `query_limit`; `translate`: translation
 //!   of PostgreSQL's SELECT to Flink SQL (no I/O)
 //! - `rows`: sending results; `tables`: the catalog as PostgreSQL clients see it; `engine`: the interfaces to
 //!   the cluster

@@ -1,8 +1,8 @@
 //! Authentication and role-based access control for the REST API.
 //!
 //! - `role`: roles; `users`: the users file; `password`: password hashes. None of them performs I/O
-//! - `login`: password verification, throttled by `turns`; `tokens`: JWTs signed by an OpenID provider,
-//!   verified with `keys`
+//! - `login`: password verification, throttled by `login_throttle`; `tokens`: JWTs signed by an OpenID provider,
+//!   verified with `jwks`
 //! - [`audit`]: the audit log
 
 pub mod audit;

@@ -10,9 +10,9 @@
 //! - `observe`, `tasks`, `checkpoints`, `machines`, `spill`, `servers`, `certificates`: from observations to
 //!   alert conditions (no I/O, except to query the servers)
 //! - `core`: the state machine from conditions to notifications; [`state`]: its persistent state; `group`:
-//!   grouping by root cause; `hands`: operator actions
+//!   grouping by root cause; `acknowledgement`: operator actions
 //! - `message`: each receiver's message format; `deliver`, `smtp`: delivery
-//! - `watch`: the alerting thread; `way`: delivery retries; `standby`: detection of a missing leader
+//! - `watch`: the alerting thread; `delivery_retry`: delivery retries; `standby`: detection of a missing leader
 
 mod acknowledgement;
 mod certificates;

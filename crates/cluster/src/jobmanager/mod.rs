@@ -9,10 +9,10 @@
 //! Decision logic performs no I/O, and is layered below the code that does. Each line uses only the lines
 //! below it:
 //!
-//! - `chore`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
+//! - `periodic_task`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
 //!   ended jobs
 //! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
-//! - `main_thread`: the event loop; `follow`: ZooKeeper watches; `standby`: leader failure detection
+//! - `main_thread`: the event loop; `watches`: ZooKeeper watches; `standby`: leader failure detection
 //! - `overview`: builds the cluster view from the main thread's state
 //! - `leader`: the state of a leading JobManager; executes the effects of `dispatcher`
 //! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services

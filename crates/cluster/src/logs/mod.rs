@@ -3,7 +3,7 @@
 //! Invariant: each process has a unique file name prefix in its log directory, even if the directory is
 //! shared, and its files have a bounded total size.
 //!
-//! - `place`: a unique name in the log directory, which is stable across restarts
+//! - `process_name`: a unique name in the log directory, which is stable across restarts
 //! - `rotating`: size-based log rotation
 //! - `printed`: each job's printed output
 //! - `read`: listing and reading log files

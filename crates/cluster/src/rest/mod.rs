@@ -5,11 +5,11 @@
 //! response is JSON (except for the web UI and Prometheus), and an error is `{"errors": ["…"]}` with the
 //! status code that Flink uses.
 //!
-//! - `login`: authentication and authorization; `forward`: forwarding to the leader; `pages`: cross-origin protection
+//! - `login`: authentication and authorization; `forward`: forwarding to the leader; `origin_check`: cross-origin protection
 //! - `api`: requests; `reply`: responses and errors; `options`: server settings; `routes`: the route
 //!   table
-//! - `cluster`, `configuration`, `task_managers`, `jobs`, `about`, `vertices`, `checkpoints`, `savepoints`,
-//!   `rescaling`, `metrics`, `logs`: Flink's endpoints, with `statistics`; `own`, `upgrade`, `documents`,
+//! - `cluster`, `configuration`, `task_managers`, `jobs`, `job_info`, `vertices`, `checkpoints`, `savepoints`,
+//!   `rescaling`, `metrics`, `logs`: Flink's endpoints, with `statistics`; `extensions`, `upgrade`, `documents`,
 //!   `zookeeper`: extensions, described by `openapi.json`
 //! - `alerts`: alerts, rules and receivers; `job_list`: the web UI's job list
 //! - `results`: query results; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager

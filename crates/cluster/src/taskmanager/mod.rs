@@ -7,8 +7,8 @@
 //!
 //! - `link`: the state machine of the leader connection
 //! - `hosted`: one running job; `pending`: a job that is being planned or stopped
-//! - `shell`: the main thread, which executes the effects of `link` and relays commands and reports
-//! - `follow`: ZooKeeper watches
+//! - `main_thread`: the main thread, which executes the effects of `link` and relays commands and reports
+//! - `watches`: ZooKeeper watches
 
 mod hosted;
 pub(crate) mod link;

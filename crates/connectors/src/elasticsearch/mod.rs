@@ -2,7 +2,7 @@
 //! index, and take the options of Flink's connectors.
 //!
 //! - `target`: computes a row's index and document id
-//! - `bulk`: buffers actions into a request; `answer`: parses the outcome of each action
+//! - `bulk`: buffers actions into a request; `response`: parses the outcome of each action
 //! - `sink`: sends requests, and retries until all actions are accepted
 
 mod bulk;

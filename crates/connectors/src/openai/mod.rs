@@ -1,7 +1,7 @@
 //! Flink's `openai` model provider: chat completions and embeddings from any OpenAI-compatible server.
 //!
 //! - this module: a model's options, the request body, and the output columns
-//! - `ask`: sends requests, with retries, and interprets the responses
+//! - `client`: sends requests, with retries, and interprets the responses
 
 mod client;
 

@@ -8,7 +8,7 @@
 //! - `znode`: a znode's data and stat, and the watch mode
 //! - `mirror`: diffs reads into changes; pure
 //! - `follow`: watches and reads on the ZooKeeper I/O thread
-//! - `following`: the task side of that
+//! - `subscription`: the task side of that
 //! - `source`: the source for typed records and, through `rows`, for tables and lookup joins
 //! - `sink`, `commit`: buffer a checkpoint's changes, and write them exactly once
 //! - `options`: table options

@@ -6,7 +6,7 @@
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
-//! - `permanent`: the part of `default_catalog` that a cluster persists; `kept`: a lazily parsed table or
+//! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table or
 //!   view;
 //! - `temporary`: objects that are registered through the API instead of by statements.
 //!

@@ -9,7 +9,7 @@
 //! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
 //!   `JSON_VALUE(…)`;
 //! - `types`: parses data types into [`DataType`];
-//! - `views`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
+//! - `accessors`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
 //!   [`table_argument`], [`map_elements`], [`clauses`];
 //! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
 //!   expressions.
@@ -24,7 +24,7 @@
 //!   `TableFactor::UNNEST`;
 //! - all string literals are `Value::SingleQuotedString`, and all binary literals `Value::HexStringLiteral`;
 //! - clauses of other dialects that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never reach the binder:
-//!   `foreign` rejects them.
+//!   `dialect_check` rejects them.
 mod accessors;
 mod alter;
 mod ast;

@@ -3,7 +3,7 @@
 //! - [`UserFunctions`]: a session's UDFs, by name; [`UserFunction`]: one UDF
 //! - [`closure`]: Rust closures as UDFs
 //! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
-//! - `named`: CREATE FUNCTION and ADD JAR
+//! - `registry`: CREATE FUNCTION and ADD JAR
 //!
 //! A table function returns an array of rows, which FROM unnests. An aggregate function takes an array of
 //! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators

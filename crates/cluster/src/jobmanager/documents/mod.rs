@@ -2,7 +2,7 @@
 //! Performs no I/O.
 //!
 //! - `desired`: rescale and upgrade requests, and the outcome of an upgrade
-//! - `kept_spec`: the spec that a result retains for a rerun
+//! - `retained_spec`: the spec that a result retains for a rerun
 //!
 //! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
 //! its state.

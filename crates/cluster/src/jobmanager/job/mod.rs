@@ -9,8 +9,8 @@
 //! - `phase`: the phases; `start`: a master's input; `messages`: commands to and from a master
 //! - `backoff`: retries of a job that cannot be started
 //! - `known_documents`: the cached documents; `rescale`, `upgrade`: pending changes
-//! - `waits`: human-readable reasons why the job is waiting
-//! - `execution_graph`, `execution`: its tasks, for display; `notes`: its journal events
+//! - `wait_reasons`: human-readable reasons why the job is waiting
+//! - `execution_graph`, `execution`: its tasks, for display; `journal_entries`: its journal events
 
 pub(crate) mod backoff;
 mod execution;

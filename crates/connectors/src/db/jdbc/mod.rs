@@ -6,8 +6,8 @@
 //! - `condition`: filter pushdown
 //! - `database`: a table, and the decoding of its rows
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
-//! - `postgres_writer`, `mysql_writer`: write rows; `lines`: PostgreSQL's `COPY` text format
-//! - `source`: scans a table; `parts`: partitioned scans
+//! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
+//! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
 //! - `sink`: writes rows, as upserts if there is a primary key
 

@@ -1,6 +1,6 @@
 //! The Iceberg source. It reads one snapshot, the appends between two snapshots, or new appends continuously.
 //!
-//! - `choice`: selects snapshots from the options
+//! - `snapshot_selection`: selects snapshots from the options
 //! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
 //! - `reader`: splits and their positions
 //! - `snapshots`: the `$snapshots` metadata table

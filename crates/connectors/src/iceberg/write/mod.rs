@@ -1,7 +1,7 @@
 //! The Iceberg sink. Subtasks write files in parallel and report them to a single committer before each
 //! barrier. The committer turns them into a snapshot when the checkpoint completes.
 //!
-//! - `stored`: converts columns to Iceberg's storage types; `file`: one file and its statistics
+//! - `storage_types`: converts columns to Iceberg's storage types; `file`: one file and its statistics
 //! - `writer`: routes rows to the files of their partitions, and turns changes into deletes
 //! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests
 //!

@@ -3,11 +3,11 @@
 //!
 //! - `setup`: prerequisites and the start position; `server`: queries to the server
 //! - `follow`: streams the binlog, and reads snapshot `chunks` between its transactions; `window`: changes
-//!   during a chunk; `progress`, `place`: the checkpointed position
+//!   during a chunk; `progress`, `binlog_position`: the checkpointed position
 //! - `events`: binlog events; `transactions`: filters committed transactions; `changes`: converts them to
 //!   rows
-//! - `statements`: DDL statements; `layout`: table columns; `words`: the SQL tokenizer
-//! - `stored`, `packed`, `json`: decode binlog values into `texts`; `reading`: converts those to batches,
+//! - `statements`: DDL statements; `layout`: table columns; `tokenizer`: the SQL tokenizer
+//! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those to batches,
 //!   with `charset` and `geometry`
 
 mod binlog_position;

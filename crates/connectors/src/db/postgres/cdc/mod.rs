@@ -5,10 +5,10 @@
 //!   `slot`; `identity`: detects a different server or table
 //! - `follow`: reads the snapshot, and then the WAL; `progress`: the checkpointed position
 //! - `snapshot`: reads tables as of the start LSN; `rewind`: undoes later changes of the transactions that
-//!   are visible according to `shown`
-//! - `stream`: the replication stream; `pgoutput`: its messages; `known`: their relations; `changes`:
+//!   are visible according to `visibility`
+//! - `stream`: the replication stream; `pgoutput`: its messages; `relations`: their relations; `changes`:
 //!   converts them to rows; `rows`: converts rows to batches
-//! - `unread`: orphaned replication slots
+//! - `orphaned_slots`: orphaned replication slots
 //!
 //! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it
 //! can be confirmed to the server.
