@@ -58,6 +58,8 @@ COMMENT_ALLOWANCE = {
     "zookeeper": 12,
 }
 
+# Names that the manual has to quote as they are: an event kind, a button, and a heading that a setting's description links to.
+QUOTED_NAMES = re.compile(r"`journal-damaged`|\*Take back\*|## A job that does not end")
 PHRASE = re.compile(r"\b(?:" + "|".join(f"({phrase})" for phrase in PHRASES).replace(" ", r"\s+") + r")\b", re.IGNORECASE)
 
 
@@ -74,7 +76,7 @@ def rust_hits(kind: str) -> list[tuple[Text, str]]:
 
 
 def test_markdown():
-    hits = [hit for path in markdown_files() for hit in banned_phrases(relative(path), 1, path.read_text())]
+    hits = [hit for path in markdown_files() for hit in banned_phrases(relative(path), 1, QUOTED_NAMES.sub("", path.read_text()))]
     assert not hits, "\n".join(hits)
 
 

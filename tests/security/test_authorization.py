@@ -50,8 +50,9 @@ def routes():
     """Method and path of each route, as the source lists them."""
     with open(SOURCE) as file:
         source = file.read()
-    for module in glob.glob(f"{os.path.dirname(SOURCE)}/*.rs"):
-        name = os.path.basename(module).removesuffix(".rs")
+    directory = os.path.dirname(SOURCE)
+    for module in [*glob.glob(f"{directory}/*.rs"), f"{directory}/../peer/mod.rs"]:
+        name = os.path.basename(module.removesuffix("/mod.rs")).removesuffix(".rs")
         with open(module) as file:
             for constant, value in re.findall(r'const (\w+): &str = "([^"]+)"', file.read()):
                 source = source.replace(f"{name}::{constant},", f'"{value}",')

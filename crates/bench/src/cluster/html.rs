@@ -107,7 +107,7 @@ mod tests {
         report.settings.sink = "files".into();
         let other = super::super::compare::compare(&report, Ok(Some(&last)));
         let text = |comparison| text(&sections(&report, comparison));
-        let told = text(&other);
+        let told = text(&other).split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(told.contains("when its file is committed"), "{told}");
         assert!(told.contains("had different settings: sink was \"print\", is \"files\"."), "{told}");
         let mut report = report.clone();

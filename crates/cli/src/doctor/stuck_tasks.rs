@@ -52,6 +52,6 @@ mod tests {
             TaskManagerFacts { id: "tm".into(), left_behind: of(&details), ..TaskManagerFacts::default() };
         let facts = Facts { task_managers: vec![worker, TaskManagerFacts::default()], ..Facts::new("1") };
         let seen: Vec<String> = judge(&facts).into_iter().map(|finding| finding.seen).collect();
-        assert_eq!(seen, ["tm: t[Sink] (subtask 1) of job ab hangs since 1970-01-01 00:00:01 (UTC)"]);
+        assert_eq!(seen, ["tm: t[Sink] (subtask 1) of job ab is stuck since 1970-01-01 00:00:01 (UTC)"]);
     }
 }

@@ -105,7 +105,7 @@ mod tests {
         );
         drop(append(&path, 4_000, 2).expect("opened"));
         let damage = read(&path, 2).expect("read").damage.expect("the other line stays");
-        assert!(damage.starts_with("1 lines"), "{damage}");
+        assert!(damage.starts_with("skipped 1 unreadable lines"), "{damage}");
     }
 
     #[test]
@@ -114,6 +114,9 @@ mod tests {
         let path = directory.path().join("events");
         std::fs::write(&path, vec![b'x'; 3 * MAX_LINE_BYTES as usize]).expect("written");
         let found = read(&path, 0).expect("read");
-        assert!(found.events.is_empty() && found.damage.is_some_and(|damage| damage.starts_with("3 lines")));
+        assert!(
+            found.events.is_empty()
+                && found.damage.is_some_and(|damage| damage.starts_with("skipped 3 unreadable lines"))
+        );
     }
 }

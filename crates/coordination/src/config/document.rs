@@ -145,7 +145,10 @@ mod tests {
             (r#"{"v":1,"revision":1,"data":[]}"#, "not a JSON object"),
             (r#"{"v":1,"revision":1,"data":{},"extra":1}"#, "unknown field `extra`"),
             (r#"{"v":1,"revision":1,"time":"yesterday","data":{}}"#, "not RFC 3339"),
-            (r#"{"v":1,"revision":1,"schema":{"type":"objekt"},"data":{}}"#, "`type` at the top must be"),
+            (
+                r#"{"v":1,"revision":1,"schema":{"type":"objekt"},"data":{}}"#,
+                "`type` at the top level must be",
+            ),
             (r#"{"v":1,"revision":10000000000,"data":{}}"#, "revisions end at 9999999999"),
             (
                 r#"{"v":1,"revision":1,"schema":{"properties":{"a":{"type":"integer"}}},"data":{"a":"x"}}"#,

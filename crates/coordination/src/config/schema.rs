@@ -322,7 +322,7 @@ mod tests {
                 json!({"properties": {"a": {"minLength": 1}}}),
                 "unsupported keyword `minLength` at /properties/a",
             ),
-            (json!({"type": "objekt"}), "`type` at the top must be one or several of object"),
+            (json!({"type": "objekt"}), "`type` at the top level must be one or several of object"),
             (json!({"pattern": "("}), "must be a regular expression"),
             (json!({"pattern": "(a{1000}){1000}"}), "must be a regular expression"),
             (json!({"items": true}), "expected a JSON object at /items"),

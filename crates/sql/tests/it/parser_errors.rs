@@ -13,7 +13,7 @@ fn characters_of_word_processors_are_named() {
     check(
         "SELECT 1 WHERE 'a' = ‘a’",
         &expect![[r#"
-            job.sql:1:22: Flink SQL has no ‘; text stands in straight quotes ('…')
+            job.sql:1:22: Flink SQL does not support ‘; enclose strings in straight quotes ('…')
                |
              1 | SELECT 1 WHERE 'a' = ‘a’
                |                      ^"#]],
@@ -92,10 +92,10 @@ fn typos_are_pointed_at() {
     check(
         "CREATE TABLE t (\n\ta DECIMAL(10, 12)\n)",
         &expect![[r#"
-        job.sql:2:16: the scale 12 of DECIMAL is greater than its precision 10; it is the number of digits after the point
-           |
-         2 |     a DECIMAL(10, 12)
-           |                   ^^"#]],
+            job.sql:2:16: the scale 12 of DECIMAL is greater than its precision 10; the scale is the number of digits after the decimal point
+               |
+             2 |     a DECIMAL(10, 12)
+               |                   ^^"#]],
     );
     check(
         "CREATE TABLE t (a TIMESTAMP(12))",
@@ -108,15 +108,15 @@ fn typos_are_pointed_at() {
     check(
         "CREATE TABLE t (a TIMESTAMP(3) WITH TIME ZONE)",
         &expect![[r#"
-        job.sql:1:32: Flink has no TIMESTAMP WITH TIME ZONE; use TIMESTAMP_LTZ for an instant
-           |
-         1 | CREATE TABLE t (a TIMESTAMP(3) WITH TIME ZONE)
-           |                                ^^^^"#]],
+            job.sql:1:32: Flink SQL does not support TIMESTAMP WITH TIME ZONE; use TIMESTAMP_LTZ for an instant
+               |
+             1 | CREATE TABLE t (a TIMESTAMP(3) WITH TIME ZONE)
+               |                                ^^^^"#]],
     );
     check(
         "CREATE TABLE t (a INT) WITH (connector = 'print')",
         &expect![[r#"
-            job.sql:1:30: expected a key in quotes, as in 'key' = 'value', found connector
+            job.sql:1:30: expected a quoted key, as in 'key' = 'value', found connector
                |
              1 | CREATE TABLE t (a INT) WITH (connector = 'print')
                |                              ^^^^^^^^^"#]],
@@ -148,10 +148,10 @@ fn typos_are_pointed_at() {
     check(
         "SELECT `abc FROM t",
         &expect![[r#"
-        job.sql:1:8: this name has no closing backquote (`)
-           |
-         1 | SELECT `abc FROM t
-           |        ^"#]],
+            job.sql:1:8: this identifier has no closing backtick (`)
+               |
+             1 | SELECT `abc FROM t
+               |        ^"#]],
     );
     check(
         "SELECT 1 /* never closed",
@@ -164,18 +164,18 @@ fn typos_are_pointed_at() {
     check(
         "SELECT \"a\" FROM t",
         &expect![[r#"
-        job.sql:1:8: Flink SQL has no "a"; text stands in 'single quotes' and names in `backquotes`
-           |
-         1 | SELECT "a" FROM t
-           |        ^^^"#]],
+            job.sql:1:8: Flink SQL does not support "a"; enclose strings in 'single quotes' and identifiers in `backticks`
+               |
+             1 | SELECT "a" FROM t
+               |        ^^^"#]],
     );
     check(
         "SELECT a::INT FROM t",
         &expect![[r#"
-        job.sql:1:9: Flink SQL has no ::; use CAST(… AS …)
-           |
-         1 | SELECT a::INT FROM t
-           |         ^^"#]],
+            job.sql:1:9: Flink SQL does not support ::; use CAST(… AS …)
+               |
+             1 | SELECT a::INT FROM t
+               |         ^^"#]],
     );
     check(
         "SELECT CAST(a AS DATETIME) FROM t",

@@ -307,7 +307,7 @@ fn refusals_name_the_construct_and_its_place() {
          1 | EXPLAIN SELECT x.auction FROM bid
            |                ^^^^^^^^^
 
-        1:16: Column 'id' is ambiguous; qualify it with a table's name
+        1:16: Column 'id' is ambiguous; qualify it with a table name
            |
          1 | EXPLAIN SELECT id FROM auction JOIN person ON auction.seller = person.id
            |                ^^
@@ -317,12 +317,12 @@ fn refusals_name_the_construct_and_its_place() {
          1 | EXPLAIN SELECT auction, COUNT(*) FROM bid
            |                ^^^^^^^
 
-        1:42: ORDER BY 2 names a column by its place, but the result has only 1
+        1:42: ORDER BY position 2 is out of range: the select list has only 1 column(s)
            |
          1 | EXPLAIN SELECT auction FROM bid ORDER BY 2
            |                                          ^
 
-        1:39: LIMIT needs a whole number of rows, but this is `auction`
+        1:39: LIMIT expects a non-negative integer, but found `auction`
            |
          1 | EXPLAIN SELECT auction FROM bid LIMIT auction
            |                                       ^^^^^^^
@@ -400,7 +400,7 @@ fn refusals_name_the_construct_and_its_place() {
          1 | INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction
            |             ^^^^^
 
-        1:1: A time that comes out of a regular join of rows that do not end is no event-time attribute any more: make windows before the join, or join within an interval of time
+        1:1: A regular join of unbounded inputs does not preserve event-time (rowtime) attributes: apply windows before the join, or use an interval join
            |
          1 | SELECT COUNT(*) FROM TABLE(TUMBLE((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end
            | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
@@ -415,7 +415,7 @@ fn refusals_name_the_construct_and_its_place() {
          1 | SELECT *, ROW_NUMBER() OVER (PARTITION BY auction ORDER BY `dateTime`) AS rn FROM bid
            | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
-        1:1: ORDER BY: the rows of table 'default_catalog.default_database.clicks' do not end, so that the first ones are never known. With a LIMIT those of each moment are; rows that are not updated can be sorted by their event time, ascending; or rank them within windows, or read a table that ends
+        1:1: ORDER BY: table 'default_catalog.default_database.clicks' is unbounded, so the first rows are never final. Add a LIMIT to get a continuously updated Top-N, sort insert-only rows by ascending event time, rank rows within windows, or read a bounded table
            |
          1 | SELECT id FROM clicks ORDER BY id
            | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^

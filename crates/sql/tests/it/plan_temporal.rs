@@ -181,7 +181,7 @@ fn refusals_name_what_is_missing_and_its_place() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN history FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = r.currency
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
-        1:40: Event-Time Temporal Table Join requires both primary key and row time attribute in versioned table, but no row time attribute can be found; declare WATERMARK FOR the column that tells when a version began
+        1:40: Event-Time Temporal Table Join requires both primary key and row time attribute in versioned table, but no row time attribute can be found; declare WATERMARK FOR the column that holds the start time of each version
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN timeless FOR SYSTEM_TIME AS OF o.ts AS r ON o.currency = r.currency
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
@@ -216,7 +216,7 @@ fn refusals_name_what_is_missing_and_its_place() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.ts - INTERVAL '1' SECOND AS r ON o.currency = r.currency
            |                                                                    ^^^^^^^^^^^^^^^^^^^
 
-        1:68: Temporal table join currently only supports 'FOR SYSTEM_TIME AS OF' left table's time attribute field; o.amount is none: declare WATERMARK FOR it, or a column AS PROCTIME()
+        1:68: Temporal table join currently only supports 'FOR SYSTEM_TIME AS OF' left table's time attribute field; o.amount is not a time attribute: declare WATERMARK FOR it, or declare a column AS PROCTIME()
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.amount AS r ON o.currency = r.currency
            |                                                                    ^^^^^^^^
@@ -231,17 +231,17 @@ fn refusals_name_what_is_missing_and_its_place() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN (SELECT * FROM rates WHERE active) FOR SYSTEM_TIME AS OF o.ts AS r ON TRUE
            |                                                                               ^^^^^^^^^^^
 
-        1:85: Filter is not allowed for right changelog input of event time temporal join, it will corrupt the versioning of data. Please consider removing the filter before joining; a condition in ON or WHERE is one after it
+        1:85: Filter is not allowed for right changelog input of event time temporal join, it will corrupt the versioning of data. Please consider removing the filter before joining; a condition in ON or WHERE is applied after the join
            |
          1 | EXPLAIN WITH r AS (SELECT * FROM rates WHERE active) SELECT * FROM orders AS o JOIN r FOR SYSTEM_TIME AS OF o.ts ON o.currency = r.currency
            |                                                                                     ^
 
-        1:40: A lookup join with connector 'datagen' (table 'default_catalog.default_database.generated'; tables of 'faker', 'filesystem', 'iceberg', 'jdbc', 'zookeeper' can be looked up in) is not supported yet
+        1:40: A lookup join with connector 'datagen' (table 'default_catalog.default_database.generated'; lookups are supported for 'faker', 'filesystem', 'iceberg', 'jdbc', 'zookeeper') is not supported yet
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN generated FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.k
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
-        1:40: A processing-time temporal join with anything but a table, its columns and a selection of its rows is not supported yet
+        1:40: A processing-time temporal join whose right input is not a table with an optional projection and filter is not supported yet
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN last_rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^

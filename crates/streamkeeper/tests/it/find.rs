@@ -88,7 +88,7 @@ fn a_job_is_meant_by_the_beginning_of_its_id() {
     assert_eq!((code, text), (Some(0), format!("Cancelled job {}.\n", ids[0])));
     cluster.until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));
     let (code, text) = ask(&["events", &ids[1][..31]]);
-    assert!(code == Some(2) && text.contains("2 jobs"), "{text}");
+    assert!(code == Some(2) && text.contains("2 job ids"), "{text}");
     for command in ["events", "logs"] {
         let (code, text) = ask(&[command, ids[1]]);
         assert!(code == Some(0) && text.contains("ab345678"), "{text}");

@@ -211,7 +211,7 @@ fn errors_show_the_place_in_the_text() {
     let message = refused(env.sql::<Count>("SELECT visitor, at AS n FROM clicks"));
     assert!(
         message.contains(
-            "Column 'n' is TIMESTAMP_LTZ(3) NOT NULL, which a field of BIGINT NOT NULL does not take."
+            "Column 'n' is of type TIMESTAMP_LTZ(3) NOT NULL, which cannot be assigned to a field of type BIGINT"
         ),
         "{message}"
     );

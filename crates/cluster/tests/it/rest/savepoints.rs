@@ -271,7 +271,7 @@ fn what_makes_no_sense_is_refused() {
     refused(&state, &flip, "checksum");
     refused(&state, &|bytes| bytes.truncate(bytes.len() - 1), "truncated");
     refused(&state, &Vec::clear, "the file is missing");
-    refused(&manifest, &flip, "damaged");
+    refused(&manifest, &flip, "corrupt");
     refused(&manifest, &|bytes| bytes.truncate(bytes.len() - 9), "the manifest");
     refused(&manifest, &Vec::clear, "no completed checkpoint");
     assert_eq!(get_json(at, "/jobs")["jobs"].as_array().unwrap().len(), 1, "nothing of it was taken");

@@ -154,7 +154,7 @@ mod tests {
         for (url, said) in [
             ("jdbc:mysql://h/d", "jdbc:postgresql://"),
             ("jdbc:postgresql://h:x/d", "a port from 1 to 65535"),
-            ("jdbc:postgresql://h/d?user=%zz", "% as %25"),
+            ("jdbc:postgresql://h/d?user=%zz", "% must be encoded as %25"),
             ("jdbc:postgresql://h/d?gssEncMode=require", "'gssEncMode' is not supported"),
             ("jdbc:postgresql://h/d?sslmode=maybe", "sslmode"),
         ] {
