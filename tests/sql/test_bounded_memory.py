@@ -403,7 +403,7 @@ def run_case(args, case, data, directory, before_restore=lambda: None):
     return figures
 
 
-SHORT_ROUND = {"group-by", "first-row-backlog", "hop-many-slices", "session-table-function", "over", "over-batch", "order-by"}
+SHORT_ROUND = {"group-by", "first-row-backlog", "hop-many-slices", "over-batch", "order-by"}
 
 
 @pytest.fixture(scope="module")
