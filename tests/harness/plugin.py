@@ -96,7 +96,8 @@ def pytest_runtest_call() -> Generator[None, None, None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if not config.option.results:
+    # The controller of parallel workers has all results, so a worker would count its own a second time.
+    if not config.option.results or hasattr(config, "workerinput"):
         return
     # A later outcome wins: a test that passes and then fails in teardown has failed.
     outcomes = {"passed": "passed", "skipped": "skipped", "failed": "failed", "error": "failed"}
