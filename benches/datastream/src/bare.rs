@@ -3,7 +3,7 @@
 
 use std::hash::Hash;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::thread;
 
 use hashbrown::HashMap;
@@ -77,8 +77,7 @@ where
     H: Fn(&K) -> u64 + Copy + Send + Sync + 'static,
     P: Fn(usize, &mut dyn FnMut(K)) + Clone + Send + 'static,
 {
-    let channels: Vec<(SyncSender<Vec<(K, u64)>>, Receiver<Vec<(K, u64)>>)> =
-        (0..parallelism).map(|_| sync_channel(DEPTH)).collect();
+    let channels: Vec<_> = (0..parallelism).map(|_| sync_channel::<Vec<(K, u64)>>(DEPTH)).collect();
     let (senders, receivers): (Vec<_>, Vec<_>) = channels.into_iter().unzip();
     for part in 0..parallelism {
         let (senders, produce) = (senders.clone(), produce.clone());
