@@ -12,6 +12,7 @@
 
 pub mod base64;
 mod charset;
+mod spelling;
 mod utf16;
 mod visible;
 
@@ -20,6 +21,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 pub use charset::{Charset, CharsetReader};
+#[doc(hidden)]
+pub use spelling::nearest;
 pub use utf16::Utf16Reader;
 pub use visible::{Visible, one_line, visible};
 

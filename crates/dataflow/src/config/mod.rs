@@ -145,13 +145,18 @@ impl Config {
                     checked.map_err(|reason| format!("Invalid value for '{key}': {reason}"))?;
                     None
                 }
-                None => {
-                    Some(format!("Configuration key '{key}' is not known to Streamkeeper and has no effect"))
-                }
+                None => Some(self.unknown_key_warning(key)),
             },
         };
         self.entries.insert(key.to_owned(), value.to_owned());
         Ok(warning)
+    }
+
+    fn unknown_key_warning(&self, key: &str) -> String {
+        let names = self.settings().map(|setting| setting.name);
+        let near = streamkeeper_text::nearest(key, names, (key.len() / 5).clamp(1, 3));
+        let hint = near.map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
+        format!("Configuration key '{key}' is not known to Streamkeeper and has no effect{hint}")
     }
 
     /// Removes one key, or all.

@@ -1,0 +1,36 @@
+//! Finds the known name that a misspelled one probably stands for, for "did you mean" suggestions.
+
+/// The candidate with the smallest edit distance to `name`, ignoring case, if that distance is at most
+/// `max_distance`. The first of equally near candidates wins.
+#[doc(hidden)]
+pub fn nearest<'a>(
+    name: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+    max_distance: usize,
+) -> Option<&'a str> {
+    let letters = |text: &str| text.to_lowercase().chars().collect::<Vec<_>>();
+    let name = letters(name);
+    let distance = |candidate: &'a str| {
+        let other = letters(candidate);
+        let is_in_reach = name.len().abs_diff(other.len()) <= max_distance;
+        let distance = is_in_reach.then(|| edit_distance(&name, &other))?;
+        (distance <= max_distance).then_some((distance, candidate))
+    };
+    let near = candidates.into_iter().filter_map(distance);
+    near.min_by_key(|(distance, _)| *distance).map(|(_, candidate)| candidate)
+}
+
+/// The Levenshtein distance.
+fn edit_distance(a: &[char], b: &[char]) -> usize {
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, ca) in a.iter().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+        for (j, cb) in b.iter().enumerate() {
+            let substituted = diagonal + usize::from(ca != cb);
+            diagonal = row[j + 1];
+            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
+        }
+    }
+    row[b.len()]
+}
