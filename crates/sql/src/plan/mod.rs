@@ -16,6 +16,7 @@ pub(crate) mod pattern;
 pub(crate) mod sink;
 pub mod spec;
 pub(crate) mod table;
+pub(crate) mod truncation;
 pub(crate) mod versions;
 
 use std::sync::Arc;

@@ -555,8 +555,13 @@ impl Session {
             plan.check_height().map_err(|e| e.at(sink.span))?;
             Ok(SinkPlan { plan, ..sink })
         };
-        let sinks = sinks.into_iter().map(optimized).collect::<Result<_>>()?;
-        plan_sinks(sinks, graph, &self.physical(), &self.context())
+        let mut sinks: Vec<SinkPlan> = sinks.into_iter().map(optimized).collect::<Result<_>>()?;
+        let truncation = crate::plan::truncation::warning(sinks.iter_mut().map(|sink| &mut sink.plan));
+        let planned = plan_sinks(sinks, graph, &self.physical(), &self.context())?;
+        if let Some(warning) = truncation {
+            self.of_tables.add(warning);
+        }
+        Ok(planned)
     }
 
     fn optimized(&self, plan: Plan) -> Plan {
