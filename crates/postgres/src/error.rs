@@ -55,6 +55,11 @@ pub fn of_message(otherwise: &'static str, message: &str) -> Error {
         return error("42P01", format!("relation \"{name}\" does not exist"));
     }
     if let Some(call) = message.strip_prefix("No match found for function signature ") {
+        // The advice is about Flink's dialect.
+        let call = ["; in Flink SQL", "; did you mean"]
+            .iter()
+            .find_map(|advice| call.find(advice))
+            .map_or(call, |end| &call[..end]);
         return error(
             "42883",
             format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()),

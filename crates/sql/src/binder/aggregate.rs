@@ -120,7 +120,7 @@ impl Binder<'_> {
         }
         let known = aggregate(if is_approximate { "COUNT" } else { &name });
         let Some(Aggregate { function, needs_over, .. }) = known else {
-            return Err(SqlError::validation(format!("No match found for function signature {name}"), span));
+            return Err(super::user_functions::unknown_function(&name, span));
         };
         let function = *function;
         if *needs_over && call.over.is_none() {

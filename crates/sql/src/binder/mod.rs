@@ -26,6 +26,7 @@ mod qualify;
 pub(crate) mod record;
 pub(crate) mod scope;
 mod select;
+mod select_advice;
 mod sets;
 mod state_ttl;
 mod subquery;
@@ -153,7 +154,7 @@ impl<'a> Binder<'a> {
         }
         let ordering = OrderAndLimit::of(query, keeps_order)?;
         if let ast::SetExpr::Select(select) = &*query.body {
-            return self.select(select, &ordering);
+            return self.select(select, &ordering).map_err(|error| select_advice::with_advice(error, select));
         }
         let plan = self.set_expr(&query.body)?;
         self.ordered(plan, &ordering)
@@ -161,7 +162,9 @@ impl<'a> Binder<'a> {
 
     fn set_expr(&mut self, body: &ast::SetExpr) -> Result<Plan, SqlError> {
         match body {
-            ast::SetExpr::Select(select) => self.select(select, &OrderAndLimit::default()),
+            ast::SetExpr::Select(select) => self
+                .select(select, &OrderAndLimit::default())
+                .map_err(|error| select_advice::with_advice(error, select)),
             ast::SetExpr::Query(query) => self.query(query),
             ast::SetExpr::Values(values) => self.values(values),
             ast::SetExpr::SetOperation { left, op, set_quantifier, right } => {

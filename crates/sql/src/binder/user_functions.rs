@@ -26,7 +26,7 @@ use crate::udf::{UdfKind, UserFunction};
 
 /// What Flink says of a function that is not there.
 pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
-    SqlError::validation(format!("No match found for function signature {name}"), span)
+    SqlError::validation(crate::expr::equivalents::unknown_function(name), span)
 }
 
 /// Qualifier that marks an aggregate UDF call whose arguments are collected with ARRAY_AGG.

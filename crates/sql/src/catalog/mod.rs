@@ -55,7 +55,8 @@ pub const DEFAULT_CATALOG: &str = "default_catalog";
 pub const DEFAULT_DATABASE: &str = "default_database";
 
 /// Name suffixes that suggest a file rather than a table.
-const FILE_EXTENSIONS: &[&str] = &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz"];
+const FILE_EXTENSIONS: &[&str] =
+    &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz", "parquet", "arrow", "xlsx"];
 
 type Result<T> = std::result::Result<T, SqlError>;
 

@@ -368,6 +368,12 @@ impl Binder<'_> {
 
     fn function(&self, function: &ast::Function, span: Span) -> Result<ScalarExpr, SqlError> {
         let name = function.name.to_string().replace('`', "").to_uppercase();
+        // Before the arguments are bound, since their syntax is foreign too.
+        if let Some(message) = super::equivalents::foreign_function(&name)
+            && self.ctx.functions.find(&function.name)?.is_none()
+        {
+            return Err(SqlError::validation(message, span));
+        }
         if function.over.is_some() {
             return Err(SqlError::unsupported(format!("{name} with an OVER clause in this context"), span));
         }

@@ -257,7 +257,7 @@ pub fn call(name: &str, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionErr
 
 fn unknown(name: &str, args: &[ScalarExpr]) -> FunctionError {
     let types: Vec<_> = args.iter().map(|a| format!("<{}>", a.data_type().kind)).collect();
-    FunctionError::Unknown(format!("{name}({})", types.join(", ")))
+    FunctionError::Unknown(format!("{name}({}){}", types.join(", "), super::equivalents::advice(name)))
 }
 
 /// Checks the number of arguments.

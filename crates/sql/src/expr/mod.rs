@@ -10,6 +10,7 @@ pub(crate) mod clock;
 mod coercion;
 mod decimal;
 pub(crate) mod equality;
+pub(crate) mod equivalents;
 mod eval;
 pub mod functions;
 mod infer;

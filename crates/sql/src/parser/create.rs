@@ -20,6 +20,9 @@ pub(crate) fn create(c: &mut Cursor) -> Result<Statement> {
     if c.take(&["MATERIALIZED", "TABLE"]) {
         return materialized_table(c, or_alter);
     }
+    if c.take(&["MATERIALIZED"]) {
+        return Err(c.expected("TABLE (Flink's materialized view is a MATERIALIZED TABLE)"));
+    }
     if or_alter {
         return Err(c.expected("MATERIALIZED TABLE"));
     }

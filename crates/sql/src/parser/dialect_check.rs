@@ -96,7 +96,7 @@ fn check_query(query: &Query) -> ControlFlow<SqlError> {
                 "LIMIT offset, count; use LIMIT … OFFSET …",
             ),
             (is_limit_by, "LIMIT … BY"),
-            (order.is_some_and(|o| matches!(o.kind, OrderByKind::All(_))), "ORDER BY ALL"),
+            (order.is_some_and(|o| matches!(o.kind, OrderByKind::All(_))), "ORDER BY ALL; list the columns"),
             (order.is_some_and(|o| o.interpolate.is_some()), "INTERPOLATE"),
             (query.fetch.as_ref().is_some_and(|f| f.with_ties || f.percent), "FETCH … WITH TIES or PERCENT"),
             (is_dml, "INSERT, UPDATE, DELETE or MERGE in a query"),
@@ -117,7 +117,10 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
     refuse(
         || select.span(),
         &[
-            (matches!(select.distinct, Some(Distinct::On(_))), "DISTINCT ON"),
+            (
+                matches!(select.distinct, Some(Distinct::On(_))),
+                "DISTINCT ON; use QUALIFY ROW_NUMBER() OVER (PARTITION BY … ORDER BY …) = 1",
+            ),
             (is_modified, "SELECT modifiers other than DISTINCT"),
             (select.top.is_some(), "TOP; use LIMIT"),
             (select.exclude.is_some(), "EXCLUDE"),
@@ -125,13 +128,13 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
             (!select.lateral_views.is_empty(), "LATERAL VIEW; use CROSS JOIN UNNEST"),
             (select.prewhere.is_some(), "PREWHERE"),
             (!select.connect_by.is_empty(), "CONNECT BY"),
-            (group_all, "GROUP BY ALL"),
+            (group_all, "GROUP BY ALL; list the expressions"),
             (group_with, "GROUP BY … WITH; use GROUP BY ROLLUP (…) or CUBE (…)"),
             (!select.cluster_by.is_empty(), "CLUSTER BY"),
             (!select.distribute_by.is_empty(), "DISTRIBUTE BY"),
             (!select.sort_by.is_empty(), "SORT BY"),
             (select.value_table_mode.is_some(), "SELECT AS STRUCT or AS VALUE"),
-            (!matches!(select.flavor, SelectFlavor::Standard), "FROM before SELECT"),
+            (!matches!(select.flavor, SelectFlavor::Standard), "FROM before SELECT; write SELECT * FROM …"),
             (select.projection.is_empty(), "SELECT without columns"),
         ],
     )?;
@@ -193,16 +196,15 @@ fn check_order_by_expr(key: &OrderByExpr) -> ControlFlow<SqlError> {
 fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
     let name = match expr {
         Expr::Function(function) => return check_function(function),
-        Expr::BinaryOp {
-            op:
-                BinaryOperator::BitwiseOr
-                | BinaryOperator::BitwiseAnd
-                | BinaryOperator::BitwiseXor
-                | BinaryOperator::Xor
-                | BinaryOperator::Match
-                | BinaryOperator::Regexp,
-            ..
-        } => "this operator",
+        Expr::BinaryOp { op, .. } => match op {
+            BinaryOperator::BitwiseOr => "the operator |; use OR for conditions, or || for strings",
+            BinaryOperator::BitwiseAnd => "the operator &; use AND for conditions",
+            BinaryOperator::BitwiseXor => "the operator ^; use POWER(x, y) for a power",
+            BinaryOperator::Xor => "XOR; use <> between two conditions",
+            BinaryOperator::Match => "the operator MATCH; use LIKE or REGEXP(s, 'pattern')",
+            BinaryOperator::Regexp => "REGEXP as an operator; use REGEXP(s, 'pattern')",
+            _ => return ControlFlow::Continue(()),
+        },
         Expr::ILike { .. } => "ILIKE; use LOWER(…) LIKE …",
         Expr::RLike { .. } => "RLIKE; use REGEXP(…)",
         Expr::Convert { .. } => "CONVERT; use CAST",
@@ -248,7 +250,7 @@ fn check_wildcard(options: &WildcardAdditionalOptions, item: &SelectItem) -> Con
         || options.opt_replace.is_some()
         || options.opt_rename.is_some()
         || options.opt_alias.is_some();
-    refuse(|| item.span(), &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME after *")])
+    refuse(|| item.span(), &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME after *; list the columns")])
 }
 
 fn check_join(join: &sqlparser::ast::Join) -> ControlFlow<SqlError> {

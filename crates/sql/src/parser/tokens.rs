@@ -179,34 +179,31 @@ fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
         Token::DoubleColon => "use CAST(… AS …)",
         Token::DoubleEq => "use =",
         Token::Spaceship => "use IS NOT DISTINCT FROM",
-        Token::DuckIntDiv
-        | Token::Assignment
-        | Token::ShiftLeft
-        | Token::Overlap
-        | Token::Ampersand
-        | Token::Sharp
-        | Token::DoubleSharp
-        | Token::Tilde
-        | Token::TildeAsterisk
-        | Token::ExclamationMark
-        | Token::ExclamationMarkTilde
-        | Token::ExclamationMarkTildeAsterisk
-        | Token::DoubleTilde
-        | Token::DoubleTildeAsterisk
-        | Token::AtSign
-        | Token::AtAt
-        | Token::Arrow
-        | Token::LongArrow
-        | Token::HashArrow
-        | Token::HashLongArrow
-        | Token::AtArrow
-        | Token::ArrowAt
-        | Token::VerticalBarRightAngleBracket
-        | Token::CaretAt
-        | Token::Backslash
-        | Token::CustomBinaryOperator(_)
-        | Token::EscapedStringLiteral(_)
-        | Token::DollarQuotedString(_) => "remove it",
+        Token::DuckIntDiv => "/ truncates the quotient of integers",
+        Token::Assignment => "name an argument with =>, or a column with AS",
+        Token::ShiftLeft => "multiply by POWER(2, n)",
+        Token::Overlap => "use AND for conditions, or ARRAY_INTERSECT for arrays",
+        Token::Ampersand => "use AND for conditions; there are no bitwise operators",
+        Token::Sharp | Token::DoubleSharp => "start a comment with --",
+        Token::Tilde => "use REGEXP(s, 'pattern')",
+        Token::TildeAsterisk => "use REGEXP(s, '(?i)pattern')",
+        Token::ExclamationMark => "use NOT",
+        Token::ExclamationMarkTilde => "use NOT REGEXP(s, 'pattern')",
+        Token::ExclamationMarkTildeAsterisk => "use NOT REGEXP(s, '(?i)pattern')",
+        Token::DoubleTilde => "use LIKE",
+        Token::DoubleTildeAsterisk => "use LOWER(…) LIKE …",
+        Token::AtSign | Token::AtAt => {
+            "there are no variables; enclose a name that contains @ in `backticks`"
+        }
+        Token::Arrow | Token::HashArrow => "use JSON_QUERY(s, '$.key') for JSON, or r.field for a ROW",
+        Token::LongArrow | Token::HashLongArrow => "use JSON_VALUE(s, '$.key')",
+        Token::AtArrow | Token::ArrowAt => "use ARRAY_CONTAINS for arrays, or JSON_EXISTS for JSON",
+        Token::VerticalBarRightAngleBracket => "chain queries with WITH",
+        Token::CaretAt => "use STARTSWITH(s, 'prefix')",
+        Token::Backslash => "write a quote in a string as two quotes ('it''s')",
+        Token::CustomBinaryOperator(_) => "SHOW FUNCTIONS lists the functions that may replace it",
+        Token::EscapedStringLiteral(_) => "write escapes as Unicode code points, as in U&'\\000A'",
+        Token::DollarQuotedString(_) => "enclose strings in 'single quotes'",
         _ => return Ok(()),
     };
     Err(SqlError::parse(format!("Flink SQL does not support {token}; {hint}"), span))

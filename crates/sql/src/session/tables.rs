@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
+use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::binder::scope::Scope;
@@ -51,7 +52,7 @@ impl RelationResolver for CatalogResolver<'_> {
         let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
         let here = database.or(self.here).unwrap_or(self.catalog.current());
         let path = self.catalog.path_in(here, &ObjectName::from(parts))?;
-        let object = self.catalog.find(&path, span)?;
+        let object = self.catalog.find(&path, span).map_err(|error| self.with_suggestion(error, &path))?;
         super::found(self.found).lookups.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
         match &*object {
@@ -105,6 +106,26 @@ impl RelationResolver for CatalogResolver<'_> {
             }
             None => self.find(database, &[path.to_owned()], hints, span),
         }
+    }
+}
+
+impl CatalogResolver<'_> {
+    /// Extends the error for a missing table with the file or table that was probably meant.
+    fn with_suggestion(&self, mut error: SqlError, path: &ObjectPath) -> SqlError {
+        let name = &path.object;
+        // A confined session must not learn which files exist.
+        if self.is_confined || !error.message.ends_with("does not exist") {
+            return error;
+        }
+        let files = ["", ".csv", ".parquet", ".json", ".jsonl", ".tsv", ".xlsx", ".arrow", ".csv.gz"];
+        let mut files = files.iter().map(|extension| format!("{name}{extension}"));
+        let tables = self.catalog.names(&path.parent());
+        if let Some(file) = files.find(|file| self.base_dir.join(file).is_file()) {
+            error.message += &format!("; to read the file, quote its path: '{file}'");
+        } else if let Some(near) = nearest(name, tables.iter().map(|(table, _)| &**table), name.len() / 4) {
+            error.message += &format!("; did you mean `{near}`?");
+        }
+        error
     }
 }
 

@@ -580,7 +580,10 @@ fn explain_refuses_what_a_run_refuses_but_that_files_are_not_there() {
 fn a_function_that_is_not_there_is_named_also_where_it_would_aggregate() {
     for call in ["mean(price)", "mean(DISTINCT price) FILTER (WHERE price > 1)", "ABS(mean(ABS(price)))"] {
         let told = refusal(&format!("SELECT auction, {call} FROM bid GROUP BY auction"));
-        assert_eq!(told, "No match found for function signature MEAN");
+        assert_eq!(
+            told,
+            "No match found for function signature MEAN; in Flink SQL, use AVG(CAST(x AS DOUBLE))"
+        );
     }
     assert!(refusal("SELECT ABS(price) FROM bid GROUP BY auction").contains("is not being grouped"));
 }

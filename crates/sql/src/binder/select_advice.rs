@@ -1,0 +1,95 @@
+//! Extends binder errors that habits from other dialects cause: column positions in GROUP BY, and aliases of
+//! the select list in WHERE, GROUP BY or HAVING.
+//!
+//! Invariant: only the message changes, and it still begins with Flink's words.
+
+use std::ops::ControlFlow;
+
+use sqlparser::ast::{self, Expr, GroupByExpr, Select, SelectItem, Spanned, Value};
+use sqlparser::tokenizer::Span;
+
+use crate::error::SqlError;
+use crate::parser::to_sql;
+
+/// The error of binding `select`, with the remedy if there is one.
+pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
+    let Some(span) = error.location.as_ref().map(|location| location.span) else { return error };
+    if error.message.ends_with("is not being grouped") {
+        error.message.extend(position_advice(select, span));
+    } else if error.message.starts_with("Column '")
+        && let Some(advice) = alias_advice(select, span)
+    {
+        // The advice replaces a suggestion of a similar column.
+        error.message.truncate(error.message.find("; did you mean").unwrap_or(error.message.len()));
+        error.message.push_str(&advice);
+    }
+    error
+}
+
+fn keys(select: &Select) -> &[Expr] {
+    match &select.group_by {
+        GroupByExpr::Expressions(keys, _) => keys,
+        GroupByExpr::All(_) => &[],
+    }
+}
+
+fn expression(item: &SelectItem) -> Option<&Expr> {
+    match item {
+        SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } => Some(expr),
+        _ => None,
+    }
+}
+
+fn position(key: &Expr) -> Option<usize> {
+    let Expr::Value(value) = key else { return None };
+    let Value::Number(number, _) = &value.value else { return None };
+    number.parse().ok()
+}
+
+fn position_advice(select: &Select, error: Span) -> Option<String> {
+    let first = keys(select).iter().find_map(position)?;
+    let is_in_select_list = select.projection.iter().any(|item| {
+        let item = item.span();
+        item.start <= error.start && error.end <= item.end
+    });
+    // After a `*`, the positions of the items are not those of the columns.
+    let items: Vec<&Expr> = select.projection.iter().map_while(expression).collect();
+    let spelled_out = |key: &Expr| match position(key) {
+        Some(position) => items.get(position.checked_sub(1)?).map(|item| to_sql(*item)),
+        None => Some(to_sql(key)),
+    };
+    let remedy = match keys(select).iter().map(spelled_out).collect::<Option<Vec<_>>>() {
+        Some(keys) => format!("write GROUP BY {}", keys.join(", ")),
+        None => "list the expressions".to_owned(),
+    };
+    is_in_select_list.then(|| {
+        format!("; in Flink SQL, {first} in GROUP BY is a constant, not a column position: {remedy}")
+    })
+}
+
+fn alias_advice(select: &Select, error: Span) -> Option<String> {
+    let clauses = [
+        ("WHERE", select.selection.as_slice()),
+        ("GROUP BY", keys(select)),
+        ("HAVING", select.having.as_slice()),
+    ];
+    let (clause, name) = clauses
+        .into_iter()
+        .find_map(|(clause, exprs)| Some((clause, exprs.iter().find_map(|expr| name_at(expr, error))?)))?;
+    select.projection.iter().find_map(|item| match item {
+        SelectItem::ExprWithAlias { expr, alias } if alias.value == name => Some(format!(
+            "; in Flink SQL, {clause} cannot use an alias of the select list: repeat its expression, {}",
+            to_sql(expr)
+        )),
+        _ => None,
+    })
+}
+
+/// The unqualified name at this source location.
+fn name_at(expr: &Expr, location: Span) -> Option<String> {
+    let found = ast::visit_expressions(expr, |part: &Expr| match part {
+        Expr::Identifier(name) if name.span == location => ControlFlow::Break(name.value.clone()),
+        _ => ControlFlow::Continue(()),
+    });
+    found.break_value()
+}
