@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, RecordBatch, RecordBatchOptions, new_null_array};
 use arrow::buffer::Buffer;
-use arrow::datatypes::SchemaRef;
+use arrow::datatypes::{DataType as ArrowType, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::convert::try_fb_to_schema;
 use arrow::ipc::reader::{RecordBatchDecoder, read_dictionary};
 use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_message};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::plain::{no_values, plain};
 use crate::codec::BATCH_ROWS;
@@ -205,7 +205,11 @@ pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>
     let schema = Messages::open(path).and_then(|messages| messages.schema()).map_err(|e| failed(path, &e))?;
     let (mut columns, mut unknown) = (Vec::new(), Vec::new());
     for field in schema.fields() {
-        match no_values(field.data_type()).ok().and_then(|values| sql_type(values.data_type())) {
+        let kind = match field.data_type() {
+            ArrowType::Duration(_) => Some(TypeKind::IntervalDayTime),
+            other => no_values(other).ok().and_then(|values| sql_type(values.data_type())),
+        };
+        match kind {
             Some(kind) => columns.push(Field::new(field.name(), kind.into())),
             None => unknown.push(field.name().clone()),
         }

@@ -61,7 +61,7 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
             let days = cast(array, &ArrowType::Int64)?.as_primitive::<Int64Type>().clone();
             cast(&days.unary::<_, Int64Type>(|ms| ms.div_euclid(86_400_000)), &ArrowType::Date32)?
         }
-        // As milliseconds: no column of a table has an interval.
+        // As milliseconds, which both INTERVAL and BIGINT columns store.
         ArrowType::Duration(unit) => {
             let values = cast(array, &ArrowType::Int64)?.as_primitive::<Int64Type>().clone();
             Arc::new(match unit {
