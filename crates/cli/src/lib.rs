@@ -17,6 +17,7 @@ pub mod output;
 pub mod resource_usage;
 pub mod rest_client;
 mod shell;
+mod usage_hints;
 mod version;
 pub mod zookeeper_probe;
 

@@ -12,9 +12,13 @@ use crate::Failure;
 /// The script's path in a checkout, which the paths inside the script assume.
 const SCRIPT: &str = "examples/flights/delays.sql";
 
+/// A small file with a header, which needs no declaration.
+const SAMPLE: &str = "examples/flights/sample.csv";
+
 /// The files to write, by path.
 const FILES: &[(&str, &[u8])] = &[
     (SCRIPT, include_bytes!("../../example/delays.sql")),
+    (SAMPLE, include_bytes!("../../example/sample.csv")),
     ("examples/flights/data/airlines/airlines.csv", include_bytes!("../../example/airlines.csv")),
     (
         "examples/flights/data/flights/flights-2013-01.csv.gz",
@@ -33,7 +37,8 @@ struct SqlCommand {
     args: SqlArgs,
 }
 
-/// Writes the files that are not there below the current directory, and runs the script.
+/// Writes the files that are not there below the current directory, runs the script, and ends with a query
+/// to build on.
 pub(crate) fn run() -> Result<(), Failure> {
     let mut written = 0;
     for (path, bytes) in FILES {
@@ -45,7 +50,23 @@ pub(crate) fn run() -> Result<(), Failure> {
         eprintln!("The script is {SCRIPT}; its data files are next to it.");
     }
     eprintln!("$ streamkeeper sql -f {SCRIPT}");
-    sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT]).args)
+    sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT]).args)?;
+    let query = format!(
+        "SELECT origin, COUNT(*) AS flights, ROUND(AVG(CAST(delay AS DOUBLE)), 1) AS mean_delay \
+         FROM '{SAMPLE}' GROUP BY origin ORDER BY origin"
+    );
+    eprintln!(
+        "\nEach +I[…] line is a delay alert: airport, time window, departures, mean delay and weather. The \
+         other results are CSV files in target/delays.\n\n\
+         A file with a header can be queried directly:\n$ streamkeeper sql -e \"{query}\""
+    );
+    sql(&SqlCommand::parse_from(["sql", "--quiet", "--format", "table", "-e", &query]).args)?;
+    eprintln!(
+        "\nNext, try:\n  \
+         streamkeeper sql                          # an interactive shell: SELECT * FROM '{SAMPLE}' LIMIT 5;\n  \
+         streamkeeper standalone --data-dir data   # a cluster, with a web UI on http://localhost:8081"
+    );
+    Ok(())
 }
 
 /// What is there stays as it is: it may have been changed.

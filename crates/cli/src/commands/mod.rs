@@ -8,6 +8,7 @@ pub(crate) mod example;
 pub(crate) mod explain_analyze;
 pub(crate) mod keeper;
 pub(crate) mod manual;
+pub(crate) mod parameters;
 pub(crate) mod session_file;
 pub(crate) mod sql;
 pub(crate) mod user;

@@ -6,12 +6,16 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use streamkeeper_node::sql::scan::pieces;
+use streamkeeper_sql::catalog::CatalogObject;
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Statement, parse_script};
+use streamkeeper_sql::parser::{AlterView, Statement, parse_query, parse_script, quote};
 use streamkeeper_sql::session::{ExternalChanges, Session};
 use streamkeeper_text::one_line;
 
 use crate::Failure;
+use crate::output::messages::is_json;
+use crate::output::screen::tell;
 
 /// Maximum size of a session file.
 const MAX_BYTES: u64 = 16 << 20;
@@ -27,27 +31,38 @@ pub(crate) fn table(text: &str) -> Result<(String, String), String> {
 /// Makes a temporary view of each file, by its name.
 pub(crate) fn name_tables(tables: &[(String, String)], session: &mut Session) -> Result<(), Failure> {
     for (name, file) in tables {
-        let (quoted, path) = (name.replace('`', "``"), file.replace('\'', "''"));
-        let text = format!("CREATE TEMPORARY VIEW `{quoted}` AS SELECT * FROM '{path}'");
+        let text = format!("CREATE TEMPORARY VIEW {} AS SELECT * FROM {}", identifier(name), quote(file));
         let refused = |error: SqlError| Failure::usage(format!("--table {name}: {}", error.message));
         for statement in parse_script(&text).map_err(refused)? {
             session.execute(&statement.node).map_err(refused)?;
         }
-        // What was found out about the file is no news to who names it.
-        session.take_notes();
+        // A terminal needs no summary of a file that was named explicitly. A program picks what it shows.
+        session.take_notes().iter().filter(|_| is_json()).for_each(|note| tell(note));
     }
     Ok(())
 }
 
+fn identifier(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
 /// A file with the statements that recreate a session's state.
-pub(crate) struct SessionFile(PathBuf);
+pub(crate) struct SessionFile {
+    path: PathBuf,
+    /// The names and files of this command's `--table` options, which later commands lack.
+    tables: Vec<(String, String)>,
+}
 
 impl SessionFile {
     /// Executes the statements that are in the file, if there is one. What one of them needs may be gone by now: then it is told, and left out.
     ///
     /// # Errors
     /// When the file cannot be read, or has other text.
-    pub(crate) fn open(path: &Path, session: &mut Session) -> Result<Self, Failure> {
+    pub(crate) fn open(
+        path: &Path,
+        tables: &[(String, String)],
+        session: &mut Session,
+    ) -> Result<Self, Failure> {
         let text = match streamkeeper_text::read_file(path, MAX_BYTES) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?,
@@ -69,16 +84,61 @@ impl SessionFile {
         session.set_external_changes(ExternalChanges::Made);
         session.take_notes();
         session.take_warnings();
-        Ok(Self(path.to_owned()))
+        Ok(Self { path: path.to_owned(), tables: tables.to_vec() })
     }
 
-    /// Keeps a statement that was executed, for later commands. Nobody else may read it: there may be a password in it.
+    /// Saves an executed statement for later commands.
     pub(crate) fn add(&self, statement: &Statement, source: &str) -> Result<(), Failure> {
-        if matches!(statement, Statement::BeginStatementSet) {
+        if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_)) {
             return Ok(());
         }
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.0);
+        let view = self.view_with_tables(statement, source).map_err(Failure::job)?;
+        self.append(view.as_deref().unwrap_or(source))
+    }
+
+    /// Saves the table of a CREATE TABLE … AS without its query, which must not run again.
+    pub(crate) fn add_created_table(&self, statement: &Statement, session: &Session) -> Result<(), Failure> {
+        let Statement::CreateTable(create) = statement else { return Ok(()) };
+        let name = &create.name.0;
+        let (catalog, path) = (session.catalog(), session.catalog().path(name).map_err(Failure::job)?);
+        // An external catalog stores its tables itself.
+        let Some(CatalogObject::Table(table)) = catalog.object(&path) else { return Ok(()) };
+        if create.or_replace {
+            self.append(&format!("DROP TABLE IF EXISTS {name}"))?;
+        }
+        self.append(table.show_create(&path, catalog.is_temporary(&path)).trim_end())
+    }
+
+    /// The definition of a view, with the named files that it may read as common table expressions. It thus
+    /// reads the same files in later commands, even if those use the names for other files.
+    fn view_with_tables(&self, statement: &Statement, source: &str) -> Result<Option<String>, SqlError> {
+        let mut statement = statement.clone();
+        let query = match &mut statement {
+            Statement::CreateView(view) => &mut view.query,
+            Statement::AlterView { operation: AlterView::As(query), .. } => query,
+            _ => return Ok(None),
+        };
+        let is_mentioned =
+            |name: &str| source.contains(&identifier(name)) || pieces(source).any(|piece| piece.text == name);
+        let tables = self.tables.iter().filter(|(name, _)| is_mentioned(name));
+        let tables: Vec<String> = tables
+            .map(|(name, file)| format!("{} AS (SELECT * FROM {})", identifier(name), quote(file)))
+            .collect();
+        if tables.is_empty() {
+            return Ok(None);
+        }
+        let mut with = parse_query(&format!("WITH {} SELECT 1", tables.join(", ")))?.with;
+        if let (Some(with), Some(own)) = (&mut with, query.with.take()) {
+            with.cte_tables.extend(own.cte_tables);
+        }
+        query.with = with;
+        Ok(Some(statement.to_string()))
+    }
+
+    /// The file is private, because a statement may contain a password.
+    fn append(&self, source: &str) -> Result<(), Failure> {
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
         file.and_then(|mut file| file.write_all(format!("{source};\n").as_bytes()))
-            .map_err(|e| Failure::job(format!("cannot write {}: {e}", self.0.display())))
+            .map_err(|e| Failure::job(format!("cannot write {}: {e}", self.path.display())))
     }
 }

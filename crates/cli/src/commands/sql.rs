@@ -16,12 +16,12 @@ use streamkeeper_files::path::is_remote;
 use streamkeeper_node::live_config::LiveConfig;
 use streamkeeper_sql::config::Config;
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{Spanned, Statement, parse_script};
+use streamkeeper_sql::parser::{ParameterValues, Spanned, Statement, parse_script, parse_script_with};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
 use crate::Failure;
 use crate::commands::session_file::SessionFile;
-use crate::commands::{explain_analyze, session_file};
+use crate::commands::{explain_analyze, parameters, session_file};
 use crate::configuration::{load_configuration, set};
 use crate::output::progress::Totals;
 use crate::output::results::file::OutputFile;
@@ -85,6 +85,9 @@ pub(crate) struct SqlArgs {
     /// Load tables, views, functions and settings from this session file, and save new ones to it.
     #[arg(long, value_name = "FILE", conflicts_with = "jobmanager")]
     pub(crate) session: Option<PathBuf>,
+    /// Bind the values in this JSON file to the script's placeholders.
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(crate) parameters: Option<PathBuf>,
     /// Exit as on Ctrl-C when standard input closes, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
@@ -130,13 +133,14 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
         return crate::shell::run(args, is_typed);
     }
     streamkeeper_node::interrupt::cancel_jobs_on_signal();
-    let script = Script::parse(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
+    let script = Script::of(args)?;
     let init = args.init.as_deref().map(Script::init).transpose()?;
     let mut session = Session::new(configuration(args)?);
     if let Some(directory) = args.file.as_deref().and_then(Path::parent) {
         session.set_script_directory(directory.to_owned());
     }
-    let kept = args.session.as_deref().map(|path| SessionFile::open(path, &mut session)).transpose()?;
+    let open = |path| SessionFile::open(path, &args.table, &mut session);
+    let kept = args.session.as_deref().map(open).transpose()?;
     session_file::name_tables(&args.table, &mut session)?;
     let output = output(args, &script.statements)?;
     let results = Arc::new(Results::default());
@@ -158,8 +162,8 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
         match result.map_err(|error| script.rejected(&error))? {
             StatementResult::Ok(message) => {
                 note(args, &message);
-                if let (Some(kept), Some(source)) = (&kept, script.text.get(statement.span.clone())) {
-                    kept.add(&statement.node, source)?;
+                if let Some(kept) = &kept {
+                    kept.add(&statement.node, &script.source(statement))?;
                 }
             }
             StatementResult::Text(text) if args.format == Some(Format::Arrow) => {
@@ -185,6 +189,9 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
                 }
                 let from = from_checkpoint.take().or(session.config().job().recovery_path);
                 run_job(args, *job, session.config(), from, &results, output.as_ref())?;
+                if let Some(kept) = &kept {
+                    kept.add_created_table(&statement.node, &session)?;
+                }
             }
         }
     }
@@ -195,23 +202,41 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
 pub(crate) struct Script {
     pub(crate) text: String,
     pub(crate) name: Option<String>,
-    statements: Vec<Spanned<Statement>>,
+    pub(crate) statements: Vec<Spanned<Statement>>,
+    /// The statements contain parameter values that the text lacks.
+    has_parameters: bool,
 }
 
 impl Script {
-    fn parse((text, name): (String, Option<String>)) -> Result<Self, Failure> {
-        let mut script = Self { text, name, statements: Vec::new() };
-        script.statements = parse_script(&script.text).map_err(|error| script.rejected(&error))?;
+    /// The script that the command line names, with its parameters bound.
+    pub(crate) fn of(args: &SqlArgs) -> Result<Self, Failure> {
+        let values = args.parameters.as_deref().map(parameters::read).transpose()?;
+        Self::parse(read_script(args.file.as_deref(), args.execute.as_deref())?, values.as_ref())
+    }
+
+    fn parse(
+        (text, name): (String, Option<String>),
+        values: Option<&ParameterValues>,
+    ) -> Result<Self, Failure> {
+        let parsed = values.map_or_else(|| parse_script(&text), |values| parse_script_with(&text, values));
+        let mut script = Self { text, name, statements: Vec::new(), has_parameters: values.is_some() };
+        script.statements = parsed.map_err(|error| script.rejected(&error))?;
         Ok(script)
     }
 
-    fn rejected(&self, error: &SqlError) -> Failure {
+    /// A text that parses to the statement, for a session file or a cluster.
+    pub(crate) fn source(&self, statement: &Spanned<Statement>) -> String {
+        let written = self.text.get(statement.span.clone()).filter(|_| !self.has_parameters);
+        written.map_or_else(|| statement.node.to_string(), str::to_owned)
+    }
+
+    pub(crate) fn rejected(&self, error: &SqlError) -> Failure {
         Failure::sql(error, &self.text, self.name.as_deref())
     }
 
     /// What a session begins with. As in Flink, no job is in it.
     pub(crate) fn init(path: &Path) -> Result<Self, Failure> {
-        let script = Self::parse(read_script(Some(path), None)?)?;
+        let script = Self::parse(read_script(Some(path), None)?, None)?;
         let is_job = |statement: &Statement| match statement {
             Statement::Query(_)
             | Statement::Insert(_)
@@ -406,6 +431,7 @@ fn run_job(
                 .map_or(Ok(()), OutputFile::keep)
                 .map_err(|e| Failure::job(format!("cannot write the result: {e}")))
         }
+        Ok(JobStatus::Canceled) => Err(Failure::new(format!("Job {name} was cancelled"), 1)),
         Ok(status) => Err(Failure::job(format!("job {name} ended as {status:?}"))),
         Err(error) => Err(job_failure(&name, &error)),
     }

@@ -30,6 +30,8 @@ pub(crate) enum Message<'a> {
     Warning { message: &'a str },
     /// Any other log event, or a note such as a job's summary.
     Log { level: &'a str, message: &'a str },
+    /// The query whose rows follow on standard output is unbounded.
+    Unbounded,
     /// The error that ends the command.
     Error {
         kind: &'a str,

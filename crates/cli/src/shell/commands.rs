@@ -42,7 +42,8 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
             found => found,
         };
     }
-    let argument = unquoted(rest.trim().trim_end_matches(';').trim_end());
+    let written = rest.trim().trim_end_matches(';').trim_end();
+    let argument = unquoted(written);
     let file = || argument.clone().ok_or_else(|| format!("{name} needs a file name"));
     Some(match name.trim_end_matches(';') {
         "\\q" | ".quit" | ".exit" => Ok(Command::Quit),
@@ -50,9 +51,10 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
         "\\chart" | ".chart" => Ok(Command::Chart),
         "\\o" | ".output" => Ok(Command::Output(argument)),
         "\\i" | ".read" => file().map(Command::Source),
-        "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match argument {
-            Some(table) => format!("DESCRIBE {table}"),
-            None => "SHOW TABLES".to_owned(),
+        "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match written {
+            "" => "SHOW TABLES".to_owned(),
+            // With its quotes, which make it a file.
+            table => format!("DESCRIBE {table}"),
         })),
         other => Err(format!("unknown command {other}; HELP; lists the commands")),
     })
@@ -103,6 +105,7 @@ mod tests {
         assert_eq!(command_line(".output 'a b'"), Some(Ok(Command::Output(Some("a b".into())))));
         assert_eq!(command_line("\\o"), Some(Ok(Command::Output(None))));
         assert_eq!(command_line("\\d t;"), Some(Ok(Command::Sql("DESCRIBE t".into()))));
+        assert_eq!(command_line("\\d 'f.csv'"), Some(Ok(Command::Sql("DESCRIBE 'f.csv'".into()))));
         assert!(matches!(command_line("\\x"), Some(Err(_))) && matches!(command_line("\\i"), Some(Err(_))));
     }
 }

@@ -25,7 +25,7 @@ use std::time::SystemTime;
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_node::sql::statements::{CompleteStatement, ResultLayout, split};
 use streamkeeper_sql::error::SqlError;
-use streamkeeper_sql::parser::{ShowKind, Spanned, Statement, parse_script};
+use streamkeeper_sql::parser::{ShowKind, Statement, parse_script};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
 use self::commands::{COMMANDS, Command, command, command_line};
@@ -119,6 +119,13 @@ pub(crate) fn run(args: &SqlArgs, is_typed: bool) -> Result<(), Failure> {
     if let Some(path) = &args.init {
         let Script { text, name, .. } = Script::init(path)?;
         shell.execute(&text, name.as_deref())?;
+    }
+    if args.parameters.is_some() {
+        let script = Script::of(args)?;
+        return script.statements.iter().try_for_each(|statement| {
+            let reject = |error: SqlError| script.rejected(&error);
+            shell.statement(&statement.node, &script.source(statement), ResultLayout::Usual, &reject)
+        });
     }
     if !is_typed {
         let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
@@ -216,7 +223,8 @@ impl Shell {
                     // In its place, so that errors name that.
                     let placed = blank(&text[..part.start]) + statement;
                     for statement in parse_script(&placed).map_err(reject)? {
-                        self.statement(&statement, &placed, part.shape, &reject)?;
+                        let source = placed.get(statement.span).unwrap_or_default();
+                        self.statement(&statement.node, source, part.shape, &reject)?;
                     }
                     ShellFlow::Statement
                 }
@@ -292,15 +300,15 @@ impl Shell {
 
     fn statement(
         &mut self,
-        statement: &Spanned<Statement>,
-        text: &str,
+        statement: &Statement,
+        source: &str,
         shape: ResultLayout,
         reject: &dyn Fn(SqlError) -> Failure,
     ) -> Result<(), Failure> {
         self.is_warned = false;
         let session = self.session.clone();
         let mut session = session.borrow_mut();
-        let results = matches!(statement.node, Statement::Query(_)).then(Arc::<Results>::default);
+        let results = matches!(statement, Statement::Query(_)).then(Arc::<Results>::default);
         let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
         let wants_changes = || Settings::new(self.format_of_rows(shape), None, session.config()).changes;
         match consumer {
@@ -310,8 +318,8 @@ impl Shell {
             }
             consumer => session.collect_into(consumer),
         }
-        let execute = |session: &mut Session| session.execute(&statement.node).map_err(reject);
-        let result = match &statement.node {
+        let execute = |session: &mut Session| session.execute(statement).map_err(reject);
+        let result = match statement {
             Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs(),
             Statement::StopJob { id, savepoint, drain } => return self.stop_job(id, *savepoint || *drain),
             Statement::Set(_) | Statement::Reset(_) => execute(&mut session),
@@ -324,8 +332,7 @@ impl Shell {
             tracing::warn!("{warning}");
         }
         session.take_notes().iter().for_each(|note| tell(note));
-        let source = text.get(statement.span.clone()).unwrap_or_default();
-        match (&statement.node, &mut self.inserts) {
+        match (statement, &mut self.inserts) {
             (Statement::BeginStatementSet, inserts) if result.is_ok() => {
                 *inserts = Some(vec![source.to_owned()])
             }
@@ -357,7 +364,7 @@ impl Shell {
                 };
                 self.show(&text)
             }
-            StatementResult::Job(job) => match (results, &statement.node) {
+            StatementResult::Job(job) => match (results, statement) {
                 (Some(results), _) => self.query(*job, &session, source, shape, &results),
                 (None, Statement::EndStatementSet) => self.insert(*job, &session, source),
                 _ => {

@@ -62,9 +62,12 @@ impl VisitorMut for PrintRewriter {
     }
 
     fn pre_visit_value(&mut self, value: &mut ValueWithSpan) -> ControlFlow<()> {
-        if let Value::SingleQuotedString(text) = &value.value
-            && text.contains('\'')
-        {
+        let Value::SingleQuotedString(text) = &value.value else { return ControlFlow::Continue(()) };
+        if text.contains(OPEN) || text.contains(CLOSE) {
+            // Escaped, so that they are not taken for markers.
+            let escaped: String = text.chars().map(|c| format!("\\+{:06X}", u32::from(c))).collect();
+            value.value = Value::Placeholder(format!("U&'{escaped}'"));
+        } else if text.contains('\'') {
             value.value = Value::Placeholder(quote(text));
         }
         ControlFlow::Continue(())

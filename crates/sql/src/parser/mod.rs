@@ -5,6 +5,7 @@
 //! - `tokens`: tokenizes, and rewrites Flink-specific syntax to forms that `sqlparser` accepts; `depth`
 //!   limits the nesting depth, and `balance` rebalances long operator chains;
 //! - [`parse_script`] (`script`): splits the script into statements, each with its source location;
+//!   `parameters` first binds the values of placeholders;
 //! - `statement`, `create`, `alter`, using `cursor`: parse Flink's statements into the types of `ast`;
 //! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
 //!   `JSON_VALUE(…)`;
@@ -36,6 +37,7 @@ mod dialect;
 mod dialect_check;
 mod display;
 mod match_subquery;
+mod parameters;
 mod script;
 mod statement;
 mod tokens;
@@ -53,7 +55,11 @@ pub(crate) use dialect::{
     BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch,
 };
 pub use display::{quote, to_sql};
+#[doc(hidden)]
+pub use parameters::ParameterValues;
 pub use script::parse_script;
+#[doc(hidden)]
+pub use script::parse_script_with;
 pub(crate) use tokens::{WITHIN, is_word, tokenize};
 
 /// The type that a type in an expression (`CAST(x AS …)`, `TIMESTAMP '…'`) means.

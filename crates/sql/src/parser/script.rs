@@ -9,6 +9,7 @@ use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan};
 
 use super::ast::{Spanned, Statement};
 use super::cursor::{Cursor, Result};
+use super::parameters::{ParameterValues, bind};
 use super::tokens::{is_word, rewrite, tokenize};
 use super::{depth, statement};
 use crate::error::SqlError;
@@ -19,11 +20,19 @@ use crate::planning::bounded;
 /// # Errors
 /// The first error in the text, with its place.
 pub fn parse_script(text: &str) -> Result<Vec<Spanned<Statement>>> {
-    bounded(|| parse_here(text))?
+    bounded(|| parse_here(text, tokenize(text)?))?
 }
 
-fn parse_here(text: &str) -> Result<Vec<Spanned<Statement>>> {
-    let tokens = tokenize(text)?;
+/// Like [`parse_script`], with `values` bound to the placeholders. Source locations refer to `text`, which lacks
+/// the values: print a statement to store or submit it.
+///
+/// # Errors
+/// The first error in the text, or a placeholder or positional value without a counterpart.
+pub fn parse_script_with(text: &str, values: &ParameterValues) -> Result<Vec<Spanned<Statement>>> {
+    bounded(|| parse_here(text, bind(tokenize(text)?, values)?))?
+}
+
+fn parse_here(text: &str, tokens: Vec<TokenWithSpan>) -> Result<Vec<Spanned<Statement>>> {
     let places = LineIndex::new(text);
     let mut statements = Vec::new();
     for range in split(&tokens) {

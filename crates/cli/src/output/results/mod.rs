@@ -210,6 +210,9 @@ impl Results {
         settings: &Settings,
         out: Box<dyn Write + Send>,
     ) -> Result<(), String> {
+        if !query.bounded && super::messages::is_json() {
+            super::messages::Message::Unbounded.emit();
+        }
         let shown = QueryOutput::new(query, settings, out)?;
         self.satisfied.store(query.limit == Some(0), Ordering::Relaxed);
         *self.shown() = Some(shown);

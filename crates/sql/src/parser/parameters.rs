@@ -1,0 +1,202 @@
+//! Binds values to the placeholders of a script: `?` in order, `$1` by position, and `$name` by name.
+//!
+//! Invariant: values are bound after tokenizing, and a value's content only ever becomes a single literal
+//! token. It therefore cannot change the structure of a statement.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Word};
+
+use super::cursor::Result;
+use super::tokens::{is_word, tokenize};
+use super::types::parse_type;
+use crate::error::{ErrorKind, SqlError};
+
+/// The values for the placeholders of a script.
+#[doc(hidden)]
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub struct ParameterValues(Values);
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Values {
+    Positional(Vec<Parameter>),
+    Named(BTreeMap<String, Parameter>),
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Parameter {
+    Null,
+    Boolean(bool),
+    Integer(i64),
+    String(String),
+    /// Bytes, as hexadecimal digits.
+    Binary(String),
+    /// A TIMESTAMP_LTZ, in nanoseconds (9) or microseconds (6) since the epoch.
+    Instant {
+        value: i64,
+        precision: u8,
+    },
+    /// A day-time interval, in milliseconds.
+    Interval(i64),
+    /// The string cast to the SQL type.
+    Typed {
+        data_type: String,
+        text: String,
+    },
+    /// An ARRAY, or the list of an IN.
+    List(Vec<Parameter>),
+}
+
+/// Keywords after which the grammar requires a literal, not an expression.
+const BEFORE_BARE_LITERAL: [&str; 5] = ["LIMIT", "OFFSET", "FIRST", "NEXT", "INTERVAL"];
+
+/// Replaces each placeholder with the tokens of its value, which take over its source location.
+pub(super) fn bind(tokens: Vec<TokenWithSpan>, values: &ParameterValues) -> Result<Vec<TokenWithSpan>> {
+    let mut lookup = Lookup { values: &values.0, next: 0, used: BTreeSet::new() };
+    let mut out: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
+    // In the PATTERN of MATCH_RECOGNIZE, `?` is a quantifier.
+    let mut pattern_depth = 0usize;
+    for token in tokens {
+        let follows = |word: &str| out.last().is_some_and(|last| is_word(last, word));
+        match token.token {
+            Token::LParen if pattern_depth > 0 || follows("PATTERN") => pattern_depth += 1,
+            Token::RParen => pattern_depth = pattern_depth.saturating_sub(1),
+            _ => {}
+        }
+        let value = if pattern_depth == 0 { lookup.value(&token)? } else { None };
+        let Some(value) = value else {
+            out.push(token);
+            continue;
+        };
+        let literal = match value {
+            Parameter::Integer(number) if BEFORE_BARE_LITERAL.into_iter().any(follows) => {
+                Ok(integer(*number))
+            }
+            Parameter::List(items) if follows("IN") => list(items).map(|items| enclosed(&[], items)),
+            value => value.tokens(),
+        };
+        let literal = literal.map_err(|error| SqlError::validation(error.message, token.span))?;
+        out.extend(literal.into_iter().map(|part| TokenWithSpan::new(part, token.span)));
+    }
+    lookup.check_all_used().map(|()| out)
+}
+
+/// Finds the value of each placeholder.
+struct Lookup<'a> {
+    values: &'a Values,
+    /// The number of `?` so far.
+    next: usize,
+    /// The positions that were bound, from 1.
+    used: BTreeSet<usize>,
+}
+
+impl<'a> Lookup<'a> {
+    /// `None` if the token is not a placeholder.
+    fn value(&mut self, token: &TokenWithSpan) -> Result<Option<&'a Parameter>> {
+        let name = match &token.token {
+            Token::Placeholder(text) if text == "?" => {
+                self.next += 1;
+                return self.at(self.next, token.span).map(Some);
+            }
+            Token::Word(Word { value, quote_style: None, .. }) if value.starts_with('$') => &value[1..],
+            _ => return Ok(None),
+        };
+        match (name.parse(), self.values) {
+            (Ok(position), _) => self.at(position, token.span).map(Some),
+            // Any other name that begins with `$` is an identifier.
+            (Err(_), Values::Named(values)) => Ok(values.get(name)),
+            (Err(_), Values::Positional(_)) => Ok(None),
+        }
+    }
+
+    fn at(&mut self, position: usize, span: Span) -> Result<&'a Parameter> {
+        let Values::Positional(values) = self.values else {
+            return Err(SqlError::validation("the parameters have names: write $name here", span));
+        };
+        self.used.insert(position);
+        position.checked_sub(1).and_then(|at| values.get(at)).ok_or_else(|| {
+            let message = format!("parameter {position} has no value: {} given", values.len());
+            SqlError::validation(message, span)
+        })
+    }
+
+    fn check_all_used(&self) -> Result<()> {
+        let Values::Positional(values) = self.values else { return Ok(()) };
+        match (1..=values.len()).find(|position| !self.used.contains(position)) {
+            None => Ok(()),
+            Some(position) => Err(invalid(format!(
+                "parameter {position} of {} has no placeholder: write ? or ${position} for it, outside of quotes",
+                values.len()
+            ))),
+        }
+    }
+}
+
+impl Parameter {
+    /// A complete expression.
+    fn tokens(&self) -> Result<Vec<Token>> {
+        let word = Token::make_keyword;
+        let string = |text: &str| Token::SingleQuotedString(text.to_owned());
+        Ok(match self {
+            Self::Null => vec![word("NULL")],
+            Self::Boolean(value) => vec![word(if *value { "TRUE" } else { "FALSE" })],
+            // The parentheses keep ORDER BY from reading it as a column position.
+            Self::Integer(value) => enclosed(&[], integer(*value)),
+            Self::String(text) => vec![string(text)],
+            Self::Binary(digits) if digits.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
+                vec![Token::HexStringLiteral(digits.clone())]
+            }
+            Self::Binary(_) => return Err(invalid("a binary parameter must consist of hexadecimal digits")),
+            Self::Instant { value, precision } => {
+                let args = [integer(*value), integer(i64::from(*precision))].join(&Token::Comma);
+                enclosed(&[word("TO_TIMESTAMP_LTZ")], args)
+            }
+            Self::Interval(millis) => {
+                let (sign, millis) = (if *millis < 0 { "-" } else { "" }, millis.unsigned_abs());
+                let seconds = format!("{sign}{}.{:03}", millis / 1000, millis % 1000);
+                enclosed(&[], vec![word("INTERVAL"), string(&seconds), word("SECOND")])
+            }
+            Self::Typed { data_type, text } => {
+                let cast = [vec![string(text), word("AS")], type_tokens(data_type)?].concat();
+                enclosed(&[word("CAST")], cast)
+            }
+            Self::List(items) => {
+                [vec![word("ARRAY"), Token::LBracket], list(items)?, vec![Token::RBracket]].concat()
+            }
+        })
+    }
+}
+
+fn invalid(message: impl Into<String>) -> SqlError {
+    SqlError::new(ErrorKind::Validation, message)
+}
+
+fn integer(value: i64) -> Vec<Token> {
+    let digits = Token::Number(value.unsigned_abs().to_string(), false);
+    (value < 0).then_some(Token::Minus).into_iter().chain([digits]).collect()
+}
+
+/// `prefix(inner)`.
+fn enclosed(prefix: &[Token], inner: Vec<Token>) -> Vec<Token> {
+    prefix.iter().cloned().chain([Token::LParen]).chain(inner).chain([Token::RParen]).collect()
+}
+
+fn list(items: &[Parameter]) -> Result<Vec<Token>> {
+    if items.is_empty() {
+        return Err(invalid("the parameter is an empty list, but IN and ARRAY require at least one value"));
+    }
+    Ok(items.iter().map(Parameter::tokens).collect::<Result<Vec<_>>>()?.join(&Token::Comma))
+}
+
+/// The tokens of exactly one data type.
+fn type_tokens(text: &str) -> Result<Vec<Token>> {
+    let tokens = tokenize(text)?;
+    if parse_type(&tokens, 0)?.1 != tokens.len() {
+        return Err(invalid(format!("the type of a parameter is invalid: {text}")));
+    }
+    Ok(tokens.into_iter().map(|token| token.token).collect())
+}
