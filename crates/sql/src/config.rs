@@ -23,6 +23,11 @@ const JAVA_EXECUTABLE: &str = "java.executable";
 const JAVA_OPTIONS: &str = "java.options";
 const JAVA_FLINK_JARS: &str = "java.flink-jars";
 const JAVA_TIMEOUT: &str = "java.fn-execution.timeout";
+const ASYNC_CONCURRENCY: &str = "table.exec.async-scalar.max-concurrent-operations";
+const ASYNC_TIMEOUT: &str = "table.exec.async-scalar.timeout";
+const ASYNC_RETRY_STRATEGY: &str = "table.exec.async-scalar.retry-strategy";
+const ASYNC_RETRY_DELAY: &str = "table.exec.async-scalar.retry-delay";
+const ASYNC_RETRIES: &str = "table.exec.async-scalar.max-attempts";
 const JARS: &str = "pipeline.jars";
 const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
 const PREDICT_CONCURRENCY: &str = "table.exec.async-ml-predict.max-concurrent-operations";
@@ -118,6 +123,38 @@ pub const SETTINGS: &[Setting] = &[
     setting(JAVA_FLINK_JARS, Kind::Text, "", "directory with Flink's jars, which Java UDFs require")
         .otherwise("`FLINK_HOME`, or Maven's cache"),
     setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of a Java UDF for one batch"),
+    setting(
+        ASYNC_CONCURRENCY,
+        Kind::Integer(1, 100_000),
+        "10",
+        "maximum number of in-flight calls of an \
+         [asynchronous UDF](functions.md#asynchronous-functions) per subtask",
+    )
+    .or_by(&["table.exec.async-scalar.buffer-capacity"]),
+    setting(
+        ASYNC_TIMEOUT,
+        Kind::Duration,
+        "3 min",
+        "timeout of an asynchronous UDF for one row, including all retries; 0: none",
+    ),
+    setting(
+        ASYNC_RETRY_STRATEGY,
+        Kind::OneOf(&["FIXED_DELAY", "NO_RETRY"]),
+        "FIXED_DELAY",
+        "`NO_RETRY`: the first failed call of an asynchronous UDF fails the job",
+    ),
+    setting(
+        ASYNC_RETRY_DELAY,
+        Kind::Duration,
+        "100 ms",
+        "delay before a failed call of an asynchronous UDF is retried",
+    ),
+    setting(
+        ASYNC_RETRIES,
+        Kind::Integer(0, i32::MAX as i64),
+        "3",
+        "maximum number of retries of an asynchronous UDF for one row",
+    ),
     setting(JARS, Kind::Text, "", "jars that contain UDFs, as with `ADD JAR`, separated by `;`"),
     setting(
         JOB_PARAMETERS,
@@ -213,6 +250,15 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
         jars: jars.iter().map(|jar| path(jar).to_string_lossy().into_owned()).collect(),
         parameters: pairs.flat_map(|(key, value)| [key, value].map(|part| part.trim().to_owned())).collect(),
         timeout: config.duration(JAVA_TIMEOUT).max(Duration::from_millis(1)),
+        asynchronous: java::AsyncOptions {
+            concurrency: usize::try_from(config.integer(ASYNC_CONCURRENCY)).unwrap_or(1),
+            timeout: config.duration(ASYNC_TIMEOUT),
+            retries: match config.get(ASYNC_RETRY_STRATEGY) {
+                Some(strategy) if strategy.trim().eq_ignore_ascii_case("NO_RETRY") => 0,
+                _ => config.integer(ASYNC_RETRIES),
+            },
+            retry_delay: config.duration(ASYNC_RETRY_DELAY),
+        },
     }
 }
 

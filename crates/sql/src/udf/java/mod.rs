@@ -1,5 +1,5 @@
-//! Java and Scala UDFs: runs Flink's ScalarFunction, TableFunction and AggregateFunction in JVM
-//! [workers](super::worker).
+//! Java and Scala UDFs: runs Flink's ScalarFunction, AsyncScalarFunction, TableFunction and
+//! AggregateFunction in JVM [workers](super::worker).
 //!
 //! - `worker/`: the Java source of the worker, which is compiled at startup; `Worker.java` documents the
 //!   frames
@@ -20,7 +20,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::ArrayRef;
+use arrow::compute::concat;
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::interrupt;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use self::class_path::JarSearchPaths;
@@ -33,9 +35,10 @@ const JAVA: Language = Language { name: "Java", timeout_key: "java.fn-execution.
 macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
-const PROGRAM: [(&str, &str); 7] = sources!(
+const PROGRAM: [(&str, &str); 8] = sources!(
     "Accumulators.java",
     "Arguments.java",
+    "AsyncCalls.java",
     "Bytes.java",
     "Call.java",
     "Column.java",
@@ -78,7 +81,32 @@ pub(crate) struct Settings {
     pub(crate) parameters: Vec<String>,
     /// How long a function may take for a batch.
     pub(crate) timeout: Duration,
+    pub(crate) asynchronous: AsyncOptions,
 }
+
+/// How an AsyncScalarFunction is called.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct AsyncOptions {
+    /// The maximum number of calls in flight.
+    pub(crate) concurrency: usize,
+    /// The timeout of one row, including its retries; zero disables it.
+    pub(crate) timeout: Duration,
+    pub(crate) retries: i64,
+    pub(crate) retry_delay: Duration,
+}
+
+impl AsyncOptions {
+    /// Encodes the options for `AsyncCalls.java`.
+    fn write(&self, out: &mut Vec<u8>) {
+        let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX).to_string();
+        let (concurrency, retries) = (self.concurrency.max(1).to_string(), self.retries.to_string());
+        wire::texts(&[concurrency, millis(self.timeout), retries, millis(self.retry_delay)], out);
+    }
+}
+
+/// A request to an asynchronous function has this many rows per concurrent call. Such a function is slow, so
+/// a whole batch could exceed the batch timeout, and would delay cancellation.
+const ASYNC_ROWS_PER_CALL: usize = 16;
 
 /// The worker pool for one JVM configuration.
 #[derive(Debug, Default)]
@@ -110,12 +138,17 @@ impl JavaRuntime {
         wire::texts(&[name, class], &mut told);
         wire::texts(&[&self.settings.jars, jars].concat(), &mut told);
         wire::texts(&self.settings.parameters, &mut told);
+        self.settings.asynchronous.write(&mut told);
         let answer = self.describe(b'K', &told)?;
         let (kind, deterministic) = answer.split_once('\n').unwrap_or_default();
         let shape = match kind {
             "TABLE" => UdfKind::Table,
             "AGGREGATE" => UdfKind::Aggregate,
             _ => UdfKind::Scalar,
+        };
+        let max_rows = match kind {
+            "ASYNC_SCALAR" => self.settings.asynchronous.concurrency.max(1) * ASYNC_ROWS_PER_CALL,
+            _ => usize::MAX,
         };
         locked(&self.known).insert(class.to_owned());
         Ok(UserFunction {
@@ -124,7 +157,7 @@ impl JavaRuntime {
             shape,
             deterministic: deterministic == "true",
             signature: None,
-            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), told, shape }),
+            evaluation: Box::new(JavaFunctionClass { java: Arc::clone(self), told, shape, max_rows }),
         })
     }
 
@@ -187,6 +220,8 @@ struct JavaFunctionClass {
     /// As `Function.java` reads it.
     told: Vec<u8>,
     shape: UdfKind,
+    /// The maximum number of rows in one request.
+    max_rows: usize,
 }
 
 impl Evaluate for JavaFunctionClass {
@@ -218,7 +253,13 @@ impl Evaluate for JavaFunctionClass {
         let mut head = Vec::new();
         wire::number(told.len(), &mut head);
         head.extend(told);
-        let call = JavaCall { java: Arc::clone(&self.java), head, result: result.to_arrow(), accumulators };
+        let call = JavaCall {
+            java: Arc::clone(&self.java),
+            head,
+            result: result.to_arrow(),
+            accumulators,
+            max_rows: self.max_rows,
+        };
         Ok((Signature { args, result }, Box::new(call)))
     }
 }
@@ -231,11 +272,19 @@ struct JavaCall {
     result: ArrowType,
     /// Of an aggregate function: `-` if it can take rows back, or else `+`; and the type of its accumulator.
     accumulators: String,
+    /// The maximum number of rows in one request.
+    max_rows: usize,
 }
 
 impl JavaCall {
     fn ask(&self, letter: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
         self.java.workers.ask(|| self.java.start(), (RequestPurpose::Rows, letter), &[&self.head, content])
+    }
+
+    fn evaluate_request(&self, args: &[ArrayRef], rows: usize) -> Result<ArrayRef, EvalError> {
+        let mut content = Vec::new();
+        counted(rows, args, &mut content);
+        wire::read(&mut self.ask(b'C', &content)?.as_slice(), &self.result, rows)
     }
 }
 
@@ -247,9 +296,17 @@ fn counted(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
 
 impl Evaluate for JavaCall {
     fn evaluate(&self, args: &[ArrayRef], rows: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
-        let mut content = Vec::new();
-        counted(rows, args, &mut content);
-        wire::read(&mut self.ask(b'C', &content)?.as_slice(), &self.result, rows)
+        if rows <= self.max_rows {
+            return self.evaluate_request(args, rows);
+        }
+        let mut parts = Vec::new();
+        for start in (0..rows).step_by(self.max_rows) {
+            interrupt::check().map_err(|error| EvalError(error.to_string()))?;
+            let length = self.max_rows.min(rows - start);
+            let args: Vec<ArrayRef> = args.iter().map(|arg| arg.slice(start, length)).collect();
+            parts.push(self.evaluate_request(&args, length)?);
+        }
+        Ok(concat(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>())?)
     }
 
     fn accumulation(&self) -> Option<&dyn Accumulate> {

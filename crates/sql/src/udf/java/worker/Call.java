@@ -28,7 +28,7 @@ import org.codehaus.janino.SimpleCompiler;
  */
 final class Call implements Collector {
     final Function function;
-    private final boolean isTable, isAggregate;
+    private final boolean isTable, isAggregate, isAsync;
     /** As the function takes them. */
     private final DataType[] arguments;
     private final DataType output;
@@ -44,13 +44,14 @@ final class Call implements Collector {
     /** Calls `eval` or `accumulate`; `null` until the function is opened. */
     private InvocationHandler invoker;
     private InvocationHandler retractor;
-    /** The arguments of one call; behind them the accumulator. */
+    /** The arguments of one call, followed by the accumulator or the future. */
     private final Object[] values;
 
     Call(ByteBuffer in) throws Exception {
         function = new Function(in);
         isTable = function.kind.equals("TABLE");
         isAggregate = function.kind.equals("AGGREGATE");
+        isAsync = function.kind.equals("ASYNC_SCALAR");
         DataTypeFactory factory = function.types();
         String[] texts = Worker.texts(in);
         List<DataType> given = new ArrayList<DataType>();
@@ -128,6 +129,8 @@ final class Call implements Collector {
         List<String> terms = new ArrayList<String>();
         if (isAggregate) {
             terms.add("(" + accumulators.type.getConversionClass().getCanonicalName() + ") a[" + arguments.length + "]");
+        } else if (isAsync) {
+            terms.add("(java.util.concurrent.CompletableFuture) a[" + arguments.length + "]");
         }
         for (int i = 0; i < arguments.length; i++) {
             Class of = arguments[i].getConversionClass();
@@ -141,7 +144,7 @@ final class Call implements Collector {
         try {
             compiler.cook("public final class Invoker implements java.lang.reflect.InvocationHandler {"
                     + " public Object invoke(Object f, java.lang.reflect.Method none, Object[] a) throws Throwable { "
-                    + (isTable || isAggregate ? call + "; return null;" : "return " + call + ";") + " } }");
+                    + (isTable || isAggregate || isAsync ? call + "; return null;" : "return " + call + ";") + " } }");
         } catch (CompileException error) {
             throw new ValidationException("it has no method `" + method + "` for the types that it declares", error);
         }
@@ -155,22 +158,30 @@ final class Call implements Collector {
             given[i] = columns[i].read(in, rows);
         }
         result.clear();
-        for (int row = 0; row < rows; row++) {
-            if (isAggregate) {
-                give(accumulators.valueOf((GenericArrayData) given[0][row]));
-                continue;
-            }
-            for (int i = 0; i < arguments.length; i++) {
-                values[i] = toJava[i].toExternalOrNull(given[i][row]);
-            }
-            Object value = invoker.invoke(function.instance, null, values);
-            if (isTable) {
-                result.endRow(true);
-            } else {
-                give(value);
+        if (isAsync) {
+            new AsyncCalls(this, given, function.asyncOptions).evaluate(rows);
+        } else {
+            for (int row = 0; row < rows; row++) {
+                if (isAggregate) {
+                    give(accumulators.valueOf((GenericArrayData) given[0][row]));
+                } else if (isTable) {
+                    invoke(given, row, null);
+                    result.endRow(true);
+                } else {
+                    give(invoke(given, row, null));
+                }
             }
         }
         result.write(out);
+    }
+
+    /** Calls `eval` for one row. Only an asynchronous function takes a future. */
+    Object invoke(Object[][] given, int row, Object future) throws Throwable {
+        for (int i = 0; i < arguments.length; i++) {
+            values[i] = toJava[i].toExternalOrNull(given[i][row]);
+        }
+        values[arguments.length] = future;
+        return invoker.invoke(function.instance, null, values);
     }
 
     /** Appends a value to the result. */

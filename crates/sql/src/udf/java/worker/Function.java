@@ -17,7 +17,10 @@ import org.apache.flink.table.functions.SpecializedFunction;
 import org.apache.flink.table.functions.UserDefinedFunction;
 import org.apache.flink.table.functions.UserDefinedFunctionHelper;
 
-/** An instance of a user's class. It is told by three lists of texts: its name and class; its jars; keys and values of the job's parameters. */
+/**
+ * An instance of a UDF class. It is encoded as four lists of strings: its name and class; its jars; the keys and values of the job parameters;
+ * and the options of {@link AsyncCalls}.
+ */
 final class Function {
     /** Functions of the same jars have the same classes, and so the same static fields. */
     private static final Map<String, ClassLoader> LOADERS = new HashMap<String, ClassLoader>();
@@ -26,12 +29,14 @@ final class Function {
     final String name;
     final ClassLoader loader;
     final UserDefinedFunction instance;
-    /** SCALAR, TABLE or AGGREGATE. */
+    /** SCALAR, ASYNC_SCALAR, TABLE or AGGREGATE. */
     final String kind;
+    final String[] asyncOptions;
     private final Map<String, String> parameters = new HashMap<String, String>();
 
     Function(ByteBuffer in) throws Exception {
         String[] names = Worker.texts(in), jars = Worker.texts(in), pairs = Worker.texts(in);
+        asyncOptions = Worker.texts(in);
         for (int i = 0; i < pairs.length; i += 2) {
             parameters.put(pairs[i], pairs[i + 1]);
         }
@@ -50,8 +55,8 @@ final class Function {
         }
         instance = UserDefinedFunctionHelper.instantiateFunction(found);
         kind = instance instanceof SpecializedFunction ? "SPECIALIZED" : instance.getKind().name();
-        if (!kind.equals("SCALAR") && !kind.equals("TABLE") && !kind.equals("AGGREGATE")) {
-            throw new ValidationException("functions of the kind " + kind + " are not supported yet; scalar, table and aggregate functions are");
+        if (!kind.equals("SCALAR") && !kind.equals("ASYNC_SCALAR") && !kind.equals("TABLE") && !kind.equals("AGGREGATE")) {
+            throw new ValidationException("functions of the kind " + kind + " are not supported yet; scalar, asynchronous scalar, table and aggregate functions are");
         }
     }
 
