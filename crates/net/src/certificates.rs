@@ -7,7 +7,8 @@
 //! - `verifiers`: certificate verifiers
 //! - [`hosts`]: the host names in a certificate
 //! - `first_version`: conversion of version 1 certificates to version 3
-//! - [`der`]: a DER reader
+//! - `x509`: certificate parsing
+//! - [`der`]: a lenient DER reader for local key stores
 
 pub mod der;
 mod first_version;
@@ -15,6 +16,8 @@ pub mod hosts;
 #[cfg(test)]
 mod tests;
 mod verifiers;
+#[doc(hidden)]
+pub mod x509;
 
 use std::io;
 use std::path::{Path, PathBuf};

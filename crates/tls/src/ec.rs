@@ -2,7 +2,7 @@
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::der::{Der, dotted, tag};
+use super::der::{self, Der, dotted, tag};
 
 const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
 /// The tag of the public key in RFC 5915's `ECPrivateKey`.
@@ -34,20 +34,14 @@ fn complete(key: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
     if own.optional(PUBLIC_KEY_TAG).is_some() {
         return None;
     }
-    let public = encoded(PUBLIC_KEY_TAG, &[super::der::names_of(certificate)?.public_key])?;
-    let own = encoded(tag::SEQUENCE, &[own_version.whole, secret.whole, &public])?;
-    let own = encoded(tag::OCTET_STRING, &[&own])?;
-    encoded(tag::SEQUENCE, &[version.whole, algorithm.whole, &own])
+    let public = encoded(PUBLIC_KEY_TAG, &[der::names_of(certificate)?.public_key]);
+    let own = encoded(tag::SEQUENCE, &[own_version.whole, secret.whole, &public]);
+    let own = encoded(tag::OCTET_STRING, &[&own]);
+    Some(encoded(tag::SEQUENCE, &[version.whole, algorithm.whole, &own]))
 }
 
-/// A value of these parts.
-fn encoded(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
-    let content = parts.concat();
-    let length = u16::try_from(content.len()).ok()?.to_be_bytes();
-    let header = match length {
-        [0, short @ 0..=0x7f] => vec![tag, short],
-        [0, long] => vec![tag, 0x81, long],
-        [high, low] => vec![tag, 0x82, high, low],
-    };
-    Some([header, content].concat())
+fn encoded(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::new();
+    der::write(&mut out, tag, parts);
+    out
 }

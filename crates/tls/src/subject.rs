@@ -2,83 +2,37 @@
 
 use std::fmt::Write;
 
+use streamkeeper_net::certificates::x509::{Attribute, Certificate, Name};
+
+use super::der::{Der, dotted};
+
 /// The name of a certificate's subject.
 pub fn subject_name(certificate: &[u8]) -> Option<String> {
-    let (_, certificate, _) = der(certificate)?;
-    let (_, mut rest, _) = der(certificate)?;
-    if rest.first() == Some(&0xa0) {
-        rest = der(rest)?.2; // version
-    }
-    for _ in 0..4 {
-        rest = der(rest)?.2; // serial number, algorithm, issuer, validity
-    }
-    name(rest)
+    name(Certificate::parse(certificate)?.subject())
 }
 
-/// A DER name, written as RFC 2253 has it: the last part comes first.
-fn name(encoded: &[u8]) -> Option<String> {
-    let (0x30, mut parts, _) = der(encoded)? else { return None };
-    let mut names = Vec::new();
-    while !parts.is_empty() {
-        let (_, mut attributes, rest) = der(parts)?;
-        let mut text = String::new();
-        while !attributes.is_empty() {
-            let (_, attribute, rest) = der(attributes)?;
-            let (_, oid, value) = der(attribute)?;
-            if !text.is_empty() {
-                text.push('+');
-            }
-            write_attribute(&mut text, oid, value)?;
-            attributes = rest;
-        }
-        names.push(text);
-        parts = rest;
-    }
-    names.reverse();
-    Some(names.join(","))
+/// Formats a name as in RFC 2253, which puts the last component first.
+fn name(name: Name<'_>) -> Option<String> {
+    let component = |attributes: Vec<Attribute<'_>>| {
+        Some(attributes.into_iter().map(attribute).collect::<Option<Vec<_>>>()?.join("+"))
+    };
+    Some(name.attributes()?.into_iter().rev().map(component).collect::<Option<Vec<_>>>()?.join(","))
 }
 
-fn write_attribute(text: &mut String, oid: &[u8], value: &[u8]) -> Option<()> {
-    let (tag, content, rest) = der(value)?;
-    let encoded = &value[..value.len() - rest.len()];
-    match (keyword(oid), string(tag, content)) {
-        (Some(keyword), Some(value)) => {
-            text.push_str(keyword);
-            text.push('=');
-            write_escaped(text, &value);
-        }
-        (keyword, _) => {
-            match keyword {
-                Some(keyword) => text.push_str(keyword),
-                None => write_oid(text, oid)?,
-            }
-            text.push_str("=#");
-            for byte in encoded {
+fn attribute(attribute: Attribute<'_>) -> Option<String> {
+    let keyword = keyword(attribute.oid);
+    let mut text = keyword.map(str::to_owned).or_else(|| dotted(attribute.oid))?;
+    text.push('=');
+    match keyword.and(attribute.text()) {
+        Some(value) => write_escaped(&mut text, &value),
+        None => {
+            text.push('#');
+            for byte in attribute.value {
                 write!(text, "{byte:02x}").ok()?;
             }
         }
     }
-    Some(())
-}
-
-/// The text of an ASN.1 string, of the kinds that Java takes for text.
-fn string(tag: u8, content: &[u8]) -> Option<String> {
-    const UTF8: u8 = 12;
-    const PRINTABLE: u8 = 19;
-    const T61: u8 = 20;
-    const IA5: u8 = 22;
-    const GENERAL: u8 = 27;
-    const BMP: u8 = 30;
-    match tag {
-        UTF8 | PRINTABLE | IA5 | GENERAL => Some(String::from_utf8_lossy(content).into_owned()),
-        T61 => Some(content.iter().map(|byte| char::from(*byte)).collect()),
-        BMP => {
-            let units: Vec<u16> =
-                content.as_chunks().0.iter().map(|unit| u16::from_be_bytes(*unit)).collect();
-            Some(String::from_utf16_lossy(&units))
-        }
-        _ => None,
-    }
+    Some(text)
 }
 
 fn write_escaped(text: &mut String, value: &str) {
@@ -111,38 +65,6 @@ fn keyword(oid: &[u8]) -> Option<&'static str> {
         [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 1] => "UID",
         _ => return None,
     })
-}
-
-fn write_oid(text: &mut String, oid: &[u8]) -> Option<()> {
-    let mut arc: u64 = 0;
-    let mut first = true;
-    for byte in oid {
-        arc = arc.checked_mul(128)? | u64::from(byte & 0x7f);
-        if byte & 0x80 != 0 {
-            continue;
-        }
-        match first {
-            true => write!(text, "{}.{}", (arc / 40).min(2), arc - 40 * (arc / 40).min(2)).ok()?,
-            false => write!(text, ".{arc}").ok()?,
-        }
-        (arc, first) = (0, false);
-    }
-    Some(())
-}
-
-/// A DER element's tag and content, and what follows it.
-fn der(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[tag, length], rest) = bytes.split_first_chunk::<2>()?;
-    let (length, rest) = match length {
-        0..=0x7f => (usize::from(length), rest),
-        0x81..=0x84 => {
-            let (digits, rest) = rest.split_at_checked(usize::from(length & 0x7f))?;
-            (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
-        }
-        _ => return None,
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((tag, content, rest))
 }
 
 /// Whether Java's `X500Principal` takes this for a name, so that it can stand in a list of permissions.
@@ -187,7 +109,7 @@ fn is_value(value: &str) -> bool {
     if let Some(hex) = value.strip_prefix('#') {
         let digit = |at: usize| hex.get(at..at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         let bytes: Option<Vec<u8>> = (0..hex.trim_end().len()).step_by(2).map(digit).collect();
-        return bytes.is_some_and(|bytes| der(&bytes).is_some());
+        return bytes.is_some_and(|bytes| Der(&bytes).value().is_some());
     }
     let (quoted, rest) = match value.strip_prefix('"') {
         Some(rest) => (true, rest),
@@ -269,9 +191,9 @@ mod tests {
                 .step_by(2)
                 .map(|at| u8::from_str_radix(&encoded[at..at + 2], 16).unwrap())
                 .collect();
-            assert_eq!(name(&bytes).as_deref(), Some(text));
+            assert_eq!(name(Name(&bytes)).as_deref(), Some(text));
             for cut in 0..bytes.len() {
-                assert_eq!(name(&bytes[..cut]), None);
+                assert_eq!(name(Name(&bytes[..cut])), None);
             }
         }
         assert_eq!(subject_name(b"\x30\x84\xff\xff\xff\xff"), None);

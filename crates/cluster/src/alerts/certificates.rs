@@ -2,10 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use chrono::NaiveDateTime;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use streamkeeper_net::certificates::der::{Der, tag};
+use streamkeeper_net::certificates::x509::Certificate;
 
 /// The first certificate of these files that expires, and when, in milliseconds since 1970. What cannot be read is told by TLS itself.
 pub(super) fn first_to_expire(files: &[PathBuf]) -> Option<(&Path, i64)> {
@@ -16,23 +15,9 @@ pub(super) fn first_to_expire(files: &[PathBuf]) -> Option<(&Path, i64)> {
     expiries.min_by_key(|(_, at)| *at)
 }
 
-/// The end of a certificate's validity (RFC 5280, 4.1.2.5).
+/// The end of a certificate's validity, in milliseconds since the Unix epoch.
 fn expires(certificate: &[u8]) -> Option<i64> {
-    let mut parts = Der(certificate).sequence()?.sequence()?;
-    parts.optional(tag::CONTEXT_0); // version
-    parts.value()?; // serial number
-    parts.value()?; // algorithm
-    parts.value()?; // issuer
-    let mut validity = parts.sequence()?;
-    validity.value()?;
-    let end = validity.value()?;
-    let text = std::str::from_utf8(end.content).ok()?;
-    // Of two digits, those from 50 on are of the last century.
-    let whole = match text.len() {
-        13 => format!("{}{text}", if text >= "50" { "19" } else { "20" }),
-        _ => text.to_owned(),
-    };
-    NaiveDateTime::parse_from_str(&whole, "%Y%m%d%H%M%SZ").ok().map(|end| end.and_utc().timestamp_millis())
+    Certificate::parse(certificate)?.not_after()?.as_millis().try_into().ok()
 }
 
 #[cfg(test)]

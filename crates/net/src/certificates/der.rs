@@ -1,4 +1,9 @@
-//! A reader of DER (ITU-T X.690), as much of it as certificates' names and key stores need. It borrows, and never trusts a length.
+//! A DER reader (ITU-T X.690) for local key stores. It borrows its input and checks every length.
+//!
+//! Unlike the strict decoder that reads peers' certificates, it accepts lengths that are not minimally
+//! encoded, because PKCS #12 files may use BER.
+
+use super::x509::Certificate;
 
 /// Tags.
 #[allow(missing_docs)]
@@ -134,16 +139,12 @@ pub struct Names<'a> {
 
 /// The names on a certificate (DER); none if it cannot be read.
 pub fn names_of(certificate: &[u8]) -> Option<Names<'_>> {
-    let mut fields = Der(certificate).sequence()?.sequence()?;
-    fields.optional(tag::CONTEXT_0);
-    fields.expect(tag::INTEGER)?;
-    let _signature = fields.sequence()?;
-    let issuer = fields.sequence()?.0;
-    let _validity = fields.sequence()?;
-    let subject = fields.sequence()?.0;
-    let mut key = fields.sequence()?;
-    let _algorithm = key.sequence()?;
-    Some(Names { issuer, subject, public_key: key.expect(tag::BIT_STRING)?.whole })
+    let certificate = Certificate::parse(certificate)?;
+    Some(Names {
+        issuer: Der(certificate.issuer).sequence()?.0,
+        subject: Der(certificate.subject.0).sequence()?.0,
+        public_key: certificate.public_key()?,
+    })
 }
 
 #[cfg(test)]

@@ -2,20 +2,20 @@
 //!
 //! Invariant: the signature is verified over exactly the bytes that were originally signed.
 
+use std::net::IpAddr;
+
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
 };
+use x509_cert::Version;
+use x509_cert::der::asn1::{AnyRef, Ia5String, OctetString};
+use x509_cert::der::oid::AssociatedOid;
+use x509_cert::der::{self, Encode, Tag};
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 
-use super::der::{self, Der, tag};
-use super::hosts::common_name;
-
-/// `[0] { INTEGER 2 }`: version 3.
-const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
-const EXTENSIONS: u8 = 0xa3;
-const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
-/// Kinds of names in a subject's alternative names.
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
+use super::x509::{Certificate, EXTENSIONS, VERSION, content};
 
 /// A version 1 certificate, re-encoded as version 3.
 #[derive(Debug)]
@@ -33,51 +33,35 @@ pub(crate) fn readable<'a>(certificate: &CertificateDer<'a>) -> CertificateDer<'
     restate(certificate, false).map_or_else(|| certificate.clone(), |restated| restated.certificate)
 }
 
-/// Puts a certificate as version 3 does; `None` if it is not of version 1. `named`: with its common name as the name of a host, as Java
-/// takes it where there is no other.
+/// Re-encodes a version 1 certificate as version 3. Returns `None` for any other input. With `named`, the
+/// common name becomes a subject alternative name, because Java uses it as the host name.
 pub(crate) fn restate(certificate: &[u8], named: bool) -> Option<ReencodedCertificate<'_>> {
-    let mut whole = Der(certificate);
-    let mut parts = whole.sequence().filter(|_| whole.is_empty())?;
-    let signed = parts.expect(tag::SEQUENCE)?;
-    let mut fields = signed.inside();
-    // Other versions begin with their number.
-    fields.expect(tag::INTEGER)?;
-    let (_signature, _issuer, _validity) = (fields.sequence()?, fields.sequence()?, fields.sequence()?);
-    let subject = fields.sequence()?;
-    let _public_key = fields.sequence()?;
-    if !fields.is_empty() {
-        return None;
-    }
+    let original = Certificate::parse(certificate).filter(|certificate| certificate.is_version_1)?;
     let is_host = |name: &String| ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
-    let host = if named { common_name(subject).filter(is_host) } else { None };
-    let extensions = host.map(|host| alternative_name(&host));
-    let mut covered = Vec::new();
-    der::write(
-        &mut covered,
-        tag::SEQUENCE,
-        &[VERSION_3, signed.content, extensions.as_deref().unwrap_or_default()],
-    );
-    let mut whole = Vec::new();
-    der::write(&mut whole, tag::SEQUENCE, &[&covered, parts.0]);
-    Some(ReencodedCertificate { certificate: whole.into(), covered, signed: signed.whole })
+    let host = if named { original.subject.common_name().filter(is_host) } else { None };
+    let extensions = host.map_or(Ok(Vec::new()), |host| alternative_name(&host)).ok()?;
+    let version = encode(VERSION, &[&Version::V3.to_der().ok()?]).ok()?;
+    let fields = content(original.signed, Tag::Sequence)?;
+    let covered = encode(Tag::Sequence, &[&version, fields, &extensions]).ok()?;
+    let [algorithm, signature] = original.signature;
+    let certificate = encode(Tag::Sequence, &[&covered, algorithm, signature]).ok()?.into();
+    Some(ReencodedCertificate { certificate, covered, signed: original.signed })
 }
 
-/// The extension that names a host.
-fn alternative_name(host: &str) -> Vec<u8> {
-    let wrap = |tag: u8, parts: &[&[u8]]| {
-        let mut out = Vec::new();
-        der::write(&mut out, tag, parts);
-        out
+/// Encodes the `extensions` field with one subject alternative name.
+fn alternative_name(host: &str) -> der::Result<Vec<u8>> {
+    let name = match host.parse::<IpAddr>() {
+        Ok(address) => GeneralName::from(address),
+        Err(_) => GeneralName::DnsName(Ia5String::new(host)?),
     };
-    let name = match host.parse() {
-        Ok(std::net::IpAddr::V4(address)) => wrap(IP_ADDRESS, &[&address.octets()]),
-        Ok(std::net::IpAddr::V6(address)) => wrap(IP_ADDRESS, &[&address.octets()]),
-        Err(_) => wrap(DNS_NAME, &[host.as_bytes()]),
-    };
-    let names = wrap(tag::SEQUENCE, &[&name]);
-    let extension =
-        wrap(tag::SEQUENCE, &[&wrap(tag::OID, &[SUBJECT_ALT_NAME]), &wrap(tag::OCTET_STRING, &[&names])]);
-    wrap(EXTENSIONS, &[&wrap(tag::SEQUENCE, &[&extension])])
+    let extn_value = OctetString::new(SubjectAltName(vec![name]).to_der()?)?;
+    let extensions = vec![Extension { extn_id: SubjectAltName::OID, critical: false, extn_value }];
+    encode(EXTENSIONS, &[&extensions.to_der()?])
+}
+
+/// Encodes a constructed value from its encoded elements.
+fn encode(tag: Tag, elements: &[&[u8]]) -> der::Result<Vec<u8>> {
+    AnyRef::new(tag, &elements.concat())?.to_der()
 }
 
 /// A signature algorithm that, given the re-encoded certificate, verifies the signature over the original

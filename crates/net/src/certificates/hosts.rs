@@ -3,26 +3,23 @@
 
 use std::net::{IpAddr, ToSocketAddrs};
 
-use super::der::{Der, Value, tag};
-
-const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
-const EXTENSIONS: u8 = 0xa3;
+use super::x509::Certificate;
 
 /// Names and addresses, as text. A name may begin with `*.`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hosts(Vec<String>);
 
 impl Hosts {
-    /// Those of a certificate (DER).
+    /// The hosts of a DER certificate. A malformed certificate has none.
     pub fn of(certificate: &[u8]) -> Hosts {
-        let alternative = alternative_names(certificate).unwrap_or_default();
-        match alternative.is_empty() {
-            false => Hosts(alternative),
-            true => Hosts(subject(certificate).and_then(common_name).into_iter().collect()),
-        }
+        let hosts = Certificate::parse(certificate).and_then(|certificate| {
+            let mut hosts = certificate.alternative_hosts()?;
+            if hosts.is_empty() {
+                hosts.extend(certificate.subject.common_name());
+            }
+            Some(hosts)
+        });
+        Hosts(hosts.unwrap_or_default())
     }
 
     /// Whether this host is one of them.
@@ -52,62 +49,6 @@ impl std::fmt::Display for Hosts {
     fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
         if self.0.is_empty() { f.write_str("no host") } else { f.write_str(&self.0.join(", ")) }
     }
-}
-
-/// The fields behind the validity: the subject comes next.
-fn from_subject(certificate: &[u8]) -> Option<Der<'_>> {
-    let mut fields = Der(certificate).sequence()?.sequence()?;
-    fields.optional(tag::CONTEXT_0);
-    fields.expect(tag::INTEGER)?;
-    let (_signature, _issuer, _validity) = (fields.sequence()?, fields.sequence()?, fields.sequence()?);
-    Some(fields)
-}
-
-fn alternative_names(certificate: &[u8]) -> Option<Vec<String>> {
-    let mut fields = from_subject(certificate)?;
-    let (_subject, _key) = (fields.sequence()?, fields.sequence()?);
-    let mut extensions = loop {
-        let field = fields.value()?;
-        if field.tag == EXTENSIONS {
-            break field.inside().sequence()?;
-        }
-    };
-    while let Some(mut extension) = extensions.sequence() {
-        if extension.expect(tag::OID)?.content != SUBJECT_ALT_NAME {
-            continue;
-        }
-        let mut names = std::iter::from_fn(|| extension.value()).last()?.inside().sequence()?;
-        return Some(std::iter::from_fn(|| names.value()).filter_map(host).collect());
-    }
-    None
-}
-
-fn host(name: Value) -> Option<String> {
-    match name.tag {
-        DNS_NAME => String::from_utf8(name.content.to_vec()).ok(),
-        IP_ADDRESS => match name.content.len() {
-            4 => <[u8; 4]>::try_from(name.content).ok().map(|bytes| IpAddr::from(bytes).to_string()),
-            _ => <[u8; 16]>::try_from(name.content).ok().map(|bytes| IpAddr::from(bytes).to_string()),
-        },
-        _ => None,
-    }
-}
-
-fn subject(certificate: &[u8]) -> Option<Der<'_>> {
-    from_subject(certificate)?.sequence()
-}
-
-/// A subject's common name; the last one, if there are several.
-pub(super) fn common_name(mut subject: Der) -> Option<String> {
-    let mut found = None;
-    while let Some(mut attributes) = subject.expect(tag::SET).map(Value::inside) {
-        while let Some(mut attribute) = attributes.sequence() {
-            if attribute.expect(tag::OID)?.content == COMMON_NAME {
-                found = String::from_utf8(attribute.value()?.content.to_vec()).ok();
-            }
-        }
-    }
-    found
 }
 
 #[cfg(test)]

@@ -145,3 +145,22 @@ fn what_is_no_certificate_of_version_1_stays_as_it_is() {
         assert!(first_version::restate(&client[..cut], true).is_none(), "{cut}");
     }
 }
+
+#[test]
+fn fields_that_strict_parsers_reject_do_not_hide_the_other_fields() {
+    let mut params = rcgen::CertificateParams::new(vec!["a.example.com".to_owned()]).expect("a name");
+    params.not_before = rcgen::date_time_ymd(1960, 1, 1);
+    params.not_after = rcgen::date_time_ymd(2024, 1, 1);
+    params.serial_number = Some(vec![0x11; 32].into());
+    params.custom_extensions.push(rcgen::CustomExtension::from_oid_content(&[2, 25, 1 << 60], vec![5, 0]));
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    let universal = rcgen::DnValue::UniversalString("x".try_into().expect("a string"));
+    params.distinguished_name.push(rcgen::DnType::OrganizationName, universal);
+    params.distinguished_name.push(rcgen::DnType::CommonName, "name");
+    let signed = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate");
+
+    let parsed = x509::Certificate::parse(signed.der()).expect("it is well formed");
+    assert_eq!(parsed.subject().common_name().as_deref(), Some("name"));
+    assert_eq!(parsed.not_after(), Some(Duration::from_secs(YEAR_2024)));
+    assert_eq!(hosts::Hosts::of(signed.der()).to_string(), "a.example.com");
+}

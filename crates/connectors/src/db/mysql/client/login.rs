@@ -1,10 +1,13 @@
 //! Computes the password responses for MySQL's authentication plugins.
+//!
+//! RSA-OAEP is implemented on `BigUint`, which is not constant-time. Only the server's public key is used, so
+//! the attacks on private-key timing do not apply.
 
 use num_bigint::BigUint;
 use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA256, digest};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::pki_types::pem::PemObject;
-use streamkeeper_net::certificates::der::{Der, tag};
+use streamkeeper_net::certificates::x509::rsa_public_key;
 
 pub(super) const NATIVE: &str = "mysql_native_password";
 pub(super) const CACHED: &str = "caching_sha2_password";
@@ -50,12 +53,7 @@ pub(super) fn encrypted(password: &str, nonce: &[u8], key: &[u8], seed: [u8; 20]
 
 fn public_key(pem: &[u8]) -> Option<(BigUint, BigUint)> {
     let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?;
-    let mut info = Der(&info).sequence()?;
-    let _algorithm = info.sequence()?;
-    // Before the bits comes how many are unused.
-    let mut key = Der(info.expect(tag::BIT_STRING)?.content.get(1..)?).sequence()?;
-    let mut number = || Some(BigUint::from_bytes_be(key.expect(tag::INTEGER)?.content));
-    let (modulus, exponent) = (number()?, number()?);
+    let [modulus, exponent] = rsa_public_key(&info)?.map(BigUint::from_bytes_be);
     (modulus.bits() > 0).then_some((modulus, exponent))
 }
 
