@@ -1,12 +1,7 @@
 //! SASL authentication to a broker: PLAIN, SCRAM and OAUTHBEARER.
 
-use std::num::NonZeroU32;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use ring::digest::{SHA256, SHA512, digest};
 use ring::rand::{SecureRandom, SystemRandom};
-use ring::{hmac, pbkdf2};
+use streamkeeper_net::scram::{self, Mechanism};
 
 use crate::Error;
 use crate::oauth::Tokens;
@@ -66,53 +61,28 @@ impl Sasl {
         }
         match self.mechanism.as_str() {
             "PLAIN" => ask(format!("\0{}\0{}", self.user, self.password).as_bytes()).map(drop),
-            mechanism => self.scram(mechanism.ends_with("512"), ask),
+            "SCRAM-SHA-512" => self.scram(Mechanism::Sha512, ask),
+            _ => self.scram(Mechanism::Sha256, ask),
         }
     }
 
-    /// RFC 5802, without a channel binding.
-    fn scram(&self, is_512: bool, mut ask: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>) -> Result<(), Error> {
-        let wrong = || Error::Malformed("the broker's SCRAM response is malformed".into());
+    /// Authenticates with SCRAM. Kafka derives its keys from the password's UTF-8 bytes, without SASLprep.
+    fn scram(
+        &self,
+        mechanism: Mechanism,
+        mut ask: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>,
+    ) -> Result<(), Error> {
         let mut nonce = [0u8; 24];
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
         let nonce: String = nonce.iter().map(|byte| format!("{byte:02x}")).collect();
-        let user = self.user.replace('=', "=3D").replace(',', "=2C");
-        let first = format!("n={user},r={nonce}");
-        let answer = ask(format!("n,,{first}").as_bytes())?;
-        let answer = std::str::from_utf8(&answer).map_err(|_| wrong())?;
-        let part = |text: &str, name: &str| {
-            text.split(',').find_map(|part| part.strip_prefix(name).map(str::to_owned))
-        };
-        let (Some(joint), Some(salt), Some(rounds)) =
-            (part(answer, "r="), part(answer, "s="), part(answer, "i="))
-        else {
-            return Err(wrong());
-        };
-        let salt = STANDARD.decode(salt).map_err(|_| wrong())?;
-        let rounds =
-            rounds.parse::<NonZeroU32>().ok().filter(|rounds| rounds.get() <= 1_000_000).ok_or_else(wrong)?;
-        if !joint.starts_with(&nonce) {
-            return Err(wrong());
-        }
-        let (derivation, mac, hash) = match is_512 {
-            true => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512, &SHA512),
-            false => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256, &SHA256),
-        };
-        let mut salted = vec![0; hash.output_len()];
-        pbkdf2::derive(derivation, rounds, &salt, self.password.as_bytes(), &mut salted);
-        let sign = |key: &[u8], text: &[u8]| hmac::sign(&hmac::Key::new(mac, key), text);
-        let client_key = sign(&salted, b"Client Key");
-        let last = format!("c=biws,r={joint}");
-        let signed = format!("{first},{answer},{last}");
-        let signature = sign(digest(hash, client_key.as_ref()).as_ref(), signed.as_bytes());
-        let proof: Vec<u8> = client_key.as_ref().iter().zip(signature.as_ref()).map(|(a, b)| a ^ b).collect();
-        let answer = ask(format!("{last},p={}", STANDARD.encode(&proof)).as_bytes())?;
-        let server_key = sign(&salted, b"Server Key");
-        let expected =
-            format!("v={}", STANDARD.encode(sign(server_key.as_ref(), signed.as_bytes()).as_ref()));
-        if answer != expected.as_bytes() {
+        let client = scram::Client::new(mechanism, &self.user, nonce);
+        let challenge = String::from_utf8(ask(client.first().as_bytes())?).ok();
+        let last = challenge
+            .and_then(|challenge| client.respond(&challenge, &self.password))
+            .ok_or_else(|| Error::Malformed("the broker's SCRAM response is malformed".into()))?;
+        if !last.verifies(&ask(last.message.as_bytes())?) {
             return Err(Error::Malformed(
                 "SCRAM authentication failed: the broker's signature is invalid; check the broker's \
                  address"

@@ -1,6 +1,6 @@
 //! Networking that Streamkeeper's servers (the keeper and the cluster) share, and its HTTP clients.
 //!
-//! - [`http`]: serving HTTP connections; `places`: the connection limit and eviction (pure)
+//! - [`http`]: serving HTTP connections; `connection_limit`: the connection limit and eviction (pure)
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
 //! - [`transfer`]: streaming bodies that are too large for memory
 //! - [`response`]: responses, and whether to retry
@@ -9,6 +9,7 @@
 //! - [`stream`]: blocking plaintext or TLS connections
 //! - [`cross_origin`]: protection against cross-origin requests from browsers
 //! - [`certificates`]: TLS certificate verification and presentation
+//! - `scram`: SCRAM authentication, for clients and servers
 
 pub mod blocking;
 pub mod certificates;
@@ -19,6 +20,8 @@ pub mod form;
 pub mod http;
 pub mod proxy;
 pub mod response;
+#[doc(hidden)]
+pub mod scram;
 pub mod stream;
 pub mod transfer;
 

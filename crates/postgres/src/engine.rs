@@ -7,10 +7,10 @@ use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_net::scram::Verifier;
 use streamkeeper_sql::session::{PlannedJob, Session};
 
 use crate::error::Error;
-use crate::scram::Verifier;
 use crate::tables::Tables;
 
 /// How a client is authenticated.

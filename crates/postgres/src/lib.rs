@@ -6,8 +6,7 @@
 //! runs as a job in this process. All other statements are treated as Flink SQL. Each layer depends only on
 //! those below it:
 //!
-//! - `server`: the listener and the connection limit; `login`: TLS and password authentication, using `scram`
-//!   (no I/O)
+//! - `server`: the listener and the connection limit; `login`: TLS and SCRAM authentication
 //! - `connection`: the simple and the extended query protocol
 //! - `session`: statement execution, transactions, settings and cursors; `statement`: prepared statements
 //! - `lookup`: key lookups; `query`: queries that run as jobs, limited by `query_limit`; `translate`: translation
@@ -26,7 +25,6 @@ mod lookup;
 mod query;
 mod query_limit;
 mod rows;
-mod scram;
 mod server;
 mod session;
 mod settings;
@@ -38,10 +36,11 @@ mod wire;
 
 pub use rustls::ServerConfig;
 pub use rustls::pki_types::CertificateDer;
+#[doc(inline)]
+pub use streamkeeper_net::scram::Verifier;
 
 pub use self::engine::{AuthMethod, Cluster, Engine, StatementOutput};
 pub use self::error::{Error, of_message, of_sql};
-pub use self::scram::Verifier;
 pub use self::server::{Limits, Server};
 pub use self::tables::Tables;
 

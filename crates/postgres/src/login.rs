@@ -15,11 +15,13 @@ use pgwire::messages::startup::{Authentication, NegotiateProtocolVersion, Passwo
 use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::{ServerConnection, StreamOwned};
+use streamkeeper_net::scram::Verifier;
 
 use crate::engine::{AuthMethod, Cluster};
 use crate::error::{Result, error};
-use crate::scram::{MECHANISM, Verifier};
 use crate::wire::{IncomingMessage, MessageStream, Socket, Stream, malformed};
+
+const MECHANISM: &str = "SCRAM-SHA-256";
 
 /// Maximum message size before authentication, as in PostgreSQL.
 const MAX_BYTES: usize = 10_000;

@@ -3,6 +3,9 @@
 //! `scram-sha-256` stores the two keys of RFC 5802, which are not enough to authenticate. `pbkdf2-sha256`
 //! (passlib's format) stores the value from which they are derived, so anyone who reads it can pass SCRAM
 //! authentication.
+//!
+//! New hashes are of the password after SASLprep, which PostgreSQL clients apply. Earlier releases hashed the
+//! password unchanged, so verification tries both forms.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -11,10 +14,10 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::pbkdf2::{self, PBKDF2_HMAC_SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_net::scram::{Mechanism, saslprep, secrets_equal};
 
 const PBKDF2: &str = "pbkdf2-sha256";
 const SCRAM: &str = "scram-sha-256";
@@ -35,13 +38,6 @@ pub struct PasswordHash {
     sum: Vec<u8>,
 }
 
-/// StoredKey and ServerKey of a SaltedPassword.
-fn scram_keys(salted: &[u8]) -> Vec<u8> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, salted);
-    let stored = digest(&SHA256, hmac::sign(&key, b"Client Key").as_ref());
-    [stored.as_ref(), hmac::sign(&key, b"Server Key").as_ref()].concat()
-}
-
 impl PasswordHash {
     /// Of a new password.
     ///
@@ -53,27 +49,29 @@ impl PasswordHash {
             .fill(&mut salt)
             .map_err(|_| "the system's random number generator failed".to_owned())?;
         let hashed = Self { salt, ..Self::of_nobody() };
-        Ok(Self { sum: hashed.keys_of(password), ..hashed })
+        Ok(Self { sum: hashed.keys_of(&saslprep(password)), ..hashed })
     }
 
     fn keys_of(&self, password: &str) -> Vec<u8> {
-        let mut salted = [0; 32];
-        pbkdf2::derive(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &mut salted);
-        scram_keys(&salted)
+        Mechanism::Sha256.server_keys(&Mechanism::Sha256.salted_password(password, &self.salt, self.rounds))
     }
 
-    /// Whether it is this password's. Takes long.
+    /// Whether this is the password's hash. Deliberately slow.
     pub fn is_of(&self, password: &str) -> bool {
+        let prepared = saslprep(password);
+        self.matches(&prepared) || prepared != password && self.matches(password)
+    }
+
+    fn matches(&self, password: &str) -> bool {
         if self.is_scram {
-            // Sums of both, so that the time tells nothing.
-            return digest(&SHA256, &self.keys_of(password)).as_ref() == digest(&SHA256, &self.sum).as_ref();
+            return secrets_equal(&self.keys_of(password), &self.sum);
         }
         pbkdf2::verify(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &self.sum).is_ok()
     }
 
     /// What SCRAM-SHA-256 needs: rounds, salt, and StoredKey with ServerKey behind it.
     pub fn for_scram(&self) -> (u32, Vec<u8>, Vec<u8>) {
-        let keys = if self.is_scram { self.sum.clone() } else { scram_keys(&self.sum) };
+        let keys = if self.is_scram { self.sum.clone() } else { Mechanism::Sha256.server_keys(&self.sum) };
         (self.rounds.get(), self.salt.clone(), keys)
     }
 
@@ -154,6 +152,18 @@ mod tests {
         assert!(!new.is_of("y") && !PasswordHash::of_unknown("x").is_of("x"));
         assert_eq!(kept.for_scram().2, kept.keys_of("open sesame"), "both forms serve SCRAM");
         assert_eq!(new.to_string().parse(), Ok(new));
+    }
+
+    #[test]
+    fn new_hashes_use_saslprep_and_earlier_hashes_still_verify() {
+        let (typed, prepared) = ("cafe\u{301}\u{a0}1", "caf\u{e9} 1");
+        let new = PasswordHash::new(typed).expect("random bytes");
+        assert_eq!(new.sum, new.keys_of(prepared));
+        let quick = PasswordHash { rounds: NonZeroU32::MIN, ..new };
+        for stored in [typed, prepared] {
+            let hash = PasswordHash { sum: quick.keys_of(stored), ..quick.clone() };
+            assert!(hash.is_of(typed) && !hash.is_of("cafe 1"), "{stored}");
+        }
     }
 
     #[test]
