@@ -3,7 +3,7 @@
 //! - [`http`]: serving HTTP connections; `connection_limit`: the connection limit and eviction (pure)
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
 //! - [`transfer`]: streaming bodies that are too large for memory
-//! - [`response`]: responses, and whether to retry
+//! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
 //! - [`form`]: URL encoding of form values
 //! - [`proxy`]: HTTP proxies
 //! - [`stream`]: blocking plaintext or TLS connections
@@ -11,6 +11,8 @@
 //! - [`certificates`]: TLS certificate verification and presentation
 //! - `scram`: SCRAM authentication, for clients and servers
 
+#[doc(hidden)]
+pub mod backoff;
 pub mod blocking;
 pub mod certificates;
 pub mod client;

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use streamkeeper_net::backoff::Backoff;
 use zookeeper_client::SessionState;
 
 /// The state of a session.
@@ -131,8 +132,7 @@ impl SessionMachine {
 
     /// A twentieth of the longest pause, then twice as long after each failure.
     fn pause(&self) -> Duration {
-        let first = self.max_backoff / 20;
-        first.saturating_mul(1 << (self.failures.saturating_sub(1)).min(10)).min(self.max_backoff)
+        Backoff::new(self.max_backoff / 20, self.max_backoff).delay(self.failures.saturating_sub(1))
     }
 }
 

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use serde_json::{Value, json};
+use streamkeeper_net::backoff::Backoff;
 
 use super::http::FlinkHttpClient;
 use super::response::{self, ResponseError, ResultPage, RootCause, page};
 use crate::Failure;
 
-/// The initial and the maximum delay before a result is polled again.
-const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// The delay before a result is polled again.
+const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 250);
 
 /// The supported API versions, in order of preference.
 const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
@@ -188,7 +189,7 @@ impl Operation<'_> {
         self,
         mut take: impl FnMut(ResultPage) -> Result<bool, Failure>,
     ) -> Result<(), Error> {
-        let (mut next, mut types, mut pause) = (Some(0), true, POLL_BACKOFF.0);
+        let (mut next, mut types, mut backoff) = (Some(0), true, POLL_BACKOFF);
         while let Some(token) = next {
             let format = if types { "JSON" } else { "PLAIN_TEXT" };
             let path = format!("{}/result/{token}?rowFormat={format}", self.path);
@@ -220,11 +221,10 @@ impl Operation<'_> {
                 Err(ResponseError::Answer) => return Err(self.gateway.is_none()),
             }
             if has_rows {
-                pause = POLL_BACKOFF.0;
+                backoff.reset();
             }
             if next.is_some() {
-                self.gateway.pause(if has_rows { Duration::ZERO } else { pause })?;
-                pause = (pause * 2).min(POLL_BACKOFF.1);
+                self.gateway.pause(if has_rows { Duration::ZERO } else { backoff.next_delay() })?;
             }
         }
         Ok(())

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, VertexProgress};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK};
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_text::one_line;
 
 use super::messages::{self, Message};
@@ -133,7 +134,7 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
     let mut last_line = Instant::now();
     let mut last = (Instant::now(), 0);
     let mut rate = 0.0;
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Backoff::from_millis(1, 100);
     let mut is_cancelled = false;
     while !job.is_done() {
         if !is_cancelled && is_unwanted() {
@@ -141,8 +142,7 @@ pub(crate) fn follow(job: &JobHandle, quiet: bool, is_unwanted: impl Fn() -> boo
             job.cancel();
         }
         // A short job is not made to wait for its display, a long one is not disturbed by it.
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(100));
+        std::thread::sleep(backoff.next_delay());
         let totals = Totals::of(&job.vertices());
         let since = last.0.elapsed().as_secs_f64();
         if since >= 0.5 {

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use streamkeeper_net::backoff::Backoff;
+
 use super::deliver::DeliveryError;
 
-/// The first delay before an unreachable receiver is retried.
-const INITIAL_BACKOFF_MS: i64 = 1_000;
-const MAX_BACKOFF_MS: i64 = 300_000;
+/// The delay before an unreachable receiver is retried.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// A message is dropped after a receiver has rejected it this many times.
 const MAX_REJECTIONS: u32 = 5;
@@ -95,10 +96,9 @@ impl DeliveryRetry {
     }
 }
 
-/// How long a receiver is left alone after so many failures, if it wants such a pause.
-fn after(failures: u32, wanted: Duration) -> i64 {
-    let wanted = i64::try_from(wanted.as_millis()).unwrap_or(MAX_BACKOFF_MS);
-    INITIAL_BACKOFF_MS.saturating_mul(1 << failures.min(20)).max(wanted).min(MAX_BACKOFF_MS)
+/// The milliseconds until a receiver is retried, given its earlier failures and the delay that it requested.
+fn after(failures: u32, requested: Duration) -> i64 {
+    BACKOFF.delay_at_least(failures, requested).as_millis() as i64
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use streamkeeper_coordination::membership::TaskManagers;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::job::JobHandle;
 use streamkeeper_dataflow::job::trigger::Reply;
+use streamkeeper_net::backoff::Backoff;
 
 use super::dispatcher::{Dispatcher, Effect, Event};
 use super::io_executor::IoExecutor;
@@ -175,13 +176,14 @@ impl Leader {
         let context = self.context.clone();
         let probe = move || {
             // The connections of a process that dies may be closed before its port is.
-            let mut pause_ms = 0;
+            let timeout = Duration::from_millis(RECONNECT_TIMEOUT_MS);
+            let mut backoff = Backoff::new(Duration::from_millis(10), timeout);
             while !refuses(&address) {
-                pause_ms = 2 * pause_ms + 10;
-                if pause_ms > RECONNECT_TIMEOUT_MS {
+                let delay = backoff.next_delay();
+                if delay == timeout {
                     return;
                 }
-                std::thread::sleep(Duration::from_millis(pause_ms));
+                std::thread::sleep(delay);
             }
             context.tell(Event::Dead(worker));
         };

@@ -6,14 +6,13 @@
 
 use std::time::Duration;
 
+use streamkeeper_net::backoff::Backoff;
+
 /// Milliseconds on a monotonic clock.
 pub(crate) type Millis = u64;
 
-/// The longest delay between attempts to connect to the leader.
-const MAX_BACKOFF_MS: u64 = 500;
-
-/// The first delay between attempts to connect to the leader.
-const INITIAL_BACKOFF_MS: u64 = 10;
+/// The delay between attempts to connect to the leader.
+const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
 /// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -190,7 +189,7 @@ impl LeaderLink {
     fn wait(&mut self, now: Millis) {
         let pause = match self.failures {
             0 => 0,
-            failures => (INITIAL_BACKOFF_MS << failures.min(10)).min(MAX_BACKOFF_MS),
+            failures => BACKOFF.delay_ms(failures),
         };
         self.failures += 1;
         self.state = LeaderConnectionState::Waiting(now + pause);

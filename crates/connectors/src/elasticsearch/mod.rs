@@ -23,7 +23,7 @@ use streamkeeper_net::blocking::{Client, Server};
 use streamkeeper_net::client::{ClientSettings, Tls};
 use streamkeeper_types::ConnectorError;
 
-use self::sink::{Backoff, SearchSink};
+use self::sink::{RetryPolicy, SearchSink};
 use self::target::DocumentTarget;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
@@ -174,14 +174,14 @@ fn table_sink(
     Ok((Arc::new(sink), description))
 }
 
-fn backoff(options: &Options<'_>) -> Result<Backoff, ConnectorError> {
+fn backoff(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {
     let options = options.within("sink.bulk-flush.backoff.");
     let retries = options.number("max-retries")?.unwrap_or(8);
     let delay = options.duration("delay", Duration::from_millis(100))?;
     match options.get("strategy").map(str::to_ascii_uppercase).as_deref() {
-        None | Some("EXPONENTIAL") => Ok(Backoff { retries, delay, doubles: true }),
-        Some("CONSTANT") => Ok(Backoff { retries, delay, doubles: false }),
-        Some("DISABLED" | "NONE") => Ok(Backoff { retries: 0, delay, doubles: false }),
+        None | Some("EXPONENTIAL") => Ok(RetryPolicy { retries, delay, doubles: true }),
+        Some("CONSTANT") => Ok(RetryPolicy { retries, delay, doubles: false }),
+        Some("DISABLED" | "NONE") => Ok(RetryPolicy { retries: 0, delay, doubles: false }),
         Some(other) => Err(options.invalid("strategy", other, "EXPONENTIAL, CONSTANT or DISABLED")),
     }
 }

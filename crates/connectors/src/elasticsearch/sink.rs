@@ -17,6 +17,7 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::codec::{Encoder, shorten};
 use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Method, Server, StatusCode};
 use streamkeeper_net::response::ResponseClass;
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
@@ -30,7 +31,7 @@ use super::target::DocumentTarget;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
-pub(super) struct Backoff {
+pub(super) struct RetryPolicy {
     pub(super) retries: u32,
     pub(super) delay: Duration,
     pub(super) doubles: bool,
@@ -48,7 +49,7 @@ pub(super) struct SearchSink {
     pub(super) max_actions: usize,
     pub(super) max_bytes: usize,
     pub(super) interval: Duration,
-    pub(super) backoff: Backoff,
+    pub(super) backoff: RetryPolicy,
     pub(super) ignores_failures: bool,
 }
 
@@ -96,7 +97,8 @@ impl Writer {
 
     fn send(&mut self, mut actions: Vec<Action>) -> OperatorResult<()> {
         let sink = self.sink.clone();
-        let Backoff { retries, delay, doubles } = sink.backoff;
+        let RetryPolicy { retries, delay, doubles } = sink.backoff;
+        let backoff = Backoff::new(delay, MAX_RETRY_DELAY);
         // Each server is asked before a pause is made.
         let (mut attempts, mut asked) = (0, 0);
         while !actions.is_empty() {
@@ -123,8 +125,7 @@ impl Writer {
             if attempts > 0 {
                 tracing::warn!("cannot write to {server}: {why}; retrying");
             }
-            let pause = delay.saturating_mul(if doubles { 2u32.saturating_pow(attempts) } else { 1 });
-            std::thread::sleep(pause.max(wanted).min(MAX_RETRY_DELAY));
+            std::thread::sleep(backoff.delay_at_least(if doubles { attempts } else { 0 }, wanted));
             attempts += 1;
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_net::blocking::{Body, Request, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_net::proxy::Proxy;
@@ -18,9 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Model;
 
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The delay before the first retry. It doubles with each retry, up to a maximum.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+const BACKOFF: Backoff = Backoff::from_millis(250, 8_000);
 /// Used to estimate token usage if the server does not report it.
 const BYTES_PER_TOKEN: usize = 4;
 
@@ -105,7 +104,7 @@ impl ModelClient {
 
     async fn reply(&self, body: String) -> Reply {
         let end = Instant::now() + self.timeout;
-        let (mut pause, mut tokens, mut retries) = (INITIAL_RETRY_DELAY, 0, 0);
+        let (mut tokens, mut retries) = (0, 0);
         loop {
             let reply = timeout_at(end, self.once(&body)).await.unwrap_or_else(|_| {
                 let reason = format!("no response within {} s", self.timeout.as_secs_f32());
@@ -113,7 +112,8 @@ impl ModelClient {
             });
             tokens = reply.tokens.saturating_add(tokens);
             let Err(mut failure) = reply.predictions else { return Reply { tokens, ..reply } };
-            // Those that were refused together do not all come back together.
+            let pause = BACKOFF.delay(retries);
+            // Jitter keeps requests that were rejected together from being retried together.
             let spread = pause.mul_f64((xxhash_rust::xxh3::xxh3_64(body.as_bytes()) % 100) as f64 / 400.0);
             let left = end.saturating_duration_since(Instant::now());
             let wait = failure.again.map(|again| again.max(pause - spread));
@@ -124,7 +124,7 @@ impl ModelClient {
                 return Reply { predictions: Err(failure), tokens };
             };
             sleep(wait).await;
-            (pause, retries) = ((2 * pause).min(MAX_RETRY_DELAY), retries + 1);
+            retries += 1;
         }
     }
 

@@ -15,13 +15,14 @@ use serde::Deserialize;
 use streamkeeper_connectors::collect::RowConsumer;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_net::backoff::Backoff;
 
 use super::client::Client;
 use super::submit;
 use crate::Failure;
 
-/// The initial and the maximum delay before polling again after an empty response.
-const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// The delay before polling again after an empty response.
+const POLL_BACKOFF: Backoff = Backoff::from_millis(5, 100);
 
 /// How often cancellation is checked while the consumer takes no rows.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -132,7 +133,7 @@ impl Query {
         rows: &dyn RowConsumer,
         is_over: &(dyn Fn() -> bool + Sync),
     ) -> Result<QueryEnd, Failure> {
-        let (mut attempt, mut pause) = (None, POLL_BACKOFF.0);
+        let (mut attempt, mut backoff) = (None, POLL_BACKOFF);
         let (began, mut told) = (Instant::now(), false);
         while !is_over() {
             let answer: ResultsResponse = serde_json::from_value(client.get(&self.path(attempt, ""))?)
@@ -163,7 +164,7 @@ impl Query {
                 _ => {}
             }
             if !answer.batches.is_empty() {
-                pause = POLL_BACKOFF.0;
+                backoff.reset();
                 continue;
             }
             if let (Some(problem), false) =
@@ -172,8 +173,7 @@ impl Query {
                 told = true;
                 crate::output::screen::tell(&format!("Waiting: {problem}"));
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(POLL_BACKOFF.1);
+            std::thread::sleep(backoff.next_delay());
         }
         Ok(QueryEnd::Early)
     }

@@ -14,7 +14,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::documents::desired::upgraded;
 use crate::jobmanager::job::ManagedJob;
-use crate::jobmanager::job::backoff::{Backoff, StartError};
+use crate::jobmanager::job::backoff::{StartError, StartRetry};
 use crate::jobmanager::job::journal_entries;
 use crate::jobmanager::job::messages::{MasterCommand, MasterId};
 use crate::jobmanager::job::phase::{InventoryStatus, Phase};
@@ -221,7 +221,7 @@ impl Dispatcher {
     /// Records why a job waits, unless it does so for the same reason as before. Gives until when.
     pub(super) fn back_off(&mut self, id: JobId, reason: String) -> u64 {
         let Some(job) = self.jobs.get_mut(&id) else { return 0 };
-        let backoff = Backoff::again(job.backoff.as_ref(), reason);
+        let backoff = StartRetry::again(job.backoff.as_ref(), reason);
         if job.backoff.as_ref().is_none_or(|before| before.reason != backoff.reason) {
             let waits = JournalEntry::new(Kind::JobWaiting).job(id).actor("leader").subject(&job.name);
             let waits = waits.reason(format!("{}; retrying", backoff.reason));

@@ -6,14 +6,11 @@
 //! keep running, and the start is retried with growing delays, and immediately when its documents change.
 
 use streamkeeper_dataflow::Error as RuntimeError;
+use streamkeeper_net::backoff::Backoff;
 
 use crate::planner::PlanError;
 
-/// The first delay. Each later one is twice as long as the previous one.
-const INITIAL_BACKOFF_MS: u64 = 1_000;
-
-/// The longest delay.
-const MAX_BACKOFF_MS: u64 = 30_000;
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 30_000);
 
 /// Why a job master could not be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,20 +59,19 @@ impl From<PlanError> for StartError {
 
 /// Why a job is waiting, and the number of consecutive failed attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Backoff {
+pub(crate) struct StartRetry {
     pub(crate) reason: String,
     tries: u32,
 }
 
-impl Backoff {
+impl StartRetry {
     /// Once more than before.
     pub(crate) fn again(before: Option<&Self>, reason: String) -> Self {
         Self { reason, tries: before.map_or(1, |before| before.tries.saturating_add(1)) }
     }
 
     pub(crate) fn pause_ms(&self) -> u64 {
-        // Five doublings are more than the longest pause.
-        (INITIAL_BACKOFF_MS << (self.tries - 1).min(5)).min(MAX_BACKOFF_MS)
+        BACKOFF.delay_ms(self.tries - 1)
     }
 }
 
@@ -88,7 +84,7 @@ mod tests {
         let mut backoff = None;
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            let next = Backoff::again(backoff.as_ref(), "it does not answer".into());
+            let next = StartRetry::again(backoff.as_ref(), "it does not answer".into());
             pauses.push(next.pause_ms() / 1_000);
             backoff = Some(next);
         }

@@ -31,7 +31,7 @@ use streamkeeper_coordination::jobs::{Job, JobState};
 use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
 use streamkeeper_dataflow::job::JobStatus;
 
-use self::backoff::Backoff;
+use self::backoff::StartRetry;
 use self::execution_graph::ExecutionGraph;
 use self::known_documents::{CachedDocuments, DocumentsChange};
 use self::messages::{MasterCommand, MasterId};
@@ -60,7 +60,7 @@ pub(crate) struct ManagedJob {
     /// A reason to fail that does not come from its master.
     pub(crate) broken: Option<String>,
     /// Why it has no master, if it could not be started when that was tried last.
-    pub(crate) backoff: Option<Backoff>,
+    pub(crate) backoff: Option<StartRetry>,
     pub(crate) rescale: Rescale,
     pub(crate) upgrade: Upgrade,
     /// When the client that fetches its rows was heard of last; `None`: it is no query.

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_net::backoff::Backoff;
 
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::metadata::{Snapshot, Update};
@@ -37,7 +38,7 @@ const CHECKPOINT: &str = "streamkeeper.checkpoint-id";
 /// the job restarts.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
-const MAX_RETRY_DELAY_MS: u64 = 2_000;
+const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
 const FRESH: Duration = Duration::from_secs(60);
 
 /// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
@@ -286,7 +287,7 @@ impl Committer for IcebergSink {
                     Err(error) => return Err(error),
                 }
                 // By chance, so that those who have met do not meet again.
-                let most_ms = MAX_RETRY_DELAY_MS.min(20 << (conflicts + 2 * failures).min(10));
+                let most_ms = BACKOFF.delay_ms(conflicts + 2 * failures);
                 std::thread::sleep(Duration::from_millis(most_ms / 4 + uuid()? as u64 % (most_ms * 3 / 4)));
             }
         }

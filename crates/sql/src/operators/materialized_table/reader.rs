@@ -16,6 +16,7 @@ use streamkeeper_dataflow::queryable::{
     ExpectedSchema, ShardChunk, ShardError, ShardQuery, ShardResponse, TableLocation, TableName, directory,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::{BATCH_ROWS, Shape};
@@ -26,8 +27,8 @@ use crate::operators::keys::{GroupTable, hash_columns};
 /// How long a reader waits for a table whose job is starting, restoring or moving.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Initial and maximum delay between retries.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+/// The delay between retries. The first retry is immediate.
+const BACKOFF: Backoff = Backoff::from_millis(1, 100);
 
 /// Reads some columns of a materialized table.
 #[derive(Debug, Clone)]
@@ -75,6 +76,7 @@ impl Reader {
         work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
     ) -> Result<T, ShardError> {
         let (directory, began, mut pause) = (directory()?, Instant::now(), Duration::ZERO);
+        let mut backoff = BACKOFF;
         loop {
             match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
                 Err(ShardError::Passing(_)) if began.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
@@ -82,7 +84,7 @@ impl Reader {
                 }
                 done => return done,
             }
-            pause = (2 * pause).clamp(RETRY_DELAYS.0, RETRY_DELAYS.1);
+            pause = backoff.next_delay();
         }
     }
 

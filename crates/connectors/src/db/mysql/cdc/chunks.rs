@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_net::backoff::Backoff;
 use streamkeeper_types::row_kind::INSERT;
 
 use super::follow::{Session, unwanted};
@@ -100,7 +101,7 @@ impl Session<'_> {
     /// Waits until queries see all that is before the window.
     fn settle(&mut self) -> OperatorResult<()> {
         let (begin, before) = (self.changes.log.at.offset.clone(), self.changes.log.count);
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut backoff) = (Duration::ZERO, Backoff::from_millis(1, 200));
         while self.stream.is_some()
             && !self.server.shows_all_before(&begin, self.changes.log.count - before)?
         {
@@ -108,7 +109,7 @@ impl Session<'_> {
                 return Err(unwanted());
             }
             std::thread::sleep(pause);
-            pause = (pause * 2).clamp(Duration::from_millis(1), Duration::from_millis(200));
+            pause = backoff.next_delay();
             self.catch_up()?;
         }
         Ok(())
