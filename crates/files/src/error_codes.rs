@@ -9,6 +9,8 @@ use object_store::client::HttpRequest;
 use streamkeeper_net::blocking::{Method, StatusCode};
 use streamkeeper_net::response::BufferedResponse;
 
+use crate::xml::text;
+
 /// How to recover from an S3 error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryAction {
@@ -81,34 +83,11 @@ pub(crate) fn is_of_credentials(said: &str) -> bool {
         .any(|(code, cure)| *cure != RetryAction::Again && said.trim_end_matches(')').ends_with(code))
 }
 
-/// The text of the first element of this name.
-pub(crate) fn text(xml: &str, name: &str) -> Option<String> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    let entities = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&apos;", "'"),
-        ("&#39;", "'"),
-        ("&#34;", "\""),
-        ("&amp;", "&"),
-    ];
-    let text = rest.split_once('<')?.0.to_owned();
-    Some(entities.into_iter().fold(text, |text, (entity, character)| text.replace(entity, character)))
-}
-
 #[cfg(test)]
 mod tests {
     use object_store::client::HttpRequestBody;
 
     use super::*;
-
-    #[test]
-    fn the_text_of_elements_is_as_it_was_written() {
-        let xml = "<A><Key>a/b &amp;lt; &lt;c&gt;</Key><Key>d</Key><Empty></Empty></A>";
-        assert_eq!(text(xml, "Key").as_deref(), Some("a/b &lt; <c>"));
-        assert_eq!((text(xml, "Empty").as_deref(), text(xml, "Other")), (Some(""), None));
-    }
 
     fn cured(
         method: Method,

@@ -33,6 +33,8 @@ mod requests;
 pub mod settings;
 #[cfg(feature = "s3")]
 pub mod upload;
+#[cfg(feature = "s3")]
+mod xml;
 
 pub use bucket::{explain, store};
 pub use own_directory::own_directory;

@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
 
 use crate::bucket::{ask, bucket, received, wait};
-use crate::error_codes::{is_of_credentials, text};
+use crate::error_codes::is_of_credentials;
 use crate::path::beside;
+use crate::xml::{elements, text};
 
 /// The size of a part. S3 allows 10,000 parts of at least 5 MiB each, except for the last.
 const PART_BYTES: usize = 8 << 20;
@@ -190,7 +191,7 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             }
             page => page?,
         };
-        let uploads = page.split("<Upload>").skip(1).filter_map(|upload| {
+        let uploads = elements(&page, "Upload").filter_map(|upload| {
             Some(UnfinishedUpload {
                 path: beside(directory, &text(upload, "Key")?),
                 upload: text(upload, "UploadId")?,
@@ -198,7 +199,8 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
         });
         found.extend(uploads);
         let is_last = text(&page, "IsTruncated").is_none_or(|more| more != "true");
-        after = text(&page, "NextKeyMarker").zip(text(&page, "NextUploadIdMarker")).filter(|_| !is_last);
+        let key = text(&page, "NextKeyMarker").filter(|key| !is_last && !key.is_empty());
+        after = key.zip(text(&page, "NextUploadIdMarker"));
         if after.is_none() {
             return Ok(found);
         }

@@ -8,6 +8,8 @@ use hyper::Uri;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::form::decode_component;
+
 /// The proxy variables. The first that is set applies to both `http` and `https`.
 const VARIABLES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
@@ -36,8 +38,11 @@ impl Proxy {
         let url = VARIABLES.iter().find_map(|name| environment(name))?;
         let url = if url.contains("://") { url } else { format!("http://{url}") };
         let url: Uri = url.parse().ok().filter(|url: &Uri| url.scheme_str() == Some("http"))?;
-        let login =
-            url.authority()?.as_str().rsplit_once('@').map(|(login, _)| STANDARD.encode(plain(login)));
+        let login = url
+            .authority()?
+            .as_str()
+            .rsplit_once('@')
+            .map(|(login, _)| STANDARD.encode(decode_component(login)));
         let except = environment("NO_PROXY").or_else(|| environment("no_proxy")).unwrap_or_default();
         Some(Self {
             host: url.host()?.trim_matches(['[', ']']).to_owned(),
@@ -89,19 +94,6 @@ impl Proxy {
             Err(failed(&format_args!("it responded with {status}")))
         }
     }
-}
-
-/// A text of a URL without its `%XX`.
-fn plain(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let code = (*first == b'%').then(|| behind.get(..2)).flatten();
-        let code = code.and_then(|code| u8::from_str_radix(std::str::from_utf8(code).ok()?, 16).ok());
-        bytes.push(code.unwrap_or(*first));
-        rest = if code.is_some() { &behind[2..] } else { behind };
-    }
-    bytes
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use bytes::Bytes;
 use serde_json::Value;
 use streamkeeper_net::cross_origin::OriginPolicy;
+use streamkeeper_net::form::decoded;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -313,30 +314,6 @@ fn read(
         role: Role::Administer,
         authorization: None,
     })
-}
-
-/// Text without its `%xx` and `+`. What is no UTF-8 becomes a mark.
-fn decoded(text: &str) -> String {
-    let digit = |byte: Option<&u8>| byte.and_then(|byte| (*byte as char).to_digit(16));
-    let bytes = text.as_bytes();
-    let mut plain = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let byte = match bytes[at] {
-            b'+' => b' ',
-            b'%' => match (digit(bytes.get(at + 1)), digit(bytes.get(at + 2))) {
-                (Some(high), Some(low)) => {
-                    at += 2;
-                    (high * 16 + low) as u8
-                }
-                _ => b'%',
-            },
-            other => other,
-        };
-        plain.push(byte);
-        at += 1;
-    }
-    String::from_utf8_lossy(&plain).into_owned()
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Parses the part of a JDBC URL after the subprotocol: `//HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`.
 
+use streamkeeper_net::form;
+
 /// A parsed JDBC URL. Absent parts are `None` or empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct JdbcUrl {
@@ -62,20 +64,12 @@ fn host(text: &str, usual: u16) -> Result<(String, u16), String> {
     Ok((if name.is_empty() { "localhost" } else { name }.to_owned(), port))
 }
 
-/// Without `%20` and its like. `what` it is, for messages, which must not show a password.
+/// Decodes a percent-encoded component. Errors name it by `what`, because it may be a password.
 fn decoded(text: &str, what: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, behind @ ..] = rest {
-        let code = || u8::from_str_radix(std::str::from_utf8(behind.get(..2)?).ok()?, 16).ok();
-        let (byte, used) = match first {
-            b'%' => (code().ok_or_else(|| format!("valid: % must be encoded as %25 in {what}"))?, 2),
-            _ => (*first, 0),
-        };
-        bytes.push(byte);
-        rest = &behind[used..];
+    if !form::has_valid_escapes(text) {
+        return Err(format!("valid: % must be encoded as %25 in {what}"));
     }
-    String::from_utf8(bytes).map_err(|_| format!("valid: {what} must be UTF-8"))
+    String::from_utf8(form::decode_component(text)).map_err(|_| format!("valid: {what} must be UTF-8"))
 }
 
 #[cfg(test)]

@@ -189,7 +189,7 @@ pub(super) fn of_json(answer: &Value) -> Option<ExpiringCredential> {
 }
 
 fn of_xml(answer: &str) -> Option<ExpiringCredential> {
-    let text = |name: &str| error_codes::text(answer, name);
+    let text = |name: &str| crate::xml::text(answer, name);
     let credential = AwsCredential {
         key_id: text("AccessKeyId")?,
         secret_key: text("SecretAccessKey")?,

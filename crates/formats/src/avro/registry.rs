@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_net::blocking::{self, Client, Method};
 use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_net::form::encode_component;
 use streamkeeper_net::response::ResponseClass;
 use streamkeeper_types::ConnectorError;
 
@@ -211,7 +212,7 @@ impl Registry {
                 return Err(DocumentError::Malformed(reason));
             }
             known.push(place);
-            let path = format!("/subjects/{}/versions/{version}", escaped(subject));
+            let path = format!("/subjects/{}/versions/{version}", encode_component(subject));
             let answer = self.ask(&path, None).map_err(DocumentError::Unavailable)?;
             let answer = answer.map_err(|refusal| DocumentError::Unavailable(refusal.failure()))?;
             self.add_references(&answer, names, known)?;
@@ -229,7 +230,7 @@ impl Registry {
             .subject
             .as_ref()
             .ok_or_else(|| OperatorError::fatal("'avro-confluent.subject' is missing, which a sink needs"))?;
-        let path = format!("/subjects/{}/versions", escaped(subject));
+        let path = format!("/subjects/{}/versions", encode_component(subject));
         let answer = self.ask(&path, Some(&json!({"schema": schema}).to_string()))?;
         let answer = answer.map_err(|refusal| {
             let reason = refusal.failure();
@@ -248,14 +249,6 @@ fn text(answer: &Value) -> Result<&str, String> {
         }
         Some(other) => Err(format!("its type is {other}, not Avro")),
     }
-}
-
-fn escaped(subject: &str) -> String {
-    let one = |byte| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
-        other => format!("%{other:02X}"),
-    };
-    subject.bytes().map(one).collect()
 }
 
 #[cfg(test)]

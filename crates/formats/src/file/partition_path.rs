@@ -1,5 +1,7 @@
 //! Partition values in directory names, escaped as in Flink and Hive: `city=Rome`.
 
+use streamkeeper_net::form::decode_component;
+
 /// Flink's name for the partition of rows with a NULL value.
 pub const DEFAULT_PARTITION: &str = "__DEFAULT_PARTITION__";
 
@@ -11,19 +13,5 @@ pub fn escaped(text: &str) -> String {
 }
 
 pub fn unescaped(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let Some((first, after)) = rest.split_first() {
-        let code = after.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| *first == b'%') {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy(&decode_component(text)).into_owned()
 }

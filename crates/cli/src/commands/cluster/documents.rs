@@ -10,7 +10,7 @@ use streamkeeper_coordination::config::document::VERSION;
 use streamkeeper_coordination::config::store::ConfigStore;
 use streamkeeper_coordination::config::{Document, Scope};
 use streamkeeper_net::blocking::{Method, StatusCode};
-use streamkeeper_net::form::encoded;
+use streamkeeper_net::form::encode_component;
 use streamkeeper_node::live_config;
 use streamkeeper_zookeeper::block_on;
 
@@ -152,8 +152,7 @@ impl DocumentStore {
 
 /// A document's name may have any characters but slashes.
 fn path(route: &str, scope: &Scope) -> String {
-    let names: Vec<String> =
-        scope.to_string().split('/').map(|name| encoded(name).replace('+', "%20")).collect();
+    let names: Vec<String> = scope.to_string().split('/').map(encode_component).collect();
     format!("{route}/{}", names.join("/"))
 }
 

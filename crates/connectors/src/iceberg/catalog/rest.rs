@@ -36,11 +36,6 @@ pub(super) struct RestCatalog {
     token: Mutex<Option<String>>,
 }
 
-/// A name as a part of a path.
-fn encoded(name: &str) -> String {
-    form::encoded(name).replace('+', "%20")
-}
-
 impl RestCatalog {
     pub(super) fn new(options: &OptionMap, base: Vec<String>) -> Result<Self, String> {
         let get = |name: &str| options.get(name).map(|value| value.to_ascii_lowercase());
@@ -178,7 +173,8 @@ impl RestCatalog {
         if let Some(configured) = self.configured.get() {
             return Ok(configured);
         }
-        let warehouse = self.given.get("warehouse").map(|name| format!("?warehouse={}", encoded(name)));
+        let warehouse =
+            self.given.get("warehouse").map(|name| format!("?warehouse={}", form::encode_component(name)));
         let url = format!("{}/v1/config{}", self.uri, warehouse.unwrap_or_default());
         let said =
             self.document("return its configuration", &self.ask_at(&Method::GET, &url, &Value::Null)?)?;
@@ -220,8 +216,11 @@ impl RestCatalog {
             let Some(token) = page["next-page-token"].as_str().filter(|token| !token.is_empty()) else {
                 return Ok(all);
             };
-            next =
-                format!("{path}{}pageToken={}", if path.contains('?') { '&' } else { '?' }, encoded(token));
+            next = format!(
+                "{path}{}pageToken={}",
+                if path.contains('?') { '&' } else { '?' },
+                form::encode_component(token)
+            );
         }
         Err(OperatorError::fatal(format!(
             "the Iceberg catalog at {} lists more than {MAX_PAGES} pages",
@@ -234,18 +233,18 @@ impl RestCatalog {
     }
 
     fn namespace(&self, database: &str) -> String {
-        format!("namespaces/{}", encoded(&self.levels(database).join("\u{1f}")))
+        format!("namespaces/{}", form::encode_component(&self.levels(database).join("\u{1f}")))
     }
 
     fn table(&self, database: &str, name: &str) -> String {
-        format!("{}/tables/{}", self.namespace(database), encoded(name))
+        format!("{}/tables/{}", self.namespace(database), form::encode_component(name))
     }
 }
 
 impl Catalog for RestCatalog {
     fn databases(&self) -> OperatorResult<Vec<String>> {
-        let parent =
-            (!self.base.is_empty()).then(|| format!("?parent={}", encoded(&self.base.join("\u{1f}"))));
+        let parent = (!self.base.is_empty())
+            .then(|| format!("?parent={}", form::encode_component(&self.base.join("\u{1f}"))));
         let all = self.list(&format!("namespaces{}", parent.unwrap_or_default()), "namespaces")?;
         Ok(all.iter().filter_map(|levels| Some(items(levels).last()?.as_str()?.to_owned())).collect())
     }

@@ -8,6 +8,7 @@ use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
 use md5::Md5;
 use sha1::Sha1;
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
+use streamkeeper_net::form;
 use streamkeeper_text::base64;
 use streamkeeper_types::schema::TypeKind;
 
@@ -121,7 +122,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("URL_ENCODE", "the URL-encoded string", "S", string, Always, |a| {
         let text = a.str(0);
         texts(a, |i, out| {
-            url_encode(text.get(i)?, out);
+            form::encode_into(text.get(i)?, out);
             Some(())
         })
     })
@@ -305,20 +306,7 @@ fn decode(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     failed.map_or(result, Err)
 }
 
-fn url_encode(text: &str, out: &mut String) {
-    for byte in text.bytes() {
-        match byte {
-            b' ' => out.push('+'),
-            b'*' | b'-' | b'.' | b'_' => out.push(char::from(byte)),
-            byte if byte.is_ascii_alphanumeric() => out.push(char::from(byte)),
-            byte => {
-                out.push('%');
-                hex_digits(&[byte], true, out);
-            }
-        }
-    }
-}
-
+/// Follows Java's `URLDecoder`, which unlike RFC 3986 accepts a sign in an escape, as in `%+1`.
 fn url_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

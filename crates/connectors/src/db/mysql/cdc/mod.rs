@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use regex::{Regex, RegexBuilder};
 use streamkeeper_formats::options::Options;
-use streamkeeper_net::form::encoded;
+use streamkeeper_net::form::encode_component;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::zone::Zone;
@@ -195,7 +195,7 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     let mode = options.get("debezium.database.ssl.mode").map(|mode| ("sslMode".to_owned(), mode.to_owned()));
     let parameters = mode.into_iter().chain(options.within("jdbc.properties.").rest());
     let parameters: Vec<String> =
-        parameters.map(|(name, value)| format!("{name}={}", encoded(&value).replace('+', "%20"))).collect();
+        parameters.map(|(name, value)| format!("{name}={}", encode_component(&value))).collect();
     let mut address = Address::of_url(&format!("///?{}", parameters.join("&"))).map_err(|expected| {
         ConnectorError::invalid(format!("table `{table}`: 'jdbc.properties.*' is not {expected}"))
     })?;
