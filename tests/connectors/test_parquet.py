@@ -102,6 +102,7 @@ def test_writes_every_type(runner):
     for name, options in {
         "hive": {},
         "gzip": {"parquet__compression": "GZIP", "parquet__write__int64__timestamp": "true"},
+        "zstd": {"parquet__compression": "ZSTD", "parquet__write__int64__timestamp": "true"},
         "lz4": {"parquet__compression": "LZ4_RAW", "parquet__write__int64__timestamp": "true", "parquet__timestamp__time__unit": "nanos"},
     }.items():
         table = runner.table(name, TYPES, **options)

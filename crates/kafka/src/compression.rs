@@ -63,9 +63,7 @@ impl Compression {
                 let mut out = lz4_flex::frame::FrameEncoder::new(Vec::new());
                 out.write_all(bytes).and_then(|()| out.finish().map_err(io::Error::other))
             }
-            Self::Zstd => {
-                Ok(ruzstd::encoding::compress_to_vec(bytes, ruzstd::encoding::CompressionLevel::Fastest))
-            }
+            Self::Zstd => zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL),
         };
         compressed.map_err(|e| Error::Malformed(format!("cannot compress records: {e}")))
     }
@@ -76,9 +74,7 @@ impl Compression {
             Self::Gzip => read(GzDecoder::new(bytes)),
             Self::Snappy => snappy(bytes),
             Self::Lz4 => read(lz4_flex::frame::FrameDecoder::new(bytes)),
-            Self::Zstd => {
-                ruzstd::decoding::StreamingDecoder::new(bytes).map_err(io::Error::other).and_then(read)
-            }
+            Self::Zstd => zstd::Decoder::with_buffer(bytes).and_then(read),
         };
         decompressed
             .map_err(|e| Error::Malformed(format!("records compressed with {self:?} are corrupt: {e}")))

@@ -175,7 +175,7 @@ fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
     let reader: Box<dyn Read> = match codec {
         b"null" => Box::new(block),
         b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
-        b"zstandard" => Box::new(ruzstd::decoding::StreamingDecoder::new(block).map_err(|e| damaged(&e))?),
+        b"zstandard" => Box::new(zstd::Decoder::with_buffer(block).map_err(|e| damaged(&e))?),
         b"snappy" => {
             let (block, sum) = block.split_last_chunk().ok_or("it is truncated")?;
             if snap::raw::decompress_len(block).map_err(|e| damaged(&e))? > MAX_BLOCK_BYTES {

@@ -37,6 +37,8 @@ const MAX_PADDING: u64 = 128;
 const MAX_MESSAGE_BYTES: u64 = 2 << 30;
 /// LZ4's maximum compression ratio.
 const MAX_LZ4_RATIO: i64 = 255;
+/// Zstandard's maximum compression ratio: a block of 128 KiB in four bytes.
+const MAX_ZSTD_RATIO: i64 = 32 << 10;
 /// Maximum rows per batch. The file size is no bound, because some types need no bytes per row.
 const MAX_ROWS: i64 = 1 << 31;
 
@@ -159,13 +161,12 @@ impl Messages {
     }
 }
 
-/// Refuses columns that are not where they should be, or say to be larger than they can be: so much memory is taken for them.
+/// Rejects buffers that lie outside the body or claim an impossible size, before memory is allocated for them.
 fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
-    if header.compression().is_some_and(|compression| compression.codec() == CompressionType::ZSTD) {
-        return damaged(
-            "its columns are compressed with zstd; write it with compression=\"lz4\", or without",
-        );
-    }
+    let is_zstd =
+        header.compression().is_some_and(|compression| compression.codec() == CompressionType::ZSTD);
+    let max_ratio = if is_zstd { MAX_ZSTD_RATIO } else { MAX_LZ4_RATIO };
+    let mut uncompressed_bytes = 0u64;
     let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
     if !rows(header.length()) || header.nodes().into_iter().flatten().any(|node| !rows(node.length())) {
         return damaged("it has an invalid row count");
@@ -180,10 +181,16 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), IpcReadError> {
         };
         if header.compression().is_some() && !bytes.is_empty() {
             let whole = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
-            if whole.is_none_or(|whole| whole > buffer.length().saturating_mul(MAX_LZ4_RATIO)) {
+            let Some(whole) = whole.filter(|whole| *whole <= buffer.length().saturating_mul(max_ratio))
+            else {
                 return damaged("a column has an impossible uncompressed size");
-            }
+            };
+            uncompressed_bytes = uncompressed_bytes.saturating_add(whole.max(0).unsigned_abs());
         }
+    }
+    // Zstandard's ratio alone would let a small file claim all memory.
+    if is_zstd && uncompressed_bytes > MAX_MESSAGE_BYTES {
+        return damaged("it has a record batch of more than 2 GiB: write it in smaller ones");
     }
     Ok(())
 }

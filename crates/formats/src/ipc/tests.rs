@@ -119,3 +119,19 @@ fn what_other_libraries_write_has_types_of_sql() {
     }
     assert_eq!(read.column(3).as_primitive::<Int64Type>().values(), &[2, 3]);
 }
+
+#[test]
+fn zstd_files_are_read_even_at_a_high_compression_ratio() {
+    let zeros = Arc::new(arrow::array::Int64Array::from(vec![0; 100_000]));
+    let batch = RecordBatch::try_from_iter([("n", zeros as _)]).unwrap();
+    let options = IpcWriteOptions::default().try_with_compression(Some(CompressionType::ZSTD)).unwrap();
+    let mut writer = FileWriter::try_new_with_options(Vec::new(), &batch.schema(), options).unwrap();
+    writer.write(&batch).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("zeros.arrow");
+    std::fs::write(&path, writer.into_inner().unwrap()).unwrap();
+
+    let (columns, _) = columns_of(&path).unwrap();
+    let read = IpcRows::open(&path, &columns, 99_998).unwrap().next(8192).unwrap().unwrap();
+    assert_eq!(read.column(0).as_primitive::<Int64Type>().values(), &[0, 0]);
+}

@@ -22,10 +22,10 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ParquetOptions;
+use super::brotli::BrotliPageReader;
 use super::chunk::Chunk;
 use super::coerce::fitted;
 use super::local::LocalClock;
-use super::pages::{Codec, DecompressingPageReader};
 use super::skip::may_match;
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::RandomAccessFile;
@@ -425,19 +425,10 @@ impl RowGroups for Group<'_> {
         let column = self.file.metadata.row_group(self.index).column(leaf);
         let (start, length) = column.byte_range();
         let chunk = Arc::new(Chunk::new(self.file.ranges.clone(), start.saturating_add(length)));
-        let codec = match column.compression() {
-            Compression::ZSTD(_) => Some(Codec::Zstd),
-            Compression::BROTLI(_) => Some(Codec::Brotli),
-            _ => None,
-        };
-        let pages: Box<dyn PageReader> = if let Some(codec) = codec {
+        let pages: Box<dyn PageReader> = if let Compression::BROTLI(_) = column.compression() {
             let stored = column.clone().into_builder().set_compression(Compression::UNCOMPRESSED).build()?;
             let pages = SerializedPageReader::new(chunk, &stored, self.num_rows(), None)?;
-            Box::new(DecompressingPageReader {
-                pages,
-                codec,
-                most: column.uncompressed_size().unsigned_abs(),
-            })
+            Box::new(BrotliPageReader { pages, max_bytes: column.uncompressed_size().unsigned_abs() })
         } else {
             Box::new(SerializedPageReader::new(chunk, column, self.num_rows(), None)?)
         };

@@ -2,18 +2,18 @@
 //!
 //! - [`types`]: maps SQL types to Parquet types and back
 //! - [`file`]: reads a file's footer and row groups
-//! - [`chunk`]: reads a column chunk; [`pages`]: decompresses zstd and Brotli pages
+//! - [`chunk`]: reads a column chunk; [`brotli`]: decompresses Brotli pages
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
 //! - [`skip`]: row group pruning
 //! - [`local`]: local-time INT96 timestamps
 
+mod brotli;
 mod chunk;
 mod coerce;
 mod encode;
 mod file;
 mod local;
-mod pages;
 mod skip;
 mod stored;
 mod types;
@@ -33,8 +33,8 @@ pub(crate) use types::{columns_of, sql_type};
 pub(crate) const OPTIONS: &[OptionSpec] = &[
     choice(
         "compression",
-        &["SNAPPY", "GZIP", "LZ4", "LZ4_RAW", "UNCOMPRESSED"],
-        "the codec for writing. ZSTD and BROTLI can also be read",
+        &["SNAPPY", "GZIP", "LZ4", "LZ4_RAW", "ZSTD", "UNCOMPRESSED"],
+        "the codec for writing. BROTLI can also be read",
     ),
     flag(
         "write.int64.timestamp",
@@ -127,15 +127,20 @@ fn compression(options: &Options<'_>) -> Result<Compression, ConnectorError> {
         "GZIP" => Compression::GZIP(parquet::basic::GzipLevel::default()),
         "LZ4" => Compression::LZ4,
         "LZ4_RAW" => Compression::LZ4_RAW,
-        "ZSTD" | "BROTLI" | "LZO" => {
+        "ZSTD" => Compression::ZSTD(parquet::basic::ZstdLevel::default()),
+        "BROTLI" | "LZO" => {
             return Err(options.invalid(
                 "compression",
                 name,
-                "supported for writing: use UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW",
+                "supported for writing: use UNCOMPRESSED, SNAPPY, GZIP, LZ4, LZ4_RAW or ZSTD",
             ));
         }
         _ => {
-            return Err(options.invalid("compression", name, "UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW"));
+            return Err(options.invalid(
+                "compression",
+                name,
+                "UNCOMPRESSED, SNAPPY, GZIP, LZ4, LZ4_RAW or ZSTD",
+            ));
         }
     })
 }

@@ -104,6 +104,7 @@ fn what_is_written_is_read_again() {
         ParquetOptions::default(),
         ParquetOptions { utc: true, dictionary: false, ..ParquetOptions::default() },
         int64(TimeUnit::Nanosecond),
+        ParquetOptions { compression: Compression::ZSTD(Default::default()), ..ParquetOptions::default() },
         ParquetOptions { compression: Compression::LZ4_RAW, ..ParquetOptions::default() },
     ] {
         write(&path, &options, &columns, &[batch.clone(), batch.clone()]);

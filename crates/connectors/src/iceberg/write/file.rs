@@ -54,6 +54,7 @@ impl Layout {
         let compression = match codec.to_ascii_lowercase().as_str() {
             "uncompressed" => Compression::UNCOMPRESSED,
             "gzip" => Compression::GZIP(parquet::basic::GzipLevel::default()),
+            "zstd" => Compression::ZSTD(parquet::basic::ZstdLevel::default()),
             "lz4" => Compression::LZ4_RAW,
             _ => Compression::SNAPPY,
         };

@@ -54,7 +54,7 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "compression-codec",
         "`write.parquet.compression-codec`",
-        "`gzip`, `lz4` or `uncompressed`; any other, also `zstd`, is written as `snappy`",
+        "`zstd`, `gzip`, `lz4` or `uncompressed`; any other is written as `snappy`",
     ),
     text("write-format", "`write.format.default`", "only `parquet`"),
     text("snapshot-property.*", "none", "added to the summary of each snapshot"),

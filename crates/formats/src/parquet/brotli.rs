@@ -1,50 +1,36 @@
-//! Decompresses zstd and Brotli pages. The `parquet` crate's support for them would pull in a C library or a
-//! compressor.
+//! Decompresses Brotli pages. The `parquet` crate's support for them would also build a compressor.
 
 use std::io::Read;
 
 use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::errors::{ParquetError, Result};
 
-/// A page compression codec.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Codec {
-    Zstd,
-    Brotli,
-}
-
 /// Decompresses the raw pages that `pages` returns.
-pub(super) struct DecompressingPageReader<P> {
+pub(super) struct BrotliPageReader<P> {
     pub(super) pages: P,
-    pub(super) codec: Codec,
-    /// No page is longer: the whole column is so long.
-    pub(super) most: u64,
+    /// The uncompressed size of the column chunk, which bounds each page.
+    pub(super) max_bytes: u64,
 }
 
-impl<P> DecompressingPageReader<P> {
+impl<P> BrotliPageReader<P> {
     fn decompressed(&self, stored: &[u8], plain: usize) -> Result<Vec<u8>> {
-        let damaged = |e: &dyn std::fmt::Display| ParquetError::General(format!("{:?}: {e}", self.codec));
+        let corrupt = |e: &dyn std::fmt::Display| ParquetError::General(format!("Brotli: {e}"));
         let (levels, compressed) =
-            stored.split_at_checked(plain).ok_or_else(|| damaged(&"a page is shorter than its levels"))?;
+            stored.split_at_checked(plain).ok_or_else(|| corrupt(&"a page is shorter than its levels"))?;
         let mut bytes = levels.to_vec();
         if compressed.is_empty() {
             return Ok(bytes);
         }
-        let frame: Box<dyn Read> = match self.codec {
-            Codec::Zstd => {
-                Box::new(ruzstd::decoding::StreamingDecoder::new(compressed).map_err(|e| damaged(&e))?)
-            }
-            Codec::Brotli => Box::new(brotli_decompressor::Decompressor::new(compressed, 64 << 10)),
-        };
-        frame.take(self.most + 1).read_to_end(&mut bytes).map_err(|e| damaged(&e))?;
-        if bytes.len() as u64 > self.most {
-            return Err(damaged(&"a page is longer than its column"));
+        let frame = brotli_decompressor::Decompressor::new(compressed, 64 << 10);
+        frame.take(self.max_bytes + 1).read_to_end(&mut bytes).map_err(|e| corrupt(&e))?;
+        if bytes.len() as u64 > self.max_bytes {
+            return Err(corrupt(&"a page is longer than its column"));
         }
         Ok(bytes)
     }
 }
 
-impl<P: PageReader> PageReader for DecompressingPageReader<P> {
+impl<P: PageReader> PageReader for BrotliPageReader<P> {
     fn get_next_page(&mut self) -> Result<Option<Page>> {
         let Some(mut page) = self.pages.get_next_page()? else { return Ok(None) };
         match &mut page {
@@ -74,7 +60,7 @@ impl<P: PageReader> PageReader for DecompressingPageReader<P> {
     }
 }
 
-impl<P: PageReader> Iterator for DecompressingPageReader<P> {
+impl<P: PageReader> Iterator for BrotliPageReader<P> {
     type Item = Result<Page>;
 
     fn next(&mut self) -> Option<Self::Item> {
