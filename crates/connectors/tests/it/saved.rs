@@ -86,6 +86,21 @@ fn the_files_of_an_archive_are_those_of_a_directory() {
 }
 
 #[test]
+fn archives_with_duplicate_names_or_a_huge_directory_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = |files: &[(&str, &[u8])]| {
+        let path = dir.path().join("rows.zip");
+        std::fs::write(&path, zip(files)).unwrap();
+        read_all(&table(&path, &[])).unwrap_err()
+    };
+    let duplicates = error(&[("a.csv", b"1,a\n"), ("a.csv", b"2,b\n")]);
+    assert!(duplicates.contains("several files with the same name"), "{duplicates}");
+    let names: Vec<String> = (0..30).map(|number| format!("{number:050000}")).collect();
+    let huge = error(&names.iter().map(|name| (name.as_str(), &b""[..])).collect::<Vec<_>>());
+    assert!(huge.contains("thousands of files"), "{huge}");
+}
+
+#[test]
 fn each_file_has_its_header() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, bytes: &[u8]| std::fs::write(dir.path().join(name), bytes).unwrap();

@@ -1,45 +1,42 @@
 //! Reads ZIP archives, in which public data sets are often published. An archive holds one file, or several
 //! that are addressed by paths below the archive's.
 //!
-//! Files are located through the central directory, because a local header may lack the size. Archives over 4
-//! GiB have a second directory record (ZIP64).
+//! The `zip` crate parses the archive. Its file readers borrow the archive, so a file is decompressed here, by
+//! a reader that owns the input.
+//!
+//! Invariants: the central directory's size is bounded, and each file's checksum is verified.
 
-use std::io::{self, BufReader, ErrorKind, Read, SeekFrom};
+use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Component, Path, PathBuf};
 
+use ::zip::result::ZipError;
+use ::zip::{CompressionMethod, ZipArchive};
 use flate2::read::DeflateDecoder;
 use streamkeeper_files::object::{self, SeekableRead};
 
-/// The record that ends an archive has 22 bytes and a comment of up to 64 KiB.
-const MAX_END_BYTES: u64 = 22 + (64 << 10);
-/// Maximum size of the central directory. A larger one has too many files.
-const MAX_DIRECTORY_BYTES: u64 = 1 << 20;
-/// The placeholder in a 32-bit field whose value is in the ZIP64 record.
-const ZIP64_PLACEHOLDER: u64 = 0xffff_ffff;
+/// Maximum number of bytes read as metadata: a central directory of 1 MiB, and the search for its end record.
+const MAX_METADATA_BYTES: usize = (1 << 20) + (256 << 10);
 
+/// A visible file in an archive.
 struct Member {
+    index: usize,
     name: String,
     is_encrypted: bool,
-    method: u16,
+    method: CompressionMethod,
     crc: u32,
     stored_bytes: u64,
-    offset: u64,
 }
 
-fn refused(what: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, what.into())
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message.into())
 }
 
-fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
-    let bytes = bytes.get(at..at + length).ok_or_else(|| refused("the ZIP archive is corrupt"))?;
-    Ok(bytes.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
-}
-
-fn read_at(file: &mut dyn SeekableRead, at: u64, length: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.seek(SeekFrom::Start(at))?;
-    file.take(length).read_to_end(&mut bytes)?;
-    Ok(bytes)
+/// Converts an error. I/O errors keep their kind, which decides whether they are retried.
+fn io_error(error: ZipError) -> io::Error {
+    match error {
+        ZipError::Io(error) if error.kind() != ErrorKind::UnexpectedEof => error,
+        error => invalid(format!("the ZIP archive is incomplete or corrupt: {error}")),
+    }
 }
 
 /// The archive that a path leads into, and the name within it: `data.zip/2025/a.csv`.
@@ -66,7 +63,9 @@ pub(super) fn is_within(path: &Path) -> bool {
 /// When it cannot be read.
 pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let (mut file, _) = object::open(archive)?;
-    let members = members(&mut *file)?;
+    let parsed = parse(&mut *file)?;
+    check_unique_names(&parsed)?;
+    let members = members(&parsed)?;
     if members.len() < 2 {
         return Ok(Vec::new());
     }
@@ -84,13 +83,15 @@ pub(super) fn list(archive: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 /// # Errors
 /// When there is no such file, or it is stored in a way that cannot be read.
 pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<Box<dyn Read + Send>> {
-    let mut members = members(&mut *file)?;
-    if let Some((_, name)) = within(path) {
-        members.retain(|member| Path::new(&member.name) == name);
+    let mut archive = parse(&mut *file)?;
+    let mut members = members(&archive)?;
+    match within(path) {
+        Some((_, name)) => members.retain(|member| Path::new(&member.name) == name),
+        None => check_unique_names(&archive)?,
     }
-    let Some(member) = members.pop() else { return Err(refused("the ZIP archive holds no such file")) };
+    let Some(member) = members.pop() else { return Err(invalid("the ZIP archive holds no such file")) };
     if let Some(other) = members.last() {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "the ZIP archive holds {} files, such as {} and {}: set 'path' to one of them, as in '{}/{}'",
             members.len() + 1,
             other.name,
@@ -100,17 +101,18 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
         )));
     }
     if member.is_encrypted {
-        return Err(refused(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
+        return Err(invalid(format!("{} in the ZIP archive is encrypted: unpack it", member.name)));
     }
-    let header = read_at(&mut *file, member.offset, 30)?;
-    let start = member.offset + 30 + number(&header, 26, 2)? + number(&header, 28, 2)?;
+    let start = archive.by_index_raw(member.index).map_err(io_error)?.data_start();
+    let start = start.ok_or_else(|| invalid("the ZIP archive is corrupt: a file has no data"))?;
+    drop(archive);
     file.seek(SeekFrom::Start(start))?;
     let stored = BufReader::with_capacity(64 << 10, file).take(member.stored_bytes);
     let bytes: Box<dyn Read + Send> = match member.method {
-        0 => Box::new(stored),
-        8 => Box::new(DeflateDecoder::new(stored)),
+        CompressionMethod::Stored => Box::new(stored),
+        CompressionMethod::Deflated => Box::new(DeflateDecoder::new(stored)),
         other => {
-            return Err(refused(format!(
+            return Err(invalid(format!(
                 "{} in the ZIP archive is compressed with method {other}, not with deflate: unpack it",
                 member.name
             )));
@@ -119,61 +121,68 @@ pub(super) fn open(mut file: Box<dyn SeekableRead>, path: &Path) -> io::Result<B
     Ok(Box::new(CrcReader { bytes, sum: crc32fast::Hasher::new(), expected: member.crc }))
 }
 
-/// The files of an archive, but for hidden ones.
-fn members(file: &mut dyn SeekableRead) -> io::Result<Vec<Member>> {
-    let length = file.seek(SeekFrom::End(0))?;
-    let tail_start = length.saturating_sub(MAX_END_BYTES);
-    let tail = read_at(file, tail_start, MAX_END_BYTES)?;
-    let end = memchr::memmem::rfind(&tail, b"PK\x05\x06")
-        .ok_or_else(|| refused("the ZIP archive is incomplete: its end record is missing"))?;
-    let (mut bytes, mut offset) = (number(&tail, end + 12, 4)?, number(&tail, end + 16, 4)?);
-    if let Some(locator) = end.checked_sub(20).filter(|at| tail[*at..].starts_with(b"PK\x06\x07")) {
-        let record = read_at(file, number(&tail, locator + 8, 8)?, 56)?;
-        (bytes, offset) = (number(&record, 40, 8)?, number(&record, 48, 8)?);
+fn parse(file: &mut dyn SeekableRead) -> io::Result<ZipArchive<MetadataReader<'_>>> {
+    let reader = MetadataReader { file: BufReader::new(file), remaining: MAX_METADATA_BYTES };
+    ZipArchive::new(reader).map_err(io_error)
+}
+
+/// Of several files with one name only the last can be addressed, so reading them all would lose rows.
+fn check_unique_names<R: Read + Seek>(archive: &ZipArchive<R>) -> io::Result<()> {
+    if archive.has_duplicate_names() {
+        return Err(invalid("the ZIP archive holds several files with the same name: unpack it"));
     }
-    if bytes > MAX_DIRECTORY_BYTES {
-        return Err(refused(
-            "the ZIP archive holds thousands of files: unpack it, and set 'path' to their directory",
-        ));
-    }
-    let directory = read_at(file, offset, bytes)?;
+    Ok(())
+}
+
+fn members<R: Read + Seek>(archive: &ZipArchive<R>) -> io::Result<Vec<Member>> {
     let mut members = Vec::new();
-    let mut entry = directory.as_slice();
-    while entry.starts_with(b"PK\x01\x02") {
-        let (name, extra, comment) = (number(entry, 28, 2)?, number(entry, 30, 2)?, number(entry, 32, 2)?);
-        let (name_end, extra_end) = (46 + name as usize, 46 + (name + extra) as usize);
-        let name = String::from_utf8_lossy(entry.get(46..name_end).unwrap_or_default()).into_owned();
-        let (stored_bytes, offset) = sizes(entry, entry.get(name_end..extra_end).unwrap_or_default())?;
-        // Other programs leave notes: `__MACOSX/._data.csv`, `.DS_Store`.
+    for index in 0..archive.len() {
+        let entry = archive.by_index_data(index).map_err(io_error)?;
+        // Checkpoints store these names in their splits, so the decoding must not change.
+        let name = String::from_utf8_lossy(entry.name_raw()).into_owned();
+        // Archivers add hidden files: `__MACOSX/._data.csv`, `.DS_Store`.
         if !name.ends_with('/') && !name.split('/').any(|part| part.starts_with(['.', '_'])) {
             members.push(Member {
+                index,
                 name,
-                is_encrypted: number(entry, 8, 2)? & 1 == 1,
-                method: number(entry, 10, 2)? as u16,
-                crc: number(entry, 16, 4)? as u32,
-                stored_bytes,
-                offset,
+                is_encrypted: entry.encrypted(),
+                method: entry.compression(),
+                crc: entry.crc32(),
+                stored_bytes: entry.compressed_size(),
             });
         }
-        entry = entry.get(extra_end + comment as usize..).unwrap_or_default();
     }
     Ok(members)
 }
 
-/// How many bytes a member has in the archive, and where. What does not fit into 32 bits stands in a field of its own, in this order: its size,
-/// its size in the archive, its place.
-fn sizes(entry: &[u8], mut extra: &[u8]) -> io::Result<(u64, u64)> {
-    let mut values = [number(entry, 24, 4)?, number(entry, 20, 4)?, number(entry, 42, 4)?];
-    while extra.len() >= 4 {
-        let length = number(extra, 2, 2)? as usize;
-        if number(extra, 0, 2)? == 1 {
-            for (at, value) in values.iter_mut().filter(|value| **value == ZIP64_PLACEHOLDER).enumerate() {
-                *value = number(extra, 4 + at * 8, 8)?;
-            }
+/// A reader that fails after [`MAX_METADATA_BYTES`], because the `zip` crate has no such limit.
+struct MetadataReader<'a> {
+    file: BufReader<&'a mut dyn SeekableRead>,
+    remaining: usize,
+}
+
+impl Read for MetadataReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.remaining == 0 {
+            return Err(invalid(
+                "the ZIP archive holds thousands of files: unpack it, and set 'path' to their directory",
+            ));
         }
-        extra = extra.get(4 + length..).unwrap_or_default();
+        let read = self.file.read(into)?;
+        self.remaining = self.remaining.saturating_sub(read);
+        Ok(read)
     }
-    Ok((values[1], values[2]))
+}
+
+impl Seek for MetadataReader<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
+    }
+
+    /// Unlike the default implementation, this keeps the buffer.
+    fn stream_position(&mut self) -> io::Result<u64> {
+        self.file.stream_position()
+    }
 }
 
 /// A reader that verifies the checksum at the end of the file.
@@ -188,7 +197,7 @@ impl Read for CrcReader {
         let read = self.bytes.read(into)?;
         self.sum.update(&into[..read]);
         if read == 0 && !into.is_empty() && self.sum.clone().finalize() != self.expected {
-            return Err(refused("the file in the ZIP archive is corrupt: checksum mismatch"));
+            return Err(invalid("the file in the ZIP archive is corrupt: checksum mismatch"));
         }
         Ok(read)
     }
