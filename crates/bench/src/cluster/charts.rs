@@ -1,11 +1,12 @@
 //! Builds the report's charts from the measurements. Performs no I/O.
 
-use super::plot::{Chart, Series};
+use streamkeeper_cli::output::chart::{LineChart, LineSeries, YAxis};
+
 use super::report::{FaultPhaseResult, WorkloadResult, ranges};
 
 /// Latency over offered load, on a logarithmic scale: percentiles are orders of magnitude apart.
-pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> Chart {
-    let series = |name: &str, value: &dyn Fn(&super::measure::Latency) -> Option<f64>| Series {
+pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> LineChart {
+    let series = |name: &str, value: &dyn Fn(&super::measure::Latency) -> Option<f64>| LineSeries {
         name: name.to_owned(),
         points: stage
             .levels
@@ -14,11 +15,11 @@ pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> Chart
             .map(|(x, y)| (x, Some(y)))
             .collect(),
     };
-    Chart {
+    LineChart {
         title: title.to_owned(),
         x_label: x_label.to_owned(),
         y_label: "ms".into(),
-        log_y: true,
+        y_axis: YAxis::Logarithmic,
         series: vec![
             series("p50", &|latency| Some(latency.p50_ms?.value)),
             series("p90", &|latency| Some(latency.p90_ms?.value)),
@@ -26,12 +27,12 @@ pub(super) fn curve(title: &str, x_label: &str, stage: &WorkloadResult) -> Chart
             series("max", &|latency| latency.max_ms),
         ],
         marks: vec![(stage.maximum.per_s.value, "measured maximum".into())],
-        bands: Vec::new(),
+        ..LineChart::default()
     }
 }
 
 /// Seconds of a run under faults: what arrived, and how late what was due.
-pub(super) fn timelines(faulted: &FaultPhaseResult) -> [Chart; 2] {
+pub(super) fn timelines(faulted: &FaultPhaseResult) -> [LineChart; 2] {
     let marks: Vec<(f64, String)> = faulted
         .events
         .iter()
@@ -44,23 +45,29 @@ pub(super) fn timelines(faulted: &FaultPhaseResult) -> [Chart; 2] {
     // A second's value stands in its middle.
     let seconds =
         || faulted.timeline.iter().enumerate().map(|(second, values)| (second as f64 + 0.5, values));
-    let chart = |title: &str, y_label: &str, log_y, series| Chart {
+    let chart = |title: &str, y_label: &str, y_axis, series| LineChart {
         title: title.to_owned(),
         x_label: "seconds; lines mark faults, shading marks downtime".into(),
         y_label: y_label.to_owned(),
-        log_y,
+        y_axis,
         series,
         marks: marks.clone(),
         bands: bands.clone(),
+        x_ticks: Vec::new(),
     };
-    let arrived = Series {
+    let arrived = LineSeries {
         name: "arrived".into(),
         points: seconds().map(|(x, at)| (x, Some(at.arrived as f64))).collect(),
     };
-    let p50 = Series { name: "p50".into(), points: seconds().map(|(x, at)| (x, at.p50_ms)).collect() };
-    let max = Series { name: "max".into(), points: seconds().map(|(x, at)| (x, at.max_ms)).collect() };
+    let p50 = LineSeries { name: "p50".into(), points: seconds().map(|(x, at)| (x, at.p50_ms)).collect() };
+    let max = LineSeries { name: "max".into(), points: seconds().map(|(x, at)| (x, at.max_ms)).collect() };
     [
-        chart("Rows that arrived at the sink, by second of arrival", "rows/s", false, vec![arrived]),
-        chart("Row latency, by scheduled second", "ms", true, vec![p50, max]),
+        chart(
+            "Rows that arrived at the sink, by second of arrival",
+            "rows/s",
+            YAxis::FromZero,
+            vec![arrived],
+        ),
+        chart("Row latency, by scheduled second", "ms", YAxis::Logarithmic, vec![p50, max]),
     ]
 }

@@ -3,24 +3,10 @@
 
 use std::fmt::Write;
 
+use streamkeeper_cli::output::chart::escape;
+
 use super::sections::Section;
 use super::text::is_numeric;
-
-/// Text for between tags and within quotes.
-pub(super) fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '&' => out.push_str("&amp;"),
-            '"' => out.push_str("&quot;"),
-            '\'' => out.push_str("&#39;"),
-            c => out.push(c),
-        }
-    }
-    out
-}
 
 /// All sections as a page.
 pub(super) fn page(title: &str, sections: &[Section]) -> String {
@@ -38,7 +24,7 @@ pub(super) fn page(title: &str, sections: &[Section]) -> String {
             table(section, &mut out);
         }
         for plot in &section.plots {
-            let _ = write!(out, "<figure>\n{}</figure>\n", plot.svg());
+            let _ = write!(out, "<figure>\n{}</figure>\n", plot.inline_svg());
         }
         out.push_str("</section>\n");
     }

@@ -7,7 +7,7 @@
 //!
 //! - without I/O: `plan` (the faults), `jobs` (the SQL scripts), `schedule` (when rows are due), `histogram`,
 //!   `measure`, `consistency` (from samples to results), `report` (all results), `compare` (against the
-//!   previous run), `sections`, `run_info`, `numbers`, `charts`, `plot`, `text`, `html`
+//!   previous run), `sections`, `run_info`, `numbers`, `charts`, `text`, `html`
 //! - I/O: `environment`, `processes`, `rest`, `requests` (ZooKeeper load), `sink` (collects rows), `ensemble`
 //! - orchestration: `run` (progress, Ctrl-C), `bench` (load cases), `fault_injection` (fault injection), `command`
 //!   (options and driver)
@@ -26,7 +26,6 @@ mod jobs;
 mod measure;
 mod numbers;
 mod plan;
-mod plot;
 mod processes;
 mod report;
 mod requests;

@@ -3,13 +3,13 @@
 //!
 //! Invariant: each section is self-contained: it explains what its results are and how they were measured.
 
+use streamkeeper_cli::output::chart::LineChart;
 use streamkeeper_cli::output::numbers::count;
 
 use super::compare::Comparison;
 use super::consistency::ReplicaConsistency;
 use super::measure::{Latency, Measurement, PROBE_TIMEOUT_MS};
 use super::numbers::{figure, maybe, number, percent};
-use super::plot::Chart;
 use super::report::{FaultPhaseResult, Report, WorkloadResult, ranges};
 use super::{charts, run_info};
 
@@ -21,7 +21,7 @@ pub(super) struct Section {
     pub(super) says: Vec<String>,
     pub(super) columns: Vec<&'static str>,
     pub(super) rows: Vec<Vec<String>>,
-    pub(super) plots: Vec<Chart>,
+    pub(super) plots: Vec<LineChart>,
 }
 
 impl Section {

@@ -1,10 +1,12 @@
 //! Everything that commands print: results on standard output, progress and messages on standard error.
 //!
-//! - `results`: a query's rows as tables, files and charts
+//! - `results`: a query's rows as tables, files and charts; `chart`: the chart renderer
 //! - `progress`: the progress line and a job's summary; [`numbers`]: human-readable counts and sizes
 //! - `screen`: redraws a live view without mixing it with log lines
 //! - `messages`: standard error as JSON lines
 
+#[doc(hidden)]
+pub mod chart;
 pub(crate) mod messages;
 pub mod numbers;
 pub(crate) mod progress;

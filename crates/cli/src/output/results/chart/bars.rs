@@ -1,6 +1,7 @@
 //! Renders bar and line charts with text characters, for a terminal.
 
-use super::{Chart, number};
+use super::Chart;
+use crate::output::chart::axis::number;
 use crate::output::results::grid;
 
 /// Block characters from one eighth to a full character wide.

@@ -1,22 +1,20 @@
 //! Renders query results as charts: a time column produces lines, and a label column produces bars.
 //!
-//! - [`drawing`]: layout; [`svg`]: SVG, standalone or in an HTML page; [`png`]: PNG
+//! - [`layout`]: layout for the [renderer](crate::output::chart)
 //! - [`bars`]: text charts for a terminal
-//!
-//! Invariant: user text is always escaped, and never becomes markup.
 
 mod bars;
-mod drawing;
-mod png;
-mod svg;
+mod layout;
 
 use std::collections::HashMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_formats::encode::plain_number;
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_types::schema::{Field, TypeKind};
+
+use self::layout::layout;
+use crate::output::chart::{png, svg};
 
 /// Maximum number of points. Further rows are only counted.
 const MAX_POINTS: usize = 10_000;
@@ -95,9 +93,9 @@ impl ChartWriter {
     pub(super) fn finish(&self) -> Result<Vec<u8>, String> {
         let chart = Chart::new(&self.columns, &self.rows, self.all - self.rows.len());
         Ok(match self.kind {
-            ChartFormat::Svg => svg::draw(&chart).into_bytes(),
-            ChartFormat::Html => svg::page(&chart).into_bytes(),
-            ChartFormat::Png => png::draw(&chart)?,
+            ChartFormat::Svg => svg::document(&layout(&chart)).into_bytes(),
+            ChartFormat::Html => svg::page(&chart.title, &layout(&chart)).into_bytes(),
+            ChartFormat::Png => png::draw(&layout(&chart))?,
             ChartFormat::Characters(width) => bars::draw(&chart, width).into_bytes(),
         })
     }
@@ -187,30 +185,6 @@ impl Chart {
             _ => (0.0, 1.0),
         }
     }
-}
-
-/// Round numbers from `least` to `most`, about `count` of them.
-fn ticks(least: f64, most: f64, count: usize) -> Vec<f64> {
-    let rough = (most - least) / count.max(1) as f64;
-    let power = 10f64.powf(rough.log10().floor());
-    let step =
-        [1.0, 2.0, 5.0, 10.0].into_iter().map(|of| of * power).find(|step| *step >= rough).unwrap_or(rough);
-    let first = (least / step).ceil();
-    (0..=count * 2)
-        .map(|at| (first + at as f64) * step)
-        .take_while(|tick| *tick <= most + step * 1e-9)
-        .collect()
-}
-
-/// A number as an axis has it: `1,200,000` and `0.25`.
-fn number(value: f64) -> String {
-    let text = plain_number((value * 1e6).round() / 1e6);
-    let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
-    let digits = whole.trim_start_matches('-');
-    let grouped = digits.parse().map_or_else(|_| digits.to_owned(), crate::output::numbers::count);
-    let sign = if whole.starts_with('-') { "-" } else { "" };
-    let fraction = fraction.trim_end_matches('0');
-    if fraction.is_empty() { format!("{sign}{grouped}") } else { format!("{sign}{grouped}.{fraction}") }
 }
 
 #[cfg(test)]

@@ -54,10 +54,7 @@ fn times_give_lines_in_their_order() {
 }
 
 #[test]
-fn axes_have_round_numbers() {
-    assert_eq!(ticks(0.0, 97.0, 5), [0.0, 20.0, 40.0, 60.0, 80.0]);
-    assert_eq!(ticks(-1.5, 1.5, 3), [-1.0, 0.0, 1.0]);
-    assert_eq!([number(0.25), number(-1200.0), number(5.0)], ["0.25", "-1,200", "5"]);
+fn a_date_is_its_midnight() {
     assert_eq!(seconds("1970-01-02"), Some(86_400.0));
 }
 

@@ -4,7 +4,6 @@
 use tiny_skia::{Color, FillRule, LineJoin, Paint, Path, PathBuilder, Pixmap, Rect, Stroke, Transform};
 use ttf_parser::{Face, OutlineBuilder};
 
-use super::Chart;
 use super::drawing::{Anchor, COLOURS, ChartElement, Drawing, WIDTH};
 
 /// Pixels per layout unit, for high-density screens.
@@ -15,8 +14,7 @@ const TITLE_SIZE: f32 = 17.0;
 
 /// # Errors
 /// When there is no memory for the picture.
-pub(super) fn draw(chart: &Chart) -> Result<Vec<u8>, String> {
-    let drawing = Drawing::new(chart);
+pub(crate) fn draw(drawing: &Drawing) -> Result<Vec<u8>, String> {
     let font = Face::parse(dejavu::sans_condensed::regular(), 0)
         .map_err(|e| format!("cannot load the chart font: {e}"))?;
     let mut picture = Pixmap::new((WIDTH * SCALE) as u32, (drawing.height * SCALE) as u32)
@@ -53,10 +51,14 @@ impl Canvas {
             ChartElement::Title(text) => self.text((16.0, 28.0), Anchor::Start, text, TITLE_SIZE),
             ChartElement::Text { x, y, at, text } => self.text((*x, *y), *at, text, TEXT_SIZE),
             ChartElement::Grid { from, to, y } => self.line(&[(*from, *y), (*to, *y)], "#dddddd", 1.0),
+            ChartElement::Marker { x, top, bottom } => {
+                self.line(&[(*x, *top), (*x, *bottom)], "#888888", 1.0)
+            }
+            ChartElement::Band { from, to, top, bottom } => {
+                self.rect([*from, *top, to - from, bottom - top], "#efcac9");
+            }
             ChartElement::Rect { x, y, width, height, colour } => {
-                if let Some(rect) = Rect::from_xywh(*x as f32, *y as f32, *width as f32, *height as f32) {
-                    self.fill(&PathBuilder::from_rect(rect), COLOURS[*colour]);
-                }
+                self.rect([*x, *y, *width, *height], COLOURS[*colour]);
             }
             ChartElement::Line { points, colour } => self.line(points, COLOURS[*colour], 2.0),
             ChartElement::Dot { x, y, colour } => {
@@ -64,6 +66,12 @@ impl Canvas {
                     self.fill(&circle, COLOURS[*colour]);
                 }
             }
+        }
+    }
+
+    fn rect(&mut self, [x, y, width, height]: [f64; 4], colour: &str) {
+        if let Some(rect) = Rect::from_xywh(x as f32, y as f32, width as f32, height as f32) {
+            self.fill(&PathBuilder::from_rect(rect), colour);
         }
     }
 

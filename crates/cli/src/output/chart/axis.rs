@@ -1,0 +1,82 @@
+//! Chart axes: maps values to positions, and chooses and formats ticks.
+
+use streamkeeper_formats::encode::plain_number;
+
+/// The range of an axis. `min` is less than `max`, and positive on a logarithmic axis.
+pub(super) struct Scale {
+    pub(super) min: f64,
+    pub(super) max: f64,
+    pub(super) is_logarithmic: bool,
+}
+
+impl Scale {
+    /// A linear axis that covers `min..=max`, which may be a single value.
+    pub(super) fn linear(min: f64, max: f64) -> Self {
+        let (min, max) = if min < max { (min, max) } else { (min.min(0.0), max.max(0.0) + 1.0) };
+        Self { min, max, is_logarithmic: false }
+    }
+
+    /// A logarithmic axis of whole decades that covers `min..=max`.
+    pub(super) fn logarithmic(min: f64, max: f64) -> Self {
+        let first = min.log10().floor().clamp(-300.0, 299.0);
+        let last = max.log10().ceil().clamp(first + 1.0, 300.0);
+        Self { min: 10f64.powf(first), max: 10f64.powf(last), is_logarithmic: true }
+    }
+
+    /// The position of a value, from 0 to 1.
+    pub(super) fn position(&self, value: f64) -> f64 {
+        // Halving keeps the differences finite.
+        let project = |value: f64| if self.is_logarithmic { value.log10() } else { value / 2.0 };
+        let (min, max) = (project(self.min), project(self.max));
+        (project(value.max(self.min).min(self.max)) - min) / (max - min).max(f64::MIN_POSITIVE)
+    }
+
+    /// About `count` round values.
+    pub(super) fn ticks(&self, count: usize) -> Vec<f64> {
+        if !self.is_logarithmic {
+            return ticks(self.min, self.max, count);
+        }
+        let [first, last] = [self.min, self.max].map(|bound| bound.log10().round() as i32);
+        let step = (last - first) as usize / (2 * count) + 1;
+        (first..=last).step_by(step).map(|decade| 10f64.powi(decade)).collect()
+    }
+}
+
+/// Round numbers from `least` to `most`, about `count` of them.
+fn ticks(least: f64, most: f64, count: usize) -> Vec<f64> {
+    let rough = (most - least) / count.max(1) as f64;
+    let power = 10f64.powf(rough.log10().floor());
+    let step =
+        [1.0, 2.0, 5.0, 10.0].into_iter().map(|of| of * power).find(|step| *step >= rough).unwrap_or(rough);
+    let first = (least / step).ceil();
+    (0..=count * 2)
+        .map(|at| (first + at as f64) * step)
+        .take_while(|tick| *tick <= most + step * 1e-9)
+        .collect()
+}
+
+/// Formats a number for a label: `1,200,000` and `0.25`.
+pub(crate) fn number(value: f64) -> String {
+    let text = plain_number((value * 1e6).round() / 1e6);
+    let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
+    let digits = whole.trim_start_matches('-');
+    let grouped = digits.parse().map_or_else(|_| digits.to_owned(), crate::output::numbers::count);
+    let sign = if whole.starts_with('-') { "-" } else { "" };
+    let fraction = fraction.trim_end_matches('0');
+    if fraction.is_empty() { format!("{sign}{grouped}") } else { format!("{sign}{grouped}.{fraction}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn axes_have_round_numbers() {
+        assert_eq!(ticks(0.0, 97.0, 5), [0.0, 20.0, 40.0, 60.0, 80.0]);
+        assert_eq!(ticks(-1.5, 1.5, 3), [-1.0, 0.0, 1.0]);
+        assert_eq!([number(0.25), number(-1200.0), number(5.0)], ["0.25", "-1,200", "5"]);
+        let scale = Scale::logarithmic(0.7, 250.0);
+        assert_eq!(scale.ticks(6), [0.1, 1.0, 10.0, 100.0, 1000.0]);
+        assert!((scale.position(10.0) - 0.5).abs() < 1e-9);
+    }
+}
