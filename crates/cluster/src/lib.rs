@@ -59,6 +59,8 @@ pub use jobmanager::{
 };
 pub use planner::{JobPlan, PlanError, Planner, QUERY};
 pub use rest::{RestListener, RestOptions, RestServer};
+#[doc(hidden)]
+pub use rpc::reencode_frame;
 pub use rpc::{Heartbeat, TaskProgress};
 pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script};
 pub use taskmanager::{TaskManager, TaskManagerOptions};

@@ -49,6 +49,9 @@ pub mod zookeeper;
 
 pub use api::lookup;
 #[cfg(feature = "db")]
+#[doc(hidden)]
+pub use db::mysql::cdc::offline::decode_binlog;
+#[cfg(feature = "db")]
 pub use db::postgres::cdc::orphaned_slots as slots;
 pub use filesystem::lines::FileSource;
 pub use streamkeeper_formats::{declared, options, warnings};

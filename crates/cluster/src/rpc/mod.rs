@@ -22,6 +22,26 @@ pub(crate) mod stream;
 pub use connection::Heartbeat;
 pub use message::TaskProgress;
 
+/// Decodes a frame as each type of message, for the fuzz target. Returns each success, encoded again.
+///
+/// # Errors
+/// When a decoded message cannot be encoded.
+pub fn reencode_frame(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    fn reencode<T>(mut bytes: &[u8]) -> Option<Result<Vec<u8>, String>>
+    where
+        T: serde::Serialize + serde::de::DeserializeOwned,
+    {
+        frame::read::<T>(&mut bytes, &mut Vec::new()).ok().map(|message| frame::encode(&message))
+    }
+    let frames = [
+        reencode::<message::Hello>(bytes),
+        reencode::<message::Welcome>(bytes),
+        reencode::<message::FromLeader>(bytes),
+        reencode::<message::FromTaskManager>(bytes),
+    ];
+    frames.into_iter().flatten().collect()
+}
+
 /// The message of a whole frame, for simulations.
 #[cfg(test)]
 pub(crate) fn read_frame<T: serde::de::DeserializeOwned>(mut frame: &[u8]) -> T {

@@ -9,6 +9,7 @@
 //! - `statements`: DDL statements; `layout`: table columns; `tokenizer`: the SQL tokenizer
 //! - `binlog_values`, `packed`, `json`: decode binlog values into `text_rows`; `projection`: converts those to batches,
 //!   with `charset` and `geometry`
+//! - `offline`: decodes a binlog without a server
 
 mod binlog_position;
 mod binlog_values;
@@ -20,6 +21,7 @@ mod follow;
 mod geometry;
 mod json;
 mod layout;
+pub(crate) mod offline;
 mod options;
 mod packed;
 mod progress;

@@ -1,0 +1,68 @@
+//! Decodes a binlog without a server, for the fuzz target.
+
+use std::sync::{Arc, LazyLock};
+
+use arrow::array::RecordBatch;
+use regex::Regex;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
+use streamkeeper_types::zone::Zone;
+
+use super::binlog_position::Offset;
+use super::changes::{BinlogCaptureSpec, Changes};
+use super::layout::TableLayout;
+use super::progress::{Name, Progress};
+use super::statements::{Catalog, Pattern};
+use super::window::KeyComparator;
+use crate::api::table::{ScanRequest, TableDescriptor};
+use crate::db::cdc::CdcProjection;
+
+static ALL_TABLES: LazyLock<Pattern> = LazyLock::new(|| {
+    let any = Regex::new("").expect("the empty pattern is valid");
+    Pattern { database: any.clone(), table: any }
+});
+
+/// Stands in for a server that has no tables and uses UTF-8.
+struct EmptyServer;
+
+impl Catalog for EmptyServer {
+    fn layout(&mut self, _: &Name) -> OperatorResult<Option<(TableLayout, Offset)>> {
+        Ok(None)
+    }
+
+    fn charset_of_database(&mut self, _: &str) -> OperatorResult<String> {
+        Ok("utf8mb4".into())
+    }
+
+    fn charset_of_collation(&mut self, _: u16) -> OperatorResult<String> {
+        Ok("utf8mb4".into())
+    }
+
+    fn folds_names(&self) -> bool {
+        false
+    }
+}
+
+impl KeyComparator for EmptyServer {
+    fn are_up_to(&mut self, keys: &[String], _: &str) -> OperatorResult<Vec<bool>> {
+        Ok(vec![true; keys.len()])
+    }
+}
+
+/// Decodes these columns from the changes of all tables that the events create.
+///
+/// # Errors
+/// When an event is malformed, or a table does not match the columns.
+pub fn decode_binlog(columns: &[Field], events: &[&[u8]]) -> OperatorResult<RecordBatch> {
+    let table = TableDescriptor { columns: columns.to_vec(), ..TableDescriptor::default() };
+    let request = ScanRequest { projection: (0..columns.len()).collect(), ..ScanRequest::default() };
+    let wanted = CdcProjection::new(&table, &request, None, true);
+    let wanted = Arc::new(wanted.map_err(|error| OperatorError::fatal(error.to_string()))?);
+    let spec = BinlogCaptureSpec { pattern: ALL_TABLES.clone(), wanted, key: Vec::new() };
+    let mut changes = Changes::new(&spec, Zone::UTC, &Progress::default());
+    for event in events {
+        changes.take(event)?;
+        while changes.step(&mut EmptyServer)? {}
+    }
+    changes.told.rows.finish()
+}
