@@ -3,6 +3,9 @@
 //!
 //! Invariant: the changes emitted so far add up to the table as it was last read. The thread's copy of the
 //! table is charged to the state memory.
+//!
+//! A table in a changelog format is read in the same way. Its rows are those that its changes add up to, so
+//! none is emitted before a reload has ended.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -11,9 +14,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-use arrow::array::{Int8Array, RecordBatch, UInt32Array};
+use arrow::array::{AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -24,7 +27,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, ignored, needless, only, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::row_kind::{DELETE, INSERT, ROW_KIND_COLUMN, UPDATE_AFTER};
 
 use crate::api::connector::Connector;
 use crate::api::lookup::{LookupSource, LookupTable};
@@ -63,6 +66,8 @@ pub(crate) struct ReloadingLookupSource {
     source: Arc<dyn Source<RecordBatch>>,
     name: String,
     interval: Duration,
+    /// The source's batches end with a row-kind column.
+    is_changelog: bool,
 }
 
 impl ReloadingLookupSource {
@@ -80,7 +85,8 @@ impl ReloadingLookupSource {
                 table.name
             )));
         }
-        Ok(Self { source, name: table.name.clone(), interval })
+        let is_changelog = (connector.gives_changes)(&table.options);
+        Ok(Self { source, name: table.name.clone(), interval, is_changelog })
     }
 }
 
@@ -90,7 +96,7 @@ impl LookupSource for ReloadingLookupSource {
         let (source, waker, interval) = (self.source.clone(), Arc::clone(&context.waker), self.interval);
         let is_gone = Arc::new(AtomicBool::new(false));
         let (of_thread, name) = (is_gone.clone(), self.name.clone());
-        let memory = Arc::clone(&context.memory);
+        let (memory, is_changelog) = (Arc::clone(&context.memory), self.is_changelog);
         let read = move || {
             // The table's reader has this thread to itself.
             let (context, mut known) = (
@@ -106,7 +112,7 @@ impl LookupSource for ReloadingLookupSource {
                     waker.notify();
                     is_told
                 };
-                match known.reload(&source, &context, &tell) {
+                match known.reload(&source, is_changelog, &context, &tell) {
                     Ok(()) => (is_complete, is_newest) = (true, true),
                     // What was copied last is whole.
                     Err(error) if is_complete && error.is_recoverable() && !has_told.get() => {
@@ -162,10 +168,11 @@ struct CachedRows {
     share: MemoryShare,
 }
 
-/// How often a row was sent, and how often the current reload has read it.
+/// How often a row was sent, and how often the current reload has read it. Retractions count against it, and
+/// may be read before the row if they are in another file.
 struct Counts {
-    sent: u32,
-    read: u32,
+    sent: i32,
+    read: i32,
 }
 
 impl CachedRows {
@@ -177,6 +184,7 @@ impl CachedRows {
     fn reload(
         &mut self,
         source: &Arc<dyn Source<RecordBatch>>,
+        is_changelog: bool,
         context: &OperatorContext,
         tell: &dyn Fn(ReloadEvent) -> bool,
     ) -> OperatorResult<()> {
@@ -193,9 +201,16 @@ impl CachedRows {
                     for start in (0..rows).step_by(step) {
                         let part = batch.slice(start, step.min(rows - start));
                         self.charge(part.num_rows(), bytes)?;
+                        if is_changelog {
+                            self.count_changes(&part)?;
+                            continue;
+                        }
                         let new = UInt32Array::from(self.new_rows(&part)?);
                         if !new.is_empty()
-                            && !tell(ReloadEvent::Changes(with_kind(&take_record_batch(&part, &new)?, 0)?))
+                            && !tell(ReloadEvent::Changes(with_kind(
+                                &take_record_batch(&part, &new)?,
+                                INSERT,
+                            )?))
                         {
                             return Ok(());
                         }
@@ -209,26 +224,28 @@ impl CachedRows {
                 Poll::SplitEnd(_) => {}
             }
         }
-        self.send_deletions(tell)?;
+        self.send_difference(tell)?;
         self.charge(0, 0)
     }
 
-    /// Sends the rows that the last reload has not read, and drops them.
-    fn send_deletions(&mut self, tell: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
+    /// Sends the rows that the last reload has read and not sent, then deletes and drops those it has not read.
+    fn send_difference(&mut self, tell: &dyn Fn(ReloadEvent) -> bool) -> OperatorResult<()> {
         let Some((schema, converter)) = &self.shape else { return Ok(()) };
         let parser = converter.parser();
-        let deletions =
-            self.rows.iter().flat_map(|(row, counts)| (counts.read..counts.sent).map(move |_| row));
-        let mut deletions = deletions.peekable();
-        while deletions.peek().is_some() {
-            let (mut rows, mut bytes) = (Vec::new(), 0);
-            while let Some(row) = deletions.next_if(|_| bytes < BATCH_BYTES) {
-                bytes += row.len() + ROW_OVERHEAD_BYTES;
-                rows.push(parser.parse(row));
-            }
-            let batch = RecordBatch::try_new(schema.clone(), converter.convert_rows(rows)?)?;
-            if !tell(ReloadEvent::Changes(with_kind(&batch, 3)?)) {
-                break;
+        for (kind, sign) in [(INSERT, 1), (DELETE, -1)] {
+            let copies = |counts: &Counts| 0..(counts.read.max(0) - counts.sent) * sign;
+            let mut changed =
+                self.rows.iter().flat_map(|(row, counts)| copies(counts).map(move |_| row)).peekable();
+            while changed.peek().is_some() {
+                let (mut rows, mut bytes) = (Vec::new(), 0);
+                while let Some(row) = changed.next_if(|_| bytes < BATCH_BYTES) {
+                    bytes += row.len() + ROW_OVERHEAD_BYTES;
+                    rows.push(parser.parse(row));
+                }
+                let batch = RecordBatch::try_new(schema.clone(), converter.convert_rows(rows)?)?;
+                if !tell(ReloadEvent::Changes(with_kind(&batch, kind)?)) {
+                    break;
+                }
             }
         }
         self.rows.retain(|_, counts| {
@@ -254,15 +271,43 @@ impl CachedRows {
         })
     }
 
+    fn encode(&mut self, batch: &RecordBatch) -> OperatorResult<arrow::row::Rows> {
+        let (_, converter) = match &mut self.shape {
+            Some(shape) => shape,
+            none => {
+                let types = batch.columns().iter().map(|column| SortField::new(column.data_type().clone()));
+                none.insert((batch.schema(), RowConverter::new(types.collect())?))
+            }
+        };
+        Ok(converter.convert_columns(batch.columns())?)
+    }
+
+    /// Counts the insertions and retractions of a changelog batch.
+    fn count_changes(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let kinds = kinds.ok_or_else(|| OperatorError::fatal("a changelog batch has no row kind column"))?;
+        let rows = self.encode(&batch.project(&(0..batch.num_columns() - 1).collect::<Vec<_>>())?)?;
+        for (row, kind) in rows.iter().zip(kinds.values()) {
+            let change = if matches!(*kind, INSERT | UPDATE_AFTER) { 1 } else { -1 };
+            let bytes = row.data().len() + ROW_OVERHEAD_BYTES;
+            let Some(counts) = self.rows.get_mut(row.data()) else {
+                self.row_bytes += bytes;
+                self.rows.insert(row.data().into(), Counts { sent: 0, read: change });
+                continue;
+            };
+            counts.read += change;
+            if counts.read == 0 && counts.sent == 0 {
+                self.row_bytes -= bytes;
+                self.rows.remove(row.data());
+            }
+        }
+        Ok(())
+    }
+
     /// The rows of a batch that were not told, or less often than they have come now.
     fn new_rows(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        if self.shape.is_none() {
-            let types = batch.columns().iter().map(|column| SortField::new(column.data_type().clone()));
-            self.shape = Some((batch.schema(), RowConverter::new(types.collect())?));
-        }
-        let Some((_, converter)) = &self.shape else { return Ok(Vec::new()) };
         let mut new = Vec::new();
-        for (at, row) in (0u32..).zip(converter.convert_columns(batch.columns())?.iter()) {
+        for (at, row) in (0u32..).zip(self.encode(batch)?.iter()) {
             let Some(counts) = self.rows.get_mut(row.data()) else {
                 self.row_bytes += row.data().len() + ROW_OVERHEAD_BYTES;
                 self.rows.insert(row.data().into(), Counts { sent: 1, read: 1 });
@@ -367,7 +412,7 @@ mod tests {
             deleted.borrow_mut().extend(rows.column(0).as_string::<i32>().iter().flatten().map(str::len));
             true
         };
-        known.send_deletions(&collect).unwrap();
+        known.send_difference(&collect).unwrap();
         deleted.borrow_mut().sort_unstable();
         assert_eq!(deleted.into_inner(), [1, wide.len()]);
         known.charge(0, 0).unwrap();
