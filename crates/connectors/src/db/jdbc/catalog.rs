@@ -215,6 +215,9 @@ fn decimal(precision: u32, scale: u32) -> Option<TypeKind> {
 }
 
 fn postgres_type(stored: &str) -> Option<TypeKind> {
+    if let Some(element) = stored.strip_suffix("[]") {
+        return Some(TypeKind::Array(Box::new(postgres_type(element)?.into())));
+    }
     let (name, numbers) = apart(stored);
     let digits = u8::try_from(numbers.first().copied().unwrap_or(6)).ok();
     Some(match (name.as_str(), numbers.as_slice()) {
@@ -284,7 +287,7 @@ mod tests {
             ["timestamp(3) with time zone", "numeric", "numeric(50,2)", "character varying(5)[]"];
         assert_eq!(
             of_postgres.map(|stored| shown(postgres_type(stored))),
-            ["TIMESTAMP_LTZ(3)", "DECIMAL(38, 18)", "none", "none"]
+            ["TIMESTAMP_LTZ(3)", "DECIMAL(38, 18)", "none", "ARRAY<VARCHAR(5)>"]
         );
         let of_mysql =
             ["tinyint(1)", "int(10) unsigned", "bigint unsigned", "enum('a (b)','c')", "datetime", "point"];

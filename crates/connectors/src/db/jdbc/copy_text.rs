@@ -117,7 +117,22 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) -> Operato
         TypedArray::Timestamp(values, per_second, zoned) => {
             write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
         }
-        TypedArray::List(..) | TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
+        TypedArray::List(list, items) => {
+            let (offsets, mut array, mut item) = (list.value_offsets(), vec![b'{'], Vec::new());
+            for at in offsets[row] as usize..offsets[row + 1] as usize {
+                item.clear();
+                if list.values().is_null(at) {
+                    item.extend_from_slice(NULL);
+                } else {
+                    write_value(items, at, &mut item)?;
+                }
+                array.extend((array.len() > 1).then_some(b','));
+                write_item(&item, &mut array);
+            }
+            array.push(b'}');
+            write_text(&array, out);
+        }
+        TypedArray::Map(..) | TypedArray::Row(..) | TypedArray::Null => {
             return Err(OperatorError::fatal("cannot write a value of this type to PostgreSQL"));
         }
     }

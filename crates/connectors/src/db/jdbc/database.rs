@@ -10,11 +10,11 @@ use streamkeeper_formats::csv::{CsvDecoder, CsvOptions};
 use streamkeeper_formats::infinity::InfinityMode;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::csv;
 use super::dialect::{Dialect, Session};
 use super::mysql::MySql;
+use super::{csv, postgres_arrays};
 use crate::api::table::TableDescriptor;
 use crate::column_types::is_supported;
 use crate::db::DatabaseError;
@@ -64,7 +64,11 @@ impl JdbcTable {
         }
         let name = options.required("table-name")?;
         let name = name.split('.').map(|part| dialect.quoted(part)).collect::<Vec<_>>().join(".");
-        if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
+        let is_storable = |column: &&Field| match &column.data_type.kind {
+            TypeKind::Array(element) if of_mysql.is_none() => is_supported(&element.kind),
+            kind => is_supported(kind),
+        };
+        if let Some(column) = table.columns.iter().find(|column| !is_storable(column)) {
             return Err(ConnectorError::invalid(format!(
                 "table `{}`: connector 'jdbc' does not support column `{}` of type {}",
                 table.name, column.name, column.data_type
@@ -102,7 +106,9 @@ impl JdbcTable {
     ) -> OperatorResult<()> {
         let projection: Vec<usize> = (0..wanted).collect();
         let options = CsvOptions { infinity: Some(self.infinity), ..csv() };
-        let mut decoder = CsvDecoder::new(options, columns, &projection);
+        let mut decoder =
+            CsvDecoder::new(options.clone(), &postgres_arrays::as_selected(columns), &projection);
+        let with_arrays = |batch| postgres_arrays::decode(batch, columns, &options);
         let mut waiting = Vec::with_capacity(2 * CHUNK_BYTES);
         let mut decode = |waiting: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
             let mut at = 0;
@@ -120,7 +126,7 @@ impl JdbcTable {
                 at += used;
                 let is_full = decoder.rows() >= BATCH_ROWS
                     || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
-                if (is_full || (is_end && decoder.rows() > 0)) && !takes(decoder.finish()?) {
+                if (is_full || (is_end && decoder.rows() > 0)) && !takes(with_arrays(decoder.finish()?)?) {
                     return Ok(false);
                 }
                 if !is_full {

@@ -146,6 +146,10 @@ impl LookupSource for JdbcLookup {
     fn ask(&self, keys: &[usize]) -> Option<(Box<dyn KeyLookupTable>, Cache)> {
         let (asked, cache) = self.asked.as_ref()?;
         let keys: Vec<Field> = keys.iter().map(|at| asked.columns[*at].clone()).collect();
+        if keys.iter().any(|key| matches!(key.data_type.kind, TypeKind::Array(_))) {
+            // A query's keys are themselves sent as arrays, which cannot nest.
+            return None;
+        }
         Some((Box::new(KeyLookupClient { asked: asked.clone(), keys, session: None }), cache.clone()))
     }
 }

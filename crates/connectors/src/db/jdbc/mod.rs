@@ -7,6 +7,7 @@
 //! - `database`: a table, and the decoding of its rows
 //! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
 //! - `postgres_writer`, `mysql_writer`: write rows; `copy_text`: PostgreSQL's `COPY` text format
+//! - `postgres_arrays`: reads arrays
 //! - `source`: scans a table; `scan_partitions`: partitioned scans
 //! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
 //! - `sink`: writes rows, as upserts if there is a primary key
@@ -21,6 +22,7 @@ mod mysql;
 mod mysql_lookup;
 mod mysql_writer;
 mod postgres;
+mod postgres_arrays;
 mod postgres_lookup;
 mod postgres_writer;
 mod scan_partitions;

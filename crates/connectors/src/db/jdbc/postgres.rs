@@ -8,7 +8,7 @@ use super::condition::{Constant, DatabaseColumnType, SqlBounds};
 use super::copy_text::CopyTextEncoder;
 use super::dialect::{Dialect, JdbcWriteTarget, LookupQuery, Rows, Session};
 use super::postgres_lookup::{Types, question, types};
-use super::{NULL, postgres_writer};
+use super::{NULL, postgres_arrays, postgres_writer};
 use crate::db::DatabaseError;
 use crate::db::postgres::client::{Address, Connection, literal, quoted};
 
@@ -37,6 +37,10 @@ impl Dialect for Address {
             TypeKind::Time(_) => format!("{name}::time"),
             TypeKind::Binary(_) | TypeKind::Varbinary(_) => {
                 format!("translate(encode({name}::bytea, 'base64'), E'\\n', '')")
+            }
+            TypeKind::Array(element) => {
+                let element = Field::new(postgres_arrays::ELEMENT, (**element).clone());
+                postgres_arrays::selected(&name, &self.selected(&element))
             }
             _ => name,
         }

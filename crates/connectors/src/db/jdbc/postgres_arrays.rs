@@ -1,0 +1,109 @@
+//! Reads PostgreSQL's arrays. The server formats the elements of each array as CSV lines inside one field, so
+//! an element is decoded exactly like a column of its type.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, ListArray, RecordBatch};
+use arrow::buffer::OffsetBuffer;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::Decoder;
+use streamkeeper_formats::csv::{CsvDecoder, CsvOptions};
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+
+use super::NULL;
+
+/// The name of an element in the expression that [`selected`] takes.
+pub(super) const ELEMENT: &str = "streamkeeper's element";
+
+/// Starts the field of a one-dimensional array, which is thus never empty.
+const MARKER: &str = "[";
+
+/// The SQL for the array column `column`. `element` is the SQL for one [`ELEMENT`].
+pub(super) fn selected(column: &str, element: &str) -> String {
+    let line =
+        format!("COALESCE('\"' || replace(({element})::text, '\"', '\"\"') || '\"', '{NULL}') || chr(10)");
+    format!(
+        "CASE WHEN array_ndims({column}) > 1 THEN 'nested' WHEN {column} IS NOT NULL THEN '{MARKER}' || \
+         COALESCE((SELECT string_agg({line}, '' ORDER BY \"streamkeeper's index\") FROM unnest({column}) WITH \
+         ORDINALITY AS \"streamkeeper's array\" (\"{ELEMENT}\", \"streamkeeper's index\")), '') END"
+    )
+}
+
+/// The columns as the CSV of a query has them: arrays are strings.
+pub(super) fn as_selected(columns: &[Field]) -> Vec<Field> {
+    let selected = |column: &Field| match column.data_type.kind {
+        TypeKind::Array(_) => Field::new(column.name.clone(), DataType::string()),
+        _ => column.clone(),
+    };
+    columns.iter().map(selected).collect()
+}
+
+/// Decodes the arrays in a batch of the first columns of [`as_selected`].
+pub(super) fn decode(
+    batch: RecordBatch,
+    columns: &[Field],
+    options: &CsvOptions,
+) -> OperatorResult<RecordBatch> {
+    let columns = &columns[..batch.num_columns()];
+    if !columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::Array(_))) {
+        return Ok(batch);
+    }
+    let decoded = batch.columns().iter().zip(columns).map(|(values, column)| match &column.data_type.kind {
+        TypeKind::Array(element) => {
+            arrays(values, Field::new(column.name.clone(), (**element).clone()), options)
+        }
+        _ => Ok(Arc::clone(values)),
+    });
+    Ok(RecordBatch::try_new(to_arrow_schema(columns), decoded.collect::<OperatorResult<_>>()?)?)
+}
+
+fn arrays(fields: &ArrayRef, element: Field, options: &CsvOptions) -> OperatorResult<ArrayRef> {
+    let mut decoder = CsvDecoder::new(options.clone(), std::slice::from_ref(&element), &[0]);
+    let mut lengths = Vec::with_capacity(fields.len());
+    for field in fields.as_string::<i32>() {
+        let Some(lines) = field.map_or(Some(""), |field| field.strip_prefix(MARKER)) else {
+            return Err(OperatorError::fatal(format!(
+                "column `{}` has a multidimensional array, which is not supported; declare it as STRING",
+                element.name
+            )));
+        };
+        let before = decoder.rows();
+        if !lines.is_empty() {
+            let decoded = decoder.decode(lines.as_bytes(), true, usize::MAX, usize::MAX);
+            decoded.map_err(|error| OperatorError::fatal(format!("an array element in {}", error.reason)))?;
+        }
+        lengths.push(decoder.rows() - before);
+    }
+    let (item, values) =
+        (Arc::new(element.data_type.to_arrow_field("item")), Arc::clone(decoder.finish()?.column(0)));
+    Ok(Arc::new(ListArray::try_new(
+        item,
+        OffsetBuffer::from_lengths(lengths),
+        values,
+        fields.nulls().cloned(),
+    )?))
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::StringArray;
+
+    use super::super::csv;
+    use super::*;
+
+    fn strings(fields: Vec<Option<&str>>) -> OperatorResult<Vec<Option<Vec<Option<String>>>>> {
+        let fields: ArrayRef = Arc::new(StringArray::from(fields));
+        let decoded = arrays(&fields, Field::new("tags", DataType::string()), &csv())?;
+        let elements =
+            |array: ArrayRef| array.as_string::<i32>().iter().map(|it| it.map(str::to_owned)).collect();
+        Ok(decoded.as_list::<i32>().iter().map(|array| array.map(elements)).collect())
+    }
+
+    #[test]
+    fn null_and_empty_are_distinct_for_arrays_and_for_elements() {
+        let decoded = strings(vec![None, Some("["), Some("[\"\"\n\u{1}\n\"a,\"\"\nb\"\n")]).unwrap();
+        let elements = vec![Some(String::new()), None, Some("a,\"\nb".to_owned())];
+        assert_eq!(decoded, [None, Some(Vec::new()), Some(elements)]);
+        assert!(strings(vec![Some("nested")]).unwrap_err().to_string().contains("multidimensional"));
+    }
+}
