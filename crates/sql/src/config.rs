@@ -7,7 +7,10 @@ pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 
+use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::models::{MAX_CONCURRENCY, PredictOptions};
+use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use crate::physical::{SinkSettings, UpsertMaterialize};
 use crate::udf::{java, python};
 use crate::zone::Zone;
 
@@ -32,6 +35,23 @@ const JARS: &str = "pipeline.jars";
 const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
 const PREDICT_CONCURRENCY: &str = "table.exec.async-ml-predict.max-concurrent-operations";
 const PREDICT_TIMEOUT: &str = "table.exec.async-ml-predict.timeout";
+const NOT_NULL_ENFORCER: &str = "table.exec.sink.not-null-enforcer";
+const TYPE_LENGTH_ENFORCER: &str = "table.exec.sink.type-length-enforcer";
+const NESTED_ENFORCER: &str = "table.exec.sink.nested-constraint-enforcer";
+const UPSERT_MATERIALIZE: &str = "table.exec.sink.upsert-materialize";
+const REQUIRE_ON_CONFLICT: &str = "table.exec.sink.require-on-conflict";
+const CDC_EVENTS_DUPLICATE: &str = "table.exec.source.cdc-events-duplicate";
+const EARLY_FIRE_ENABLED: &str = "table.exec.emit.early-fire.enabled";
+const EARLY_FIRE_DELAY: &str = "table.exec.emit.early-fire.delay";
+const LATE_FIRE_ENABLED: &str = "table.exec.emit.late-fire.enabled";
+const LATE_FIRE_DELAY: &str = "table.exec.emit.late-fire.delay";
+const ALLOW_LATENESS: &str = "table.exec.emit.allow-lateness";
+const SORT_DEFAULT_LIMIT: &str = "table.exec.sort.default-limit";
+const LEGACY_CAST: &str = "table.exec.legacy-cast-behaviour";
+const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
+const EXCLUDE_DEFAULT_METADATA: &str = "EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS";
+const EXCLUDE_ALIASED_METADATA: &str = "EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS";
+const FORCE_RECOMPILE: &str = "table.plan.force-recompile";
 /// Maximum number of rows that are buffered for the result of an updating query.
 pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 
@@ -87,11 +107,77 @@ pub const SETTINGS: &[Setting] = &[
         "maximum number of result rows buffered for an updating SELECT; a query with more fails",
     ),
     setting(
-        "table.exec.sink.not-null-enforcer",
+        NOT_NULL_ENFORCER,
         Kind::OneOf(&["ERROR", "DROP"]),
         "ERROR",
         "how a NULL in a NOT NULL column is handled: `ERROR` fails the job, `DROP` drops the row",
     ),
+    setting(
+        TYPE_LENGTH_ENFORCER,
+        Kind::OneOf(&["IGNORE", "TRIM_PAD", "ERROR"]),
+        "IGNORE",
+        "how a value that does not fit the [length of a sink column](sql.md#sink-constraints) is handled",
+    ),
+    setting(
+        NESTED_ENFORCER,
+        Kind::OneOf(&["IGNORE", "ROWS", "ROWS_AND_COLLECTIONS"]),
+        "IGNORE",
+        "the nested types in which NOT NULL and lengths are [enforced](sql.md#sink-constraints)",
+    ),
+    setting(
+        UPSERT_MATERIALIZE,
+        Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
+        "NONE",
+        "when an upsert sink gets [`ON CONFLICT DO DEDUPLICATE`](sql.md#on-conflict) without the clause",
+    ),
+    setting(
+        REQUIRE_ON_CONFLICT,
+        Kind::Boolean,
+        "false",
+        "rejects an INSERT without `ON CONFLICT` if several rows can have the same primary key",
+    ),
+    setting(
+        CDC_EVENTS_DUPLICATE,
+        Kind::Boolean,
+        "false",
+        "removes [duplicate change events](sql.md#duplicate-change-events) from CDC tables, by primary key",
+    ),
+    setting(
+        EARLY_FIRE_ENABLED,
+        Kind::Boolean,
+        "false",
+        "group windows emit [results before they close](sql.md#early-and-late-firing)",
+    ),
+    setting(EARLY_FIRE_DELAY, Kind::Duration, "", "delay of an early result; 0: one for every row"),
+    setting(
+        LATE_FIRE_ENABLED,
+        Kind::Boolean,
+        "false",
+        "[late rows update](sql.md#early-and-late-firing) the results of group windows",
+    ),
+    setting(LATE_FIRE_DELAY, Kind::Duration, "", "delay of a late result; 0: one for every row"),
+    setting(ALLOW_LATENESS, Kind::Duration, "", "how long a closed window accepts rows, with late firing")
+        .otherwise("the state TTL"),
+    setting(
+        SORT_DEFAULT_LIMIT,
+        Kind::Integer(-1, i32::MAX as i64),
+        "-1",
+        "limit of an ORDER BY without LIMIT in batch mode, if greater than 0",
+    ),
+    setting(
+        LEGACY_CAST,
+        Kind::OneOf(&["DISABLED", "ENABLED"]),
+        "DISABLED",
+        "`ENABLED`: CAST in a query returns NULL instead of failing, and neither trims nor pads",
+    ),
+    setting(
+        COLUMN_EXPANSION,
+        Kind::Checked(check_column_expansion),
+        "",
+        "columns of a table that `*` omits: `EXCLUDE_DEFAULT_VIRTUAL_METADATA_COLUMNS`, \
+         `EXCLUDE_ALIASED_VIRTUAL_METADATA_COLUMNS` (those with `FROM`), or both, separated by `;`",
+    ),
+    setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
         RUNTIME_MODE,
         Kind::OneOf(&["streaming", "batch", "automatic"]),
@@ -295,7 +381,91 @@ pub fn watermark_interval(config: &Config) -> Duration {
 
 /// `table.exec.sink.not-null-enforcer` is DROP.
 pub fn drops_null_for_not_null(config: &Config) -> bool {
-    config.get("table.exec.sink.not-null-enforcer") == Some("DROP")
+    is(config, NOT_NULL_ENFORCER, "DROP")
+}
+
+/// Whether a key has this value, in any case.
+fn is(config: &Config, key: &str, value: &str) -> bool {
+    config.get(key).is_some_and(|set| set.trim().eq_ignore_ascii_case(value))
+}
+
+/// The `table.exec.sink.…` keys.
+pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
+    let upper = |key| config.get(key).unwrap_or_default().trim().to_ascii_uppercase();
+    SinkSettings {
+        not_null: if drops_null_for_not_null(config) {
+            NotNullEnforcer::Drop
+        } else {
+            NotNullEnforcer::Error
+        },
+        type_length: match upper(TYPE_LENGTH_ENFORCER).as_str() {
+            "TRIM_PAD" => TypeLengthEnforcer::TrimPad,
+            "ERROR" => TypeLengthEnforcer::Error,
+            _ => TypeLengthEnforcer::Ignore,
+        },
+        nested: match upper(NESTED_ENFORCER).as_str() {
+            "ROWS" => NestedEnforcer::Rows,
+            "ROWS_AND_COLLECTIONS" => NestedEnforcer::RowsAndCollections,
+            _ => NestedEnforcer::Ignore,
+        },
+        upsert_materialize: match upper(UPSERT_MATERIALIZE).as_str() {
+            "AUTO" => UpsertMaterialize::Auto,
+            "FORCE" => UpsertMaterialize::Force,
+            _ => UpsertMaterialize::None,
+        },
+        requires_on_conflict: is(config, REQUIRE_ON_CONFLICT, "true"),
+    }
+}
+
+/// The keys that change what a query means.
+pub(crate) fn query_settings(config: &Config) -> QuerySettings {
+    let duration = |key| config.get(key).map(|_| config.duration(key));
+    let phase = |enabled, delay| FirePhase {
+        enabled: is(config, enabled, "true") && !is_batch(config),
+        delay: duration(delay),
+    };
+    let excludes = |strategy: &str| {
+        let mut set = strategies(config.get(COLUMN_EXPANSION).unwrap_or_default());
+        set.any(|set| set.eq_ignore_ascii_case(strategy))
+    };
+    QuerySettings {
+        emit: EmitStrategy {
+            early: phase(EARLY_FIRE_ENABLED, EARLY_FIRE_DELAY),
+            late: phase(LATE_FIRE_ENABLED, LATE_FIRE_DELAY),
+            allowed_lateness: duration(ALLOW_LATENESS).unwrap_or_else(|| state_ttl(config)),
+        },
+        legacy_casts: is(config, LEGACY_CAST, "ENABLED"),
+        excludes_default_metadata: excludes(EXCLUDE_DEFAULT_METADATA),
+        excludes_aliased_metadata: excludes(EXCLUDE_ALIASED_METADATA),
+    }
+}
+
+/// The items of a list in either of Flink's forms: `a;b` and `[a, b]`.
+fn strategies(list: &str) -> impl Iterator<Item = &str> {
+    list.split([';', ',', '[', ']']).map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn check_column_expansion(value: &str) -> Result<(), String> {
+    let known = [EXCLUDE_DEFAULT_METADATA, EXCLUDE_ALIASED_METADATA];
+    match strategies(value).find(|item| !known.iter().any(|known| known.eq_ignore_ascii_case(item))) {
+        Some(unknown) => Err(format!("expected {}, but found {unknown}", known.join(" or "))),
+        None => Ok(()),
+    }
+}
+
+/// `table.exec.source.cdc-events-duplicate`.
+pub(crate) fn has_duplicate_cdc_events(config: &Config) -> bool {
+    is(config, CDC_EVENTS_DUPLICATE, "true")
+}
+
+/// `table.exec.sort.default-limit`, if it is positive.
+pub(crate) fn default_sort_limit(config: &Config) -> Option<u64> {
+    u64::try_from(config.integer(SORT_DEFAULT_LIMIT)).ok().filter(|limit| *limit > 0)
+}
+
+/// `table.plan.force-recompile`.
+pub(crate) fn forces_recompile(config: &Config) -> bool {
+    is(config, FORCE_RECOMPILE, "true")
 }
 
 #[cfg(test)]

@@ -359,7 +359,9 @@ pub(crate) fn aggregate_plan(
         if let Some(key) = unique.iter().find(|k| role(**k, property) && is_property(k)) {
             properties.push(property);
             let name = input.schema[*key].name.clone();
-            schema.push(Column { name, ..property_column(property, window) });
+            // A window that is emitted several times is not complete for a downstream window operator.
+            let role = window.firing.is_none().then_some((property, window));
+            schema.push(Column { name, window: role, ..property_column(property, window) });
         }
     }
     let keys = key_positions

@@ -8,6 +8,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
+use super::time_travel::{named_table, point_in_time};
 use super::{Binder, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
@@ -88,7 +89,9 @@ impl Binder<'_> {
         if let TableFactor::Derived { lateral: true, subquery, alias, sample: None } = relation {
             return self.lateral((left, scope), (subquery, alias.as_ref()), kind, condition);
         }
-        if let TableFactor::Table { version: Some(version), .. } = relation {
+        if let TableFactor::Table { version: Some(version), .. } = relation
+            && point_in_time(version).is_none()
+        {
             return self.temporal_join(left, &scope, relation, version, kind, condition);
         }
         let right = self.factor(relation)?;
@@ -204,20 +207,21 @@ impl Binder<'_> {
             return self.table_function((one, &Scope::default()), call, JoinKind::Inner, None);
         }
         match factor {
-            TableFactor::Table { version: Some(_), .. } => Err(SqlError::validation(
-                "Temporal table can only be used in temporal join and only supports 'FOR SYSTEM_TIME AS OF' left table's \
-                 time attribute field: SELECT … FROM a JOIN b FOR SYSTEM_TIME AS OF a.time ON …",
-                factor.span(),
-            )),
             TableFactor::Table { sample: Some(_), .. } => {
                 Err(SqlError::unsupported("TABLESAMPLE", factor.span()))
             }
-            TableFactor::Table { name, alias, args: None, with_hints, .. } => {
+            TableFactor::Table { name, alias, args: None, with_hints, version, .. } => {
                 let hints = option_hints(with_hints)?;
-                let (plan, path) = self.named(name, &hints, None)?;
-                aliased(plan, alias.as_ref(), path)
+                let (plan, path) = match version {
+                    Some(version) => self.as_of(name, hints, version)?,
+                    None => self.named(name, &hints, None)?,
+                };
+                let unexpanded =
+                    named_table(&plan, &path).map(|table| self.names.settings().unexpanded_columns(table));
+                let (plan, scope) = aliased(plan, alias.as_ref(), path)?;
+                Ok((plan, Scope { unexpanded: unexpanded.unwrap_or_default(), ..scope }))
             }
-            TableFactor::Table { name, alias, args: Some(args), .. } => {
+            TableFactor::Table { name, alias, args: Some(args), version: None, .. } => {
                 let plan = self.window_tvf(name, &args.args, factor.span())?;
                 aliased(plan, alias.as_ref(), Vec::new())
             }

@@ -54,7 +54,12 @@ impl Binder<'_> {
             let of = group_by.iter().map(|key| self.scalar(key, &scope)).collect::<Result<Vec<_>, _>>()?;
             (plan, keys) = plan.with_columns(&of);
         }
-        let plan = with_window(plan, time, kind, keys);
+        let firing = match kind {
+            WindowKind::Session { .. } => Ok(None),
+            _ => self.names.settings().emit.firing(scope.schema[time].proctime),
+        };
+        let firing = firing.map_err(|reason| SqlError::validation(reason, window.span))?;
+        let plan = with_window(plan, time, (kind, firing), keys);
         let (known, len) = (scope.schema.len(), 3);
         let start = plan.schema.len() - len;
         for (column, now) in scope.schema.iter_mut().zip(&plan.schema) {

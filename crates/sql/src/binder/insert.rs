@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Ident, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};
@@ -201,7 +201,9 @@ fn to_sink(
                 field.name
             )));
         }
-        projection.push(implicit_cast(value, &field.data_type, span)?);
+        // NOT NULL of a nested field is checked at run time, if at all, as that of a column is.
+        let relaxed = |_| implicit_cast(value.clone(), &nullable_throughout(&field.data_type), span);
+        projection.push(implicit_cast(value.clone(), &field.data_type, span).or_else(relaxed)?);
     }
     // The connector has a type of its own for what it knows.
     for (value, metadata) in projection[table.physical.len()..].iter_mut().zip(table.written_metadata()) {
@@ -217,6 +219,18 @@ fn to_sink(
             Column { rowtime: column.rowtime, ..Column::new(field.name.clone(), field.data_type.clone()) };
     }
     Ok(plan)
+}
+
+/// The type without NOT NULL at any level.
+fn nullable_throughout(data_type: &DataType) -> DataType {
+    let boxed = |inner: &DataType| Box::new(nullable_throughout(inner));
+    let field = |field: &Field| Field::new(field.name.clone(), nullable_throughout(&field.data_type));
+    DataType::from(match &data_type.kind {
+        TypeKind::Array(element) => TypeKind::Array(boxed(element)),
+        TypeKind::Map(key, value) => TypeKind::Map(boxed(key), boxed(value)),
+        TypeKind::Row(fields) => TypeKind::Row(fields.iter().map(field).collect()),
+        other => other.clone(),
+    })
 }
 
 pub(super) fn show<'a>(columns: impl Iterator<Item = (&'a str, &'a DataType)>) -> String {

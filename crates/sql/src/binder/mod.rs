@@ -28,9 +28,11 @@ pub(crate) mod scope;
 mod select;
 mod select_advice;
 mod sets;
+pub(crate) mod settings;
 mod state_ttl;
 mod subquery;
 mod temporal;
+mod time_travel;
 mod user_functions;
 mod using;
 mod window;
@@ -88,6 +90,11 @@ pub(crate) trait RelationResolver {
         rowtime: Option<&str>,
         span: Span,
     ) -> Result<ResolvedRelation, SqlError>;
+
+    /// The session's settings.
+    fn settings(&self) -> settings::QuerySettings {
+        settings::QuerySettings::default()
+    }
 }
 
 /// Maximum nesting depth of views and subqueries.
@@ -211,7 +218,7 @@ impl<'a> Binder<'a> {
     /// Binds a scalar expression.
     pub(crate) fn scalar(&self, expr: &ast::Expr, scope: &Scope) -> Result<ScalarExpr, SqlError> {
         let names = NestedScope { scope, outer: &self.outer };
-        let bound = crate::expr::bind::bind_expr(expr, &names, self.ctx)?;
+        let bound = crate::expr::bind::bind_expr(&self.names.settings().with_casts(expr), &names, self.ctx)?;
         Ok(crate::expr::fold(&bound, self.ctx))
     }
 

@@ -5,6 +5,8 @@
 
 use std::ops::ControlFlow;
 
+use arrow::array::AsArray;
+use arrow::datatypes::Decimal128Type;
 use sqlparser::ast::{
     self, Expr, Ident, NamedWindowDefinition, NamedWindowExpr, Spanned, WindowFrameBound, WindowFrameUnits,
     WindowSpec, WindowType,
@@ -20,6 +22,7 @@ use super::user_functions::unknown_function;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::expr::aggregate::aggregate;
+use crate::expr::types::is_numeric;
 use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, same};
 
@@ -29,6 +32,8 @@ struct BoundOverWindow {
     partition: Vec<ScalarExpr>,
     order: Vec<(ScalarExpr, Direction)>,
     frame: Frame,
+    /// The number of decimal places in the offsets of `frame`.
+    frame_scale: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +51,7 @@ struct OverCall {
 
 impl PartialEq for BoundOverWindow {
     fn eq(&self, other: &Self) -> bool {
-        self.frame == other.frame
+        (self.frame, self.frame_scale) == (other.frame, other.frame_scale)
             && self.partition.len() == other.partition.len()
             && self.order.len() == other.order.len()
             && self.partition.iter().zip(&other.partition).all(|(a, b)| same(a, b))
@@ -142,8 +147,9 @@ impl Binder<'_> {
             let nulls_first = by.options.nulls_first.unwrap_or(!descending);
             order.push((self.scalar(&by.expr, scope)?, Direction { descending, nulls_first }));
         }
-        let frame = self.frame(&name, aggregate.function(), &spec, &order, span)?;
-        Ok(OverCall { aggregate, window: BoundOverWindow { partition, order, frame }, span })
+        let frame_scale = self.frame_scale(&spec, &order)?;
+        let frame = self.frame(&name, aggregate.function(), &spec, &order, frame_scale, span)?;
+        Ok(OverCall { aggregate, window: BoundOverWindow { partition, order, frame, frame_scale }, span })
     }
 
     /// The frame that is written, or that the function has without one.
@@ -153,6 +159,7 @@ impl Binder<'_> {
         function: F,
         spec: &WindowSpec,
         order: &[(ScalarExpr, Direction)],
+        scale: u8,
         span: Span,
     ) -> Result<Frame, SqlError> {
         let up_to_here = |rows| Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
@@ -184,8 +191,12 @@ impl Binder<'_> {
         let bound = |bound: &WindowFrameBound| match bound {
             WindowFrameBound::CurrentRow => Ok::<_, SqlError>(Bound::Offset(0)),
             WindowFrameBound::Preceding(None) | WindowFrameBound::Following(None) => Ok(Bound::Unbounded),
-            WindowFrameBound::Preceding(Some(distance)) => Ok(Bound::Offset(-self.distance(distance, rows)?)),
-            WindowFrameBound::Following(Some(distance)) => Ok(Bound::Offset(self.distance(distance, rows)?)),
+            WindowFrameBound::Preceding(Some(distance)) => {
+                Ok(Bound::Offset(-self.distance(distance, rows, scale)?))
+            }
+            WindowFrameBound::Following(Some(distance)) => {
+                Ok(Bound::Offset(self.distance(distance, rows, scale)?))
+            }
         };
         let start = bound(&frame.start_bound)?;
         let end = frame.end_bound.as_ref().map_or(Ok(Bound::Offset(0)), bound)?;
@@ -198,23 +209,51 @@ impl Binder<'_> {
         Ok(Frame { rows, start, end })
     }
 
-    /// How many rows, how many milliseconds, or how much.
-    fn distance(&self, expr: &Expr, rows: bool) -> Result<i64, SqlError> {
+    /// The most decimal places in an offset of the frame. Only a RANGE over numbers can have any.
+    fn frame_scale(&self, spec: &WindowSpec, order: &[(ScalarExpr, Direction)]) -> Result<u8, SqlError> {
+        let is_of_numbers = matches!(order, [(key, _)] if is_numeric(&key.data_type().kind));
+        let frame =
+            spec.window_frame.iter().filter(|frame| is_of_numbers && frame.units == WindowFrameUnits::Range);
+        let mut most = 0;
+        for bound in frame.flat_map(|frame| [&frame.start_bound].into_iter().chain(&frame.end_bound)) {
+            if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
+                bound
+                && let TypeKind::Decimal { scale, .. } =
+                    self.scalar(offset, &Scope::default())?.data_type().kind
+            {
+                most = most.max(scale);
+            }
+        }
+        Ok(most)
+    }
+
+    /// An offset of a frame: a number of rows, milliseconds, or a number with `scale` decimal places, unscaled.
+    fn distance(&self, expr: &Expr, rows: bool, scale: u8) -> Result<i64, SqlError> {
         let bound = self.scalar(expr, &Scope::default())?;
-        let distance = match &bound {
+        let unscaled = match &bound {
             ScalarExpr::Literal { value, data_type } if value.null_count() == 0 => match data_type.kind {
                 TypeKind::IntervalDayTime if rows => None,
                 TypeKind::TinyInt
                 | TypeKind::SmallInt
                 | TypeKind::Int
                 | TypeKind::BigInt
-                | TypeKind::IntervalDayTime => crate::integer_columns::widen(value).map(|value| value[0]),
+                | TypeKind::IntervalDayTime => {
+                    crate::integer_columns::widen(value).map(|value| (value[0].into(), 0))
+                }
+                TypeKind::Decimal { scale, .. } => {
+                    Some((value.as_primitive::<Decimal128Type>().value(0), scale))
+                }
                 _ => None,
             },
             _ => None,
         };
+        let distance = unscaled.and_then(|(value, own_scale): (i128, u8)| {
+            let factor = 10i128.checked_pow(scale.checked_sub(own_scale)?.into())?;
+            i64::try_from(value.checked_mul(factor)?).ok()
+        });
         distance.filter(|distance| *distance >= 0).ok_or_else(|| {
-            let expected = if rows { "a number of rows" } else { "a constant INTERVAL or an integer" };
+            let expected =
+                if rows { "a number of rows" } else { "a constant INTERVAL, or a number of up to 18 digits" };
             SqlError::validation(
                 format!("The frame of an OVER clause needs {expected}, not `{expr}`"),
                 expr.span(),
@@ -281,7 +320,14 @@ fn with_over(plan: Plan, mut scope: Scope, calls: Vec<(usize, OverCall)>, is_num
         Node::RowNumber { input, function: calls[0].1.aggregate.function(), partition, order }
     } else {
         let aggregates = calls.iter().map(|(number, call)| call.aggregate.call(name(*number), at)).collect();
-        Node::Over { input, partition, order, frame: window.frame, calls: aggregates }
+        Node::Over {
+            input,
+            partition,
+            order,
+            frame: window.frame,
+            frame_scale: window.frame_scale,
+            calls: aggregates,
+        }
     };
     // The new columns come behind all that the scope knows, so that its positions stay true.
     scope.schema.extend(schema.iter().skip(scope.schema.len()).cloned());

@@ -30,6 +30,8 @@ pub(crate) struct Scope {
     pub(super) hidden: Vec<usize>,
     /// The columns that `*` begins with.
     pub(super) first: Vec<usize>,
+    /// Columns that `*` omits, because of `table.column-expansion-strategy`.
+    pub(super) unexpanded: Vec<usize>,
     /// Names of columns that are called as their relation: they still lead there.
     pub(super) former: Vec<(usize, String)>,
 }
@@ -48,6 +50,7 @@ impl Scope {
         joined.schema.extend(other.schema.iter().cloned());
         joined.hidden.extend(other.hidden.iter().map(|at| at + shift));
         joined.first.extend(other.first.iter().map(|at| at + shift));
+        joined.unexpanded.extend(other.unexpanded.iter().map(|at| at + shift));
         joined.former.extend(other.former.iter().map(|(at, name)| (at + shift, name.clone())));
         joined
             .relations
@@ -59,7 +62,7 @@ impl Scope {
     pub(super) fn star(&self) -> impl Iterator<Item = usize> + '_ {
         let others =
             (0..self.schema.len()).filter(|at| !self.first.contains(at) && !self.hidden.contains(at));
-        self.first.iter().copied().chain(others)
+        self.first.iter().copied().chain(others.filter(|at| !self.unexpanded.contains(at)))
     }
 
     /// The only column of this name.

@@ -135,6 +135,7 @@ impl Binder<'_> {
                     match scope.relation(&name_parts(name)?, name.span()) {
                         Ok(relation) => {
                             let columns = relation.start..relation.start + relation.len;
+                            let columns = columns.filter(|at| !scope.unexpanded.contains(at));
                             items.extend(columns.map(|i| star(scope, i, item.span())));
                         }
                         Err(error) => items.extend(fields(scope, name).ok_or(error)?),

@@ -30,7 +30,6 @@ impl Binder<'_> {
         kind: JoinKind,
         on: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
-        let time = self.time_attribute(version, relation, scope)?;
         if !matches!(kind, JoinKind::Inner | JoinKind::Left) {
             let kind = if kind == JoinKind::Right { "RIGHT" } else { "FULL" };
             return Err(SqlError::validation(
@@ -45,6 +44,7 @@ impl Binder<'_> {
             *version = None;
         }
         let (right, right_scope) = self.factor(&current)?;
+        let event_time = self.version_time(version, relation, scope, &right_scope)?;
         let mut scope = scope.join(&right_scope);
         let condition = self.join_condition(on, &scope)?;
         let width = left.schema.len();
@@ -57,11 +57,11 @@ impl Binder<'_> {
             Column { data_type, window: None, ..c.clone().materialized() }
         }));
         let place = (relation.span(), on.map_or(relation.span(), Spanned::span));
-        let node = if left.schema[time].proctime {
+        let node = if let Some(time) = event_time {
+            versioned(left, right, kind, condition, time, place)?
+        } else {
             check_lookup(&right, &condition, left.schema.len(), place)?;
             Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition }
-        } else {
-            versioned(left, right, kind, condition, time, place)?
         };
         let mut plan = Plan { node, schema };
         if added > 0 {
@@ -74,12 +74,15 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    fn time_attribute(
+    /// The left event-time column that `version` names, or `None` for processing time. Processing time is
+    /// the same on both sides, so as in Flink it may be an attribute of the right table.
+    fn version_time(
         &self,
         version: &TableVersion,
         relation: &TableFactor,
         left: &Scope,
-    ) -> Result<usize, SqlError> {
+        right: &Scope,
+    ) -> Result<Option<usize>, SqlError> {
         let wrong = |hint: &str, span: Span| {
             let message = "Temporal table join currently only supports 'FOR SYSTEM_TIME AS OF' left table's time attribute field";
             SqlError::validation(format!("{message}{hint}"), span)
@@ -90,12 +93,14 @@ impl Binder<'_> {
         if !matches!(expr, ast::Expr::Identifier(_) | ast::Expr::CompoundIdentifier(_)) {
             return Err(wrong(&format!(", not an expression such as {expr}"), expr.span()));
         }
-        match self.scalar(expr, left)? {
-            ScalarExpr::Column { index, .. }
-                if left.schema[index].is_event_time() || left.schema[index].proctime =>
-            {
-                Ok(index)
-            }
+        let (time, scope, is_left) = match (self.scalar(expr, left), self.scalar(expr, right)) {
+            (Err(_), Ok(time)) => (time, right, false),
+            (time, _) => (time?, left, true),
+        };
+        match time {
+            ScalarExpr::Column { index, .. } if scope.schema[index].proctime => Ok(None),
+            _ if !is_left => Err(wrong(&format!(", but {expr} belongs to the right table"), expr.span())),
+            ScalarExpr::Column { index, .. } if scope.schema[index].is_event_time() => Ok(Some(index)),
             _ => Err(wrong(
                 &format!(
                     "; {expr} is not a time attribute: declare WATERMARK FOR it, or declare a column AS \

@@ -63,7 +63,11 @@ impl Binder<'_> {
 
     /// Why a function cannot stand in FROM.
     pub(super) fn no_table_function(&self, name: &ObjectName) -> SqlError {
+        let upper = name.to_string().to_ascii_uppercase();
         match self.is_function(name) {
+            _ if matches!(upper.as_str(), "ML_EVALUATE" | "VECTOR_SEARCH") => {
+                SqlError::unsupported(format!("The table function {upper}"), name.span())
+            }
             Ok(true) => SqlError::validation(format!("{name} is not a table function"), name.span()),
             Ok(false) => unknown_function(&name.to_string(), name.span()),
             Err(error) => error,

@@ -13,7 +13,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{WindowKind, WindowProperty};
-use crate::plan::{Column, Node, Plan, Window};
+use crate::plan::{Column, Firing, Node, Plan, Window};
 
 impl Binder<'_> {
     /// `TUMBLE(TABLE t, DESCRIPTOR(ts), size [, offset])` and its kin, with arguments by position or by name.
@@ -31,9 +31,6 @@ impl Binder<'_> {
             "SESSION" => &["DATA", "TIMECOL", "GAP"],
             "FROM_CHANGELOG" | "TO_CHANGELOG" => return self.changelog_function(&function, args, span),
             "ML_PREDICT" => return self.predict(args, span),
-            "ML_EVALUATE" | "VECTOR_SEARCH" => {
-                return Err(SqlError::unsupported(format!("The table function {function}"), span));
-            }
             _ => return Err(self.no_table_function(name)),
         };
         let given = arguments(&function, parameters, args)?;
@@ -87,7 +84,7 @@ impl Binder<'_> {
                 _ => return Err(SqlError::validation("PARTITION BY expects column names", key.span())),
             }
         }
-        Ok(with_window(input, time, kind, keys))
+        Ok(with_window(input, time, (kind, None), keys))
     }
 
     fn time_column(&self, arg: &ast::Expr, scope: &Scope, function: &str) -> Result<usize, SqlError> {
@@ -248,10 +245,15 @@ pub(super) fn is_timestamp(column: &Column) -> bool {
 }
 
 /// Appends the window columns to `input`. Its event-time column stays, but speaks of the watermark no more than before.
-pub(crate) fn with_window(input: Plan, time: usize, kind: WindowKind, keys: Vec<usize>) -> Plan {
+pub(crate) fn with_window(
+    input: Plan,
+    time: usize,
+    (kind, firing): (WindowKind, Option<Firing>),
+    keys: Vec<usize>,
+) -> Plan {
     let time_type = input.schema[time].data_type.clone();
     let ltz = matches!(time_type.kind, TypeKind::TimestampLtz(_));
-    let window = Window { kind, ltz, proctime: input.schema[time].proctime };
+    let window = Window { kind, ltz, proctime: input.schema[time].proctime, firing };
     let mut schema = input.schema.clone();
     for column in &mut schema {
         column.window = None;

@@ -32,8 +32,15 @@ impl Catalog {
             );
             return Err(SqlError::catalog(message).at(name.span()));
         }
-        if let AlterTable::RenameTo(new) = operation {
-            return self.rename(name, new);
+        match operation {
+            AlterTable::RenameTo(new) => return self.rename(name, new),
+            AlterTable::AddPartition { if_not_exists, partition, .. } => {
+                return self.add_partition(name, partition, *if_not_exists);
+            }
+            AlterTable::DropPartition { if_exists, partition } => {
+                return self.drop_partition(name, partition, *if_exists);
+            }
+            _ => {}
         }
         let Some(CatalogObject::Table(table)) = self.object_mut(&path) else { return Ok(()) };
         let mut changed = table.clone();
@@ -143,10 +150,7 @@ fn change(table: &mut CatalogTable, operation: &AlterTable, name: &ObjectName) -
                 return Err(SqlError::validation(format!("table {name} has no distribution"), span));
             }
         }
-        AlterTable::AddPartition { .. } | AlterTable::DropPartition { .. } => {
-            return Err(SqlError::unsupported("ALTER TABLE … PARTITION", span));
-        }
-        AlterTable::RenameTo(_) => {}
+        AlterTable::RenameTo(_) | AlterTable::AddPartition { .. } | AlterTable::DropPartition { .. } => {}
     }
     Ok(())
 }

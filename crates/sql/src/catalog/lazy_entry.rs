@@ -5,6 +5,7 @@
 //! Invariant: a definition that the session has not modified is returned exactly as it was loaded.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -74,6 +75,8 @@ pub(super) struct LazyEntry {
     /// `None`: it was made or changed here.
     told: Option<StoredDefinition>,
     defined: OnceLock<Result<ParsedDefinition>>,
+    /// The partitions that were added to a table, each as the values of its partition keys.
+    pub(super) partitions: BTreeSet<Vec<String>>,
 }
 
 thread_local! {
@@ -105,12 +108,16 @@ impl LazyEntry {
     /// One that was made here.
     pub(super) fn new(object: CatalogObject) -> Self {
         let defined = ParsedDefinition { object, unbound: None, uses: Vec::new() };
-        Self { told: None, defined: OnceLock::from(Ok(defined)) }
+        Self { told: None, defined: OnceLock::from(Ok(defined)), partitions: BTreeSet::new() }
     }
 
     /// One that another catalog keeps.
     pub(super) fn told(definition: Definition, by: Arc<dyn DefinitionParser>) -> Self {
-        Self { told: Some(StoredDefinition { definition, by }), defined: OnceLock::new() }
+        Self {
+            told: Some(StoredDefinition { definition, by }),
+            defined: OnceLock::new(),
+            partitions: BTreeSet::new(),
+        }
     }
 
     pub(super) fn is_view(&self) -> bool {

@@ -4,7 +4,7 @@
 //! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs;
 //! - `table`: table definitions and their validation;
 //! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
-//! - `alter`: `ALTER TABLE` and `ALTER VIEW`;
+//! - `alter`: `ALTER TABLE` and `ALTER VIEW`; `partitions`: the partition statements and `ANALYZE TABLE`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
 //! - `permanent`: the part of `default_catalog` that a cluster persists; `lazy_entry`: a lazily parsed table or
 //!   view;
@@ -21,6 +21,7 @@ mod external;
 mod lazy_entry;
 mod like;
 pub(crate) mod materialized;
+mod partitions;
 mod permanent;
 mod show;
 mod table;

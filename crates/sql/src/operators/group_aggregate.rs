@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, Int8Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take;
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, Schema, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, SchemaRef};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
-use streamkeeper_types::schema::to_arrow_schema;
 
 use super::ROW_KIND;
 use super::aggregate::{Aggregates, Layout, RunningResults, keep_equal};
+use super::calc::changelog_schema;
 use super::group_rows::{GroupChange, GroupRows};
 use super::join::{key_types, no_keys};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -49,19 +49,7 @@ pub struct GroupAggregateState {
 impl GroupAggregate {
     /// The operator of `spec`.
     pub fn new(spec: GroupAggregateSpec) -> Self {
-        let mut fields = to_arrow_schema(&spec.output).fields().to_vec();
-        if spec.output_changelog {
-            fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
-        }
-        Self::of(GroupAggregateState {
-            output: Arc::new(Schema::new(fields)),
-            at_end: false,
-            tells_use: false,
-            table: no_keys(),
-            aggregates: Aggregates::default(),
-            rows: GroupRows::new(spec.input_changelog),
-            spec,
-        })
+        Self::of(GroupAggregateState::new(spec))
     }
 
     /// Sets the state TTL of groups. Zero disables it.
@@ -77,6 +65,66 @@ impl GroupAggregate {
         self.held.state.at_end = true;
         self
     }
+}
+
+/// The interface for operators that decide themselves when results are emitted.
+impl GroupAggregateState {
+    pub(super) fn new(spec: GroupAggregateSpec) -> Self {
+        Self {
+            output: changelog_schema(&spec.output, spec.output_changelog),
+            at_end: false,
+            tells_use: false,
+            table: no_keys(),
+            aggregates: Aggregates::default(),
+            rows: GroupRows::new(spec.input_changelog),
+            spec,
+        }
+    }
+
+    /// The group of each row of these key columns. New groups are empty.
+    pub(super) fn intern(&mut self, keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<u32>> {
+        let mut ids = Vec::new();
+        self.table.intern(keys, rows, &mut ids)?;
+        self.rows.grow(self.table.capacity(), 0);
+        self.aggregates.grow(self.table.capacity());
+        Ok(ids)
+    }
+
+    /// Applies each row to its group, and emits nothing. A group that loses its last row is not removed.
+    pub(super) fn accumulate(&mut self, ids: &[u32], batch: &RecordBatch) -> OperatorResult<()> {
+        let capacity = self.table.capacity();
+        if !self.spec.input_changelog {
+            self.rows.count(ids, None);
+            return self.aggregates.update(capacity, ids, batch);
+        }
+        let changes = self.rows.count(ids, Some(&retractions(batch)?));
+        let known = (0u32..).zip(changes).filter(|(_, change)| *change != GroupChange::Ignored);
+        let known = UInt32Array::from_iter_values(known.map(|(row, _)| row));
+        let ids: Vec<u32> = known.values().iter().map(|row| ids[*row as usize]).collect();
+        let batch = arrow::compute::take_record_batch(batch, &known)?;
+        self.aggregates.update_changes(capacity, &ids, &batch, row_kinds(&batch)?)
+    }
+
+    pub(super) fn has_rows(&self, id: u32) -> bool {
+        self.rows.get(id) > 0
+    }
+
+    /// The keys and the current results of some groups.
+    pub(super) fn results(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.table.key_columns(ids)?;
+        columns.extend(self.aggregates.evaluate(ids)?);
+        Ok(columns)
+    }
+}
+
+fn row_kinds(batch: &RecordBatch) -> OperatorResult<&Int8Array> {
+    let kinds = batch.column_by_name(ROW_KIND).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+    kinds.ok_or_else(|| OperatorError::fatal("a changelog batch has no row kind column"))
+}
+
+/// Whether each row of a changelog is a retraction.
+fn retractions(batch: &RecordBatch) -> OperatorResult<Vec<bool>> {
+    Ok(row_kinds(batch)?.values().iter().map(|kind| matches!(*kind, UPDATE_BEFORE | DELETE)).collect())
 }
 
 impl GroupAggregateState {
@@ -351,12 +399,7 @@ impl KeyedLogic for GroupAggregateState {
             self.rows.grow(self.table.capacity(), 1);
             return self.aggregates.update(self.table.capacity(), &ids, &batch);
         }
-        let kinds = batch
-            .column_by_name(ROW_KIND)
-            .and_then(|kinds| kinds.as_primitive_opt::<Int8Type>())
-            .ok_or_else(|| OperatorError::fatal("a changelog batch has no row kind column"))?;
-        let retract =
-            kinds.values().iter().map(|kind| matches!(*kind, UPDATE_BEFORE | DELETE)).collect::<Vec<_>>();
+        let retract = retractions(&batch)?;
         let mut rest = batch.clone();
         let mut done = 0;
         while done < batch.num_rows() {

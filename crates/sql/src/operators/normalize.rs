@@ -4,6 +4,9 @@
 //! Invariant: the emitted changelog materializes to the last row of each key. Every update includes the old
 //! row, and every deletion has all columns.
 //!
+//! It also removes duplicate events from a full changelog (`table.exec.source.cdc-events-duplicate`): the
+//! stored row replaces the old row of each event.
+//!
 //! If a source omits values from an update, it [marks them as unchanged](UNCHANGED_COLUMN), and this operator
 //! fills them in from the previous row.
 
@@ -12,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int8Array, RecordBatch, UInt32Array};
-use arrow::compute::{interleave, take_record_batch};
+use arrow::compute::{filter_record_batch, interleave, take, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_connectors::table::UNCHANGED_COLUMN;
 use streamkeeper_dataflow::operator::Output;
@@ -22,6 +25,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::aggregate::keep_equal;
 use super::calc::{changelog_schema, missing_row_kind};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, no_keys};
@@ -45,6 +49,10 @@ pub struct NormalizeState {
     rows: RowStore,
     /// By key; `NO_ROW`: it has none.
     last: Vec<u32>,
+    /// The input has the old rows of updates.
+    has_update_before: bool,
+    /// An update that changes no value is not emitted.
+    skips_unchanged: bool,
 }
 
 impl Normalize {
@@ -52,8 +60,25 @@ impl Normalize {
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, ttl: Duration) -> Self {
         let rows = RowStore::new(&to_arrow_schema(&columns));
         let schema = changelog_schema(&columns, true);
-        Self::of(NormalizeState { schema, columns, by: keys, table: no_keys(), rows, last: Vec::new() })
-            .living([ttl])
+        Self::of(NormalizeState {
+            schema,
+            columns,
+            by: keys,
+            table: no_keys(),
+            rows,
+            last: Vec::new(),
+            has_update_before: false,
+            skips_unchanged: false,
+        })
+        .living([ttl])
+    }
+
+    /// For a full changelog with duplicate events. With a state TTL, unchanged rows must not be skipped: they
+    /// renew the state of downstream operators.
+    #[must_use]
+    pub(crate) fn deduplicating(mut self, skips_unchanged: bool) -> Self {
+        (self.held.state.has_update_before, self.held.state.skips_unchanged) = (true, skips_unchanged);
+        self
     }
 }
 
@@ -133,6 +158,24 @@ impl NormalizeState {
             key.collect::<Vec<_>>().join(", ")
         ))
     }
+}
+
+/// Removes the updates whose old and new rows are equal. Each old row is directly followed by its new row.
+fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
+    let width = changes.num_columns() - 1;
+    let kinds = changes.column(width).as_primitive::<Int8Type>().values();
+    let updates = (0u32..).zip(kinds).filter(|(_, kind)| **kind == UPDATE_BEFORE);
+    let before = UInt32Array::from_iter_values(updates.map(|(row, _)| row));
+    let after = UInt32Array::from_iter_values(before.values().iter().map(|row| row + 1));
+    let mut same = vec![true; before.len()];
+    for column in &changes.columns()[..width] {
+        keep_equal(&take(column, &before, None)?, &take(column, &after, None)?, &mut same)?;
+    }
+    let mut kept = vec![true; changes.num_rows()];
+    for (row, _) in before.values().iter().zip(same).filter(|(_, same)| *same) {
+        kept[*row as usize..][..2].fill(false);
+    }
+    Ok(filter_record_batch(changes, &kept.into())?)
 }
 
 impl KeyedLogic for NormalizeState {
@@ -228,6 +271,15 @@ impl KeyedLogic for NormalizeState {
         let mut new = self.rows.add(take_record_batch(&rows, &new)?)?.into_iter();
         let (mut slots, mut changes, mut gone) = (Vec::new(), Vec::new(), Vec::new());
         for (row, key) in (0u32..).zip(&keys) {
+            // An old row is a deletion only if the update changes the key.
+            let at = row as usize;
+            if self.has_update_before
+                && kinds.value(at) == UPDATE_BEFORE
+                && keys.get(at + 1) == Some(key)
+                && kinds.value(at + 1) == UPDATE_AFTER
+            {
+                continue;
+            }
             let last = &mut self.last[*key as usize];
             let next = if is_new(&row) { new.next().unwrap_or(NO_ROW) } else { NO_ROW };
             let before = std::mem::replace(last, next);
@@ -245,7 +297,11 @@ impl KeyedLogic for NormalizeState {
         if !slots.is_empty() {
             let mut columns = self.rows.gather(&slots)?;
             columns.push(Arc::new(Int8Array::from(changes)));
-            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+            let changes = RecordBatch::try_new(Arc::clone(&self.schema), columns)?;
+            let changes = if self.skips_unchanged { without_unchanged(&changes)? } else { changes };
+            if changes.num_rows() > 0 {
+                out.emit(changes)?;
+            }
         }
         gone.into_iter().for_each(|slot| self.rows.remove(slot));
         let mut empty = keys;

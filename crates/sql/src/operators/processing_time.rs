@@ -97,6 +97,9 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     ) -> OperatorResult<()> {
         let now = self.reach(now);
         self.next = Some(now + TICK_MS);
+        if self.inner.next_processing_time().is_some_and(|due| due <= now) {
+            self.inner.on_processing_time(now, out)?;
+        }
         // More rows may come in this millisecond.
         self.inner.on_watermark(now - 1, out).map(drop)
     }

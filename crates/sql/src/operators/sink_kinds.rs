@@ -2,18 +2,20 @@
 //! constraint enforcer does.
 //!
 //! Invariant: no row with NULL in a NOT NULL column passes. If lengths are enforced, no value passes whose
-//! length its column type does not allow. As in Flink by default, only top-level columns are checked, not
-//! nested fields.
+//! length its column type does not allow. Nested values are checked only on request, as in Flink.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder};
+use arrow::array::{
+    Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder, StructArray,
+};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::account::{Footprint, SqlOperator};
 
@@ -40,68 +42,222 @@ pub enum TypeLengthEnforcer {
     Error,
 }
 
+/// `table.exec.sink.nested-constraint-enforcer`: the nested values that are checked as well.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum NestedEnforcer {
+    #[default]
+    Ignore,
+    Rows,
+    /// Also the elements of arrays, and the keys and values of maps.
+    RowsAndCollections,
+}
+
+/// Finds the values of an array that violate a constraint of their type, without looking inside them. `None`:
+/// the type has no such constraint.
+type Check = fn(&ArrayRef, &DataType) -> Option<BooleanBuffer>;
+
+/// A part of nested values: its name, its type, and its values.
+type Child<'t> = (&'t str, &'t DataType, ArrayRef);
+
+impl NestedEnforcer {
+    /// Whether any of these columns has a constraint that is enforced.
+    pub(crate) fn has_constraints(self, columns: &[Field], type_length: TypeLengthEnforcer) -> bool {
+        columns.iter().any(|column| self.is_constrained(&column.data_type, type_length))
+    }
+
+    fn is_constrained(self, data_type: &DataType, type_length: TypeLengthEnforcer) -> bool {
+        !data_type.nullable
+            || (type_length != TypeLengthEnforcer::Ignore && limit(data_type).is_some())
+            || self.parts(data_type).into_iter().any(|(_, part)| self.is_constrained(part, type_length))
+    }
+
+    /// The names and types of the parts of a type that are checked.
+    fn parts(self, data_type: &DataType) -> Vec<(&str, &DataType)> {
+        match (&data_type.kind, self) {
+            (TypeKind::Row(fields), Self::Rows | Self::RowsAndCollections) => {
+                fields.iter().map(|field| (field.name.as_str(), &field.data_type)).collect()
+            }
+            (TypeKind::Array(element), Self::RowsAndCollections) => vec![("element", &**element)],
+            (TypeKind::Map(key, value), Self::RowsAndCollections) => {
+                vec![("key", &**key), ("value", &**value)]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The checked parts of nested values. For collections, also the range of each one's entries in them.
+    fn children<'t, 'a>(
+        self,
+        array: &'a ArrayRef,
+        data_type: &'t DataType,
+    ) -> (Vec<Child<'t>>, Option<&'a [i32]>) {
+        let (arrays, offsets) = match data_type.kind {
+            TypeKind::Row(_) => (array.as_struct().columns().to_vec(), None),
+            TypeKind::Array(_) => {
+                let list = array.as_list::<i32>();
+                (vec![Arc::clone(list.values())], Some(list.value_offsets()))
+            }
+            TypeKind::Map(..) => {
+                (array.as_map().entries().columns().to_vec(), Some(array.as_map().value_offsets()))
+            }
+            _ => (Vec::new(), None),
+        };
+        let parts = self.parts(data_type).into_iter().zip(arrays);
+        (parts.map(|((name, data_type), array)| (name, data_type, array)).collect(), offsets)
+    }
+
+    /// The values that violate a constraint, themselves or in a part. `None`: no value does.
+    fn violations(self, array: &ArrayRef, data_type: &DataType, check: Check) -> Option<BooleanBuffer> {
+        let (children, offsets) = self.children(array, data_type);
+        let inside =
+            children.iter().filter_map(|(_, data_type, child)| self.violations(child, data_type, check));
+        let inside = inside.reduce(|a, b| &a | &b).map(|inside| {
+            // The parts of a NULL are arbitrary.
+            let has_violation = |row| array.is_valid(row) && entries(offsets, row).any(|at| inside.value(at));
+            BooleanBuffer::collect_bool(array.len(), has_violation)
+        });
+        let all = check(array, data_type).into_iter().chain(inside).reduce(|a, b| &a | &b);
+        all.filter(|all| all.count_set_bits() > 0)
+    }
+
+    /// The innermost value in row `row` that violates a constraint.
+    fn locate<'t>(self, value: Violation<'t>, check: Check) -> Violation<'t> {
+        let Violation { path, data_type, array, row } = &value;
+        let (children, offsets) = self.children(array, *data_type);
+        for (name, child_type, child) in children.into_iter().filter(|_| array.is_valid(*row)) {
+            let Some(violations) = self.violations(&child, child_type, check) else { continue };
+            let mut entries = entries(offsets, *row).enumerate();
+            let Some((index, row)) = entries.find(|(_, at)| violations.value(*at)) else { continue };
+            let path = match data_type.kind {
+                TypeKind::Row(_) => format!("{path}.{name}"),
+                TypeKind::Array(_) => format!("{path}[{index}]"),
+                _ => format!("{path}[{name}]"),
+            };
+            return self.locate(Violation { path, data_type: child_type, array: child, row }, check);
+        }
+        value
+    }
+}
+
+/// A value that violates a constraint.
+struct Violation<'t> {
+    /// Its column, followed by field names and indexes.
+    path: String,
+    data_type: &'t DataType,
+    array: ArrayRef,
+    row: usize,
+}
+
+/// The positions of a nested value's parts in its children.
+fn entries(offsets: Option<&[i32]>, row: usize) -> Range<usize> {
+    offsets.map_or(row..row + 1, |offsets| offsets[row] as usize..offsets[row + 1] as usize)
+}
+
+fn forbidden_nulls(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuffer> {
+    if data_type.nullable { None } else { array.logical_nulls().map(|nulls| !nulls.inner()) }
+}
+
+fn wrong_lengths(array: &ArrayRef, data_type: &DataType) -> Option<BooleanBuffer> {
+    let limit = limit(data_type)?;
+    let is_wrong = |length: usize| length > limit.length || (limit.fixed && length < limit.length);
+    Some(BooleanBuffer::collect_bool(array.len(), |row| array.is_valid(row) && is_wrong(length(array, row))))
+}
+
+/// The number of characters or bytes of a value.
+fn length(array: &ArrayRef, row: usize) -> usize {
+    match array.as_string_opt::<i32>() {
+        Some(strings) => strings.value(row).chars().count(),
+        None => array.as_binary::<i32>().value(row).len(),
+    }
+}
+
 /// Enforces the sink's constraints.
 #[derive(Debug)]
 pub struct ConstraintEnforcer {
     columns: Vec<Field>,
     not_null: NotNullEnforcer,
     type_length: TypeLengthEnforcer,
+    nested: NestedEnforcer,
     metrics: Arc<TaskMetrics>,
 }
 
 impl ConstraintEnforcer {
     /// For a sink with these columns.
     pub fn new(columns: Vec<Field>, not_null: NotNullEnforcer, type_length: TypeLengthEnforcer) -> Self {
-        Self { columns, not_null, type_length, metrics: Arc::default() }
+        Self { columns, not_null, type_length, nested: NestedEnforcer::Ignore, metrics: Arc::default() }
+    }
+
+    /// Checks nested values too.
+    #[must_use]
+    pub(crate) fn with_nested(self, nested: NestedEnforcer) -> Self {
+        Self { nested, ..self }
     }
 
     /// False when a sink with these columns takes every row, so that the operator can be left out. What the query's types promise does not
     /// count: a source's data can break it.
     pub fn is_needed(sink: &[Field], type_length: TypeLengthEnforcer) -> bool {
-        let enforces_length = type_length != TypeLengthEnforcer::Ignore;
-        sink.iter().any(|column| !column.data_type.nullable || (enforces_length && limit(column).is_some()))
+        NestedEnforcer::Ignore.has_constraints(sink, type_length)
+    }
+
+    /// The first value of a batch that violates a constraint.
+    fn first_violation(&self, batch: &RecordBatch, check: Check) -> Option<Violation<'_>> {
+        self.columns.iter().zip(batch.columns()).find_map(|(Field { name, data_type }, array)| {
+            let row = self.nested.violations(array, data_type, check)?.set_indices().next()?;
+            let column = Violation { path: name.clone(), data_type, array: Arc::clone(array), row };
+            Some(self.nested.locate(column, check))
+        })
     }
 
     /// The rows without NULL where none may be; `None`: all.
     fn without_nulls(&self, batch: &RecordBatch) -> OperatorResult<Option<BooleanArray>> {
-        let mut kept: Option<BooleanBuffer> = None;
-        for (field, column) in self.columns.iter().zip(batch.columns()) {
-            if field.data_type.nullable {
-                continue;
-            }
-            let Some(nulls) = column.logical_nulls().filter(|nulls| nulls.null_count() > 0) else { continue };
-            if self.not_null == NotNullEnforcer::Error {
-                return Err(OperatorError::fatal(format!(
-                    "Column '{}' is NOT NULL, however, a null value is being written into it. You can set job \
-                     configuration 'table.exec.sink.not-null-enforcer'='DROP' to suppress this exception and drop \
-                     such records silently.",
-                    field.name
-                )));
-            }
-            kept = Some(kept.map_or_else(|| nulls.inner().clone(), |kept| &kept & nulls.inner()));
+        if self.not_null == NotNullEnforcer::Drop {
+            let columns = self.columns.iter().zip(batch.columns());
+            let dropped = columns.filter_map(|(field, array)| {
+                self.nested.violations(array, &field.data_type, forbidden_nulls)
+            });
+            return Ok(dropped.reduce(|a, b| &a | &b).map(|dropped| BooleanArray::new(!&dropped, None)));
         }
-        Ok(kept.map(|kept| BooleanArray::new(kept, None)))
+        let Some(Violation { path, .. }) = self.first_violation(batch, forbidden_nulls) else {
+            return Ok(None);
+        };
+        Err(OperatorError::fatal(format!(
+            "Column '{path}' is NOT NULL, however, a null value is being written into it. You can set job \
+             configuration 'table.exec.sink.not-null-enforcer'='DROP' to suppress this exception and drop \
+             such records silently."
+        )))
     }
 
     fn fit_lengths(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
-        let mut columns: Option<Vec<ArrayRef>> = None;
-        for (index, field) in self.columns.iter().enumerate() {
-            let Some(limit) = limit(field) else { continue };
-            let Some(length) = limit.violation(batch.column(index)) else { continue };
-            if self.type_length == TypeLengthEnforcer::Error {
-                return Err(OperatorError::fatal(format!(
-                    "Column '{}' is {}, however, a string of length {length} is being written into it. You can set \
-                     job configuration 'table.exec.sink.type-length-enforcer' to control this behaviour.",
-                    field.name, field.data_type.kind
-                )));
-            }
-            let columns = columns.get_or_insert_with(|| batch.columns().to_vec());
-            columns[index] = limit.fitted(&columns[index]);
+        let Some(Violation { path, data_type, array, row }) = self.first_violation(&batch, wrong_lengths)
+        else {
+            return Ok(batch);
+        };
+        if self.type_length == TypeLengthEnforcer::Error {
+            return Err(OperatorError::fatal(format!(
+                "Column '{path}' is {}, however, a string of length {} is being written into it. You can set \
+                 job configuration 'table.exec.sink.type-length-enforcer' to control this behaviour.",
+                data_type.kind,
+                length(&array, row)
+            )));
         }
-        Ok(match columns {
-            None => batch,
-            Some(columns) => RecordBatch::try_new(batch.schema(), columns)?,
-        })
+        Ok(RecordBatch::try_new(batch.schema(), self.fitted(&self.columns, batch.columns())?)?)
+    }
+
+    /// Trims and pads the columns of a batch, or the fields of a ROW. Further columns are left as they are.
+    fn fitted(&self, fields: &[Field], columns: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = columns.to_vec();
+        for (field, column) in fields.iter().zip(&mut columns) {
+            if self.nested.violations(column, &field.data_type, wrong_lengths).is_none() {
+                continue;
+            }
+            if let Some(limit) = limit(&field.data_type) {
+                *column = limit.fitted(column);
+            } else if let TypeKind::Row(fields) = &field.data_type.kind {
+                let (names, values, nulls) = column.as_struct().clone().into_parts();
+                *column = Arc::new(StructArray::try_new(names, self.fitted(fields, &values)?, nulls)?);
+            }
+        }
+        Ok(columns)
     }
 }
 
@@ -113,8 +269,8 @@ struct LengthLimit {
     binary: bool,
 }
 
-fn limit(field: &Field) -> Option<LengthLimit> {
-    let (length, fixed, binary) = match field.data_type.kind {
+fn limit(data_type: &DataType) -> Option<LengthLimit> {
+    let (length, fixed, binary) = match data_type.kind {
         TypeKind::Char(n) => (n, true, false),
         TypeKind::Varchar(n) => (n, false, false),
         TypeKind::Binary(n) => (n, true, true),
@@ -126,15 +282,6 @@ fn limit(field: &Field) -> Option<LengthLimit> {
 }
 
 impl LengthLimit {
-    /// The length of the first value that does not fit.
-    fn violation(&self, column: &ArrayRef) -> Option<usize> {
-        let is_wrong = |length: &usize| *length > self.length || (self.fixed && *length < self.length);
-        if self.binary {
-            return column.as_binary::<i32>().iter().flatten().map(<[u8]>::len).find(is_wrong);
-        }
-        column.as_string::<i32>().iter().flatten().map(|text| text.chars().count()).find(is_wrong)
-    }
-
     fn fitted(&self, column: &ArrayRef) -> ArrayRef {
         if self.binary {
             let mut fitted = BinaryBuilder::new();

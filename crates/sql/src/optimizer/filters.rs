@@ -242,7 +242,14 @@ fn rank(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
 fn numbered(input: Plan, function: AggregateFunction, partition: Vec<usize>, order: Vec<SortKey>) -> Node {
     let rows = function == AggregateFunction::RowNumber;
     let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
-    Node::Over { input: Box::new(input), partition, order, frame, calls: vec![number_call(function)] }
+    Node::Over {
+        input: Box::new(input),
+        partition,
+        order,
+        frame,
+        frame_scale: 0,
+        calls: vec![number_call(function)],
+    }
 }
 
 /// The first and the last number that `condition` lets pass.

@@ -1,12 +1,14 @@
 //! The optimizer: semantics-preserving rewrites of the logical plan. It pushes filters down ([`filters`]),
 //! merges window table functions into window aggregations ([`windows`]), switches aggregate UDFs to
-//! [`accumulators`], and prunes unused columns ([`columns`]).
+//! [`accumulators`], and prunes unused columns ([`columns`]). In streaming mode, [`variable_top_n`] follows.
 
 mod accumulators;
 mod columns;
 mod filters;
+mod variable_top_n;
 mod windows;
 
+pub(crate) use self::variable_top_n::rank_by_variable_bounds;
 use crate::expr::{ScalarExpr, and_all, conjuncts};
 use crate::plan::{Node, Plan, Schema};
 

@@ -50,7 +50,8 @@ fn below(input: &Plan, start: usize, end: usize, keys: &[usize], used: &[usize])
         && is(&projection[end], width + 1)
         && used.iter().all(|c| plain(&projection[*c]))
         && filter.as_ref().is_none_or(plain);
-    if !windows_are_only_grouped_by {
+    // Early and late firing need state per window, not per slice.
+    if !windows_are_only_grouped_by || window.firing.is_some() {
         return None;
     }
     if matches!(window.kind, WindowKind::Session { .. }) {

@@ -56,9 +56,10 @@ fn own(node: &Node) -> String {
         Node::Match { partition, order, pattern, .. } => {
             format!("Match {} {} {}", columns(partition), sort_keys(order), pattern_text(pattern))
         }
-        Node::Over { partition, order, frame, calls, .. } => {
+        Node::Over { partition, order, frame, frame_scale, calls, .. } => {
             let (partition, order) = (columns(partition), sort_keys(order));
-            format!("Over {partition} {order} {} {}", frame_text(*frame), aggregates(calls))
+            let scale = if *frame_scale == 0 { String::new() } else { format!(" scale {frame_scale}") };
+            format!("Over {partition} {order} {}{scale} {}", frame_text(*frame), aggregates(calls))
         }
         Node::Rank { partition, order, newest_first, rank_start, rank_end, output_rank, .. } => {
             let (partition, order) = (columns(partition), sort_keys(order));
@@ -208,6 +209,8 @@ pub(super) fn window_text(window: Window) -> String {
         (false, true) => "ltz",
         (false, false) => "local",
     };
+    // The delays are the same throughout a job, and the state does not depend on them.
+    let clock = if window.firing.is_some() { format!("{clock} firing") } else { clock.to_owned() };
     match window.kind {
         WindowKind::Tumble { size_ms, offset_ms } => format!("tumble {size_ms} {offset_ms} {clock}"),
         WindowKind::Hop { slide_ms, size_ms, offset_ms } => {

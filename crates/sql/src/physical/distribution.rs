@@ -17,6 +17,11 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
         _ => keys.to_vec(),
     };
     match &plan.node {
+        Node::WindowAggregate { keys, source: WindowSource::Attached { start, end }, window, .. }
+            if window.firing.is_some() =>
+        {
+            Some(vec![[keys.as_slice(), &[*start, *end]].concat()])
+        }
         Node::WindowAggregate { keys, source, .. } => {
             let window = match source {
                 WindowSource::Attached { start, end } => Some((*start, *end)),

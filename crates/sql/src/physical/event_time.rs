@@ -107,7 +107,9 @@ impl EventTimeUse {
     fn of_windows(kind: WindowKind, ltz: bool) -> Self {
         let (step_ms, offset_ms) = match kind {
             WindowKind::Tumble { size_ms, offset_ms } => (size_ms, offset_ms),
-            WindowKind::Hop { slide_ms, offset_ms, .. } => (slide_ms, offset_ms),
+            WindowKind::Hop { slide_ms, size_ms, offset_ms } => {
+                (common_divisor(slide_ms, size_ms), offset_ms)
+            }
             WindowKind::Cumulate { step_ms, offset_ms, .. } => (step_ms, offset_ms),
             WindowKind::Session { .. } => return Self::ANY,
         };
@@ -177,7 +179,11 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         Node::WindowTvf { window, .. } if matches!(window.kind, WindowKind::Session { .. }) => {
             EventTimeUse::ANY
         }
-        Node::WindowAggregate { window, .. } => EventTimeUse::of_windows(window.kind, window.ltz),
+        Node::WindowAggregate { window, .. } => {
+            let closing = EventTimeUse::of_windows(window.kind, window.ltz);
+            let expiring = |step_ms| closing.and(EventTimeUse::Late { step_ms, rows: LateRows::Reached });
+            window.firing.map_or(closing, |firing| expiring(firing.lateness_ms))
+        }
         Node::WindowRank { input, start, .. } => of_column(input, *start),
         Node::Join { left, .. } => match classify(plan).map(|join| join.strategy) {
             Some(JoinStrategy::Window { left: (start, _), .. }) => of_column(left, start),

@@ -82,6 +82,8 @@ pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSe
     let mut functions = BTreeMap::new();
     if let Node::Aggregate { input, calls, .. } | Node::WindowAggregate { input, calls, .. } = &plan.node
         && !changelog::is_changelog(input)
+        // With early or late firing, the state also holds results that were emitted.
+        && !matches!(plan.node, Node::WindowAggregate { window, .. } if window.firing.is_some())
     {
         // Each function has a state of its own, so that others may come and go. One that is to take rows back needs to have had them.
         let groups = groups(plan, &inputs).unwrap_or_default();
@@ -145,7 +147,7 @@ fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             let (partition, order) = (positions(partition), sort_keys(order));
             Some(format!("{} {partition} {order} {}", rows(input, &inputs[0]), pattern_text(pattern)))
         }
-        Node::Over { input, partition, order, frame, calls } => {
+        Node::Over { input, partition, order, frame, calls, .. } => {
             let (partition, order, frame) = (positions(partition), sort_keys(order), frame_text(*frame));
             let (rows, changelog) = (rows(input, &inputs[0]), changelog::is_changelog(input));
             let calls = aggregates(&inputs[0].columns, calls);

@@ -28,6 +28,7 @@ mod unbounded;
 mod values;
 mod watermark;
 mod watermark_options;
+mod window_aggregate;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -49,6 +50,7 @@ use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
 use self::node::BatchNode;
+pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
 pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
@@ -82,8 +84,11 @@ pub(crate) struct PhysicalConfig {
     pub(crate) idle_timeout: Option<Duration>,
     /// A watermark follows a row that moves it on by more than this.
     pub(crate) watermark_interval: Duration,
-    /// Drop rows with NULL for a NOT NULL column, instead of failing.
-    pub(crate) drop_nulls: bool,
+    pub(crate) sinks: SinkSettings,
+    /// `table.exec.source.cdc-events-duplicate`.
+    pub(crate) duplicate_cdc_events: bool,
+    /// Early or late firing is enabled, which only some windows support.
+    pub(crate) fires_early_or_late: bool,
     /// What relative paths of tables are relative to.
     pub(crate) base_dir: PathBuf,
     /// Results are given when all of their input is there.
@@ -362,8 +367,8 @@ impl Builder<'_> {
             in_order: table.watermark.is_some() && used_for != EventTimeUse::None,
             ..self.descriptor(table)
         };
-        // What is told by keys needs them.
-        let upserts = gives_upserts(&table.options);
+        // Normalization needs the primary key.
+        let upserts = gives_upserts(&table.options) || self.has_duplicate_events(table)?;
         let mut read = columns.to_vec();
         read.extend(descriptor.primary_key.iter().filter(|key| upserts && !columns.contains(key)));
         // Rows that nobody wants may still say how far event time is.
@@ -426,7 +431,22 @@ impl Builder<'_> {
         self.normalize(plan, table, stream, (&read, columns.len()), keys)
     }
 
-    /// All changes of a source that tells only the newest row of each key, with the first `width` of the columns that were read.
+    /// Whether the table is a full changelog whose events may be repeated.
+    fn has_duplicate_events(&self, table: &Table) -> Result<bool, SqlError> {
+        let has_duplicates = self.config.duplicate_cdc_events && table.is_changelog();
+        if has_duplicates && table.primary_key.is_empty() {
+            let message = format!(
+                "Configuration 'table.exec.source.cdc-events-duplicate' is enabled which requires the changelog \
+                 sources to define a PRIMARY KEY. However, table '{}' doesn't have a primary key",
+                table.name()
+            );
+            return Err(SqlError::new(ErrorKind::Validation, message));
+        }
+        Ok(has_duplicates)
+    }
+
+    /// The full changelog of a source of upserts or of duplicate events, with the first `width` of the columns
+    /// that were read.
     fn normalize(
         &mut self,
         plan: &Plan,
@@ -441,8 +461,11 @@ impl Builder<'_> {
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
         self.merging.note("ChangelogNormalize", &uid);
         let make = {
-            let keys = keys.clone();
-            move || -> Box<dyn SqlOperator> { Box::new(Normalize::new(fields.clone(), keys.clone(), ttl)) }
+            let (keys, deduplicates) = (keys.clone(), !gives_upserts(&table.options));
+            move || -> Box<dyn SqlOperator> {
+                let normalize = Normalize::new(fields.clone(), keys.clone(), ttl);
+                Box::new(if deduplicates { normalize.deduplicating(ttl.is_zero()) } else { normalize })
+            }
         };
         let node = BatchNode::new(uid, "ChangelogNormalize", make);
         let stream = self.connect(vec![(stream, HashPartitioning(keys))], node);

@@ -12,7 +12,7 @@ use streamkeeper_types::schema::to_arrow_schema;
 
 use super::digest::digest;
 use super::node::BatchNode;
-use super::stream::{ChainHead, HashPartitioning, Stream};
+use super::stream::{ChainHead, Stream};
 use super::values::ValuesSource;
 use super::{Builder, meaning, pushdown};
 use crate::error::{ErrorKind, SqlError};
@@ -25,16 +25,15 @@ use crate::operators::changelog_functions::{FromChangelog, ToChangelog};
 use crate::operators::inserts::InsertsToChangelog;
 use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
 use crate::operators::processing_time::ProcessingTimeAdapter;
-use crate::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use crate::operators::window::WindowTableFunction;
 use crate::operators::window_rank::WindowRank;
 use crate::plan::describe::describe;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::spec::{
-    CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowAggregateSpec,
-    WindowInput, WindowJoinSpec, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
+    CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowInput, WindowJoinSpec,
+    WindowKind, WindowRankSpec, WindowTableFunctionSpec,
 };
-use crate::plan::{Node, Plan, Window, WindowSource, all_columns, changelog, count_call, fields};
-use crate::zone::Zone;
+use crate::plan::{Node, Plan, Window, WindowSource, all_columns, changelog, fields};
 
 type BoxedOperator = Box<dyn SqlOperator>;
 
@@ -112,50 +111,7 @@ impl Builder<'_> {
                 });
                 Ok(self.distribute(plan, vec![stream], node))
             }
-            Node::WindowAggregate { input, keys, calls, source, window, properties } => {
-                let window_of = *window;
-                let changelog = changelog::is_changelog(input);
-                if let WindowKind::Hop { slide_ms, size_ms, .. } = window.kind
-                    && size_ms % slide_ms != 0
-                {
-                    return Err(SqlError::validation(
-                        format!(
-                            "HOP table function based aggregate requires size must be an integral multiple of slide, but got size \
-                             {size_ms} ms and slide {slide_ms} ms"
-                        ),
-                        Span::empty(),
-                    ));
-                }
-                let stream = self.build(input, true)?;
-                let window = match source {
-                    WindowSource::Attached { .. } if window.ltz && self.ctx.time_zone != Zone::UTC => {
-                        return Err(SqlError::new(
-                            ErrorKind::Unsupported,
-                            "a second window aggregation over windows of a TIMESTAMP_LTZ is not \
-                             supported yet if table.local-time-zone is not UTC",
-                        ));
-                    }
-                    WindowSource::Attached { start, end } => {
-                        WindowInput::Attached { start: *start, end: *end }
-                    }
-                    WindowSource::Time { column } => self.time_windows(*column, *window),
-                };
-                let mut aggregates = meaning::with_origins(input, calls);
-                if changelog {
-                    aggregates.push(count_call());
-                }
-                let clock = window_clock(source, window_of);
-                let spec = WindowAggregateSpec {
-                    input: fields(&input.schema),
-                    keys: keys.clone(),
-                    aggregates,
-                    window,
-                    changelog,
-                    properties: properties.clone(),
-                    output: fields(&plan.schema),
-                };
-                self.window_aggregate(plan, stream, spec, clock)
-            }
+            Node::WindowAggregate { .. } => self.window_aggregate(plan, need_before),
             Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, output_rank } => {
                 refuse_changes(input, plan)?;
                 let stream = self.build(input, false)?;
@@ -191,7 +147,7 @@ impl Builder<'_> {
             Node::Match { input, partition, order, pattern } => {
                 self.match_recognize(plan, input, (partition, order), pattern)
             }
-            Node::Over { input, partition, order, frame, calls } => {
+            Node::Over { input, partition, order, frame, calls, .. } => {
                 self.over(plan, input, (partition, order, *frame), calls)
             }
             Node::Deduplicate { input, keys, time, .. } => {
@@ -244,47 +200,12 @@ impl Builder<'_> {
         BatchNode::new(uid, kind, make)
     }
 
-    fn window_zone(&self, window: Option<Window>) -> Option<String> {
+    pub(super) fn window_zone(&self, window: Option<Window>) -> Option<String> {
         window.filter(|w| w.ltz).map(|_| self.ctx.time_zone.to_string())
     }
 
-    fn time_windows(&self, column: usize, window: Window) -> WindowInput {
+    pub(super) fn time_windows(&self, column: usize, window: Window) -> WindowInput {
         WindowInput::TimeColumn { column, time_zone: self.window_zone(Some(window)), kind: window.kind }
-    }
-
-    fn window_aggregate(
-        &mut self,
-        plan: &Plan,
-        stream: Stream,
-        spec: WindowAggregateSpec,
-        clock: Option<Vec<Option<usize>>>,
-    ) -> Result<Stream, SqlError> {
-        let slices = matches!(
-            spec.window,
-            WindowInput::TimeColumn { kind, .. } if !matches!(kind, WindowKind::Session { .. })
-        );
-        if slices && self.config.parallelism > 1 && !spec.changelog && clock.is_none() {
-            return Ok(self.two_phases(plan, stream, &spec));
-        }
-        let node = self.node(plan, "WindowAggregate", move || {
-            by_clock(Box::new(WindowAggregate::new(spec.clone())), clock.as_ref())
-        });
-        Ok(self.distribute(plan, vec![stream], node))
-    }
-
-    /// Partial results before the exchange. The global side has the uid of the aggregation in one phase, whose state
-    /// it shares: so a checkpoint can be restored at any parallelism.
-    fn two_phases(&mut self, plan: &Plan, stream: Stream, spec: &WindowAggregateSpec) -> Stream {
-        let keys = LocalWindowAggregate::output_keys(spec);
-        let local_spec = spec.clone();
-        let local = self.node(plan, "LocalWindowAggregate", move || {
-            Box::new(LocalWindowAggregate::new(local_spec.clone()))
-        });
-        let spec = spec.clone();
-        let global =
-            self.node(plan, "WindowAggregate", move || Box::new(WindowAggregate::of_groups(spec.clone())));
-        let stream = self.chain(stream, local);
-        self.connect(vec![(stream, HashPartitioning(keys))], global.named("GlobalWindowAggregate"))
     }
 
     fn join(
@@ -402,7 +323,7 @@ impl Builder<'_> {
 }
 
 /// The operator, by processing time if `times` says where that is looked for.
-fn by_clock(operator: BoxedOperator, times: Option<&Vec<Option<usize>>>) -> BoxedOperator {
+pub(super) fn by_clock(operator: BoxedOperator, times: Option<&Vec<Option<usize>>>) -> BoxedOperator {
     match times {
         None => operator,
         Some(times) => Box::new(ProcessingTimeAdapter::new(operator, times.clone())),
@@ -414,7 +335,7 @@ fn clock_of(window: Option<Window>) -> Option<Vec<Option<usize>>> {
     window.filter(|window| window.proctime).map(|_| Vec::new())
 }
 
-fn window_clock(source: &WindowSource, window: Window) -> Option<Vec<Option<usize>>> {
+pub(super) fn window_clock(source: &WindowSource, window: Window) -> Option<Vec<Option<usize>>> {
     let times = match source {
         WindowSource::Time { column } => vec![Some(*column)],
         WindowSource::Attached { .. } => Vec::new(),

@@ -80,7 +80,7 @@ impl Builder<'_> {
         &mut self,
         plan: &Plan,
         input: &Plan,
-        (partition, order, frame): (&[usize], &[SortKey], Frame),
+        (partition, order, frame, frame_scale): (&[usize], &[SortKey], Frame, u8),
         calls: &[AggregateCall],
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
@@ -95,8 +95,9 @@ impl Builder<'_> {
         // Rows in the order of processing time are in that in which they come.
         let order: Vec<SortKey> =
             order.iter().take_while(|key| !input.schema[key.column].proctime).copied().collect();
-        let node =
-            self.node(plan, "OverAggregate", move || Box::new(BatchOver::new(spec.clone(), order.clone())));
+        let node = self.node(plan, "OverAggregate", move || {
+            Box::new(BatchOver::new(spec.clone(), order.clone()).with_frame_scale(frame_scale))
+        });
         Ok(self.distribute(plan, vec![stream], node))
     }
 

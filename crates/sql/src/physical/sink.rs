@@ -10,38 +10,117 @@ use streamkeeper_dataflow::sink::Sink;
 
 use super::digest::{fields_text, table_text};
 use super::node::BatchNode;
-use super::stream::HashPartitioning;
+use super::stream::{HashPartitioning, Stream};
 use super::{Builder, materialized, meaning, metadata_column, refuse_updates};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
 use crate::operators::conflict::ConflictResolver;
-use crate::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use crate::operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::parser::OnConflict;
-use crate::plan::changelog;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::versions::upsert_key;
+use crate::plan::{Plan, changelog};
+
+/// The `table.exec.sink.…` keys.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SinkSettings {
+    pub(crate) not_null: NotNullEnforcer,
+    pub(crate) type_length: TypeLengthEnforcer,
+    pub(crate) nested: NestedEnforcer,
+    pub(crate) upsert_materialize: UpsertMaterialize,
+    pub(crate) requires_on_conflict: bool,
+}
+
+/// When an upsert sink without an ON CONFLICT clause receives only the latest row of each primary key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UpsertMaterialize {
+    None,
+    /// If the query updates its rows, by another key than the sink's.
+    Auto,
+    Force,
+}
+
+/// Whether the query has at most one row for each primary key of the sink.
+fn is_unique_by(plan: &Plan, primary_key: &[usize]) -> bool {
+    upsert_key(plan).is_some_and(|key| key.iter().all(|column| primary_key.contains(column)))
+}
 
 impl Builder<'_> {
+    /// The conflict handling that the configuration implies for an upsert sink without the clause.
+    fn implied_on_conflict(
+        &self,
+        sink: &SinkPlan,
+        primary_key: &[usize],
+    ) -> Result<Option<OnConflict>, SqlError> {
+        if self.config.batch || primary_key.is_empty() {
+            return Ok(None);
+        }
+        let may_conflict = !is_unique_by(&sink.plan, primary_key);
+        if may_conflict && self.config.sinks.requires_on_conflict {
+            let message = format!(
+                "The query has an upsert key that differs from the primary key of the sink table '{}', and \
+                 'table.exec.sink.require-on-conflict' is set: add ON CONFLICT DO DEDUPLICATE, DO NOTHING or DO ERROR",
+                sink.table.name()
+            );
+            return Err(SqlError::validation(message, sink.span));
+        }
+        let materializes = match self.config.sinks.upsert_materialize {
+            UpsertMaterialize::None => false,
+            UpsertMaterialize::Auto => may_conflict && changelog::is_changelog(&sink.plan),
+            UpsertMaterialize::Force => true,
+        };
+        Ok(materializes.then_some(OnConflict::Deduplicate))
+    }
+
+    /// Appends the enforcer of the sink's constraints, if it has any.
+    fn enforce_constraints(&mut self, sink: &SinkPlan, stream: Stream) -> Result<Stream, SqlError> {
+        let SinkSettings { not_null, type_length, nested, .. } = self.config.sinks;
+        // The rows of a SELECT are shown as they are.
+        let (type_length, nested) =
+            if sink.collect.is_some() { Default::default() } else { (type_length, nested) };
+        if (type_length, nested) == (TypeLengthEnforcer::TrimPad, NestedEnforcer::RowsAndCollections) {
+            return Err(SqlError::validation(
+                "Trimming and/or padding is not supported if constraint checking is enabled on types nested in \
+                 collections: set 'table.exec.sink.nested-constraint-enforcer' to 'ROWS', or \
+                 'table.exec.sink.type-length-enforcer' to 'ERROR'",
+                sink.span,
+            ));
+        }
+        let columns = sink.table.physical.clone();
+        // A source's NOT NULL is a promise that its data can break, so the query's types are not asked.
+        if !nested.has_constraints(&columns, type_length) {
+            return Ok(stream);
+        }
+        let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
+        let make = move || -> Box<dyn SqlOperator> {
+            Box::new(ConstraintEnforcer::new(columns.clone(), not_null, type_length).with_nested(nested))
+        };
+        Ok(self.chain(stream, BatchNode::new(uid, "ConstraintEnforcer", make)))
+    }
+
     pub(super) fn sink(&mut self, sink: &SinkPlan) -> Result<(), SqlError> {
         let descriptor = self.descriptor(&sink.table);
         let wrong =
             |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
         let kept = sink.table.is_materialized().then(|| materialized::needs(&sink.table, &sink.plan));
-        let on_conflict = sink
-            .on_conflict
-            .or(kept.as_ref().is_some_and(|needs| needs.one_row_a_key).then_some(OnConflict::Deduplicate));
         let accepts = match &sink.collect {
             Some(_) => ChangelogSupport::All,
             None if kept.is_some() => ChangelogSupport::All,
             None => sink_accepts(&descriptor).map_err(|e| wrong(&e))?,
         };
+        let requested = match (sink.on_conflict, accepts) {
+            (None, ChangelogSupport::Upsert) => self.implied_on_conflict(sink, &descriptor.primary_key)?,
+            (declared, _) => declared,
+        };
+        let on_conflict = requested
+            .or(kept.as_ref().is_some_and(|needs| needs.one_row_a_key).then_some(OnConflict::Deduplicate));
         if sink.overwrites && !self.config.batch {
             return Err(SqlError::validation(
                 "Streaming mode not support overwrite: SET 'execution.runtime-mode' = 'batch' first",
                 sink.span,
             ));
         }
-        let changes = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
+        let changes = changelog::is_changelog(&sink.plan) || requested.is_some();
         if changes && accepts == ChangelogSupport::InsertOnly {
             return Err(refuse_updates(
                 &format!("Table sink '{}'", sink.table.name()),
@@ -56,28 +135,13 @@ impl Builder<'_> {
                     .map_or_else(|| needs_update_before(sink.table.connector()), |needs| needs.old_rows),
                 ChangelogSupport::InsertOnly => false,
                 // An old row with another key than the new one is not replaced by it.
-                ChangelogSupport::Upsert => {
-                    let by_key = |key: Vec<usize>| key.iter().all(|at| descriptor.primary_key.contains(at));
-                    !upsert_key(&sink.plan).is_some_and(by_key)
-                }
+                ChangelogSupport::Upsert => !is_unique_by(&sink.plan, &descriptor.primary_key),
             };
         self.inserts_into = sink.table.name();
         let stream = self.build(&sink.plan, need_before).map_err(|e| e.at(sink.span))?;
         let columns = &sink.table.physical;
         let query_uid = stream.uid.clone();
-        // A source's NOT NULL is a promise that its data can break, so the query's types are not asked.
-        let mut stream = if ConstraintEnforcer::is_needed(columns, TypeLengthEnforcer::Ignore) {
-            let columns = columns.clone();
-            let not_null =
-                if self.config.drop_nulls { NotNullEnforcer::Drop } else { NotNullEnforcer::Error };
-            let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
-            let make = move || -> Box<dyn SqlOperator> {
-                Box::new(ConstraintEnforcer::new(columns.clone(), not_null, TypeLengthEnforcer::Ignore))
-            };
-            self.chain(stream, BatchNode::new(uid, "ConstraintEnforcer", make))
-        } else {
-            stream
-        };
+        let mut stream = self.enforce_constraints(sink, stream)?;
         if !sink.may_be_null {
             // The sink's state is known by the query where its types promise that no NULL comes.
             stream.uid = query_uid;

@@ -122,8 +122,10 @@ impl Builder<'_> {
         if order.is_empty() && offset == 0 && fetch.is_none() {
             let forgets = |ttl: &Option<Duration>| !self.config.ttl(*ttl).is_zero();
             match &input.node {
-                Node::Over { input: rows, partition, order, frame, calls } if self.config.batch => {
-                    return self.whole_over(input, rows, (partition, order, *frame), calls);
+                Node::Over { input: rows, partition, order, frame, frame_scale, calls }
+                    if self.config.batch =>
+                {
+                    return self.whole_over(input, rows, (partition, order, *frame, *frame_scale), calls);
                 }
                 Node::Aggregate { input: rows, keys, calls, ttl }
                     if !changelog::is_changelog(rows) && !forgets(ttl) =>

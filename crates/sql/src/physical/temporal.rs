@@ -66,7 +66,6 @@ impl Builder<'_> {
         let Node::LookupJoin { input, table, kind, condition } = &plan.node else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a lookup join"));
         };
-        super::operators::refuse_changes(input, plan)?;
         let (equal, residual) = equalities(condition, input.schema.len());
         let join = self.join_spec(plan, (input, table), *kind, equal.into_iter().unzip(), residual)?;
         let mut calcs = Vec::new();
@@ -74,7 +73,8 @@ impl Builder<'_> {
             join.right_keys.iter().map(|key| read_column(table, *key)).collect();
         let source = self.looked_up(table, asks_by.as_deref(), &mut calcs)?;
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
-        let stream = self.build(input, false)?;
+        // Only one half of an update may find a match, so the old row is always needed.
+        let stream = self.build(input, changelog::is_changelog(input))?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
         // A task of its own: the operator says when it wants input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());

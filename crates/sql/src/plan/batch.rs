@@ -37,11 +37,22 @@ fn finalize_inputs(plan: Plan) -> Plan {
             let rows = function == AggregateFunction::RowNumber;
             let frame = Frame { rows, start: Bound::Unbounded, end: Bound::Offset(0) };
             let calls = vec![super::number_call(function)];
-            held(Plan { node: Node::Over { input, partition, order, frame, calls }, schema })
+            held(Plan { node: Node::Over { input, partition, order, frame, frame_scale: 0, calls }, schema })
         }
         node @ (Node::Over { .. } | Node::Aggregate { .. }) => held(Plan { node, schema }),
         node => Plan { node, schema },
     }
+}
+
+/// Gives each ORDER BY without LIMIT and OFFSET this limit (`table.exec.sort.default-limit`).
+pub(crate) fn limit_sorts(plan: Plan, limit: u64) -> Plan {
+    let mut plan = plan.map_inputs(&mut |input| limit_sorts(input, limit));
+    if let Node::Sort { order, offset: 0, fetch: fetch @ None, .. } = &mut plan.node
+        && !order.is_empty()
+    {
+        *fetch = Some(limit);
+    }
+    plan
 }
 
 /// The rows that a plan whose input ends has in the end, with totals that are counted but once.

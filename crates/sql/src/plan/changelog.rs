@@ -18,8 +18,8 @@ pub(crate) fn is_changelog(plan: &Plan) -> bool {
         Node::Rank { input, order, newest_first, .. } => {
             !order.is_empty() || *newest_first || is_changelog(input)
         }
-        // A window gives its rows once, when it ends.
-        Node::Sort { .. } | Node::WindowAggregate { .. } => false,
+        Node::WindowAggregate { window, .. } => window.firing.is_some(),
+        Node::Sort { .. } => false,
         Node::ChangeCodes { read, codes, .. } => read.is_some() && codes.iter().any(|(_, kind)| *kind != 0),
         // Each row of the left is joined once, and goes as it came.
         Node::TemporalJoin { left, .. } => is_changelog(left),
@@ -49,13 +49,13 @@ fn updates_and_deletes(plan: &Plan) -> (bool, bool) {
     match &plan.node {
         Node::Aggregate { calls, .. } => (!calls.is_empty() || updates, deletes),
         Node::Deduplicate { input, .. } => (true, is_changelog(input)),
-        Node::Over { .. } => (true, deletes),
+        Node::Over { .. } | Node::WindowAggregate { .. } => (true, deletes),
         Node::Join { kind: JoinKind::Inner | JoinKind::Semi, .. } | Node::Calc { filter: None, .. } => {
             (updates, deletes)
         }
         Node::Scan { .. } | Node::Rank { .. } | Node::Join { .. } | Node::ChangeCodes { .. } => (true, true),
         // An update is half hidden by a filter.
-        Node::Calc { .. } => (updates, true),
+        Node::Calc { .. } | Node::LookupJoin { .. } => (updates, true),
         _ => (updates, deletes),
     }
 }
@@ -84,6 +84,7 @@ pub(crate) fn update_producer(plan: &Plan) -> &Plan {
             if !matches!(
                 plan.node,
                 Node::Aggregate { .. }
+                    | Node::WindowAggregate { .. }
                     | Node::Join { .. }
                     | Node::Deduplicate { .. }
                     | Node::Rank { .. }

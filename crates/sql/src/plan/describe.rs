@@ -102,7 +102,7 @@ pub(crate) fn describe(plan: &Plan) -> String {
                 elements.join(" ")
             )
         }
-        Node::Over { partition, order, frame, calls, .. } => {
+        Node::Over { partition, order, frame, frame_scale, calls, .. } => {
             let by = if partition.is_empty() {
                 String::new()
             } else {
@@ -113,7 +113,7 @@ pub(crate) fn describe(plan: &Plan) -> String {
             format!(
                 "OverAggregate({by}orderBy=[{}], window=[ {}], select=[{}])",
                 sort(input, order),
-                frame_text(*frame),
+                frame_text(*frame, *frame_scale),
                 select.join(", ")
             )
         }
@@ -206,12 +206,19 @@ pub(crate) fn describe(plan: &Plan) -> String {
 }
 
 /// As in SQL.
-fn frame_text(frame: Frame) -> String {
+fn frame_text(frame: Frame, scale: u8) -> String {
+    let distance = |offset: i64| {
+        let mut digits = format!("{:01$}", offset.unsigned_abs(), usize::from(scale) + 1);
+        if scale > 0 {
+            digits.insert(digits.len() - usize::from(scale), '.');
+        }
+        digits
+    };
     let bound = |bound, unbounded: &str| match bound {
         Bound::Unbounded => format!("UNBOUNDED {unbounded}"),
         Bound::Offset(0) => "CURRENT ROW".to_owned(),
-        Bound::Offset(offset) if offset < 0 => format!("{} PRECEDING", offset.unsigned_abs()),
-        Bound::Offset(offset) => format!("{offset} FOLLOWING"),
+        Bound::Offset(offset) if offset < 0 => format!("{} PRECEDING", distance(offset)),
+        Bound::Offset(offset) => format!("{} FOLLOWING", distance(offset)),
     };
     let unit = if frame.rows { "ROWS" } else { "RANGE" };
     format!("{unit} BETWEEN {} AND {}", bound(frame.start, "PRECEDING"), bound(frame.end, "FOLLOWING"))

@@ -60,6 +60,19 @@ pub(crate) struct Window {
     pub(crate) ltz: bool,
     /// They are of processing time.
     pub(crate) proctime: bool,
+    /// `None`: an aggregation emits each window once, when it closes.
+    pub(crate) firing: Option<Firing>,
+}
+
+/// When a window aggregation emits updates before and after a window closes (`table.exec.emit.*`). A delay is
+/// in processing time, and zero means after every row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Firing {
+    /// `None`: nothing is emitted before the window closes.
+    pub(crate) early_delay_ms: Option<i64>,
+    pub(crate) late_delay_ms: i64,
+    /// How long a closed window still accepts rows, in event time.
+    pub(crate) lateness_ms: i64,
 }
 
 impl Column {
@@ -161,6 +174,8 @@ pub(crate) enum Node {
         partition: Vec<usize>,
         order: Vec<SortKey>,
         frame: Frame,
+        /// The number of decimal places in the offsets of `frame`: `1.5 PRECEDING` is -15 with a scale of 1.
+        frame_scale: u8,
         calls: Vec<AggregateCall>,
     },
     /// Rows by rank among all that have come; `newest_first`: of equal ones.

@@ -20,7 +20,7 @@ pub enum WindowKind {
         /// Shift of all windows.
         offset_ms: i64,
     },
-    /// Windows of length `size` that start every `slide`; `size % slide == 0`, as Flink demands of TVFs.
+    /// Windows of length `size` that start every `slide`.
     Hop {
         /// Distance between starts.
         slide_ms: i64,
@@ -281,7 +281,8 @@ pub struct TemporalJoinSpec {
     pub last_rows: bool,
 }
 
-/// Lookup join, inner or left: joins insert-only rows with the contents of a table at their arrival.
+/// Lookup join, inner or left: joins rows with the contents of a table at their arrival. The output has a row-kind
+/// column if the input has one.
 #[derive(Clone)]
 pub struct LookupJoinSpec {
     /// Keys, condition, output. Its right are the rows of the table that are looked up.

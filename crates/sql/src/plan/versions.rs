@@ -40,6 +40,7 @@ pub(crate) fn upsert_key(plan: &Plan) -> Option<Vec<usize>> {
             Some(partition.iter().copied().chain([input.schema.len()]).collect())
         }
         Node::TemporalJoin { left, .. } => upsert_key(left),
+        Node::WindowAggregate { window, .. } if window.firing.is_some() => row_key(plan),
         _ => unique_key(plan),
     }
 }
@@ -79,11 +80,11 @@ pub(crate) fn hides_versions(plan: &Plan) -> bool {
     }
 }
 
-/// The rows that the versions of `plan` are made from; and, if only those count that are not older than the version before,
-/// the column of their time.
+/// The rows that the versions of `plan` are made from. The join does a keep-last deduplication itself: then
+/// the second value is its time column, and a row that is older than its key's latest version is ignored.
 pub(crate) fn rows_of_versions(plan: &Plan) -> (Plan, Option<usize>) {
     match &plan.node {
-        Node::Deduplicate { input, time, .. } => ((**input).clone(), Some(*time)),
+        Node::Deduplicate { input, time, first: false, .. } => ((**input).clone(), Some(*time)),
         Node::Calc { input, filter, projection } => {
             let (rows, time) = rows_of_versions(input);
             let time = time.and_then(|time| projection.iter().position(|p| is_column(p, time)));

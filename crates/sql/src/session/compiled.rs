@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_files::private;
 
 use super::{Result, Session, StatementResult, unsupported};
+use crate::config::forces_recompile;
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Statement, parse_script};
 
@@ -40,10 +41,11 @@ impl Session {
         statement: &Statement,
     ) -> Result<()> {
         let file = self.plan_file(path);
-        if file.exists() {
-            if if_not_exists {
-                return Ok(());
-            }
+        if file.exists() && if_not_exists {
+            return Ok(());
+        }
+        let overwrites = file.exists();
+        if overwrites && !forces_recompile(&self.config) {
             return Err(wrong(format!(
                 "Cannot overwrite the plan file '{path}'. Either manually remove the file or write COMPILE PLAN '{path}' IF NOT EXISTS"
             )));
@@ -57,6 +59,10 @@ impl Session {
         let plan =
             CompiledPlan { version: VERSION, definitions: job.definitions, statement: statement.to_string() };
         let text = serde_json::to_string_pretty(&plan).map_err(|e| wrong(e.to_string()))?;
+        if overwrites {
+            std::fs::remove_file(&file)
+                .map_err(|e| wrong(format!("cannot replace the plan file '{path}': {e}")))?;
+        }
         match private::write_new_for_all(&file, (text + "\n").as_bytes()) {
             Ok(true) => Ok(()),
             Ok(false) => Err(wrong(format!(

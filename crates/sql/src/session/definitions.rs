@@ -14,10 +14,12 @@ use sqlparser::tokenizer::Span;
 
 use super::tables::CatalogResolver;
 use super::{Result, Session, materialized, tables};
+use crate::binder::settings::QuerySettings;
 use crate::catalog::{
     Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
     Definition, DefinitionParser, ObjectPath, ParsedDefinition, permanent_path, stand_in,
 };
+use crate::config::query_settings;
 use crate::error::SqlError;
 use crate::expr::EvalContext;
 use crate::parser::{CreateView, Statement, parse_statement};
@@ -50,8 +52,11 @@ impl Session {
 
     /// Takes permanent tables and views, in any order. Each is read when a statement needs it; one that is not valid cannot be used then.
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
-        let by: Arc<dyn DefinitionParser> =
-            Arc::new(DefinitionReader { ctx: self.context(), base_dir: self.base_dir.clone() });
+        let by: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
+            ctx: self.context(),
+            settings: query_settings(&self.config),
+            base_dir: self.base_dir.clone(),
+        });
         for ((database, object), definition) in definitions {
             self.catalog.tell((&database, &object), definition.clone(), by.clone());
         }
@@ -152,6 +157,7 @@ impl Session {
 /// Parses the definitions in a persisted catalog.
 struct DefinitionReader {
     ctx: EvalContext,
+    settings: QuerySettings,
     /// What relative paths are relative to.
     base_dir: PathBuf,
 }
@@ -224,6 +230,7 @@ impl DefinitionReader {
             here: Some(&here),
             follows: false,
             is_confined: false,
+            settings: self.settings,
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {
             Ok(fields) => (Some(fields), None),

@@ -25,8 +25,13 @@ impl Session {
             Statement::Query(query) => (vec![self.collect(query)?], Some(query)),
             Statement::Insert(insert) => (self.bind(std::slice::from_ref(&**insert))?, None),
             Statement::StatementSet(inserts) => (self.bind(inserts)?, None),
+            Statement::CreateTable(create) => match &create.as_query {
+                Some(query) => (vec![self.bind_table_as(create, query)?], None),
+                None => return Err(unsupported_explain()),
+            },
             Statement::Execute(statement) => return self.explain(details, statement),
-            other => return Err(unsupported(other)),
+            other @ (Statement::Delete { .. } | Statement::Update { .. }) => return Err(unsupported(other)),
+            _ => return Err(unsupported_explain()),
         };
         sinks.iter_mut().for_each(|sink| need_no_input(&mut sink.plan));
         let mut graph = JobGraph::new(self.config.max_parallelism());
@@ -47,6 +52,11 @@ impl Session {
         }
         Ok(StatementResult::Text(text))
     }
+}
+
+fn unsupported_explain() -> SqlError {
+    let message = "EXPLAIN supports only a query, an INSERT, a statement set and CREATE TABLE … AS";
+    SqlError::new(ErrorKind::Unsupported, message)
 }
 
 fn need_no_input(plan: &mut Plan) {

@@ -6,7 +6,7 @@
 //! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
 //!   processes
 //! - `compiled`: COMPILE PLAN and EXECUTE PLAN
-//! - `explain`: EXPLAIN
+//! - `explain`: EXPLAIN; `modules`: LOAD, UNLOAD, USE and SHOW of modules
 //! - `files`: files queried by path
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables
 //! - `queries`: SELECT and EXPLAIN ANALYZE
@@ -19,6 +19,7 @@ mod explain;
 mod files;
 mod functions;
 mod materialized;
+mod modules;
 mod queries;
 mod show;
 mod streams;
@@ -53,11 +54,11 @@ use crate::config::{self, Config, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::EvalContext;
 use crate::models::Models;
-use crate::optimizer::optimize;
+use crate::optimizer::{optimize, rank_by_variable_bounds};
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
 use crate::plan::Plan;
-use crate::plan::batch::finalize;
+use crate::plan::batch::{finalize, limit_sorts};
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
@@ -147,6 +148,7 @@ pub struct Session {
     found: Mutex<StatementLookups>,
     functions: UserFunctions,
     models: Models,
+    modules: modules::Modules,
     /// Those of the statement before: their workers go on while the configuration is the same.
     languages: Mutex<LanguageRuntimes>,
     /// What relative paths are relative to.
@@ -190,6 +192,7 @@ impl Session {
             found: Mutex::default(),
             functions: UserFunctions::default(),
             models: Models::default(),
+            modules: modules::Modules::default(),
             languages: Mutex::default(),
             base_dir: PathBuf::new(),
             script_dir: None,
@@ -381,6 +384,15 @@ impl Session {
             Statement::Describe { object: DescribeObject::Catalog, extended, name } => {
                 show::describe_catalog(&self.catalog, name, *extended)
             }
+            Statement::LoadModule { name, .. } => self.modules.load(name).and_then(|()| done()),
+            Statement::UnloadModule(name) => self.modules.unload(name).and_then(|()| done()),
+            Statement::UseModules(names) => self.modules.enable(names).and_then(|()| done()),
+            Statement::Show(show) if matches!(show.kind, ShowKind::Modules | ShowKind::FullModules) => {
+                Ok(self.modules.show(show.kind == ShowKind::FullModules))
+            }
+            Statement::Analyze { table, partition, columns } => {
+                self.catalog.check_analyze(table, partition, columns).and_then(|()| done())
+            }
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
             Statement::Set(None) => Ok(show::configuration(&self.config)),
@@ -398,12 +410,15 @@ impl Session {
             }
             Statement::Show(show) => match self.with_files(show.name.as_ref())? {
                 Some((catalog, name)) => show::show_files(show, &catalog, &name),
+                None if show.kind == ShowKind::Columns => {
+                    Ok(self.with_time_attributes(show::show(show, &self.catalog)?, show.name.as_ref()))
+                }
                 None => show::show(show, &self.catalog),
             },
             Statement::Describe { object: DescribeObject::Table, name, .. } => {
                 match self.with_files(Some(name))? {
                     Some((catalog, _)) => show::describe(&catalog, name),
-                    None => show::describe(&self.catalog, name),
+                    None => Ok(self.with_time_attributes(show::describe(&self.catalog, name)?, Some(name))),
                 }
             }
             Statement::Describe { object: DescribeObject::Function, extended, name } => {
@@ -472,6 +487,7 @@ impl Session {
             here: None,
             follows: false,
             is_confined: self.is_confined,
+            settings: config::query_settings(&self.config),
         }
     }
 
@@ -565,8 +581,15 @@ impl Session {
     }
 
     fn optimized(&self, plan: Plan) -> Plan {
-        let plan = optimize(plan);
-        if config::is_batch(&self.config) { finalize(plan) } else { keep_first_rows(plan, &self.base_dir) }
+        // Before the optimizer, which pushes filters below a sort without a limit.
+        let plan = optimize(match config::default_sort_limit(&self.config) {
+            Some(limit) if config::is_batch(&self.config) => limit_sorts(plan, limit),
+            _ => plan,
+        });
+        if !config::is_batch(&self.config) {
+            return keep_first_rows(rank_by_variable_bounds(plan), &self.base_dir);
+        }
+        finalize(plan)
     }
 
     fn physical(&self) -> PhysicalConfig {
@@ -574,7 +597,9 @@ impl Session {
             parallelism: config::parallelism(&self.config),
             idle_timeout: config::source_idle_timeout(&self.config),
             watermark_interval: config::watermark_interval(&self.config),
-            drop_nulls: config::drops_null_for_not_null(&self.config),
+            sinks: config::sink_settings(&self.config),
+            duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
+            fires_early_or_late: config::query_settings(&self.config).emit.is_enabled(),
             base_dir: self.base_dir.clone(),
             batch: config::is_batch(&self.config),
             state_ttl: config::state_ttl(&self.config),
@@ -590,18 +615,23 @@ fn found(found: &Mutex<StatementLookups>) -> MutexGuard<'_, StatementLookups> {
 
 /// Names a statement that Flink has and Streamkeeper has not.
 fn unsupported(statement: &Statement) -> SqlError {
+    let with_advice = |construct: &str, span, advice: &str| {
+        let mut error = SqlError::unsupported(construct, span);
+        error.message = format!("{}: {advice}", error.message);
+        error
+    };
+    let rewrite =
+        "upsert the rows into a table with a PRIMARY KEY, or rewrite the table with INSERT OVERWRITE";
     let (construct, span) = match statement {
-        Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
         Statement::Describe { name, .. } => {
             ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
         }
-        Statement::LoadModule { name, .. } => ("LOAD MODULE", name.span),
-        Statement::UnloadModule(name) => ("UNLOAD MODULE", name.span),
-        Statement::Analyze { table, .. } => ("ANALYZE TABLE", table.span()),
         Statement::Truncate(table) => ("TRUNCATE TABLE", table.span()),
-        Statement::Delete { table, .. } => ("DELETE", table.span()),
-        Statement::Update { table, .. } => ("UPDATE", table.span()),
-        Statement::Call(call) => ("CALL", call.span()),
+        Statement::Delete { table, .. } => {
+            return with_advice("DELETE", table.span(), "write the remaining rows with INSERT OVERWRITE");
+        }
+        Statement::Update { table, .. } => return with_advice("UPDATE", table.span(), rewrite),
+        Statement::Call(call) => return with_advice("CALL", call.span(), "no catalog has procedures"),
         Statement::StopJob { .. } => ("STOP JOB", Span::empty()),
         _ => ("This statement", Span::empty()),
     };

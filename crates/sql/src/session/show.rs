@@ -1,13 +1,14 @@
 //! Executes SHOW, DESCRIBE, and SET without a key.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table as connectors;
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, shown};
 
-use super::StatementResult;
+use super::{Session, StatementResult};
+use crate::binder::Binder;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
 use crate::config::Config;
 use crate::error::SqlError;
@@ -118,9 +119,10 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             list("view name", views.map(|(name, _)| name).collect())
         }
         ShowKind::Jobs => Ok(table(&["job id", "job name", "status", "start time"], Vec::new())),
-        ShowKind::Modules => list("module name", vec!["core".to_owned()]),
-        ShowKind::FullModules => {
-            Ok(table(&["module name", "used"], vec![vec!["core".to_owned(), "TRUE".to_owned()]]))
+        ShowKind::Procedures => database().and_then(|_| list("procedure name", Vec::new())),
+        ShowKind::Partitions => {
+            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            list("partition name", catalog.partitions(name, &show.partition)?)
         }
         ShowKind::CreateTable | ShowKind::CreateView => {
             let Some(name) = &show.name else { return Err(unsupported(show)) };
@@ -201,6 +203,35 @@ pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<Statement
         cells
     };
     Ok(table(&columns, described.into_iter().map(row).collect()))
+}
+
+impl Session {
+    /// Marks the time attributes in the description of a view's columns, which only its query can tell.
+    pub(super) fn with_time_attributes(
+        &self,
+        mut described: StatementResult,
+        name: Option<&ObjectName>,
+    ) -> StatementResult {
+        let is_view = |name: &&ObjectName| {
+            self.catalog.resolve(name).is_ok_and(|(_, object)| matches!(*object, CatalogObject::View(_)))
+        };
+        let ctx = self.context();
+        let names = self.names(&ctx);
+        // A view whose tables are gone can still be described.
+        let bind = |name| Binder::new(&names, &ctx).named(name, &BTreeMap::new(), None).ok();
+        if let (Some((plan, _)), StatementResult::Table { rows, .. }) =
+            (name.filter(is_view).and_then(bind), &mut described)
+        {
+            for row in rows {
+                match plan.schema.iter().find(|column| column.name == row[0]) {
+                    Some(column) if column.rowtime => row[1].push_str(" *ROWTIME*"),
+                    Some(column) if column.proctime => row[1].push_str(" *PROCTIME*"),
+                    _ => {}
+                }
+            }
+        }
+        described
+    }
 }
 
 /// `DESCRIBE CATALOG [EXTENDED] name`.

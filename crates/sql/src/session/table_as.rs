@@ -1,15 +1,20 @@
 //! Executes `CREATE TABLE … AS SELECT …`: creates a table with the query's columns, and plans the job that
 //! populates it.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
 
-use super::{Result, Session, StatementResult};
+use super::{Result, Session, StatementResult, tables};
+use crate::binder::Binder;
 use crate::catalog::CreateOutcome;
 use crate::error::SqlError;
 use crate::parser::{
     ColumnDef, ColumnKind, CreateTable, Drop as DropObject, DropKind, Insert, Statement, TypeName,
 };
+use crate::plan::sink::SinkPlan;
 use crate::plan::{Column, Plan, fields};
 
 impl Session {
@@ -43,6 +48,21 @@ impl Session {
             _ => {}
         }
         result
+    }
+
+    /// The INSERT that would populate the table, for EXPLAIN. No catalog is changed.
+    pub(super) fn bind_table_as(&self, create: &CreateTable, query: &Query) -> Result<SinkPlan> {
+        let plan = self.bind_query(query)?;
+        let (ctx, path) = (self.context(), self.catalog.path(&create.name)?);
+        let definition =
+            tables::table_of(&self.catalog, &create.with_columns_of(&plan, query.span())?, &ctx)?;
+        let mut table = tables::resolve(&path, &definition, &BTreeMap::new(), &ctx)?;
+        if self.catalog.is_external(&path.catalog) && !create.temporary {
+            // An external catalog chooses the connector and its options when it creates the table.
+            table.options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
+        }
+        let insert = insert_of(&create.name, query, &plan);
+        Binder::new(&self.names_for_writing(&ctx), &ctx).insert_into(Arc::new(table), &insert)
     }
 }
 

@@ -12,6 +12,7 @@ use streamkeeper_text::nearest;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::binder::scope::Scope;
+use crate::binder::settings::QuerySettings;
 use crate::binder::{Binder, RelationResolver, ResolvedRelation};
 use crate::catalog::materialized::CONNECTOR;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DatabasePath, ObjectPath};
@@ -39,9 +40,14 @@ pub(super) struct CatalogResolver<'a> {
     pub(super) follows: bool,
     /// No other tables may be read.
     pub(super) is_confined: bool,
+    pub(super) settings: QuerySettings,
 }
 
 impl RelationResolver for CatalogResolver<'_> {
+    fn settings(&self) -> QuerySettings {
+        self.settings
+    }
+
     fn find(
         &self,
         database: Option<&DatabasePath>,

@@ -4,6 +4,8 @@
 //! row sees all table changes that arrived before it. For a table that is queried by key, each row sees a
 //! result that has not expired. The operator has no state: after a restore, the table is read again. It must
 //! be the first operator of its task, because the task asks only that operator whether it is ready for input.
+//!
+//! Each row of a changelog is looked up by itself, as in Flink, and its results have its row kind.
 
 use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
@@ -26,7 +28,8 @@ use crate::plan::spec::{JoinKind, LookupJoinSpec};
 /// The lookup join operator.
 pub struct LookupJoin {
     spec: LookupJoinSpec,
-    joined: JoinOutputBuilder,
+    /// For insert-only input, and for a changelog.
+    joined: [JoinOutputBuilder; 2],
     keys: GroupTable,
     rows: KeyedRows,
     calcs: Vec<Calc>,
@@ -57,7 +60,7 @@ impl LookupJoin {
     pub fn new(spec: LookupJoinSpec) -> Self {
         let join = &spec.join;
         Self {
-            joined: JoinOutputBuilder::new(join, false),
+            joined: [false, true].map(|changelog| JoinOutputBuilder::new(join, changelog)),
             keys: no_keys(),
             rows: KeyedRows::new("lookup", &join.right, &join.right_keys, false, true, false),
             calcs: spec.calcs.iter().cloned().map(Calc::new).collect(),
@@ -147,14 +150,18 @@ impl LookupJoin {
         pairs: Candidates,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let left = |rows: &[u32]| take_rows(batch.columns(), rows);
+        let (columns, kinds) = batch.columns().split_at(self.spec.join.left.len().min(batch.num_columns()));
+        let joined = &self.joined[usize::from(!kinds.is_empty())];
+        let left = |rows: &[u32]| take_rows(columns, rows);
         let right = |slots: &[u32]| self.rows.rows.gather(slots);
         let outer = self.spec.join.kind == JoinKind::Left;
-        let pairs = pairs.settle(&self.joined, outer, &left, &right)?;
+        let pairs = pairs.settle(joined, outer, &left, &right)?;
         if pairs.len() == 0 {
             return Ok(());
         }
-        out.emit(self.joined.batch(left(&pairs.left)?, right(&pairs.right)?, pairs.len(), None)?)
+        let mut appended = right(&pairs.right)?;
+        appended.extend(take_rows(kinds, &pairs.left)?);
+        out.emit(joined.batch(left(&pairs.left)?, appended, pairs.len(), None)?)
     }
 }
 

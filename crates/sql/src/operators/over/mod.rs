@@ -2,12 +2,14 @@
 //!
 //! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
 //! - [`sorted`]: ordered by any column; results are updated when earlier rows arrive
-//! - [`whole`]: batch mode, on complete partitions; [`partitions`]: its window functions
+//! - [`whole`]: batch mode, on complete partitions; [`partitions`]: its window functions;
+//!   [`range_keys`]: its RANGE frames
 //!
 //! As in Flink, RANK and DENSE_RANK count the rows up to the last peer. All ranking functions here are
 //! therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
 
 mod partitions;
+mod range_keys;
 pub mod sorted;
 pub mod timed;
 pub mod whole;

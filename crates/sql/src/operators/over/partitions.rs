@@ -7,22 +7,23 @@ use arrow::array::{
     Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, UInt32Array,
 };
 use arrow::compute::{concat, take};
-use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use arrow::datatypes::Int32Type;
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::OverSpec;
+use super::range_keys::RangeKeys;
 use crate::gather::gather_from;
 use crate::integer_columns::widen;
 use crate::operators::aggregate::Aggregates;
 use crate::operators::external_sort::{encode_keys, grouped_by};
-use crate::operators::join::millis;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
 
 /// Consecutive complete partitions, each sorted.
 pub(super) struct SortedPartitions<'a> {
     spec: &'a OverSpec,
     order: &'a [SortKey],
+    frame_scale: u8,
     batches: &'a [RecordBatch],
     partitions: Vec<Range<usize>>,
     /// By row: its peers in the order, itself included.
@@ -44,6 +45,7 @@ impl<'a> SortedPartitions<'a> {
     pub(super) fn new(
         spec: &'a OverSpec,
         order: &'a [SortKey],
+        frame_scale: u8,
         batches: &'a [RecordBatch],
     ) -> OperatorResult<Self> {
         let rows = batches.iter().map(RecordBatch::num_rows).sum();
@@ -53,7 +55,7 @@ impl<'a> SortedPartitions<'a> {
         for peers in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
             equals.resize(peers.end, peers);
         }
-        Ok(Self { spec, order, batches, partitions, equals })
+        Ok(Self { spec, order, frame_scale, batches, partitions, equals })
     }
 
     fn column(&self, column: usize) -> OperatorResult<ArrayRef> {
@@ -64,52 +66,38 @@ impl<'a> SortedPartitions<'a> {
 
     /// The frame of each row.
     fn frames(&self) -> OperatorResult<Vec<Range<usize>>> {
-        let frame = self.spec.frame;
-        let by_value = !frame.rows
-            && [frame.start, frame.end]
-                .iter()
-                .any(|bound| matches!(bound, Bound::Offset(offset) if *offset != 0));
-        let values = if by_value { Some(self.distances()?) } else { None };
+        let (frame, keys) = (self.spec.frame, self.range_keys()?);
         let mut frames = Vec::with_capacity(self.equals.len());
         for partition in &self.partitions {
-            let (mut first, mut last) = (partition.start, partition.start);
+            let measurable = keys.as_ref().map_or(0..0, |keys| keys.measurable(partition.clone()));
+            let (mut first, mut last) = (measurable.start, measurable.start);
             for row in partition.clone() {
                 let moved = |offset: i64| {
-                    let at = row as i64 + offset;
+                    let at = (row as i64).saturating_add(offset);
                     at.clamp(partition.start as i64, partition.end as i64) as usize
                 };
-                let value = |row: usize| values.as_ref().and_then(|values| values[row]);
-                let start = match frame.start {
-                    Bound::Unbounded => partition.start,
-                    Bound::Offset(offset) if frame.rows => moved(offset),
-                    Bound::Offset(0) => self.equals[row].start,
-                    Bound::Offset(offset) => match value(row) {
-                        None => self.equals[row].start,
-                        Some(own) => {
-                            while first < partition.end
-                                && value(first).is_none_or(|v| v < own.saturating_add(offset))
-                            {
-                                first += 1;
-                            }
-                            first
+                let keys = keys.as_ref().filter(|_| measurable.contains(&row));
+                let start = match (frame.start, keys) {
+                    (Bound::Unbounded, _) => partition.start,
+                    (Bound::Offset(offset), _) if frame.rows => moved(offset),
+                    (Bound::Offset(0), _) | (_, None) => self.equals[row].start,
+                    (Bound::Offset(offset), Some(keys)) => {
+                        while first < measurable.end && keys.compare(row, first, offset).is_lt() {
+                            first += 1;
                         }
-                    },
+                        first
+                    }
                 };
-                let end = match frame.end {
-                    Bound::Unbounded => partition.end,
-                    Bound::Offset(offset) if frame.rows => moved(offset.saturating_add(1)),
-                    Bound::Offset(0) => self.equals[row].end,
-                    Bound::Offset(offset) => match value(row) {
-                        None => self.equals[row].end,
-                        Some(own) => {
-                            while last < partition.end
-                                && value(last).is_none_or(|v| v <= own.saturating_add(offset))
-                            {
-                                last += 1;
-                            }
-                            last
+                let end = match (frame.end, keys) {
+                    (Bound::Unbounded, _) => partition.end,
+                    (Bound::Offset(offset), _) if frame.rows => moved(offset.saturating_add(1)),
+                    (Bound::Offset(0), _) | (_, None) => self.equals[row].end,
+                    (Bound::Offset(offset), Some(keys)) => {
+                        while last < measurable.end && keys.compare(row, last, offset).is_le() {
+                            last += 1;
                         }
-                    },
+                        last
+                    }
                 };
                 frames.push(start.min(end)..end);
             }
@@ -117,32 +105,17 @@ impl<'a> SortedPartitions<'a> {
         Ok(frames)
     }
 
-    /// What rows are ordered by, as numbers that grow with the order; NULL is near nothing but itself.
-    fn distances(&self) -> OperatorResult<Vec<Option<i64>>> {
+    /// The ORDER BY column, if the frame is a RANGE with an offset.
+    fn range_keys(&self) -> OperatorResult<Option<RangeKeys>> {
+        let frame = self.spec.frame;
+        let has_offset = |bound: &Bound| matches!(bound, Bound::Offset(offset) if *offset != 0);
+        if frame.rows || ![frame.start, frame.end].iter().any(has_offset) {
+            return Ok(None);
+        }
         let [key] = self.order else {
             return Err(OperatorError::fatal("RANGE with an offset requires exactly one ORDER BY column"));
         };
-        let column = self.column(key.column)?;
-        let values: Vec<i64> = match column.data_type() {
-            ArrowType::Timestamp(..) if column.null_count() == 0 => {
-                millis(&column, "the ORDER BY column of the OVER window")?
-            }
-            ArrowType::Date32 => widen(&column)
-                .map(|days| days.iter().map(|day| day * 86_400_000).collect())
-                .unwrap_or_default(),
-            other => widen(&column).map(std::borrow::Cow::into_owned).ok_or_else(|| {
-                OperatorError::fatal(format!(
-                    "RANGE with an offset is not supported for ORDER BY type {other}; cast the \
-                     column to BIGINT"
-                ))
-            })?,
-        };
-        let signed = |value: i64| if key.descending { value.saturating_neg() } else { value };
-        Ok(values
-            .into_iter()
-            .enumerate()
-            .map(|(row, value)| column.is_valid(row).then(|| signed(value)))
-            .collect())
+        RangeKeys::new(&self.column(key.column)?, key.descending, self.frame_scale).map(Some)
     }
 
     /// The results of a call for all rows.
@@ -210,28 +183,27 @@ impl<'a> SortedPartitions<'a> {
         })
     }
 
+    /// LAG and LEAD, by each row's own offset. A NULL offset gives NULL.
     fn shifted(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
         let values = self.column(call.args[0])?;
-        let offset = match call.args.get(1) {
-            None => 1,
-            Some(column) => {
-                let offsets = self.column(*column)?;
-                offsets.as_primitive::<Int32Type>().iter().flatten().next().map_or(1, i64::from)
-            }
-        };
-        let offset = if call.function == F::Lead { offset } else { -offset };
+        let offsets = call.args.get(1).map(|column| self.column(*column)).transpose()?;
+        let offsets = offsets.as_ref().map(|offsets| offsets.as_primitive::<Int32Type>());
+        let direction = if call.function == F::Lead { 1 } else { -1 };
         let defaults = call.args.get(2).map(|column| self.column(*column)).transpose()?;
-        let none = arrow::array::new_null_array(values.data_type(), self.equals.len());
-        let defaults = defaults.unwrap_or(none);
+        let nulls = arrow::array::new_null_array(values.data_type(), self.equals.len());
         let mut places = Vec::with_capacity(values.len());
         for partition in &self.partitions {
             for row in partition.clone() {
-                let at = row as i64 + offset;
-                let is_there = at >= partition.start as i64 && at < partition.end as i64;
-                places.push(if is_there { (0, at as usize) } else { (1, row) });
+                let offset =
+                    offsets.map_or(Some(1), |offsets| offsets.is_valid(row).then(|| offsets.value(row)));
+                places.push(match offset.map(|offset| row.checked_add_signed(offset as isize * direction)) {
+                    Some(Some(at)) if partition.contains(&at) => (0, at),
+                    Some(_) => (1, row),
+                    None => (2, row),
+                });
             }
         }
-        gather_from(&[&values, &defaults], &places)
+        gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &places)
     }
 
     /// Rows enter and leave the frame from one row to the next.

@@ -40,6 +40,7 @@ const ARGUMENT_COPIES: usize = 5;
 pub struct BatchOver {
     spec: OverSpec,
     order: Vec<SortKey>,
+    frame_scale: u8,
     schema: SchemaRef,
     /// From when the operator is opened.
     sort: Option<ExternalSort>,
@@ -50,7 +51,13 @@ impl BatchOver {
     /// The operator of `spec`, whose rows are in `order`.
     pub fn new(spec: OverSpec, order: Vec<SortKey>) -> Self {
         let schema = to_arrow_schema(&spec.output);
-        Self { spec, order, schema, sort: None, share: KeyedShare::default() }
+        Self { spec, order, frame_scale: 0, schema, sort: None, share: KeyedShare::default() }
+    }
+
+    /// Sets the number of decimal places in the offsets of a RANGE frame.
+    #[must_use]
+    pub(crate) fn with_frame_scale(self, frame_scale: u8) -> Self {
+        Self { frame_scale, ..self }
     }
 
     fn sort(&mut self) -> OperatorResult<&mut ExternalSort> {
@@ -62,6 +69,7 @@ impl BatchOver {
         let mut evaluator = Evaluator {
             spec: &self.spec,
             order: &self.order,
+            frame_scale: self.frame_scale,
             schema: &self.schema,
             share: sort.share().beside(),
             pending: PendingPartitions::default(),
@@ -76,6 +84,7 @@ impl BatchOver {
 struct Evaluator<'a> {
     spec: &'a OverSpec,
     order: &'a [SortKey],
+    frame_scale: u8,
     schema: &'a SchemaRef,
     /// The account of `pending`.
     share: MemoryShare,
@@ -142,7 +151,7 @@ impl Evaluator<'_> {
         if batches.is_empty() {
             return Ok(());
         }
-        let partitions = SortedPartitions::new(self.spec, self.order, &batches)?;
+        let partitions = SortedPartitions::new(self.spec, self.order, self.frame_scale, &batches)?;
         let results = self.spec.aggregates.iter().map(|call| partitions.results(call));
         let results = results.collect::<OperatorResult<Vec<_>>>()?;
         let mut offset = 0;

@@ -6,12 +6,15 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, TypeKind};
 
+use super::assign::LocalClock;
 use super::session::SessionAggregateState;
 use super::sliced::SlicedAggregate;
+use super::table_function::WindowTableFunction;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::KeyedOperator;
-use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind};
+use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowTableFunctionSpec};
 
 type Windows = Box<dyn SqlOperator>;
 
@@ -19,18 +22,52 @@ type Windows = Box<dyn SqlOperator>;
 pub struct WindowAggregate {
     spec: WindowAggregateSpec,
     of_groups: bool,
+    /// The time zone of windows that the rows carry.
+    time_zone: Option<String>,
+    /// Appends the windows to each row, for a HOP that cannot be sliced by its slide.
+    assigner: Option<WindowTableFunction>,
     windows: Option<Windows>,
+}
+
+/// Passes rows on to the aggregation, which emits only at watermarks.
+struct AggregationInput<'a>(&'a mut Windows);
+
+impl Output<RecordBatch> for AggregationInput<'_> {
+    fn emit(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        self.0.on_batch(0, batch, &mut Vec::new())
+    }
+}
+
+/// Splits an aggregation into a window table function, and the aggregation of the windows that it appends.
+fn unsliced(spec: &WindowAggregateSpec) -> (WindowTableFunction, WindowAggregateSpec) {
+    let (width, mut input) = (spec.input.len(), spec.input.clone());
+    let appended = ["window_start", "window_end", "window_time"];
+    input.extend(appended.map(|name| Field::new(name, TypeKind::Timestamp(3).into())));
+    let assigner = WindowTableFunction::new(WindowTableFunctionSpec {
+        input: spec.input.clone(),
+        window: spec.window.clone(),
+        keys: Vec::new(),
+        output: input.clone(),
+    });
+    let window = WindowInput::Attached { start: width, end: width + 1 };
+    (assigner, WindowAggregateSpec { input, window, ..spec.clone() })
 }
 
 impl WindowAggregate {
     /// The operator of `spec`.
     pub fn new(spec: WindowAggregateSpec) -> Self {
-        Self { spec, of_groups: false, windows: None }
+        Self { spec, of_groups: false, time_zone: None, assigner: None, windows: None }
     }
 
     /// The same of what [`LocalWindowAggregate`](super::LocalWindowAggregate) gives. `spec` is that of the whole aggregation, whose windows are not SESSION.
     pub fn of_groups(spec: WindowAggregateSpec) -> Self {
-        Self { spec, of_groups: true, windows: None }
+        Self { of_groups: true, ..Self::new(spec) }
+    }
+
+    /// Sets the time zone of attached windows, if they were made of a TIMESTAMP_LTZ.
+    #[must_use]
+    pub(crate) fn with_time_zone(self, time_zone: Option<String>) -> Self {
+        Self { time_zone, ..self }
     }
 
     fn windows(&mut self) -> OperatorResult<&mut Windows> {
@@ -52,7 +89,18 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
                     SessionAggregateState::new(&self.spec, *column, time_zone.as_deref(), *gap_ms)?;
                 Box::new(KeyedOperator::of(sessions))
             }
-            _ => Box::new(SlicedAggregate::new(&self.spec, self.of_groups)?),
+            WindowInput::TimeColumn {
+                time_zone, kind: WindowKind::Hop { slide_ms, size_ms, .. }, ..
+            } if size_ms.checked_rem(*slide_ms).is_some_and(|rest| rest != 0) && !self.of_groups => {
+                let (assigner, spec) = unsliced(&self.spec);
+                self.assigner.insert(assigner).open(context)?;
+                let clock = LocalClock::new(time_zone.as_deref())?;
+                Box::new(SlicedAggregate::new(&spec, false)?.with_attached_clock(clock))
+            }
+            _ => {
+                let clock = LocalClock::new(self.time_zone.as_deref())?;
+                Box::new(SlicedAggregate::new(&self.spec, self.of_groups)?.with_attached_clock(clock))
+            }
         };
         self.windows.insert(windows).open(context)
     }
@@ -71,6 +119,9 @@ impl Operator<RecordBatch, RecordBatch> for WindowAggregate {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if let (Some(assigner), Some(windows)) = (&mut self.assigner, &mut self.windows) {
+            return assigner.on_batch(input, batch, &mut AggregationInput(windows));
+        }
         self.windows()?.on_batch(input, batch, out)
     }
 

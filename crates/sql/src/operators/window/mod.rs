@@ -3,11 +3,13 @@
 //! - [`assign`]: assigns timestamps to slices and windows
 //! - [`pane`]: the groups of one slice or window
 //! - [`WindowAggregate`]: `GROUP BY` keys and a window, using slices ([`sliced`]) or sessions ([`session`])
+//! - [`firing`]: the same with early and late firing
 //! - [`LocalWindowAggregate`]: the local phase of two-phase aggregation, before the shuffle
 //! - [`WindowTableFunction`]: `TUMBLE`, `HOP`, `CUMULATE` and `SESSION` ([`session_rows`]) as table functions
 
 mod aggregate;
 mod assign;
+mod firing;
 mod pane;
 mod session;
 mod session_rows;
@@ -17,5 +19,6 @@ mod two_phase;
 mod window_columns;
 
 pub use aggregate::WindowAggregate;
+pub(crate) use firing::{FiringSpec, FiringWindowAggregate};
 pub use table_function::WindowTableFunction;
 pub use two_phase::LocalWindowAggregate;

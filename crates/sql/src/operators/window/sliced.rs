@@ -22,7 +22,7 @@ use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, waterm
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::assign::{LocalClock, Slices};
+use super::assign::{LocalClock, Slices, with_time};
 use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE};
 use crate::integer_columns::widen;
 use crate::operators::account::{Footprint, SqlOperator};
@@ -38,7 +38,7 @@ const WINDOW: i64 = 2;
 /// How rows are assigned to windows.
 enum Assigner {
     Time { slices: Slices, clock: LocalClock, name: String },
-    Attached,
+    Attached(LocalClock),
 }
 
 /// Window aggregation by TUMBLE, HOP, CUMULATE or windows that the rows carry.
@@ -64,7 +64,9 @@ impl SlicedAggregate {
                 let name = spec.input[*column].name.clone();
                 (Assigner::Time { slices: Slices::new(*kind)?, clock, name }, vec![*column])
             }
-            WindowInput::Attached { start, end } => (Assigner::Attached, vec![*start, *end]),
+            WindowInput::Attached { start, end } => {
+                (Assigner::Attached(LocalClock::default()), vec![*start, *end])
+            }
         };
         Ok(Self {
             share: KeyedShare::default(),
@@ -75,6 +77,14 @@ impl SlicedAggregate {
             metrics: None,
             of_groups,
         })
+    }
+
+    /// Sets the time zone of the windows that the rows carry.
+    pub(super) fn with_attached_clock(mut self, clock: LocalClock) -> Self {
+        if let Assigner::Attached(attached) = &mut self.assigner {
+            *attached = clock;
+        }
+        self
     }
 
     /// The first pane of a kind.
@@ -92,7 +102,7 @@ impl SlicedAggregate {
         let first = self.panes.all.first_key_value();
         first.is_some_and(|([_, first, _], _)| match &self.assigner {
             Assigner::Time { slices, .. } => self.fires_at(slices.first_end(*first)) <= watermark,
-            Assigner::Attached => self.fires_at(*first) <= watermark,
+            Assigner::Attached(_) => self.fires_at(*first) <= watermark,
         })
     }
 
@@ -169,10 +179,10 @@ impl SlicedAggregate {
     }
 
     pub(super) fn add(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        let batch = with_time(batch.project(&self.kind.needed)?, 0)?;
         if batch.num_rows() == 0 {
             return Ok(());
         }
-        let batch = batch.project(&self.kind.needed)?;
         let names = match &self.assigner {
             Assigner::Time { slices, clock, name } => {
                 let mut times = clock.local_times(batch.column(0), name)?;
@@ -188,7 +198,7 @@ impl SlicedAggregate {
                 times.iter_mut().for_each(|time| *time = slices.slice_start(*time));
                 times.into_iter().map(|start| [SLICE, start, 0]).collect::<Vec<_>>()
             }
-            Assigner::Attached => {
+            Assigner::Attached(_) => {
                 let column = |array: &ArrayRef| {
                     let values =
                         if array.null_count() > 0 { None } else { widen(array).map(|v| v.into_owned()) };
@@ -228,14 +238,13 @@ impl SlicedAggregate {
     fn last_end(&self, [_, time, _]: PaneId) -> i64 {
         match &self.assigner {
             Assigner::Time { slices, .. } => slices.last_end(time),
-            Assigner::Attached => time,
+            Assigner::Attached(_) => time,
         }
     }
 
     fn fires_at(&self, end: i64) -> Timestamp {
         match &self.assigner {
-            Assigner::Time { clock, .. } => clock.fires_at(end),
-            Assigner::Attached => end - 1,
+            Assigner::Time { clock, .. } | Assigner::Attached(clock) => clock.fires_at(end),
         }
     }
 
@@ -258,12 +267,13 @@ impl SlicedAggregate {
 
     fn fire_attached(
         &mut self,
+        clock: LocalClock,
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        while let Some(name) = self.first(WINDOW).filter(|[_, end, _]| end - 1 <= watermark) {
+        while let Some(name) = self.first(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark) {
             let Some(pane) = self.panes.all.remove(&name) else { break };
-            self.give(&pane, (name[2], name[1]), LocalClock::default(), out)?;
+            self.give(&pane, (name[2], name[1]), clock, out)?;
         }
         Ok(())
     }
@@ -458,7 +468,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
             return Ok(watermark);
         }
         match &self.assigner {
-            Assigner::Attached => self.fire_attached(watermark, out)?,
+            Assigner::Attached(clock) => self.fire_attached(*clock, watermark, out)?,
             Assigner::Time { slices, clock, .. } => {
                 let (slices, clock) = (*slices, *clock);
                 if slices.cumulate {

@@ -1,0 +1,80 @@
+//! Binds time travel: `FROM t FOR SYSTEM_TIME AS OF TIMESTAMP '…'` reads the snapshot of an Iceberg table that
+//! was current at that time. It is short for the connector's option `as-of-timestamp`.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use sqlparser::ast::{self, Expr, ObjectName, Spanned, TableVersion};
+use streamkeeper_types::schema::TypeKind;
+
+use super::scope::Scope;
+use super::{Binder, implicit_cast};
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, fold};
+use crate::integer_columns::widen;
+use crate::plan::versions::projected_table;
+use crate::plan::{Plan, Table};
+
+const CONNECTOR: &str = "iceberg";
+const AS_OF_OPTION: &str = "as-of-timestamp";
+
+/// The expression after AS OF, unless it refers to a time attribute, as that of a temporal join does.
+pub(super) fn point_in_time(version: &TableVersion) -> Option<&Expr> {
+    let TableVersion::ForSystemTimeAsOf(expr) = version else { return None };
+    let attribute = ast::visit_expressions(expr, |part: &Expr| match part {
+        Expr::Identifier(_) | Expr::CompoundIdentifier(_) => ControlFlow::Break(()),
+        Expr::Function(call) if call.name.to_string().eq_ignore_ascii_case("PROCTIME") => {
+            ControlFlow::Break(())
+        }
+        _ => ControlFlow::Continue(()),
+    });
+    attribute.is_continue().then_some(expr)
+}
+
+/// The table of a relation that was found under `path`, unless that names a view or a WITH query.
+pub(super) fn named_table<'p>(plan: &'p Plan, path: &[String]) -> Option<&'p Table> {
+    projected_table(plan).map(|table| &**table).filter(|table| table.path[..] == *path)
+}
+
+impl Binder<'_> {
+    /// The table `name` as it was at a point in time, and its path.
+    pub(super) fn as_of(
+        &mut self,
+        name: &ObjectName,
+        mut hints: BTreeMap<String, String>,
+        version: &TableVersion,
+    ) -> Result<(Plan, Vec<String>), SqlError> {
+        let Some(time) = point_in_time(version) else {
+            return Err(SqlError::validation(
+                "Temporal table can only be used in temporal join and only supports 'FOR SYSTEM_TIME AS OF' left table's \
+                 time attribute field: SELECT … FROM a JOIN b FOR SYSTEM_TIME AS OF a.time ON …",
+                name.span(),
+            ));
+        };
+        let (current, path) = self.named(name, &hints, None)?;
+        if named_table(&current, &path).is_none_or(|table| table.connector() != CONNECTOR) {
+            let message = format!(
+                "Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables, and {name} is none"
+            );
+            return Err(SqlError::validation(message, name.span()));
+        }
+        hints.insert(AS_OF_OPTION.to_owned(), self.epoch_ms(time)?.to_string());
+        self.named(name, &hints, None)
+    }
+
+    /// A constant time. A TIMESTAMP is in the session's time zone.
+    fn epoch_ms(&self, time: &Expr) -> Result<i64, SqlError> {
+        let bound = self.scalar(time, &Scope::default())?;
+        if matches!(bound.data_type().kind, TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
+            && let instant = implicit_cast(bound, &TypeKind::TimestampLtz(3).into(), time.span())?
+            && let ScalarExpr::Literal { value, .. } = fold(&instant, self.ctx)
+            && let Some(values) = widen(&value).filter(|_| value.null_count() == 0)
+        {
+            return Ok(values[0]);
+        }
+        let message = format!(
+            "Unsupported time travel expression: {time} is not a constant timestamp, such as TIMESTAMP '2026-01-31 12:00:00'"
+        );
+        Err(SqlError::validation(message, time.span()))
+    }
+}

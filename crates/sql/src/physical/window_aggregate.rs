@@ -1,0 +1,81 @@
+//! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
+
+use super::operators::{by_clock, window_clock};
+use super::stream::{HashPartitioning, Stream};
+use super::{Builder, meaning};
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::window::{FiringSpec, FiringWindowAggregate, LocalWindowAggregate, WindowAggregate};
+use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind};
+use crate::plan::{Node, Plan, WindowSource, changelog, count_call, fields};
+
+impl Builder<'_> {
+    pub(super) fn window_aggregate(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
+        let Node::WindowAggregate { input, keys, calls, source, window, properties } = &plan.node else {
+            return Err(SqlError::new(ErrorKind::Validation, "this node is not a window aggregation"));
+        };
+        let stream = self.build(input, true)?;
+        let (time_zone, clock) = (self.window_zone(Some(*window)), window_clock(source, *window));
+        let mut spec = WindowAggregateSpec {
+            input: fields(&input.schema),
+            keys: keys.clone(),
+            aggregates: meaning::with_origins(input, calls),
+            window: match *source {
+                WindowSource::Attached { start, end } => WindowInput::Attached { start, end },
+                WindowSource::Time { column } => self.time_windows(column, *window),
+            },
+            changelog: changelog::is_changelog(input),
+            properties: properties.clone(),
+            output: fields(&plan.schema),
+        };
+        if let (Some(firing), WindowSource::Attached { start, end }) = (window.firing, *source) {
+            let spec = FiringSpec {
+                aggregate: spec,
+                bounds: [start, end],
+                time_zone,
+                firing,
+                emit_update_before: need_before,
+            };
+            let node = self.node(plan, "WindowAggregate", move || {
+                by_clock(Box::new(FiringWindowAggregate::new(spec.clone())), clock.as_ref())
+            });
+            return Ok(self.distribute(plan, vec![stream], node));
+        }
+        if self.config.fires_early_or_late {
+            self.config.warnings.add(
+                "'table.exec.emit.…' applies only to GROUP BY TUMBLE(…) and HOP(…); session windows and window \
+                 table functions emit each window once, and drop late rows",
+            );
+        }
+        spec.aggregates.extend(spec.changelog.then(count_call));
+        let is_sliced = match spec.window {
+            WindowInput::TimeColumn { kind: WindowKind::Hop { slide_ms, size_ms, .. }, .. } => {
+                size_ms % slide_ms == 0
+            }
+            WindowInput::TimeColumn { kind, .. } => !matches!(kind, WindowKind::Session { .. }),
+            WindowInput::Attached { .. } => false,
+        };
+        if is_sliced && self.config.parallelism > 1 && !spec.changelog && clock.is_none() {
+            return Ok(self.two_phases(plan, stream, &spec));
+        }
+        let node = self.node(plan, "WindowAggregate", move || {
+            let aggregate = WindowAggregate::new(spec.clone()).with_time_zone(time_zone.clone());
+            by_clock(Box::new(aggregate), clock.as_ref())
+        });
+        Ok(self.distribute(plan, vec![stream], node))
+    }
+
+    /// Pre-aggregates before the exchange. The global phase has the uid and the state of the one-phase
+    /// aggregation, so a checkpoint can be restored at any parallelism.
+    fn two_phases(&mut self, plan: &Plan, stream: Stream, spec: &WindowAggregateSpec) -> Stream {
+        let keys = LocalWindowAggregate::output_keys(spec);
+        let local_spec = spec.clone();
+        let local = self.node(plan, "LocalWindowAggregate", move || {
+            Box::new(LocalWindowAggregate::new(local_spec.clone()))
+        });
+        let spec = spec.clone();
+        let global =
+            self.node(plan, "WindowAggregate", move || Box::new(WindowAggregate::of_groups(spec.clone())));
+        let stream = self.chain(stream, local);
+        self.connect(vec![(stream, HashPartitioning(keys))], global.named("GlobalWindowAggregate"))
+    }
+}
