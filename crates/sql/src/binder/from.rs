@@ -207,10 +207,7 @@ impl Binder<'_> {
             return self.table_function((one, &Scope::default()), call, JoinKind::Inner, None);
         }
         match factor {
-            TableFactor::Table { sample: Some(_), .. } => {
-                Err(SqlError::unsupported("TABLESAMPLE", factor.span()))
-            }
-            TableFactor::Table { name, alias, args: None, with_hints, version, .. } => {
+            TableFactor::Table { name, alias, args: None, with_hints, version, sample, .. } => {
                 let hints = option_hints(with_hints)?;
                 let (plan, path) = match version {
                     Some(version) => self.as_of(name, hints, version)?,
@@ -218,12 +215,12 @@ impl Binder<'_> {
                 };
                 let unexpanded =
                     named_table(&plan, &path).map(|table| self.names.settings().unexpanded_columns(table));
-                let (plan, scope) = aliased(plan, alias.as_ref(), path)?;
+                let (plan, scope) = aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), path)?;
                 Ok((plan, Scope { unexpanded: unexpanded.unwrap_or_default(), ..scope }))
             }
-            TableFactor::Table { name, alias, args: Some(args), version: None, .. } => {
+            TableFactor::Table { name, alias, args: Some(args), version: None, sample, .. } => {
                 let plan = self.window_tvf(name, &args.args, factor.span())?;
-                aliased(plan, alias.as_ref(), Vec::new())
+                aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())
             }
             TableFactor::Function { lateral: false, name, args, alias, .. } => {
                 let plan = self.window_tvf(name, args, factor.span())?;
@@ -236,8 +233,10 @@ impl Binder<'_> {
                 let plan = self.window_tvf(&function.name, &list.args, factor.span())?;
                 aliased(plan, alias.as_ref(), Vec::new())
             }
-            TableFactor::Derived { lateral: false, subquery, alias, sample: None } => {
-                let (plan, scope) = aliased(self.query(subquery)?, alias.as_ref(), Vec::new())?;
+            TableFactor::Derived { subquery, alias, sample, .. } => {
+                let plan = self.query(subquery)?;
+                let (plan, scope) =
+                    aliased(self.sampled(plan, sample.as_ref())?, alias.as_ref(), Vec::new())?;
                 let is_values = matches!(*subquery.body, ast::SetExpr::Values(_));
                 let alias = alias.as_ref().filter(|_| is_values);
                 Ok((plan, called_as_relation(scope, alias, 0)))
@@ -259,10 +258,6 @@ impl Binder<'_> {
                 }
                 _ => SqlError::unsupported("LATERAL TABLE(…)", factor.span()),
             }),
-            TableFactor::Derived { lateral: true, .. } => Err(SqlError::validation(
-                "LATERAL must follow another table in the FROM clause",
-                factor.span(),
-            )),
             TableFactor::Pivot { .. } | TableFactor::Unpivot { .. } => {
                 Err(SqlError::unsupported("PIVOT", factor.span()))
             }
@@ -468,6 +463,10 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
         ast::Expr::Value(v) => v.value.clone().into_string(),
         _ => None,
     };
+    let key = |e: &ast::Expr| match e {
+        ast::Expr::Identifier(name) => Some(name.value.clone()),
+        other => text(other),
+    };
     let mut options = BTreeMap::new();
     for hint in hints {
         let ast::Expr::Function(function) = hint else { continue };
@@ -481,7 +480,7 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
                     left,
                     op: ast::BinaryOperator::Eq,
                     right,
-                })) => text(left).zip(text(right)),
+                })) => key(left).zip(text(right)),
                 ast::FunctionArg::ExprNamed { name, arg: ast::FunctionArgExpr::Expr(value), .. } => {
                     text(name).zip(text(value))
                 }

@@ -24,6 +24,7 @@ mod over;
 mod predict;
 mod qualify;
 pub(crate) mod record;
+mod sample;
 pub(crate) mod scope;
 mod select;
 mod select_advice;

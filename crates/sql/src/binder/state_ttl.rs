@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sqlparser::ast::Select;
-use sqlparser::tokenizer::{Span, Token};
+use sqlparser::tokenizer::{Span, Token, Word};
 use streamkeeper_dataflow::config::parse_duration;
 
 use super::scope::{Relation, Scope};
@@ -156,8 +156,10 @@ fn read(text: &str) -> Result<Vec<Hint>, String> {
             && matches!(open.token, Token::LParen | Token::Comma)
             && equals.token == Token::Eq
         {
-            let (Token::SingleQuotedString(key), Token::SingleQuotedString(value)) =
-                (&key.token, &value.token)
+            let (
+                Token::SingleQuotedString(key) | Token::Word(Word { value: key, .. }),
+                Token::SingleQuotedString(value),
+            ) = (&key.token, &value.token)
             else {
                 break;
             };

@@ -227,14 +227,15 @@ impl Binder<'_> {
     fn access(&self, root: &Ast, chain: &[AccessExpr], span: Span) -> Result<ScalarExpr, SqlError> {
         let mut expr = self.bind(root)?;
         for access in chain {
-            expr = match access {
-                AccessExpr::Dot(Ast::Identifier(field)) => {
-                    build("FIELD", vec![expr, literal_string(&field.value)], span)?
+            expr = match (parser::field_name(access), access) {
+                (Some(field), _) => build("FIELD", vec![expr, literal_string(&field)], span)?,
+                (None, AccessExpr::Subscript(Subscript::Index { index })) => {
+                    match subscripted_field(&expr, index)? {
+                        Some(field) => build("FIELD", vec![expr, literal_string(&field)], span)?,
+                        None => build("ITEM", vec![expr, self.bind(index)?], span)?,
+                    }
                 }
-                AccessExpr::Subscript(Subscript::Index { index }) => {
-                    build("ITEM", vec![expr, self.bind(index)?], span)?
-                }
-                other => {
+                (None, other) => {
                     return Err(SqlError::unsupported(
                         format!("the field or element access `{other}`"),
                         span,
@@ -457,6 +458,26 @@ impl Binder<'_> {
         }
         build(&name, args, span)
     }
+}
+
+/// The name of the field that `row['name']` or `row[position]` selects; `None` if `row` is not a ROW.
+fn subscripted_field(row: &ScalarExpr, index: &Ast) -> Result<Option<String>, SqlError> {
+    let TypeKind::Row(fields) = &row.data_type().kind else { return Ok(None) };
+    let field = match index {
+        Ast::Value(literal) => match &literal.value {
+            ast::Value::SingleQuotedString(name) => fields.iter().find(|field| field.name == *name),
+            other => other.to_string().parse::<usize>().ok().and_then(|at| fields.get(at.checked_sub(1)?)),
+        },
+        _ => None,
+    };
+    field.map(|field| Some(field.name.clone())).ok_or_else(|| {
+        let message = format!(
+            "Unknown field {index} of {}; the subscript of a ROW must be a literal: the name of a field, or \
+             its position from 1",
+            row.data_type().kind
+        );
+        SqlError::validation(message, index.span())
+    })
 }
 
 fn is_niladic(name: &str) -> bool {

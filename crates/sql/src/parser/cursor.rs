@@ -8,7 +8,7 @@ use super::ast::{Options, PartitionValue, TypeName};
 use super::balance::balance;
 use super::dialect::FlinkDialect;
 use super::types::parse_type;
-use super::{dialect_check, match_subquery};
+use super::{dialect_check, field_access, match_subquery};
 use crate::error::{MAX_NESTING, SqlError};
 
 pub(crate) type Result<T> = std::result::Result<T, SqlError>;
@@ -136,6 +136,7 @@ impl Cursor {
         let mut expr = self.parser.parse_expr()?;
         balance(&mut expr);
         match_subquery::unwrap(&mut expr);
+        field_access::normalize(&mut expr);
         dialect_check::check(&expr)?;
         Ok(expr)
     }
@@ -144,6 +145,7 @@ impl Cursor {
         let mut query = self.parser.parse_query()?;
         balance(&mut *query);
         match_subquery::unwrap(&mut *query);
+        field_access::normalize(&mut *query);
         dialect_check::check(&*query)?;
         Ok(query)
     }

@@ -7,7 +7,8 @@ use std::ops::ControlFlow;
 use sqlparser::ast::{
     BinaryOperator, Distinct, Expr, Function, FunctionArguments, GroupByExpr, LimitClause, OrderByExpr,
     OrderByKind, Query, Select, SelectFlavor, SelectItem, SetExpr, SetQuantifier, Spanned as _, TableFactor,
-    TableVersion, Visit, Visitor, WildcardAdditionalOptions,
+    TableSampleKind, TableSampleMethod, TableSampleModifier, TableSampleSeedModifier, TableVersion, Visit,
+    Visitor, WildcardAdditionalOptions,
 };
 use sqlparser::tokenizer::Span;
 
@@ -164,11 +165,13 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
             ),
             (!partitions.is_empty(), "PARTITION (…) after a table name in a query"),
             (json_path.is_some(), "[…] after a table name"),
-            (sample.is_some(), "TABLESAMPLE"),
+            (sample.as_ref().is_some_and(is_foreign_sample), FOREIGN_SAMPLE),
             (!index_hints.is_empty(), "index hints"),
             (args.as_ref().is_some_and(|a| a.settings.is_some()), "SETTINGS"),
         ],
-        TableFactor::Derived { sample, .. } => &[(sample.is_some(), "TABLESAMPLE")],
+        TableFactor::Derived { sample, .. } => {
+            &[(sample.as_ref().is_some_and(is_foreign_sample), FOREIGN_SAMPLE)]
+        }
         TableFactor::UNNEST { with_offset, .. } => &[(*with_offset, "WITH OFFSET; use WITH ORDINALITY")],
         TableFactor::Function { name, .. } => {
             &[(!name.to_string().eq_ignore_ascii_case("TABLE"), "LATERAL f(…); write LATERAL TABLE(f(…))")]
@@ -183,6 +186,18 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
         _ => &[(true, "PIVOT, UNPIVOT, JSON_TABLE, OPENJSON, XMLTABLE or SEMANTIC_VIEW")],
     };
     refuse(|| factor.span(), clauses)
+}
+
+const FOREIGN_SAMPLE: &str =
+    "this form of sampling; use TABLESAMPLE BERNOULLI (percentage) [REPEATABLE (seed)]";
+
+fn is_foreign_sample(sample: &TableSampleKind) -> bool {
+    let (TableSampleKind::BeforeTableAlias(sample) | TableSampleKind::AfterTableAlias(sample)) = sample;
+    sample.modifier != TableSampleModifier::TableSample
+        || !matches!(sample.name, Some(TableSampleMethod::Bernoulli | TableSampleMethod::System))
+        || sample.quantity.as_ref().is_none_or(|quantity| !quantity.parenthesized || quantity.unit.is_some())
+        || sample.seed.as_ref().is_some_and(|seed| seed.modifier != TableSampleSeedModifier::Repeatable)
+        || sample.offset.is_some()
 }
 
 fn check_order_by_expr(key: &OrderByExpr) -> ControlFlow<SqlError> {

@@ -23,6 +23,8 @@
 //! - `FROM TABLE(TUMBLE(…))` is `TableFactor::TableFunction`, `FROM TUMBLE(…)` a `TableFactor::Table` with
 //!   `args`, `LATERAL TABLE(f(x))` a `TableFactor::Function` named `TABLE`, and UNNEST a
 //!   `TableFactor::UNNEST`;
+//! - an element or field access has one step, and its root is the whole qualified column (`field_access`);
+//! - `TABLE t` is `SELECT * FROM t`, and every row of VALUES has parentheses (`short_queries`);
 //! - all string literals are `Value::SingleQuotedString`, and all binary literals `Value::HexStringLiteral`;
 //! - clauses of other dialects that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never reach the binder:
 //!   `dialect_check` rejects them.
@@ -36,9 +38,11 @@ mod depth;
 mod dialect;
 mod dialect_check;
 mod display;
+mod field_access;
 mod match_subquery;
 mod parameters;
 mod script;
+mod short_queries;
 mod statement;
 mod tokens;
 mod types;
@@ -55,6 +59,7 @@ pub(crate) use dialect::{
     BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch,
 };
 pub use display::{quote, to_sql};
+pub(crate) use field_access::{field_access, field_name};
 #[doc(hidden)]
 pub use parameters::ParameterValues;
 pub use script::parse_script;

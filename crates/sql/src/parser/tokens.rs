@@ -7,11 +7,11 @@
 //! (appended to the pattern as a symbol). Every new token keeps the span of the text that it replaces.
 
 use sqlparser::keywords::Keyword;
-use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Tokenizer, Whitespace, Word};
+use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan, Tokenizer, Whitespace, Word};
 
 use super::dialect::{FlinkDialect, is_json_function};
-use super::match_subquery;
 use super::types::parse_type;
+use super::{match_subquery, short_queries};
 use crate::error::{ErrorKind, SqlError};
 
 /// Prefix of the pattern symbol that encodes the WITHIN clause.
@@ -19,10 +19,7 @@ pub(crate) const WITHIN: &str = "WITHIN ";
 
 /// The tokens of the text without white space and comments; hints stay, as comments.
 pub(crate) fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
-    let tokens = Tokenizer::new(&FlinkDialect, text).tokenize_with_location().map_err(|e| {
-        let at = e.location;
-        SqlError::new(ErrorKind::Parse, unfinished(&e.message)).at(Span::new(at, at))
-    })?;
+    let tokens = raw_tokens(text)?;
     let mut out = Vec::with_capacity(tokens.len());
     for token in tokens {
         match &token.token {
@@ -41,6 +38,38 @@ pub(crate) fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
     Ok(out)
 }
 
+/// All tokens of the text. `sqlparser` stops at the period of `a[1]._f`, which it takes for the start of a
+/// number, so tokenizing resumes after it.
+fn raw_tokens(text: &str) -> Result<Vec<TokenWithSpan>, SqlError> {
+    let (mut tokens, mut rest, mut origin) = (Vec::new(), text, Location::new(1, 1));
+    loop {
+        let moved = |at: Location| match at.line {
+            1 => Location::new(origin.line, origin.column + at.column - 1),
+            line => Location::new(origin.line + line - 1, at.column),
+        };
+        let first = tokens.len();
+        let result = Tokenizer::new(&FlinkDialect, rest).tokenize_with_location_into_buf(&mut tokens);
+        for token in &mut tokens[first..] {
+            token.span = Span::new(moved(token.span.start), moved(token.span.end));
+        }
+        let Err(error) = result else { return Ok(tokens) };
+        let at = moved(error.location);
+        let field = text_from(rest, error.location).and_then(|text| text.strip_prefix('.'));
+        let Some(field) = field.filter(|field| field.starts_with('_')) else {
+            return Err(SqlError::new(ErrorKind::Parse, unfinished(&error.message)).at(Span::new(at, at)));
+        };
+        (rest, origin) = (field, Location::new(at.line, at.column + 1));
+        tokens.push(TokenWithSpan::new(Token::Period, Span::new(at, origin)));
+    }
+}
+
+/// The end of `text` that starts at a location.
+fn text_from(text: &str, at: Location) -> Option<&str> {
+    let line = text.splitn(at.line as usize, '\n').last()?;
+    let (start, _) = line.char_indices().nth((at.column as usize).checked_sub(1)?)?;
+    Some(&line[start..])
+}
+
 fn unfinished(message: &str) -> String {
     match message {
         m if m.starts_with("Unterminated string literal") => {
@@ -57,7 +86,7 @@ fn unfinished(message: &str) -> String {
 /// Rewrites the tokens of one statement.
 pub(crate) fn rewrite(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let tokens = strings(tokens)?;
-    let tokens = types(tokens)?;
+    let tokens = short_queries::expand(types(tokens)?);
     let tokens = match_subquery::wrap(patterns(tokens));
     hints(tokens)
 }
@@ -349,7 +378,7 @@ fn skip_parens(tokens: &[TokenWithSpan], at: usize) -> usize {
 }
 
 /// A keyword that may follow a table, and so is no alias of it.
-fn ends_table(word: &Word) -> bool {
+pub(super) fn ends_table(word: &Word) -> bool {
     sqlparser::keywords::RESERVED_FOR_TABLE_ALIAS.contains(&word.keyword)
         || matches!(word.keyword, Keyword::SELECT | Keyword::VALUES | Keyword::PARTITION)
 }

@@ -298,7 +298,7 @@ fn clauses_of_other_databases_are_refused() {
         "SELECT * FROM t LEFT SEMI JOIN u ON t.a = u.a",
         "SELECT * FROM t CROSS APPLY u",
         "SELECT * FROM t PIVOT (SUM(a) FOR b IN ('x'))",
-        "SELECT * FROM t TABLESAMPLE BERNOULLI (10)",
+        "SELECT * FROM t TABLESAMPLE (10 ROWS)",
         "SELECT * FROM (SELECT a FROM t QUALIFY a = 1 LIMIT 5, 10)",
         "SELECT a ILIKE 'x' FROM t",
         "SELECT a | b FROM t",
