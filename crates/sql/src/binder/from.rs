@@ -7,11 +7,13 @@ use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, Ta
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::extraction::has_subquery;
 use super::scope::Scope;
 use super::time_travel::{named_table, point_in_time};
 use super::{Binder, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
+use crate::plan::correlated::nested;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, Schema, Table};
@@ -95,6 +97,9 @@ impl Binder<'_> {
             return self.temporal_join(left, &scope, relation, version, kind, condition);
         }
         let right = self.factor(relation)?;
+        if let Some(condition) = condition.filter(|condition| has_subquery(condition)) {
+            return self.join_with_subqueries((left, scope), right, kind, condition);
+        }
         let scope = scope.join(&right.1);
         let on = condition;
         let condition = self.join_condition(on, &scope)?;
@@ -275,9 +280,9 @@ impl Binder<'_> {
         let span = name.span();
         let parts = name_parts(name)?;
         if let [single] = parts.as_slice()
-            && let Some((_, plan)) = self.ctes.iter().rev().find(|(cte, _)| cte == single)
+            && let Some((_, plan, depth)) = self.ctes.iter().rev().find(|(cte, ..)| cte == single)
         {
-            return Ok((plan.clone(), parts));
+            return Ok((nested(plan.clone(), self.outer.len() - depth), parts));
         }
         let found = match quoted(name) {
             Some(path) => self.names.find_files(self.database.as_ref(), path, hints, rowtime, span)?,

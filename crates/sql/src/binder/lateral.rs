@@ -1,5 +1,5 @@
-//! Binds `LATERAL (SELECT …)`: a correlated subquery in FROM that is evaluated for each row of the preceding
-//! tables.
+//! Binds the joins whose right input depends on the left row: `LATERAL (SELECT …)`, and outer joins with a
+//! subquery in their ON condition.
 
 use sqlparser::ast::{self, Spanned, TableAlias};
 use sqlparser::tokenizer::Span;
@@ -10,75 +10,134 @@ use super::subquery::{left_join, or_else};
 use super::{Binder, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::plan::correlated::{DecorrelatedPlan, attached};
+use crate::plan::correlated::{
+    DecorrelatedPlan, EmptyGroup, Requirements, attached, computed_row, is_correlated_plan, nested,
+};
 use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {
     pub(super) fn lateral(
         &mut self,
-        (left, scope): (Plan, Scope),
+        (mut left, scope): (Plan, Scope),
         (query, alias): (&ast::Query, Option<&TableAlias>),
         kind: JoinKind,
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = query.span();
-        if !matches!(kind, JoinKind::Inner | JoinKind::Left) {
-            return Err(SqlError::unsupported("RIGHT or FULL JOIN LATERAL", span));
+        let (mut right, mut name) = (self.inner(query, &scope)?, Vec::new());
+        let is_correlated = is_correlated_plan(&mut right);
+        if is_correlated && !matches!(kind, JoinKind::Inner | JoinKind::Left) {
+            let message = "The LATERAL subquery of a RIGHT or FULL JOIN cannot reference the left input";
+            return Err(SqlError::validation(message, span));
         }
-        let DecorrelatedPlan { plan: mut right, on, empty } = self.inner(query, &scope)?;
-        let is_own = |name: &String| !name.starts_with("$outer");
-        let width = right.schema.iter().take_while(|column| is_own(&column.name)).count();
-        let (mut names, mut name) = (Vec::new(), Vec::new());
         if let Some(alias) = alias {
-            (names, name) = (column_names(&alias.columns), vec![alias.name.value.clone()]);
+            name = vec![alias.name.value.clone()];
+            right = rename(right, &column_names(&alias.columns), alias.name.span)?;
         }
-        if !names.is_empty() {
-            names.extend(right.schema[width..].iter().map(|column| column.name.clone()));
-            right = rename(right, &names, alias.map_or(span, |alias| alias.name.span))?;
+        let names: Vec<String> = right.schema.iter().map(|column| column.name.clone()).collect();
+        let is_unconditional = || {
+            let all = scope.join(&Scope::of(right.schema.clone(), name.clone()));
+            Ok::<_, SqlError>(self.join_condition(condition, &all)?.is_empty())
+        };
+        if kind == JoinKind::Inner || (kind == JoinKind::Left && is_unconditional()?) {
+            // A subquery with exactly one row for each left row appends columns.
+            let is_padded = |group: &EmptyGroup| kind == JoinKind::Left && group.can_substitute(self.ctx);
+            let group = EmptyGroup::of(&right).filter(|group| group.is_unfiltered() || is_padded(group));
+            let row = computed_row(&right).filter(|_| is_correlated);
+            if let Some(row) = row {
+                let values = row.iter().map(|value| attached(value, 0)).collect();
+                return self.with_values((left, &scope), values, (name, names), condition);
+            }
+            if let Some(group) = group {
+                let (plan, values) = self.with_defaults(left, right, &group, span)?;
+                return self.with_values((plan, &scope), values, (name, names), condition);
+            }
         }
-        if let Some(row) = empty {
-            // There is a row for each row of the left, also an aggregate of nothing.
-            return self.with_defaults((left, scope), (right, on, row), name, condition, span);
-        }
-        let mut right_scope = Scope::of(right.schema.clone(), name);
-        right_scope.hidden.extend(width..right.schema.len());
-        let all = scope.join(&right_scope);
+        let right = self.all_rows(&mut left, right, false, span)?;
+        let all = scope.join(&visible_columns(&right, name));
         let mut conditions: Vec<ScalarExpr> =
-            on.iter().map(|condition| attached(condition, left.schema.len())).collect();
+            right.on.iter().map(|condition| attached(condition, left.schema.len())).collect();
         conditions.extend(self.join_condition(condition, &all)?);
-        joined(left, right, all, kind, conditions, span)
+        joined(left, right.plan, all, kind, conditions, span)
     }
 
+    /// Joins an aggregation, and returns its values, which are those of `group` for an unmatched left row.
     fn with_defaults(
         &self,
-        (left, scope): (Plan, Scope),
-        (right, on, row): (Plan, Vec<ScalarExpr>, Vec<ScalarExpr>),
-        name: Vec<String>,
-        condition: Option<&ast::Expr>,
+        mut left: Plan,
+        right: Plan,
+        group: &EmptyGroup,
         span: Span,
-    ) -> Result<(Plan, Scope), SqlError> {
-        let names: Vec<String> = right.schema[..row.len()].iter().map(|column| column.name.clone()).collect();
+    ) -> Result<(Plan, Vec<ScalarExpr>), SqlError> {
+        let requirements = Requirements { empty_group: false, equalities: false };
+        let DecorrelatedPlan { plan: right, on, .. } =
+            self.decorrelated(&mut left, right, requirements, span)?;
         let (plan, mark, first) = left_join(left, right, &on);
-        let mut projection = all_columns(&plan.schema[..first]);
-        for (at, default) in row.into_iter().enumerate() {
-            projection.push(or_else(
-                column(&plan.schema, mark),
-                column(&plan.schema, first + at),
-                default,
-                span,
-            )?);
-        }
-        let all_names = plan.schema[..first].iter().map(|column| column.name.clone()).chain(names).collect();
-        let plan = plan.calc(None, projection, all_names);
-        let all = scope.join(&Scope::of(plan.schema[first..].to_vec(), name));
-        let conditions = self.join_condition(condition, &all)?;
-        if !conditions.is_empty() {
-            return Err(SqlError::unsupported(
-                "A LATERAL join of an aggregate subquery with a condition other than TRUE",
-                span,
-            ));
-        }
-        Ok((plan, all))
+        let values = (first..).zip(&group.row).map(|(at, default)| {
+            or_else(column(&plan.schema, mark), column(&plan.schema, at), default, span)
+        });
+        let values = values.collect::<Result<_, _>>()?;
+        Ok((plan, values))
     }
+
+    /// The columns of `scope`, followed by `values` as a relation with this name and these column names.
+    fn with_values(
+        &self,
+        (plan, scope): (Plan, &Scope),
+        values: Vec<ScalarExpr>,
+        (name, names): (Vec<String>, Vec<String>),
+        condition: Option<&ast::Expr>,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let left = &plan.schema[..scope.schema.len()];
+        let projection = all_columns(left).into_iter().chain(values).collect();
+        let names = left.iter().map(|column| column.name.clone()).chain(names).collect();
+        let plan = plan.calc(None, projection, names);
+        let all = scope.join(&Scope::of(plan.schema[scope.schema.len()..].to_vec(), name));
+        Ok((plan.filter(self.join_condition(condition, &all)?), all))
+    }
+
+    /// A join whose ON condition contains subqueries. An outer join becomes
+    /// `preserved LEFT JOIN LATERAL (SELECT * FROM other WHERE condition)`.
+    pub(super) fn join_with_subqueries(
+        &mut self,
+        left: (Plan, Scope),
+        right: (Plan, Scope),
+        kind: JoinKind,
+        condition: &ast::Expr,
+    ) -> Result<(Plan, Scope), SqlError> {
+        let span = condition.span();
+        let product =
+            |kind| joined(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new(), span);
+        // For an outer join, this only validates the names, which must be unambiguous in both inputs.
+        let (inner, scope) = product(JoinKind::Inner)?;
+        let inner = self.filter(inner, &scope, condition, "ON")?;
+        if kind == JoinKind::Inner {
+            return Ok((inner, scope));
+        }
+        let (_, scope) = product(kind)?;
+        let ((mut preserved, outer), (other, names)) = match kind {
+            JoinKind::Left => (left, right),
+            JoinKind::Right => (right, left),
+            _ => return Err(SqlError::unsupported("A subquery in the ON condition of a FULL JOIN", span)),
+        };
+        let other = self.within(&outer, |binder| binder.filter(nested(other, 1), &names, condition, "ON"))?;
+        let other = self.all_rows(&mut preserved, other, false, span)?;
+        let (plan, _, first) = left_join(preserved, other.plan, &other.on);
+        let mut projection = all_columns(&plan.schema[..first + other.width]);
+        if kind == JoinKind::Right {
+            projection.rotate_left(first);
+        }
+        let plan =
+            plan.calc(None, projection, scope.schema.iter().map(|column| column.name.clone()).collect());
+        Ok((plan, scope))
+    }
+}
+
+/// The scope of a decorrelated subquery, in which only its own columns have names.
+fn visible_columns(subquery: &DecorrelatedPlan, name: Vec<String>) -> Scope {
+    let mut scope = Scope::of(subquery.plan.schema[..subquery.width].to_vec(), name);
+    scope.schema.clone_from(&subquery.plan.schema);
+    scope.hidden.extend(subquery.width..subquery.plan.schema.len());
+    scope
 }

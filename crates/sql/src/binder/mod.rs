@@ -8,11 +8,13 @@
 //! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
 //! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
 //!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
+//! - `extraction`, `subquery`: subqueries in expressions; `lateral`: in FROM and ON; `sample`: TABLESAMPLE
 //! - `user_functions`: user-defined table and aggregate functions
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
 mod aggregate;
 mod changelog_functions;
+mod extraction;
 mod from;
 mod group_window;
 mod grouping;
@@ -105,7 +107,8 @@ const MAX_DEPTH: usize = 64;
 pub(crate) struct Binder<'a> {
     pub(crate) names: &'a dyn RelationResolver,
     pub(crate) ctx: &'a EvalContext,
-    ctes: Vec<(String, Plan)>,
+    /// The queries of WITH, each with the number of queries around its definition.
+    ctes: Vec<(String, Plan, usize)>,
     /// Where a view's unqualified names are looked up.
     database: Option<DatabasePath>,
     depth: usize,
@@ -157,7 +160,7 @@ impl<'a> Binder<'a> {
             for cte in &with.cte_tables {
                 let plan = self.query(&cte.query)?;
                 let plan = rename(plan, &column_names(&cte.alias.columns), cte.alias.name.span)?;
-                self.ctes.push((cte.alias.name.value.clone(), plan));
+                self.ctes.push((cte.alias.name.value.clone(), plan, self.outer.len()));
             }
         }
         let ordering = OrderAndLimit::of(query, keeps_order)?;

@@ -10,6 +10,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
+use super::extraction::{Order, visit_own_expressions};
 use super::scope::Scope;
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
@@ -114,7 +115,6 @@ pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Resul
         if with_fill.is_some() {
             return Err(SqlError::unsupported("WITH FILL", expr.span()));
         }
-        super::from::refuse_subqueries(expr)?;
         let found = match expr {
             Expr::Identifier(name) => named(&items[..width], name),
             other => ordinal(other, width)?,
@@ -125,7 +125,7 @@ pub(super) fn keys(items: &mut Vec<SelectListItem>, by: &[OrderByExpr]) -> Resul
         }
         let mut expr = expr.clone();
         // From the inside out, so that what takes a name's place is not looked into.
-        let _ = ast::visit_expressions_mut(&mut expr, |part: &mut Expr| {
+        let _ = visit_own_expressions(&mut expr, Order::InnermostFirst, |part: &mut Expr| {
             if let Expr::Identifier(name) = part
                 && let Some(SelectListExpr::Text(text)) =
                     named(&items[..width], name).map(|at| &items[at].expr)

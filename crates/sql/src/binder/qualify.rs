@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Spanned};
 
+use super::extraction::{Order, visit_own_expressions};
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
 
@@ -11,7 +12,7 @@ use crate::error::SqlError;
 /// there, also where the tables have such a column.
 pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectListItem, SqlError> {
     let mut expr = condition.clone();
-    let written_out = ast::visit_expressions_mut(&mut expr, |part: &mut Expr| {
+    let written_out = visit_own_expressions(&mut expr, Order::InnermostFirst, |part: &mut Expr| {
         let Expr::Identifier(name) = part else { return ControlFlow::Continue(()) };
         let mut named = items.iter().filter_map(|item| match &item.expr {
             SelectListExpr::Text(expr) if item.name == name.value => Some(expr),

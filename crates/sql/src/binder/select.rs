@@ -10,13 +10,13 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, is_aggregate};
-use super::from::{name_parts, refuse_subqueries};
+use super::extraction::{ExtractedSubquery, extract, extract_aggregated, is_subquery_column, mark_required};
+use super::from::name_parts;
 use super::grouping::{Grouping, expand};
 use super::order::{self, OrderAndLimit};
 use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
-use super::subquery::{hold, is_held};
 use super::user_functions::unknown_function;
 use super::{Binder, qualify};
 use crate::error::SqlError;
@@ -44,7 +44,7 @@ impl Binder<'_> {
         let mut ttl = StateTtl::of(select)?;
         ttl.joins(&mut plan, &scope)?;
         if let Some(selection) = &select.selection {
-            plan = self.filter(plan, &scope, selection)?;
+            plan = self.filter(plan, &scope, selection, "WHERE")?;
         }
         let mut items = self.items(select, &scope)?;
         let width = items.len();
@@ -54,31 +54,30 @@ impl Binder<'_> {
         items.extend(qualify);
         let mut group_by = elements(&select.group_by)?;
         let mut having = select.having.clone();
-        let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            SelectListExpr::Text(expr) => Some(&mut **expr),
-            SelectListExpr::Bound(..) => None,
-        });
-        let told = texts.chain(having.as_mut()).collect();
+        let aggregated_subqueries =
+            extract_aggregated(&mut group_by, texts(&mut items).chain(having.as_mut()));
+        let visible = scope.clone();
+        (plan, scope) = self.join_subqueries(plan, scope, &visible, aggregated_subqueries)?;
+        let told = texts(&mut items).chain(having.as_mut()).collect();
         (plan, scope) = self.group_window(plan, scope, &mut group_by, told)?;
-        let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            SelectListExpr::Text(expr) => Some(&mut **expr),
-            SelectListExpr::Bound(..) => None,
-        });
-        let held = hold(texts.chain(having.as_mut()));
+        let mut subqueries = extract(texts(&mut items).chain(having.as_mut()));
+        having.iter().for_each(|having| mark_required(having, &mut subqueries));
+        let operands = subqueries.iter_mut().filter_map(ExtractedSubquery::operand);
+        let others: Vec<&mut Expr> = having.iter_mut().chain(operands).collect();
         let aggregated = !group_by.is_empty()
-            || having.is_some()
+            || select.having.is_some()
+            || others.iter().any(|expr| has_aggregate(expr))
             || items.iter().any(|i| matches!(&i.expr, SelectListExpr::Text(e) if has_aggregate(e)));
         if aggregated {
             let visible;
-            (plan, scope, visible) = self.grouped(plan, &scope, &group_by, &mut items, having.as_mut())?;
+            (plan, scope, visible) = self.grouped(plan, &scope, &group_by, &mut items, others)?;
             ttl.aggregation(&mut plan)?;
-            (plan, scope) = self.join_subqueries(plan, scope, &visible, held)?;
+            (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
             if let Some(having) = &having {
                 plan = plan.filter(conjuncts(&self.condition(having, &scope, "HAVING")?));
             }
         } else {
-            let visible = scope.clone();
-            (plan, scope) = self.join_subqueries(plan, scope, &visible, held)?;
+            (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
         }
         (plan, scope) = self.over(plan, scope, &mut items, &select.named_window)?;
         if select.qualify.is_some()
@@ -163,7 +162,7 @@ impl Binder<'_> {
         Ok(items)
     }
 
-    /// Groups, and rewrites `items` and `having` to the columns of the groups. The second scope has those under their former names, as subqueries
+    /// Groups, and rewrites `items` and `others` to the columns of the groups. The second scope has those under their former names, as subqueries
     /// see them.
     fn grouped(
         &mut self,
@@ -171,22 +170,16 @@ impl Binder<'_> {
         scope: &Scope,
         group_by: &[Expr],
         items: &mut [SelectListItem],
-        having: Option<&mut Expr>,
+        mut others: Vec<&mut Expr>,
     ) -> Result<(Plan, Scope, Scope), SqlError> {
         let grouping = Grouping::new(group_by)?;
         let mut keys = Vec::new();
         for expr in &grouping.keys {
-            refuse_subqueries(expr)?;
             keys.push(self.scalar(expr, scope)?);
         }
         let one_set = [(0..keys.len()).collect()];
         let sets = grouping.sets.as_deref().unwrap_or(&one_set);
-        let texts = items.iter_mut().filter_map(|item| match &mut item.expr {
-            SelectListExpr::Text(expr) => Some(&mut **expr),
-            SelectListExpr::Bound(..) => None,
-        });
-        let mut having = having;
-        let told = texts.chain(having.as_deref_mut());
+        let told = texts(items).chain(others.iter_mut().map(|expr| &mut **expr));
         // Behind the keys is the set.
         let told = self.grouping_functions(told, scope, &keys, sets, keys.len() + 1)?;
         let mut aggregates: Vec<BoundAggregate> = Vec::new();
@@ -204,8 +197,8 @@ impl Binder<'_> {
                 }
             }
         }
-        if let Some(having) = having {
-            self.substitute(having, scope, &keys, &mut aggregates)?;
+        for expr in others {
+            self.substitute(expr, scope, &keys, &mut aggregates)?;
         }
         let grouped_by = if grouping.sets.is_some() || !told.is_empty() {
             let expanded = expand(plan, &keys, sets, &told);
@@ -268,7 +261,7 @@ impl ast::VisitorMut for Substitution<'_, '_> {
         if matches!(node, Expr::Value(_) | Expr::Interval(_) | Expr::TypedString(_)) {
             return ControlFlow::Continue(());
         }
-        if matches!(node, Expr::Identifier(name) if name.value.starts_with("$key") || name.value.starts_with("$agg") || is_held(&name.value))
+        if matches!(node, Expr::Identifier(name) if name.value.starts_with("$key") || name.value.starts_with("$agg") || is_subquery_column(&name.value))
         {
             return ControlFlow::Continue(());
         }
@@ -280,6 +273,13 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                     Ok(bound) => bound,
                     Err(error) => return ControlFlow::Break(error),
                 };
+                if bound.reads().any(ScalarExpr::reads_outer)
+                    && bound.reads().all(|arg| arg.columns().is_empty())
+                {
+                    let construct =
+                        "An aggregate function in a subquery that reads only columns of an enclosing query";
+                    return ControlFlow::Break(SqlError::unsupported(construct, span));
+                }
                 let at = self.aggregates.iter().position(|a| *a == bound).unwrap_or_else(|| {
                     self.aggregates.push(bound);
                     self.aggregates.len() - 1
@@ -292,6 +292,13 @@ impl ast::VisitorMut for Substitution<'_, '_> {
             _ => match self.binder.scalar(node, self.scope) {
                 Ok(bound) => match self.keys.iter().position(|k| same(k, &bound)) {
                     Some(key) => format!("$key{key}"),
+                    // A column of an enclosing query is the same for all rows.
+                    None if bound.columns().is_empty() && bound.reads_outer() => {
+                        return ControlFlow::Continue(());
+                    }
+                    None if is_field_of_key(&bound, self.keys) && split_field(node) => {
+                        return ControlFlow::Continue(());
+                    }
                     None if matches!(node, Expr::Identifier(_) | Expr::CompoundIdentifier(_)) => {
                         return ControlFlow::Break(match &self.unknown {
                             Some(name) => unknown_function(&name.to_string().to_uppercase(), name.span()),
@@ -321,6 +328,32 @@ impl ast::VisitorMut for Substitution<'_, '_> {
         self.unknown.take_if(|name| matches!(node, Expr::Function(function) if function.name == *name));
         ControlFlow::Continue(())
     }
+}
+
+/// The expressions of the select list that are not bound yet.
+fn texts(items: &mut [SelectListItem]) -> impl Iterator<Item = &mut Expr> {
+    items.iter_mut().filter_map(|item| match &mut item.expr {
+        SelectListExpr::Text(expr) => Some(&mut **expr),
+        SelectListExpr::Bound(..) => None,
+    })
+}
+
+fn is_field_of_key(expr: &ScalarExpr, keys: &[ScalarExpr]) -> bool {
+    let ScalarExpr::Call { function: "FIELD", args, .. } = expr else { return false };
+    args.first().is_some_and(|row| keys.iter().any(|key| same(key, row)) || is_field_of_key(row, keys))
+}
+
+/// Rewrites the name `r.f` to an access of the field `f` of `r`, so that `r` can be replaced. Returns whether
+/// the expression was such a name.
+fn split_field(expr: &mut Expr) -> bool {
+    let Expr::CompoundIdentifier(parts) = expr else { return false };
+    let [row @ .., field] = parts.as_slice() else { return false };
+    let row = match row {
+        [column] => Expr::Identifier(column.clone()),
+        qualified => Expr::CompoundIdentifier(qualified.to_vec()),
+    };
+    *expr = parser::field_access(row, field);
+    true
 }
 
 fn star(scope: &Scope, index: usize, span: Span) -> SelectListItem {

@@ -1,210 +1,67 @@
 //! Rewrites EXISTS, IN and scalar subqueries to joins.
 //!
-//! A subquery that forms a whole conjunct of WHERE becomes a semi join or an anti join. Any other subquery
-//! becomes a column with an internal name that users cannot write.
+//! A subquery that forms a whole conjunct of WHERE becomes a semi join or an anti join. Any other subquery is
+//! [extracted](super::extraction), and becomes a column.
 
-use std::ops::ControlFlow;
-
-use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOperator};
+use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Query, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
-use super::aggregate::{AggregationPlan, aggregate_plan, count, single_value};
+use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, count, single_value};
+use super::extraction::{
+    ExtractedSubquery, Subquery, and_parts, extract, has_subquery, mark_required, quantified, subquery,
+};
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
-use crate::parser::parse_expression;
-use crate::plan::correlated::{DecorrelatedPlan, attached, equalities, free, has_one_row, is_null_literal};
+use crate::plan::correlated::{
+    DecorrelatedPlan, EmptyGroup, Requirements, as_correlated, attached, computed_row, decorrelate, entered,
+    equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
+};
 use crate::plan::spec::JoinKind;
-use crate::plan::{Node, Plan, all_columns, column};
+use crate::plan::{Column, Node, Plan, all_columns, column};
 
-/// A subquery in an expression.
-#[derive(Debug, Clone)]
-pub(super) enum Subquery {
-    Scalar(Box<Query>),
-    Exists(Box<Query>),
-    In(Box<Expr>, Box<Query>),
-}
-
-/// Internal name that stands in for an extracted subquery in its expression.
-const SUBQUERY_PLACEHOLDER: &str = "$sub";
-
-pub(super) fn is_held(name: &str) -> bool {
-    name.starts_with(SUBQUERY_PLACEHOLDER)
-}
-
-/// The subquery that `expr` is, and whether it is negated.
-fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
-    match expr {
-        Expr::Nested(inner) => subquery(inner).filter(|(found, _)| !matches!(found, Subquery::Scalar(_))),
-        Expr::UnaryOp { op: UnaryOperator::Not, expr } => match subquery(expr)? {
-            (Subquery::Scalar(_), _) => None,
-            (found, negated) => Some((found, !negated)),
-        },
-        Expr::Exists { subquery, negated } => Some((Subquery::Exists(subquery.clone()), *negated)),
-        Expr::InSubquery { expr, subquery, negated } => {
-            Some((Subquery::In(expr.clone(), subquery.clone()), *negated))
-        }
-        Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => match &**right {
-            Expr::Subquery(query) => Some((Subquery::In(left.clone(), query.clone()), false)),
-            _ => None,
-        },
-        Expr::AllOp { left, compare_op: BinaryOperator::NotEq, right } => match &**right {
-            Expr::Subquery(query) => Some((Subquery::In(left.clone(), query.clone()), true)),
-            _ => None,
-        },
-        Expr::Subquery(query) => Some((Subquery::Scalar(query.clone()), false)),
-        _ => None,
-    }
-}
-
-fn and_parts(expr: &Expr, into: &mut Vec<Expr>) {
-    match expr {
-        Expr::BinaryOp { left, op: BinaryOperator::And, right } => {
-            and_parts(left, into);
-            and_parts(right, into);
-        }
-        Expr::Nested(inner) if matches!(**inner, Expr::BinaryOp { op: BinaryOperator::And, .. }) => {
-            and_parts(inner, into);
-        }
-        other => into.push(other.clone()),
-    }
-}
-
-fn has_subquery(expr: &Expr) -> bool {
-    super::from::refuse_subqueries(expr).is_err()
-}
-
-/// Takes the subqueries out of expressions; names stand in their place.
-pub(super) fn hold<'e>(exprs: impl IntoIterator<Item = &'e mut Expr>) -> Vec<(Subquery, Span)> {
-    let mut held = Vec::new();
-    for expr in exprs {
-        // From the outside in: what is within a subquery belongs to it.
-        let mut holder = SubqueryExtractor { held: &mut held };
-        let _ = ast::VisitMut::visit(expr, &mut holder);
-    }
-    held
-}
-
-/// `x > ANY (query)` is `x > the least value`, and `x > ALL (query)` is `x > the greatest one`, if there is any and none is NULL. Where
-/// `only_true` counts, it is no matter whether nobody knows.
-fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
-    let (left, op, right, all) = match expr {
-        Expr::AnyOp { left, compare_op, right, .. } => (left, compare_op, right, false),
-        Expr::AllOp { left, compare_op, right } => (left, compare_op, right, true),
-        _ => return None,
-    };
-    let Expr::Subquery(query) = &**right else { return None };
-    let extreme = match op {
-        BinaryOperator::Gt | BinaryOperator::GtEq => ["MIN", "MAX"][usize::from(all)],
-        BinaryOperator::Lt | BinaryOperator::LtEq => ["MAX", "MIN"][usize::from(all)],
-        _ => return None,
-    };
-    let of = |value: &str| format!("(SELECT {value} FROM (SELECT 1) AS `$q`(`$v`))");
-    let holds = format!("`$x` {op} {}", of(&format!("{extreme}(`$v`)")));
-    let text = if only_true && !all {
-        holds
-    } else {
-        let (rows, values) = (of("COUNT(*)"), of("COUNT(`$v`)"));
-        // What one value more could change if it were known.
-        let (empty, open) = if all { ("TRUE", "") } else { ("FALSE", "NOT ") };
-        format!(
-            "CASE WHEN {rows} = 0 THEN {empty} WHEN {open}({holds}) AND {rows} <> {values} THEN NULL ELSE {holds} END"
-        )
-    };
-    let mut compared = parse_expression(&text).ok()?;
-    let _ = ast::VisitMut::visit(&mut compared, &mut OperandSubstitution { left, query });
-    Some(Expr::Nested(Box::new(compared)))
-}
-
-/// Substitutes the operands of a comparison for the placeholders `$x` and `$q`.
-struct OperandSubstitution<'a> {
-    left: &'a Expr,
-    query: &'a Query,
-}
-
-impl ast::VisitorMut for OperandSubstitution<'_> {
-    type Break = ();
-
-    fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
-        if matches!(expr, Expr::Identifier(name) if name.value == "$x") {
-            *expr = self.left.clone();
-        }
-        ControlFlow::Continue(())
-    }
-
-    fn post_visit_table_factor(&mut self, factor: &mut ast::TableFactor) -> ControlFlow<()> {
-        if let ast::TableFactor::Derived { subquery, alias: Some(alias), .. } = factor
-            && alias.name.value == "$q"
-        {
-            **subquery = self.query.clone();
-        }
-        ControlFlow::Continue(())
-    }
-}
-
-struct SubqueryExtractor<'a> {
-    held: &'a mut Vec<(Subquery, Span)>,
-}
-
-impl ast::VisitorMut for SubqueryExtractor<'_> {
-    type Break = ();
-
-    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
-        if let Some(compared) = quantified(expr, false) {
-            *expr = compared;
-        }
-        let is_plain = !matches!(expr, Expr::Nested(_) | Expr::UnaryOp { .. });
-        if let Some((found, negated)) = subquery(expr).filter(|_| is_plain) {
-            let name = Expr::Identifier(Ident::with_span(
-                expr.span(),
-                format!("{SUBQUERY_PLACEHOLDER}{}", self.held.len()),
-            ));
-            self.held.push((found, expr.span()));
-            *expr = match negated {
-                true => Expr::UnaryOp { op: UnaryOperator::Not, expr: Box::new(name) },
-                false => name,
-            };
-        }
-        ControlFlow::Continue(())
-    }
-}
-
-fn wrong(span: Span) -> impl Fn(crate::expr::FunctionError) -> SqlError {
-    move |e| SqlError::validation(e.to_string(), span)
+/// Calls a built-in function for a subquery at `span`.
+fn apply(function: &str, args: Vec<ScalarExpr>, span: Span) -> Result<ScalarExpr, SqlError> {
+    call(function, args).map_err(|error| SqlError::validation(error.to_string(), span))
 }
 
 impl Binder<'_> {
-    /// The rows for which a condition with subqueries is true.
+    /// The rows that satisfy the condition of a clause, which may contain subqueries.
     pub(super) fn filter(
         &mut self,
         mut plan: Plan,
         scope: &Scope,
         condition: &Expr,
+        clause: &str,
     ) -> Result<Plan, SqlError> {
         if !has_subquery(condition) {
-            return Ok(plan.filter(conjuncts(&self.condition(condition, scope, "WHERE")?)));
+            return Ok(plan.filter(conjuncts(&self.condition(condition, scope, clause)?)));
         }
-        let (mut parts, width) = (Vec::new(), plan.schema.len());
-        and_parts(condition, &mut parts);
-        let (with, without): (Vec<Expr>, Vec<Expr>) = parts.into_iter().partition(has_subquery);
-        for part in &without {
-            plan = plan.filter(conjuncts(&self.condition(part, scope, "WHERE")?));
+        let width = plan.schema.len();
+        let (with, without): (Vec<_>, Vec<_>) =
+            and_parts(condition).into_iter().partition(|part| has_subquery(part));
+        for part in without {
+            plan = plan.filter(conjuncts(&self.condition(part, scope, clause)?));
         }
-        for mut part in with {
-            match subquery(&part) {
+        for part in with {
+            match subquery(part) {
                 Some((Subquery::Exists(query), negated)) => {
-                    plan = self.semi_join(plan, scope, None, &query, negated, part.span())?;
+                    let right = self.inner(&query, scope)?;
+                    plan = self.semi_join(plan, right, &[], negated, part.span())?;
                 }
-                Some((Subquery::In(expr, query), negated)) if !has_subquery(&expr) => {
-                    plan = self.semi_join(plan, scope, Some(&expr), &query, negated, part.span())?;
+                Some((Subquery::In(operand, query), negated)) if !has_subquery(&operand) => {
+                    let right = self.inner(&query, scope)?;
+                    let values = self.operands(&operand, &right, scope, part.span())?;
+                    plan = self.semi_join(plan, right, &values, negated, part.span())?;
                 }
                 _ => {
-                    part = quantified(&part, true).unwrap_or(part);
-                    let held = hold([&mut part]);
-                    let (joined, names) = self.join_subqueries(plan, scope.clone(), scope, held)?;
-                    plan = joined.filter(conjuncts(&self.condition(&part, &names, "WHERE")?));
+                    let mut part = quantified(part, true).unwrap_or_else(|| part.clone());
+                    let mut subqueries = extract([&mut part]);
+                    mark_required(&part, &mut subqueries);
+                    let (joined, names) = self.join_subqueries(plan, scope.clone(), scope, subqueries)?;
+                    plan = joined.filter(conjuncts(&self.condition(&part, &names, clause)?));
                 }
             }
         }
@@ -216,43 +73,76 @@ impl Binder<'_> {
         Ok(plan.calc(None, projection, names))
     }
 
-    /// Binds a subquery, which sees the names of `scope`.
-    pub(super) fn inner(&mut self, query: &Query, scope: &Scope) -> Result<DecorrelatedPlan, SqlError> {
-        self.outer.push(scope.clone());
-        let plan = self.query(query);
-        self.outer.pop();
-        free(plan?)
+    /// Binds a subquery, which sees the names of `scope`, for a join with the rows of that scope.
+    pub(super) fn inner(&mut self, query: &Query, scope: &Scope) -> Result<Plan, SqlError> {
+        self.within(scope, |binder| binder.query(query))
     }
 
-    fn semi_join(
+    /// Binds a plan that sees the names of `scope` as those of an enclosing query.
+    pub(super) fn within(
         &mut self,
-        left: Plan,
         scope: &Scope,
-        value: Option<&Expr>,
-        query: &Query,
+        bind: impl FnOnce(&mut Self) -> Result<Plan, SqlError>,
+    ) -> Result<Plan, SqlError> {
+        self.outer.push(scope.clone());
+        let plan = bind(self);
+        self.outer.pop();
+        plan.map(entered)
+    }
+
+    /// Decorrelates `right` with all of its rows. `equalities`: they will be grouped per outer row.
+    pub(super) fn all_rows(
+        &self,
+        left: &mut Plan,
+        right: Plan,
+        equalities: bool,
+        span: Span,
+    ) -> Result<DecorrelatedPlan, SqlError> {
+        let empty_group = EmptyGroup::of(&right).is_some_and(|group| group.may_exist(self.ctx));
+        self.decorrelated(left, right, Requirements { empty_group, equalities }, span)
+    }
+
+    pub(super) fn decorrelated(
+        &self,
+        left: &mut Plan,
+        right: Plan,
+        requirements: Requirements,
+        span: Span,
+    ) -> Result<DecorrelatedPlan, SqlError> {
+        decorrelate(left, right, requirements, self.ctx).map_err(|error| error.at(span))
+    }
+
+    /// The rows for which `[NOT] EXISTS (right)` is true, or `values [NOT] IN (right)` if there are values.
+    fn semi_join(
+        &self,
+        mut left: Plan,
+        right: Plan,
+        values: &[ScalarExpr],
         negated: bool,
         span: Span,
     ) -> Result<Plan, SqlError> {
-        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
-        if value.is_none() && empty.is_some() && on.is_empty() {
-            // An aggregate without keys has a row in any case.
+        let group = EmptyGroup::of(&right);
+        if values.is_empty() && group.as_ref().is_some_and(EmptyGroup::is_unfiltered) {
             return Ok(if negated { left.filter(vec![literal_boolean(false)]) } else { left });
         }
+        let ignores_null = !values.is_empty() && !negated;
+        let counts =
+            |group: EmptyGroup| group.may_exist(self.ctx) && !(ignores_null && group.has_null(self.ctx));
+        let requirements = Requirements { empty_group: group.is_some_and(counts), equalities: false };
+        let DecorrelatedPlan { plan: right, on, .. } =
+            self.decorrelated(&mut left, right, requirements, span)?;
         let width = left.schema.len();
         let mut condition: Vec<ScalarExpr> = on.iter().map(|condition| attached(condition, width)).collect();
-        if let Some(value) = value {
-            for (value, of_right) in self.pairs(value, &right, scope, span)? {
-                let of_right = of_right.remap_columns(&|at| at + width);
-                let nullable = value.data_type().nullable || of_right.data_type().nullable;
-                let equal = call("=", vec![value, of_right]).map_err(wrong(span))?;
-                // NOT IN is not true where nobody knows.
-                let is_known = !negated || !nullable;
-                condition.push(if is_known {
-                    equal
-                } else {
-                    call("IS NOT FALSE", vec![equal]).map_err(wrong(span))?
-                });
-            }
+        for (at, value) in values.iter().enumerate() {
+            let of_right = column(&right.schema, at).remap_columns(&|at| at + width);
+            let nullable = value.data_type().nullable || of_right.data_type().nullable;
+            let equal = apply("=", vec![value.clone(), of_right], span)?;
+            // NOT IN is not true if a comparison is unknown.
+            condition.push(if negated && nullable {
+                apply("IS NOT FALSE", vec![equal], span)?
+            } else {
+                equal
+            });
         }
         let kind = if negated { JoinKind::Anti } else { JoinKind::Semi };
         let schema = left.schema.clone();
@@ -261,50 +151,59 @@ impl Binder<'_> {
         Ok(Plan { node, schema })
     }
 
-    /// The values of `a IN (…)` or `(a, b) IN (…)`, each with the column that it is compared with.
-    fn pairs(
+    /// The values of `a IN (right)` or `(a, b) IN (right)`, one for each column of `right`.
+    fn operands(
         &self,
-        value: &Expr,
+        operand: &Expr,
         right: &Plan,
         scope: &Scope,
         span: Span,
-    ) -> Result<Vec<(ScalarExpr, ScalarExpr)>, SqlError> {
-        let values: Vec<&Expr> = match value {
-            Expr::Tuple(values) => values.iter().collect(),
-            Expr::Nested(inner) => vec![inner],
-            other => vec![other],
+    ) -> Result<Vec<ScalarExpr>, SqlError> {
+        let columns = right.schema.len();
+        let values = match (operand, row_elements(operand)) {
+            (Expr::Tuple(values), _) => values.iter().collect(),
+            (_, Some(values)) if columns > 1 => values,
+            (other, _) => vec![other],
         };
-        // Behind the columns of the query are those that only its conditions need.
-        let columns = right.schema.iter().take_while(|column| !column.name.starts_with("$outer")).count();
         if values.len() != columns {
             let message =
                 format!("IN compares {} values with a subquery that returns {columns} columns", values.len());
             return Err(SqlError::validation(message, span));
         }
-        let pair = |(at, value): (usize, &Expr)| Ok((self.scalar(value, scope)?, column(&right.schema, at)));
-        values.into_iter().enumerate().map(pair).collect()
+        values.into_iter().map(|value| self.scalar(value, scope)).collect()
     }
 
-    /// Appends a column for each subquery that was taken out of an expression. `visible`: the names that they see.
+    /// Appends a column for each extracted subquery. `visible`: the names that the subqueries see.
     pub(super) fn join_subqueries(
         &mut self,
         mut plan: Plan,
         mut scope: Scope,
         visible: &Scope,
-        held: Vec<(Subquery, Span)>,
+        subqueries: Vec<ExtractedSubquery>,
     ) -> Result<(Plan, Scope), SqlError> {
-        for (number, (subquery, span)) in held.into_iter().enumerate() {
+        for ExtractedSubquery { column, subquery, span, required } in subqueries {
+            let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) = &subquery;
+            let right = self.inner(query, visible)?;
             let value;
             (plan, value) = match &subquery {
-                Subquery::Scalar(query) => self.scalar_subquery(plan, visible, query, span)?,
-                Subquery::Exists(query) => self.exists(plan, visible, query, span)?,
-                Subquery::In(expr, query) => self.is_in(plan, &scope, visible, (expr, query), span)?,
+                Subquery::Scalar(_) => self.scalar_subquery(plan, right, span)?,
+                Subquery::Exists(_) => self.exists(plan, right, span)?,
+                Subquery::In(operand, _) => {
+                    let values = self.operands(operand, &right, &scope, span)?;
+                    match (required, values.as_slice()) {
+                        (Some(is_in), _) => {
+                            (self.semi_join(plan, right, &values, !is_in, span)?, literal_boolean(is_in))
+                        }
+                        (None, [value]) => self.is_in(plan, right, value, span)?,
+                        (None, _) => self.is_row_in(plan, right, &values, span)?,
+                    }
+                }
             };
             let mut projection = all_columns(&plan.schema);
             let mut names: Vec<String> = plan.schema.iter().map(|column| column.name.clone()).collect();
             let at = projection.len();
             projection.push(value);
-            names.push(format!("{SUBQUERY_PLACEHOLDER}{number}"));
+            names.push(column);
             plan = plan.calc(None, projection, names);
             scope.schema.extend(plan.schema.iter().skip(scope.schema.len()).cloned());
             scope.relations.push(Relation { name: Vec::new(), start: at, len: 1 });
@@ -313,146 +212,168 @@ impl Binder<'_> {
     }
 
     fn scalar_subquery(
-        &mut self,
-        left: Plan,
-        scope: &Scope,
-        query: &Query,
+        &self,
+        mut left: Plan,
+        mut right: Plan,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
-        let columns = right.schema.iter().take_while(|column| !column.name.starts_with("$outer")).count();
+        let columns = right.schema.len();
         if columns != 1 {
             let message = format!("A scalar subquery must return one column, but this one returns {columns}");
             return Err(SqlError::validation(message, span));
         }
-        let is_single = empty.is_some() || (on.is_empty() && has_one_row(&right));
-        let (right, on) = if is_single {
-            (right, on)
-        } else {
-            // One value for each row outside, or an error.
+        let is_correlated = is_correlated_plan(&mut right);
+        if is_correlated && let Some([value]) = computed_row(&right).as_deref() {
+            return Ok((left, attached(value, 0)));
+        }
+        let group = EmptyGroup::of(&right);
+        let is_single = group.is_some() || (!is_correlated && has_one_row(&right));
+        let group = group.filter(|group| group.can_substitute(self.ctx));
+        let requirements = Requirements { empty_group: group.is_none(), equalities: !is_single };
+        let DecorrelatedPlan { plan: mut right, mut on, .. } =
+            self.decorrelated(&mut left, right, requirements, span)?;
+        if !is_single {
+            // One value for each outer row, or an error.
             let value = single_value(column(&right.schema, 0));
-            grouped(right, &on, &[value], span)?
-        };
+            (right, on) = grouped(right, &on, &[value], span)?;
+        }
         let (plan, mark, width) = left_join(left, right, &on);
         let value = column(&plan.schema, width);
-        let default = empty.and_then(|row| row.into_iter().next()).filter(|value| !is_null_literal(value));
+        let default =
+            group.and_then(|group| group.row.into_iter().next()).filter(|value| !is_null_literal(value));
         let value = match default {
             None => value,
-            Some(default) => or_else(column(&plan.schema, mark), value, default, span)?,
+            Some(default) => or_else(column(&plan.schema, mark), value, &default, span)?,
         };
         Ok((plan, value))
     }
 
-    fn exists(
-        &mut self,
-        left: Plan,
-        scope: &Scope,
-        query: &Query,
-        span: Span,
-    ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let DecorrelatedPlan { plan: right, on, empty } = self.inner(query, scope)?;
-        if empty.is_some() && on.is_empty() {
+    fn exists(&self, mut left: Plan, right: Plan, span: Span) -> Result<(Plan, ScalarExpr), SqlError> {
+        if EmptyGroup::of(&right).is_some_and(|group| group.is_unfiltered()) {
             return Ok((left, literal_boolean(true)));
         }
+        let DecorrelatedPlan { plan: right, on, .. } = self.all_rows(&mut left, right, true, span)?;
         let (right, on) = grouped(right, &on, &[count(None)], span)?;
         let (plan, _, width) = left_join(left, right, &on);
-        let is_there = any(column(&plan.schema, width), span)?;
-        Ok((plan, is_there))
+        let exists = is_positive(column(&plan.schema, width), span)?;
+        Ok((plan, exists))
     }
 
-    /// TRUE, FALSE, or NULL where nobody knows, because there are NULLs.
+    /// `value IN (right)`: TRUE, FALSE, or NULL if there is no match but a comparison is unknown.
     fn is_in(
-        &mut self,
-        left: Plan,
-        scope: &Scope,
-        visible: &Scope,
-        (expr, query): (&Expr, &Query),
+        &self,
+        mut left: Plan,
+        right: Plan,
+        value: &ScalarExpr,
         span: Span,
     ) -> Result<(Plan, ScalarExpr), SqlError> {
-        let DecorrelatedPlan { plan: right, on, .. } = self.inner(query, visible)?;
-        let pairs = self.pairs(expr, &right, scope, span)?;
-        let [(value, of_right)] = pairs.as_slice() else {
-            return Err(SqlError::unsupported("(a, b) IN (SELECT …) outside of WHERE", span));
-        };
-        // How many rows there are to compare with, and how many of them have a value.
+        let DecorrelatedPlan { plan: right, mut on, .. } = self.all_rows(&mut left, right, true, span)?;
+        let of_right = column(&right.schema, 0);
+        // The number of rows, and of those that are not NULL.
         let counts = [count(None), count(Some(of_right.clone()))];
         let (all, all_on) = grouped(right.clone(), &on, &counts, span)?;
         let (plan, _, counted) = left_join(left, all, &all_on);
-        // The value itself, once.
-        let outer = as_outer(value);
-        let is_constant = !outer.reads_outer();
-        let equal = call("=", vec![of_right.clone(), outer]).map_err(wrong(span))?;
-        let (one, one_on) = if is_constant {
-            grouped(right.filter(vec![equal]), &on, &[count(None)], span)?
-        } else {
-            let on: Vec<ScalarExpr> = on.into_iter().chain([equal]).collect();
+        // The number of matches.
+        let equal = apply("=", vec![of_right, as_correlated(value)], span)?;
+        let (matches, matches_on) = if is_correlated(&equal) {
+            on.push(equal);
             grouped(right, &on, &[count(None)], span)?
+        } else {
+            grouped(right.filter(vec![equal]), &on, &[count(None)], span)?
         };
-        let (plan, _, found) = left_join(plan, one, &one_on);
+        let (plan, _, found) = left_join(plan, matches, &matches_on);
         let at = |at: usize| column(&plan.schema, at);
-        let is = |test: &str, args: Vec<ScalarExpr>| call(test, args).map_err(wrong(span));
+        let is = |test: &str, args: Vec<ScalarExpr>| apply(test, args, span);
         let unknown = is(
             "OR",
             vec![is("IS NULL", vec![value.clone()])?, is("<", vec![at(counted + 1), at(counted)])?],
         )?;
-        let null = literal_null(DataType::from(TypeKind::Boolean));
         let cases = vec![
-            is("NOT", vec![any(at(counted), span)?])?,
+            is("NOT", vec![is_positive(at(counted), span)?])?,
             literal_boolean(false),
-            any(at(found), span)?,
+            is_positive(at(found), span)?,
             literal_boolean(true),
             unknown,
-            null,
+            literal_null(DataType::from(TypeKind::Boolean)),
             literal_boolean(false),
         ];
         let value = is("CASE", cases)?;
         Ok((plan, value))
     }
-}
 
-/// Whether there are any, by their number: that of none is 0, or NULL where no row belongs to the one outside.
-fn any(number: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
-    let is_some = call(">", vec![number, literal_bigint(0)]).map_err(wrong(span))?;
-    call("IS TRUE", vec![is_some]).map_err(wrong(span))
-}
-
-/// The same value seen from within a subquery.
-fn as_outer(expr: &ScalarExpr) -> ScalarExpr {
-    expr.rewrite(&|expr| match expr {
-        ScalarExpr::Column { index, name, data_type } => {
-            ScalarExpr::Outer { level: 1, index, name, data_type }
+    /// `(a, b) IN (right)`: TRUE if a row is equal, and otherwise NULL if a row differs only by NULLs.
+    fn is_row_in(
+        &self,
+        left: Plan,
+        right: Plan,
+        values: &[ScalarExpr],
+        span: Span,
+    ) -> Result<(Plan, ScalarExpr), SqlError> {
+        let pairs = values.iter().zip(all_columns(&right.schema));
+        let equal = pairs.map(|(value, of_right)| apply("=", vec![of_right, as_correlated(value)], span));
+        let equal = equal.collect::<Result<Vec<_>, _>>()?;
+        let (plan, found) = self.exists(left, right.clone().filter(equal.clone()), span)?;
+        if equal.iter().all(|equal| !equal.data_type().nullable) {
+            return Ok((plan, found));
         }
-        ScalarExpr::Outer { level, index, name, data_type } => {
-            ScalarExpr::Outer { level: level + 1, index, name, data_type }
-        }
-        other => other,
-    })
+        let possible = equal.into_iter().map(|equal| match equal.data_type().nullable {
+            true => apply("IS NOT FALSE", vec![equal], span),
+            false => Ok(equal),
+        });
+        let (plan, unknown) = self.exists(plan, right.filter(possible.collect::<Result<_, _>>()?), span)?;
+        let null = literal_null(DataType::from(TypeKind::Boolean));
+        let value =
+            apply("CASE", vec![found, literal_boolean(true), unknown, null, literal_boolean(false)], span)?;
+        Ok((plan, value))
+    }
 }
 
-/// Aggregates of the rows that belong to a row outside: first these, then the columns that `on` compares.
+/// The elements of `(a, b)` or `ROW(a, b)`.
+fn row_elements(expr: &Expr) -> Option<Vec<&Expr>> {
+    match expr {
+        Expr::Nested(inner) => row_elements(inner),
+        Expr::Tuple(values) => Some(values.iter().collect()),
+        Expr::Function(function) if function.name.to_string().eq_ignore_ascii_case("ROW") => {
+            let FunctionArguments::List(list) = &function.args else { return None };
+            let values = list.args.iter().map(|arg| match arg {
+                FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) => Some(value),
+                _ => None,
+            });
+            values.collect()
+        }
+        _ => None,
+    }
+}
+
+/// Whether a count is positive. It is NULL for an outer row without a group.
+fn is_positive(count: ScalarExpr, span: Span) -> Result<ScalarExpr, SqlError> {
+    apply("IS TRUE", vec![apply(">", vec![count, literal_bigint(0)], span)?], span)
+}
+
+/// Aggregates the rows of each outer row. The results are followed by the keys, which the returned conditions
+/// compare.
 fn grouped(
     right: Plan,
     on: &[ScalarExpr],
-    aggregates: &[super::aggregate::BoundAggregate],
+    aggregates: &[BoundAggregate],
     span: Span,
 ) -> Result<(Plan, Vec<ScalarExpr>), SqlError> {
-    let (keys, outer) = equalities(on)?;
+    let (keys, outer) =
+        equalities(on).ok_or_else(|| SqlError::unsupported("This comparison with a subquery", span))?;
     let AggregationPlan { plan, keys, aggregates } = aggregate_plan(right, &keys, aggregates);
     let first = aggregates.len();
     let order = aggregates.into_iter().chain(keys);
     let projection = order.map(|at| column(&plan.schema, at)).collect::<Vec<_>>();
     let names = (0..projection.len()).map(|at| format!("$outer{at}")).collect();
     let plan = plan.calc(None, projection, names);
-    let on = outer
-        .into_iter()
-        .enumerate()
-        .map(|(at, outer)| call("=", vec![column(&plan.schema, first + at), outer]).map_err(wrong(span)));
+    let on = outer.into_iter().enumerate();
+    let on = on.map(|(at, outer)| apply("=", vec![column(&plan.schema, first + at), outer], span));
     let on = on.collect::<Result<_, _>>()?;
     Ok((plan, on))
 }
 
-/// All rows of the left, each with its row of the right. Behind them is a column that is NULL where there is none; the answer has its place, and that of
-/// the right's first column.
+/// The left join with a decorrelated plan, followed by a marker column that is NULL for unmatched rows. Also
+/// returns the positions of the marker and of the first column of `right`.
 pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, usize, usize) {
     let width = left.schema.len();
     let mut projection = all_columns(&right.schema);
@@ -464,7 +385,7 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     let mut schema = left.schema.clone();
     schema.extend(right.schema.iter().cloned().map(|mut column| {
         column.data_type.nullable = true;
-        super::super::plan::Column { window: None, ..column.materialized() }
+        Column { window: None, ..column.materialized() }
     }));
     let (left, right, kind) = (Box::new(left), Box::new(right), JoinKind::Left);
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
@@ -472,13 +393,12 @@ pub(super) fn left_join(left: Plan, right: Plan, on: &[ScalarExpr]) -> (Plan, us
     (Plan { node, schema }, mark, width)
 }
 
-/// `value` where `mark` is there, else `default`.
+/// `value` for a matched row of a [`left_join`], and otherwise `default`, which may be correlated.
 pub(super) fn or_else(
     mark: ScalarExpr,
     value: ScalarExpr,
-    default: ScalarExpr,
+    default: &ScalarExpr,
     span: Span,
 ) -> Result<ScalarExpr, SqlError> {
-    let is_missing = call("IS NULL", vec![mark]).map_err(wrong(span))?;
-    call("CASE", vec![is_missing, default, value]).map_err(wrong(span))
+    apply("CASE", vec![apply("IS NULL", vec![mark], span)?, attached(default, 0), value], span)
 }

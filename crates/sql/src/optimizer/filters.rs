@@ -69,6 +69,10 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
         node @ (Node::Rank { .. } | Node::WindowRank { .. }) => {
             filtered(Plan { node, schema }.map_inputs(&mut |input| push_down(input, Vec::new())), conditions)
         }
+        Node::Shared { input } => {
+            let input = Box::new(push_down(*input, Vec::new()));
+            filtered(Plan { node: Node::Shared { input }, schema }, conditions)
+        }
         node => through(Plan { node, schema }, conditions),
     }
 }

@@ -353,6 +353,7 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             }
             (format!("{read:?} {codes:?}"), String::new())
         }
+        Node::Shared { .. } => (String::new(), String::new()),
         Node::Union { .. } => {
             let of = |at: usize| list(inputs.iter().map(|input| input.columns[at].clone()));
             columns = (0..columns.len()).map(|at| hash("Union", &[of(at)])).collect();
@@ -390,6 +391,7 @@ fn kind(node: &Node) -> &'static str {
         Node::Unnest { .. } => "Unnest",
         Node::Predict { .. } => "Predict",
         Node::ChangeCodes { .. } => "ChangeCodes",
+        Node::Shared { .. } => "Shared",
         Node::Union { .. } => "Union",
         Node::Sort { .. } => "Sort",
     }

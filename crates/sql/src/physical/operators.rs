@@ -175,6 +175,7 @@ impl Builder<'_> {
             }
             Node::Predict { input, text, how } => self.predict(plan, input, *text, how),
             Node::Sort { input, order, offset, fetch } => self.sort(plan, input, order, *offset, *fetch),
+            Node::Shared { input } => self.build(input, need_before),
             Node::Union { inputs } => self.union(plan, inputs, changes, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(
                 format!(

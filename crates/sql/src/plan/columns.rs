@@ -65,6 +65,7 @@ impl Plan {
             | Node::Deduplicate { .. }
             | Node::Unnest { .. }
             | Node::Predict { .. }
+            | Node::Shared { .. }
             | Node::Sort { .. } => {
                 let passed = self.node.operands().iter().map(|operand| operand.schema.len()).sum();
                 (0..passed).map(|at| vec![at]).collect()
@@ -175,7 +176,7 @@ impl Node {
             }
             Self::Unnest { collection, .. } => vec![ColumnUse::Expression(collection)],
             Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
-            Self::ChangeCodes { .. } => vec![ColumnUse::All],
+            Self::ChangeCodes { .. } | Self::Shared { .. } => vec![ColumnUse::All],
             Self::Sort { order, .. } => columns(sorted(order)),
         }
     }
@@ -194,6 +195,7 @@ impl Node {
             | Self::LookupJoin { .. }
             | Self::Unnest { .. }
             | Self::Predict { .. }
+            | Self::Shared { .. }
             | Self::ChangeCodes { .. } => RowDependency::Row,
             Self::Aggregate { keys, .. }
             | Self::WindowAggregate { keys, .. }

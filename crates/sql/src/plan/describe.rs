@@ -201,6 +201,7 @@ pub(crate) fn describe(plan: &Plan) -> String {
                 (false, false) => format!("SortLimit(orderBy=[{by}], {limits})"),
             }
         }
+        Node::Shared { .. } => format!("Shared(fields=[{}])", names(&plan.schema)),
         Node::Union { .. } => format!("Union(all=[true], union=[{}])", names(&plan.schema)),
     }
 }

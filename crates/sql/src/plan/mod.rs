@@ -232,6 +232,9 @@ pub(crate) enum Node {
     Predict { input: Box<Plan>, text: usize, how: Prediction },
     /// Row kinds as texts: taken from the column `read`, which goes, or put into a new first one.
     ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: OpMapping },
+    /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
+    /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
+    Shared { input: Box<Plan> },
     /// All rows of all inputs.
     Union { inputs: Vec<Plan> },
     /// The final rows, in order; without keys in that in which they come. Without keys and limits only event time waits for their end.
@@ -375,6 +378,7 @@ macro_rules! operands {
             | Node::Unnest { input, .. }
             | Node::Predict { input, .. }
             | Node::ChangeCodes { input, .. }
+            | Node::Shared { input }
             | Node::Sort { input, .. } => vec![input],
             Node::Join { left, right, .. }
             | Node::TemporalJoin { left, right, .. }

@@ -1,0 +1,309 @@
+//! Extracts subqueries from expressions. Each is replaced by an internal column name that users cannot write;
+//! [`super::subquery`] computes these columns.
+//!
+//! Invariant: a subquery is listed after those in its left operand, so its operand can read their columns.
+
+use std::ops::ControlFlow;
+
+use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOperator};
+use sqlparser::tokenizer::Span;
+
+use super::aggregate::is_aggregate;
+use crate::parser::parse_expression;
+use crate::plan::correlated::SUBQUERY_COLUMN;
+
+/// Prefix of the columns of subqueries that are computed before an aggregation.
+const INPUT_COLUMN: &str = "$input";
+
+/// A subquery in an expression.
+#[derive(Debug, Clone)]
+pub(super) enum Subquery {
+    Scalar(Box<Query>),
+    Exists(Box<Query>),
+    In(Box<Expr>, Box<Query>),
+}
+
+/// A subquery that has been replaced by a column.
+pub(super) struct ExtractedSubquery {
+    pub(super) column: String,
+    pub(super) subquery: Subquery,
+    pub(super) span: Span,
+    /// The only value that rows need, if the subquery is a whole conjunct of a condition. Other rows may be
+    /// dropped, which a semi join or an anti join does.
+    pub(super) required: Option<bool>,
+}
+
+impl ExtractedSubquery {
+    /// The left operand of IN, which belongs to the enclosing query.
+    pub(super) fn operand(&mut self) -> Option<&mut Expr> {
+        match &mut self.subquery {
+            Subquery::In(operand, _) => Some(operand),
+            Subquery::Scalar(_) | Subquery::Exists(_) => None,
+        }
+    }
+}
+
+/// Whether a name is that of the column of a subquery in the select list or in a condition.
+pub(super) fn is_subquery_column(name: &str) -> bool {
+    name.starts_with(SUBQUERY_COLUMN)
+}
+
+pub(super) fn has_subquery(expr: &Expr) -> bool {
+    super::from::refuse_subqueries(expr).is_err()
+}
+
+/// The subquery that `expr` is, and whether it is negated.
+pub(super) fn subquery(expr: &Expr) -> Option<(Subquery, bool)> {
+    match expr {
+        Expr::Nested(inner) => subquery(inner).filter(|(found, _)| !matches!(found, Subquery::Scalar(_))),
+        Expr::UnaryOp { op: UnaryOperator::Not, expr } => match subquery(expr)? {
+            (Subquery::Scalar(_), _) => None,
+            (found, negated) => Some((found, !negated)),
+        },
+        Expr::Exists { subquery, negated } => Some((Subquery::Exists(subquery.clone()), *negated)),
+        Expr::InSubquery { expr, subquery, negated } => {
+            Some((Subquery::In(expr.clone(), subquery.clone()), *negated))
+        }
+        Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => match &**right {
+            Expr::Subquery(query) => Some((Subquery::In(left.clone(), query.clone()), false)),
+            _ => None,
+        },
+        Expr::AllOp { left, compare_op: BinaryOperator::NotEq, right } => match &**right {
+            Expr::Subquery(query) => Some((Subquery::In(left.clone(), query.clone()), true)),
+            _ => None,
+        },
+        Expr::Subquery(query) => Some((Subquery::Scalar(query.clone()), false)),
+        _ => None,
+    }
+}
+
+/// The conditions that `expr` joins by AND.
+pub(super) fn and_parts(expr: &Expr) -> Vec<&Expr> {
+    let (mut open, mut parts) = (vec![expr], Vec::new());
+    while let Some(expr) = open.pop() {
+        match expr {
+            Expr::BinaryOp { left, op: BinaryOperator::And, right } => open.extend([&**right, &**left]),
+            Expr::Nested(inner) if matches!(**inner, Expr::BinaryOp { op: BinaryOperator::And, .. }) => {
+                open.push(inner);
+            }
+            other => parts.push(other),
+        }
+    }
+    parts
+}
+
+/// Extracts all subqueries of these expressions.
+pub(super) fn extract<'e>(exprs: impl IntoIterator<Item = &'e mut Expr>) -> Vec<ExtractedSubquery> {
+    let mut extractor = Extractor { prefix: SUBQUERY_COLUMN, found: Vec::new(), replaced: None };
+    exprs.into_iter().for_each(|expr| extractor.extract(expr));
+    extractor.found
+}
+
+/// Extracts the subqueries that an aggregation reads: those in its keys, wherever `exprs` repeat them, and
+/// those in the arguments of aggregate functions.
+pub(super) fn extract_aggregated<'e>(
+    keys: &mut [Expr],
+    exprs: impl IntoIterator<Item = &'e mut Expr>,
+) -> Vec<ExtractedSubquery> {
+    let mut extractor = Extractor { prefix: INPUT_COLUMN, found: Vec::new(), replaced: Some(Vec::new()) };
+    keys.iter_mut().for_each(|key| extractor.extract(key));
+    let of_keys = extractor.replaced.clone().unwrap_or_default();
+    for expr in exprs {
+        let _: ControlFlow<()> = visit_own_expressions(expr, Order::OutermostFirst, |part| {
+            let is_call = matches!(part, Expr::Function(function) if is_aggregate(function));
+            if is_call || of_keys.iter().any(|(original, _)| original == part) {
+                extractor.extract(part);
+            }
+            ControlFlow::Continue(())
+        });
+    }
+    extractor.found
+}
+
+/// Marks the IN subqueries that are whole conjuncts of `condition`, from which they have been extracted.
+pub(super) fn mark_required(condition: &Expr, subqueries: &mut [ExtractedSubquery]) {
+    for mut part in and_parts(condition) {
+        let mut value = true;
+        while let Expr::Nested(inner) | Expr::UnaryOp { op: UnaryOperator::Not, expr: inner } = part {
+            value ^= matches!(part, Expr::UnaryOp { .. });
+            part = inner;
+        }
+        let Expr::Identifier(name) = part else { continue };
+        if let Some(found) = subqueries.iter_mut().find(|found| found.column == name.value)
+            // Releases plan IN with a literal operand as a column.
+            && found.operand().is_some_and(|operand| !matches!(operand, Expr::Value(_)))
+        {
+            found.required = Some(value);
+        }
+    }
+}
+
+struct Extractor {
+    prefix: &'static str,
+    found: Vec<ExtractedSubquery>,
+    /// Each original expression with its replacement, if equal subqueries share a column.
+    replaced: Option<Vec<(Expr, Expr)>>,
+}
+
+impl Extractor {
+    fn extract(&mut self, expr: &mut Expr) {
+        // Outermost first: the subqueries inside a subquery belong to it.
+        let _: ControlFlow<()> = visit_own_expressions(expr, Order::OutermostFirst, |part| {
+            self.replace(part);
+            ControlFlow::Continue(())
+        });
+    }
+
+    fn replace(&mut self, expr: &mut Expr) {
+        if matches!(expr, Expr::Nested(_) | Expr::UnaryOp { .. }) {
+            return;
+        }
+        if let Some((_, known)) = self.replaced.iter().flatten().find(|(original, _)| original == expr) {
+            *expr = known.clone();
+            return;
+        }
+        let replacement = if let Some(mut compared) = quantified(expr, false) {
+            self.extract(&mut compared);
+            compared
+        } else if let Some((subquery, negated)) = subquery(expr) {
+            let name = self.add(subquery, expr.span());
+            if negated { Expr::UnaryOp { op: UnaryOperator::Not, expr: Box::new(name) } } else { name }
+        } else {
+            return;
+        };
+        if let Some(replaced) = &mut self.replaced {
+            replaced.push((expr.clone(), replacement.clone()));
+        }
+        *expr = replacement;
+    }
+
+    /// Lists a subquery, and returns the reference to its column.
+    fn add(&mut self, mut subquery: Subquery, span: Span) -> Expr {
+        if let Subquery::In(operand, _) = &mut subquery {
+            self.extract(operand);
+        }
+        let column = format!("{}{}", self.prefix, self.found.len());
+        let name = Expr::Identifier(Ident::with_span(span, &column));
+        self.found.push(ExtractedSubquery { column, subquery, span, required: None });
+        name
+    }
+}
+
+/// Rewrites a comparison with ANY or ALL to comparisons with the subquery's extreme values: `x > ANY (query)`
+/// is `x >` the least value, if the query has rows and none is NULL. `only_true`: the caller treats NULL as
+/// FALSE.
+pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
+    let (left, op, right, all) = match expr {
+        Expr::AnyOp { left, compare_op, right, .. } => (left, compare_op, right, false),
+        Expr::AllOp { left, compare_op, right } => (left, compare_op, right, true),
+        _ => return None,
+    };
+    let Expr::Subquery(query) = &**right else { return None };
+    let of = |value: &str| format!("(SELECT {value} FROM (SELECT 1) AS `$q`(`$v`))");
+    let compared = |extreme: &str| format!("`$x` {op} {}", of(&format!("{extreme}(`$v`)")));
+    let holds = match (op, all) {
+        (BinaryOperator::Gt | BinaryOperator::GtEq, false)
+        | (BinaryOperator::Lt | BinaryOperator::LtEq, true) => compared("MIN"),
+        (BinaryOperator::Gt | BinaryOperator::GtEq, true)
+        | (BinaryOperator::Lt | BinaryOperator::LtEq, false) => compared("MAX"),
+        (BinaryOperator::NotEq, false) => format!("{} OR {}", compared("MIN"), compared("MAX")),
+        (BinaryOperator::Eq, true) => format!("{} AND {}", compared("MIN"), compared("MAX")),
+        _ => return None,
+    };
+    let text = if only_true && !all {
+        holds
+    } else {
+        let (rows, values) = (of("COUNT(*)"), of("COUNT(`$v`)"));
+        // The result is unknown if a NULL in the query could change it.
+        let (empty, open) = if all { ("TRUE", "") } else { ("FALSE", "NOT ") };
+        format!(
+            "CASE WHEN {rows} = 0 THEN {empty} WHEN {open}({holds}) AND {rows} <> {values} THEN NULL ELSE {holds} END"
+        )
+    };
+    let mut compared = parse_expression(&text).ok()?;
+    let _ = ast::VisitMut::visit(&mut compared, &mut OperandSubstitution { left, query });
+    Some(Expr::Nested(Box::new(compared)))
+}
+
+/// Substitutes the operands of a comparison for the placeholders `$x` and `$q`.
+struct OperandSubstitution<'a> {
+    left: &'a Expr,
+    query: &'a Query,
+}
+
+impl ast::VisitorMut for OperandSubstitution<'_> {
+    type Break = ();
+
+    fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
+        if matches!(expr, Expr::Identifier(name) if name.value == "$x") {
+            *expr = self.left.clone();
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_table_factor(&mut self, factor: &mut ast::TableFactor) -> ControlFlow<()> {
+        if let ast::TableFactor::Derived { subquery, alias: Some(alias), .. } = factor
+            && alias.name.value == "$q"
+        {
+            **subquery = self.query.clone();
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// Whether an expression is visited before or after its operands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    OutermostFirst,
+    InnermostFirst,
+}
+
+/// Visits the parts of an expression that are outside of its subqueries.
+pub(super) fn visit_own_expressions<B>(
+    expr: &mut Expr,
+    order: Order,
+    visit: impl FnMut(&mut Expr) -> ControlFlow<B>,
+) -> ControlFlow<B> {
+    let mut visitor = OwnExpressions { order, visit, depth: 0, result: None };
+    let _ = ast::VisitMut::visit(expr, &mut visitor);
+    visitor.result.map_or(ControlFlow::Continue(()), ControlFlow::Break)
+}
+
+struct OwnExpressions<F, B> {
+    order: Order,
+    visit: F,
+    /// The number of enclosing subqueries.
+    depth: usize,
+    result: Option<B>,
+}
+
+impl<B, F: FnMut(&mut Expr) -> ControlFlow<B>> OwnExpressions<F, B> {
+    fn step(&mut self, order: Order, expr: &mut Expr) -> ControlFlow<()> {
+        if self.depth == 0 && self.order == order {
+            self.result = (self.visit)(expr).break_value();
+        }
+        if self.result.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}
+
+impl<B, F: FnMut(&mut Expr) -> ControlFlow<B>> ast::VisitorMut for OwnExpressions<F, B> {
+    type Break = ();
+
+    fn pre_visit_query(&mut self, _: &mut Query) -> ControlFlow<()> {
+        self.depth += 1;
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_query(&mut self, _: &mut Query) -> ControlFlow<()> {
+        self.depth -= 1;
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
+        self.step(Order::OutermostFirst, expr)
+    }
+
+    fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
+        self.step(Order::InnermostFirst, expr)
+    }
+}

@@ -1,0 +1,110 @@
+//! The decorrelation rule for joins.
+//!
+//! The conditions of a preserved input, whose unmatched rows the join emits, can be pulled above the join.
+//! Those of the other input decide which rows match, so they become join conditions, and the preserved input
+//! needs the domain to evaluate them.
+
+use std::time::Duration;
+
+use super::references::is_correlated;
+use super::{Decorrelator, Link, LinkedRows, invalid};
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, call};
+use crate::plan::spec::JoinKind;
+use crate::plan::{Column, Node, Plan, column};
+
+impl Decorrelator<'_> {
+    pub(super) fn join(
+        &mut self,
+        left: Plan,
+        right: Plan,
+        kind: JoinKind,
+        condition: &[ScalarExpr],
+        ttl: [Option<Duration>; 2],
+    ) -> Result<LinkedRows, SqlError> {
+        let (left_width, right_width) = (left.schema.len(), right.schema.len());
+        let keeps_left = matches!(kind, JoinKind::Left | JoinKind::Full | JoinKind::Anti);
+        let keeps_right = matches!(kind, JoinKind::Right | JoinKind::Full);
+        let mut left = self.operand(left, if keeps_left { &[] } else { condition }, 0)?;
+        let mut right = self.operand(right, if keeps_right { &[] } else { condition }, left_width)?;
+
+        let is_left_only = matches!(kind, JoinKind::Semi | JoinKind::Anti);
+        let has_correlated_condition = condition.iter().any(is_correlated);
+        let decides_matches = |other: &LinkedRows| has_correlated_condition || !other.is_uncorrelated();
+        let left_needs_domain = (keeps_left || is_left_only) && decides_matches(&right);
+        let right_needs_domain = keeps_right && decides_matches(&left);
+        if left_needs_domain || kind == JoinKind::Full {
+            left = self.with_domain(left)?;
+        }
+        if right_needs_domain || kind == JoinKind::Full {
+            right = self.with_domain(right)?;
+        }
+
+        let (middle, end) = (left.plan.schema.len(), left.plan.schema.len() + right.plan.schema.len());
+        let right_end = middle + right_width;
+        let domains = (left.has_domain().then_some(left_width), right.has_domain().then_some(right_end));
+        let moved = |at: usize| if at < left_width { at } else { at - left_width + middle };
+        let (outer, mut own): (Vec<_>, Vec<_>) =
+            condition.iter().map(|c| c.remap_columns(&moved)).partition(is_correlated);
+        let mut on = conditions(&left.link, 0);
+        on.extend(conditions(&right.link, middle).into_iter().chain(outer));
+
+        let mut order: Vec<usize> = (0..left_width).collect();
+        order.extend(if is_left_only { 0..0 } else { middle..right_end });
+        let width = order.len();
+        let Some(domain) = domains.0.or(domains.1) else {
+            order.extend((left_width..middle).chain(if is_left_only { 0..0 } else { right_end..end }));
+            let plan = join(left.plan, right.plan, kind, own, ttl);
+            return Ok(LinkedRows::reordered(plan, &order, width, Link::Conditions(on)));
+        };
+        own.extend(on.iter().map(|condition| self.domain.substitute(condition, domain)));
+        own.extend(domains.0.zip(domains.1).map(|(left, right)| self.domain.matches(left, right)));
+        let mut plan = join(left.plan, right.plan, kind, own, ttl);
+        let mut values: Vec<usize> = (domain..domain + self.domain.width()).collect();
+        match kind {
+            JoinKind::Right => values = (right_end..end).collect(),
+            JoinKind::Full => {
+                let either = values.iter().zip(right_end..end).map(|(left, right)| {
+                    call("COALESCE", vec![column(&plan.schema, *left), column(&plan.schema, right)])
+                });
+                let either = either.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+                (plan, values) = plan.with_columns(&either);
+            }
+            _ => {}
+        }
+        order.extend(values);
+        Ok(LinkedRows::reordered(plan, &order, width, Link::Domain))
+    }
+}
+
+/// The conditions of a link, for an input whose columns start at `offset`.
+fn conditions(link: &Link, offset: usize) -> Vec<ScalarExpr> {
+    match link {
+        Link::Conditions(on) => {
+            on.iter().map(|condition| condition.remap_columns(&|at| at + offset)).collect()
+        }
+        Link::Domain => Vec::new(),
+    }
+}
+
+/// The join of two plans, with the columns that its kind emits.
+pub(super) fn join(
+    left: Plan,
+    right: Plan,
+    kind: JoinKind,
+    condition: Vec<ScalarExpr>,
+    ttl: [Option<Duration>; 2],
+) -> Plan {
+    let columns = |plan: &Plan, is_padded: bool| {
+        let mut schema = plan.schema.clone();
+        for column in schema.iter_mut().filter(|_| is_padded) {
+            (column.data_type.nullable, column.window, column.proctime) = (true, None, false);
+        }
+        schema
+    };
+    let mut schema: Vec<Column> = columns(&left, matches!(kind, JoinKind::Right | JoinKind::Full));
+    if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
+        schema.extend(columns(&right, matches!(kind, JoinKind::Left | JoinKind::Full)));
+    }
+    Plan { node: Node::Join { left: Box::new(left), right: Box::new(right), kind, condition, ttl }, schema }
+}

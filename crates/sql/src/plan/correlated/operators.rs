@@ -1,0 +1,381 @@
+//! The decorrelation rules for all operators except regular joins.
+//!
+//! A row-wise operator passes its input's link on. An operator that combines rows adds the link's columns to
+//! its keys, so that it never combines the rows of different outer rows.
+
+use std::collections::BTreeMap;
+
+use super::empty_group::{EmptyGroup, of_no_rows};
+use super::joins::join;
+use super::references::{is_correlated, is_correlated_plan};
+use super::{Decorrelator, Link, LinkedRows, equalities, invalid, is_null_literal, select, unsupported};
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, and_all, call, conjuncts};
+use crate::plan::columns::ColumnUse;
+use crate::plan::describe::describe;
+use crate::plan::spec::{JoinKind, SortKey, WindowKind};
+use crate::plan::{Column, Node, Plan, Schema, all_columns, column, same};
+
+/// Rows with key columns that identify their outer rows.
+struct KeyedRows {
+    plan: Plan,
+    keys: Vec<usize>,
+    /// The outer value that each key equals; `None` if the keys are the domain's columns.
+    outer: Option<Vec<ScalarExpr>>,
+}
+
+/// The link of rows whose key columns are at `keys` of `schema`.
+fn link_by(outer: Option<Vec<ScalarExpr>>, schema: &[Column], keys: &[usize]) -> Result<Link, SqlError> {
+    let Some(outer) = outer else { return Ok(Link::Domain) };
+    let on = keys.iter().zip(outer).map(|(at, outer)| call("=", vec![column(schema, *at), outer]));
+    Ok(Link::Conditions(on.collect::<Result<_, _>>().map_err(invalid)?))
+}
+
+impl Decorrelator<'_> {
+    /// Rewrites a plan. `emits_empty_group`: if the plan is an [`EmptyGroup`], it has to emit that row.
+    pub(super) fn rewrite(
+        &mut self,
+        mut plan: Plan,
+        emits_empty_group: bool,
+    ) -> Result<LinkedRows, SqlError> {
+        let is_rebuilt = matches!(
+            plan.node,
+            Node::Calc { .. }
+                | Node::Aggregate { .. }
+                | Node::Sort { .. }
+                | Node::Join { kind: JoinKind::Inner, .. }
+        );
+        if (self.keeps_uncorrelated || !is_rebuilt) && !is_correlated_plan(&mut plan) {
+            return Ok(LinkedRows::uncorrelated(plan));
+        }
+        let above = self.keeps_uncorrelated;
+        self.keeps_uncorrelated |= !is_rebuilt;
+        let rows = self.rewrite_node(plan, emits_empty_group);
+        self.keeps_uncorrelated = above;
+        rows
+    }
+
+    fn rewrite_node(&mut self, plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
+        let Plan { node, schema } = plan;
+        match node {
+            Node::Calc { input, filter, projection } => {
+                let input = self.rewrite(*input, emits_empty_group)?;
+                self.calc(input, filter.iter().flat_map(conjuncts).collect(), projection, &schema)
+            }
+            Node::Sort { input, order, offset, fetch } => self.sort(*input, order, offset, fetch),
+            Node::Join { left, right, kind, condition, ttl } => {
+                self.join(*left, *right, kind, &condition, ttl)
+            }
+            Node::Union { inputs } => {
+                let inputs = inputs.into_iter().map(|input| self.operand(input, &[], 0));
+                let inputs = inputs.collect::<Result<_, _>>()?;
+                self.union(inputs, schema)
+            }
+            Node::Values { rows } => self.values(&rows, schema),
+            node @ (Node::Aggregate { .. } | Node::WindowAggregate { .. } | Node::Match { .. }) => {
+                self.grouping(Plan { node, schema }, emits_empty_group)
+            }
+            node @ Node::ChangeCodes { .. } => {
+                Err(unsupported(&format!("below {}", describe(&Plan { node, schema }))))
+            }
+            node => self.appending(Plan { node, schema }),
+        }
+    }
+
+    /// Rewrites an operand whose rows count only if they satisfy `conditions`, in which its columns start at
+    /// `offset`.
+    pub(super) fn operand(
+        &mut self,
+        plan: Plan,
+        conditions: &[ScalarExpr],
+        offset: usize,
+    ) -> Result<LinkedRows, SqlError> {
+        let counts =
+            |group: EmptyGroup| group.may_exist(self.ctx) && group.may_match(conditions, offset, self.ctx);
+        let emits_empty_group = EmptyGroup::of(&plan).is_some_and(counts);
+        self.rewrite(plan, emits_empty_group)
+    }
+
+    /// Takes the first operand out of a node, and rewrites it.
+    fn take_input(&mut self, plan: &mut Plan) -> Result<LinkedRows, SqlError> {
+        let nothing = Plan { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
+        let input = replace_input(plan, nothing);
+        if plan.node.operands_mut().into_iter().any(is_correlated_plan) {
+            return Err(unsupported("in the right input of a temporal join"));
+        }
+        self.operand(input, &[], 0)
+    }
+
+    /// Joins the rows with the domain, unless they have its columns already.
+    pub(super) fn with_domain(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
+        let LinkedRows { plan, width, link: Link::Conditions(on) } = rows else { return Ok(rows) };
+        if let (Node::Values { rows }, true) = (&plan.node, on.is_empty())
+            && rows.len() == 1
+        {
+            return self.values(rows, plan.schema.clone());
+        }
+        let offset = plan.schema.len();
+        let on = on.iter().map(|condition| self.domain.substitute(condition, offset)).collect();
+        let plan = join(plan, self.domain.plan()?, JoinKind::Inner, on, [None; 2]);
+        let order: Vec<usize> = (0..width).chain(offset..plan.schema.len()).collect();
+        Ok(LinkedRows::reordered(plan, &order, width, Link::Domain))
+    }
+
+    /// The same rows, linked by equalities or by the domain.
+    pub(super) fn groupable(&mut self, rows: LinkedRows) -> Result<LinkedRows, SqlError> {
+        let on = match &rows.link {
+            Link::Conditions(on) if equalities(on).is_none() => on,
+            _ => return Ok(rows),
+        };
+        let (on, own): (Vec<_>, Vec<_>) = on.iter().flat_map(factored).partition(is_correlated);
+        let is_groupable = equalities(&on).is_some();
+        let rows = LinkedRows { plan: rows.plan.filter(own), width: rows.width, link: Link::Conditions(on) };
+        if is_groupable { Ok(rows) } else { self.with_domain(rows) }
+    }
+
+    fn keyed(&mut self, rows: LinkedRows) -> Result<KeyedRows, SqlError> {
+        let LinkedRows { plan, width, link } = self.groupable(rows)?;
+        let Link::Conditions(on) = link else {
+            return Ok(KeyedRows { keys: (width..plan.schema.len()).collect(), plan, outer: None });
+        };
+        let (inner, outer) = equalities(&on).ok_or_else(|| unsupported("in this condition"))?;
+        let (plan, keys) = plan.with_columns(&inner);
+        Ok(KeyedRows { plan, keys, outer: Some(outer) })
+    }
+
+    fn calc(
+        &mut self,
+        mut input: LinkedRows,
+        filters: Vec<ScalarExpr>,
+        mut projection: Vec<ScalarExpr>,
+        schema: &[Column],
+    ) -> Result<LinkedRows, SqlError> {
+        if projection.iter().any(is_correlated) {
+            input = self.with_domain(input)?;
+        }
+        let width = projection.len();
+        let mut names: Vec<String> = schema.iter().map(|column| column.name.clone()).collect();
+        let (own, link) = match input.link {
+            Link::Domain => {
+                let substitute = |expr: &ScalarExpr| self.domain.substitute(expr, input.width);
+                projection =
+                    projection.iter().map(substitute).chain(self.domain.values(input.width)).collect();
+                names.extend(self.domain.schema().into_iter().map(|column| column.name));
+                (filters.iter().map(substitute).collect(), Link::Domain)
+            }
+            Link::Conditions(mut on) => {
+                let (outer, own): (Vec<_>, Vec<_>) = filters.into_iter().partition(is_correlated);
+                on.extend(outer);
+                let mut positions = BTreeMap::new();
+                for needed in on.iter().flat_map(ScalarExpr::columns) {
+                    positions.entry(needed).or_insert_with(|| {
+                        projection.push(column(&input.plan.schema, needed));
+                        names.push(format!("$outer{}", projection.len()));
+                        projection.len() - 1
+                    });
+                }
+                let on = on.iter().map(|condition| condition.remap_columns(&|at| positions[&at])).collect();
+                (own, Link::Conditions(on))
+            }
+        };
+        let mut plan = input.plan.calc((!own.is_empty()).then(|| and_all(own)), projection, names);
+        if self.keeps_uncorrelated {
+            // The projection of a scan declares the table's time attribute.
+            plan.schema.iter_mut().zip(schema).for_each(|(new, old)| new.rowtime |= old.rowtime);
+        }
+        Ok(LinkedRows { plan, width, link })
+    }
+
+    fn sort(
+        &mut self,
+        input: Plan,
+        order: Vec<SortKey>,
+        offset: u64,
+        fetch: Option<u64>,
+    ) -> Result<LinkedRows, SqlError> {
+        let input = self.operand(input, &[], 0)?;
+        let width = input.width;
+        if input.is_uncorrelated() {
+            let schema = input.plan.schema.clone();
+            let node = Node::Sort { input: Box::new(input.plan), order, offset, fetch };
+            return Ok(LinkedRows::uncorrelated(Plan { node, schema }));
+        }
+        if offset == 0 && fetch.is_none() {
+            return Ok(input);
+        }
+        // A limit for each outer row is a Top-N.
+        let KeyedRows { plan, keys, outer } = self.keyed(input)?;
+        let (schema, link) = (plan.schema.clone(), link_by(outer, &plan.schema, &keys)?);
+        let node = Node::Rank {
+            input: Box::new(plan),
+            partition: keys,
+            order,
+            newest_first: false,
+            rank_start: offset.saturating_add(1),
+            rank_end: fetch.map_or(u64::MAX, |fetch| offset.saturating_add(fetch)),
+            output_rank: false,
+        };
+        Ok(LinkedRows { plan: Plan { node, schema }, width, link })
+    }
+
+    fn union(&mut self, inputs: Vec<LinkedRows>, mut schema: Schema) -> Result<LinkedRows, SqlError> {
+        let inputs = inputs.into_iter().map(|input| Ok(self.with_domain(input)?.plan));
+        let inputs = inputs.collect::<Result<_, SqlError>>()?;
+        let width = schema.len();
+        schema.extend(self.domain.schema());
+        Ok(LinkedRows { plan: Plan { node: Node::Union { inputs }, schema }, width, link: Link::Domain })
+    }
+
+    /// Computes each row from the domain.
+    fn values(&mut self, rows: &[Vec<ScalarExpr>], schema: Schema) -> Result<LinkedRows, SqlError> {
+        let mut inputs = Vec::new();
+        for row in rows {
+            let domain = LinkedRows { plan: self.domain.plan()?, width: 0, link: Link::Domain };
+            inputs.push(self.calc(domain, Vec::new(), row.clone(), &schema)?);
+        }
+        match <[LinkedRows; 1]>::try_from(inputs) {
+            Ok([only]) => Ok(only),
+            Err(inputs) => self.union(inputs, schema),
+        }
+    }
+
+    /// An operator that emits its keys, followed by its results.
+    fn grouping(&mut self, mut plan: Plan, emits_empty_group: bool) -> Result<LinkedRows, SqlError> {
+        let defaults = match &plan.node {
+            Node::Aggregate { keys, calls, .. } if keys.is_empty() && emits_empty_group => {
+                Some(calls.iter().map(of_no_rows).collect())
+            }
+            _ => None,
+        };
+        let input = self.take_input(&mut plan)?;
+        let KeyedRows { plan: input, keys: added, outer } = self.keyed(input)?;
+        let (width, first) = (plan.schema.len(), add_keys(&mut plan.node, &added));
+        let key = |at: &usize| Column { window: None, ..input.schema[*at].clone().materialized() };
+        plan.schema.splice(first..first, added.iter().map(key));
+        replace_input(&mut plan, input);
+        if added.is_empty() {
+            return Ok(LinkedRows::uncorrelated(plan));
+        }
+        let end = first + added.len();
+        let order: Vec<usize> = (0..first).chain(end..plan.schema.len()).chain(first..end).collect();
+        let plan = select(plan, &order);
+        let link = link_by(outer, &plan.schema, &(width..plan.schema.len()).collect::<Vec<_>>())?;
+        let rows = LinkedRows { plan, width, link };
+        match defaults {
+            Some(defaults) => self.with_empty_groups(rows, defaults),
+            None => Ok(rows),
+        }
+    }
+
+    /// Adds a row with `defaults` for each value of the domain that has no group.
+    fn with_empty_groups(
+        &mut self,
+        groups: LinkedRows,
+        defaults: Vec<ScalarExpr>,
+    ) -> Result<LinkedRows, SqlError> {
+        let (width, offset) = (groups.width, self.domain.width());
+        let on = match &groups.link {
+            Link::Domain => vec![self.domain.matches(0, offset + width)],
+            Link::Conditions(on) => {
+                on.iter().map(|c| self.domain.substitute(&c.remap_columns(&|at| at + offset), 0)).collect()
+            }
+        };
+        let plan = join(self.domain.plan()?, groups.plan, JoinKind::Left, on, [None; 2]);
+        let results = all_columns(&plan.schema).into_iter().skip(offset).zip(defaults);
+        let results = results.map(|(result, default)| match is_null_literal(&default) {
+            true => Ok(result),
+            false => call("COALESCE", vec![result, default]).map_err(invalid),
+        });
+        let mut projection = results.collect::<Result<Vec<_>, _>>()?;
+        projection.extend(self.domain.values(0));
+        let names =
+            (offset..offset + width).chain(0..offset).map(|at| plan.schema[at].name.clone()).collect();
+        Ok(LinkedRows { plan: plan.calc(None, projection, names), width, link: Link::Domain })
+    }
+
+    /// An operator that emits the columns of its first input, followed by its own.
+    fn appending(&mut self, mut plan: Plan) -> Result<LinkedRows, SqlError> {
+        let mut input = self.take_input(&mut plan)?;
+        if is_correlated_plan(&mut plan) {
+            input = self.with_domain(input)?;
+        }
+        let (width, input_width) = (plan.schema.len(), input.width);
+        let (input, link) = if keys_mut(&mut plan.node).is_some() {
+            let KeyedRows { plan: input, keys, outer } = self.keyed(input)?;
+            add_keys(&mut plan.node, &keys);
+            let link = link_by(outer, &input.schema, &keys)?;
+            (input, link)
+        } else {
+            (input.plan, input.link)
+        };
+        let end = input.schema.len();
+        let moved = |at: usize| if at < input_width { at } else { at - input_width + end };
+        for read in plan.node.reads() {
+            if let ColumnUse::Expression(expr) = read {
+                *expr = self.domain.substitute(&expr.remap_columns(&moved), input_width);
+            }
+        }
+        let added =
+            input.schema[input_width..].iter().map(|c| Column { window: None, ..c.clone().materialized() });
+        plan.schema.splice(input_width..input_width, added);
+        replace_input(&mut plan, input);
+        let order: Vec<usize> =
+            (0..input_width).chain(end..plan.schema.len()).chain(input_width..end).collect();
+        Ok(LinkedRows::reordered(plan, &order, width, link))
+    }
+}
+
+/// Replaces the first operand, and returns the previous one.
+fn replace_input(plan: &mut Plan, mut input: Plan) -> Plan {
+    if let Some(operand) = plan.node.operands_mut().into_iter().next() {
+        std::mem::swap(operand, &mut input);
+    }
+    input
+}
+
+/// The keys by which a node combines rows; `None` if it processes each row alone.
+fn keys_mut(node: &mut Node) -> Option<&mut Vec<usize>> {
+    match node {
+        Node::WindowTvf { window, keys, .. } if matches!(window.kind, WindowKind::Session { .. }) => {
+            Some(keys)
+        }
+        Node::Aggregate { keys, .. }
+        | Node::WindowAggregate { keys, .. }
+        | Node::Deduplicate { keys, .. }
+        | Node::RowNumber { partition: keys, .. }
+        | Node::Over { partition: keys, .. }
+        | Node::Rank { partition: keys, .. }
+        | Node::WindowRank { partition: keys, .. }
+        | Node::Match { partition: keys, .. } => Some(keys),
+        _ => None,
+    }
+}
+
+/// Appends keys to those of a node, and returns how many it had.
+fn add_keys(node: &mut Node, added: &[usize]) -> usize {
+    keys_mut(node).map_or(0, |keys| {
+        keys.extend(added);
+        keys.len() - added.len()
+    })
+}
+
+/// The conjuncts of a condition, with `(a AND b) OR (a AND c)` written as `a AND (b OR c)`.
+fn factored(condition: &ScalarExpr) -> Vec<ScalarExpr> {
+    let ScalarExpr::Call { function: "OR", args, .. } = condition else { return vec![condition.clone()] };
+    let arms: Vec<Vec<ScalarExpr>> =
+        args.iter().map(|arm| conjuncts(arm).iter().flat_map(factored).collect()).collect();
+    let contains = |arm: &[ScalarExpr], part: &ScalarExpr| arm.iter().any(|other| same(other, part));
+    let is_common =
+        |part: &&ScalarExpr| part.is_deterministic() && arms.iter().all(|arm| contains(arm, part));
+    let mut common: Vec<ScalarExpr> = arms.iter().take(1).flatten().filter(is_common).cloned().collect();
+    let rest = |arm: &Vec<ScalarExpr>| {
+        and_all(arm.iter().filter(|part| !contains(&common, part)).cloned().collect())
+    };
+    match call("OR", arms.iter().map(rest).collect()) {
+        Ok(rest) if !common.is_empty() => {
+            common.push(rest);
+            common
+        }
+        _ => vec![condition.clone()],
+    }
+}

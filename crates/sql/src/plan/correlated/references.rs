@@ -1,0 +1,93 @@
+//! References to the columns of enclosing queries ([`ScalarExpr::Outer`]).
+//!
+//! The binder numbers enclosing queries from 1. Once a subquery is [`entered`], level 0 is the left input of
+//! the join that replaces it, and the other levels are those of that input. Only level 0 is *correlated*: the
+//! other levels are constants until their own query is decorrelated.
+
+use std::collections::BTreeSet;
+
+use crate::expr::ScalarExpr;
+use crate::plan::Plan;
+use crate::plan::columns::ColumnUse;
+
+/// Renumbers the levels of a bound subquery for the query that contains it.
+pub(crate) fn entered(plan: Plan) -> Plan {
+    with_levels(plan, &|level| level.saturating_sub(1))
+}
+
+/// Renumbers the levels of a plan for its use `depth` subqueries further down.
+pub(crate) fn nested(plan: Plan, depth: usize) -> Plan {
+    if depth == 0 { plan } else { with_levels(plan, &|level| level + depth) }
+}
+
+fn with_levels(mut plan: Plan, change: &dyn Fn(usize) -> usize) -> Plan {
+    let changed = |expr| match expr {
+        ScalarExpr::Outer { level, index, name, data_type } => {
+            ScalarExpr::Outer { level: change(level), index, name, data_type }
+        }
+        other => other,
+    };
+    visit_expressions(&mut plan, &mut |expr| {
+        if expr.reads_outer() {
+            *expr = expr.rewrite(&changed);
+        }
+    });
+    plan
+}
+
+fn visit_expressions(plan: &mut Plan, visit: &mut dyn FnMut(&mut ScalarExpr)) {
+    for read in plan.node.reads() {
+        if let ColumnUse::Expression(expr) = read {
+            visit(expr);
+        }
+    }
+    plan.node.operands_mut().into_iter().for_each(|operand| visit_expressions(operand, visit));
+}
+
+/// Whether an expression reads a column of the join's left input.
+pub(crate) fn is_correlated(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::Outer { level: 0, .. }) || expr.children().iter().any(is_correlated)
+}
+
+/// Whether any expression of a plan is correlated.
+pub(crate) fn is_correlated_plan(plan: &mut Plan) -> bool {
+    !correlated_columns(plan).is_empty()
+}
+
+/// The columns of the join's left input that a plan reads, in ascending order.
+pub(super) fn correlated_columns(plan: &mut Plan) -> Vec<usize> {
+    fn collect(expr: &ScalarExpr, columns: &mut BTreeSet<usize>) {
+        if let ScalarExpr::Outer { level: 0, index, .. } = expr {
+            columns.insert(*index);
+        }
+        expr.children().iter().for_each(|child| collect(child, columns));
+    }
+    let mut columns = BTreeSet::new();
+    visit_expressions(plan, &mut |expr| collect(expr, &mut columns));
+    columns.into_iter().collect()
+}
+
+/// An expression on the join's left input, for use in the subquery.
+pub(crate) fn as_correlated(expr: &ScalarExpr) -> ScalarExpr {
+    expr.rewrite(&|expr| match expr {
+        ScalarExpr::Column { index, name, data_type } => {
+            ScalarExpr::Outer { level: 0, index, name, data_type }
+        }
+        other => other,
+    })
+}
+
+/// An expression of the subquery, for use on the joined row, whose left part has `left_width` columns.
+pub(crate) fn attached(expr: &ScalarExpr, left_width: usize) -> ScalarExpr {
+    resolved(&expr.remap_columns(&|at| at + left_width), &|index| index)
+}
+
+/// Replaces correlated references with the columns at `position` of their index.
+pub(super) fn resolved(expr: &ScalarExpr, position: &dyn Fn(usize) -> usize) -> ScalarExpr {
+    expr.rewrite(&|expr| match expr {
+        ScalarExpr::Outer { level: 0, index, name, data_type } => {
+            ScalarExpr::Column { index: position(index), name, data_type }
+        }
+        other => other,
+    })
+}
