@@ -20,8 +20,8 @@ use super::source::{FileSource as TableSource, Selection};
 /// A source that reads files.
 ///
 /// It behaves like SQL's `filesystem` connector. A path is a file, a directory (read recursively), or a glob
-/// with `*` and `?`. Files that end in `.gz` are decompressed, a large uncompressed file is read by several
-/// subtasks, and read positions are checkpointed.
+/// with `*` and `?`. Files that end in `.gz`, `.zst` or `.bz2` are decompressed, a large uncompressed file is
+/// read by several subtasks, and read positions are checkpointed.
 #[derive(Debug, Clone)]
 pub struct FileSource {
     path: PathBuf,

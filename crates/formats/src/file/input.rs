@@ -6,6 +6,7 @@
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read, SeekFrom};
 use std::path::Path;
 
+use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::GzDecoder;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::{self, Kind};
@@ -21,12 +22,18 @@ use crate::file::content::Content;
 
 /// The number of bytes sampled from a pipe.
 pub(crate) const PIPE_BYTES: usize = 2 << 20;
+/// Maximum decompressed size of a pipe's sample.
+const MAX_PIPE_TEXT_BYTES: usize = 16 * PIPE_BYTES;
+/// The length of the longest magic number of a compressed stream, which is bzip2's.
+const MAGIC_BYTES: usize = 10;
 
 /// A file's compression, derived from its extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     None,
     Gzip,
+    Zstd,
+    Bzip2,
     Zip,
 }
 
@@ -40,13 +47,36 @@ impl Compression {
         let extension = path.extension().and_then(|e| e.to_str()).map(str::to_ascii_lowercase);
         match extension.as_deref() {
             Some("gz" | "gzip") => Ok(Self::Gzip),
+            Some("zst" | "zstd") => Ok(Self::Zstd),
+            Some("bz2") => Ok(Self::Bzip2),
             Some("zip") => Ok(Self::Zip),
-            Some(other @ ("bz2" | "xz" | "zst" | "zstd" | "deflate")) => Err(OperatorError::fatal(format!(
-                "{}: files compressed as .{other} are not supported; use .gz, .zip or plain files",
+            Some(other @ ("xz" | "deflate")) => Err(OperatorError::fatal(format!(
+                "{}: files compressed as .{other} are not supported; use .gz, .zst, .bz2, .zip or plain files",
                 path.display()
             ))),
             _ => Ok(Self::None),
         }
+    }
+
+    /// Detects the compression of a stream that has no file name, from its magic number.
+    fn of_stream(start: &[u8]) -> Self {
+        match start {
+            [0x1f, 0x8b, ..] => Self::Gzip,
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
+            [b'B', b'Z', b'h', b'1'..=b'9', block @ ..] if block.starts_with(b"1AY&SY") => Self::Bzip2,
+            _ => Self::None,
+        }
+    }
+
+    /// Decompresses all concatenated members of a stream. A ZIP archive is not a stream: see [`zip::open`].
+    fn decompress(self, stored: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
+        let stored = BufReader::with_capacity(64 << 10, stored);
+        Ok(match self {
+            Self::Gzip => Box::new(Gunzip::new(stored)),
+            Self::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(stored)?),
+            Self::Bzip2 => Box::new(MultiBzDecoder::new(stored)),
+            Self::None | Self::Zip => Box::new(stored),
+        })
     }
 }
 
@@ -86,12 +116,12 @@ pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult
     let failed = |e: io::Error| OperatorError::io(format!("cannot read {}", path.display()), &e);
     if disk::about(zip::stored_at(path)).map_err(failed)?.kind != Kind::File {
         let (first, is_all) = pipe::begin(path, most).map_err(failed)?;
-        let is_compressed = first.starts_with(&[0x1f, 0x8b]);
-        let mut text = text_of(Box::new(Cursor::new(first)), content).map_err(failed)?;
+        let is_compressed = Compression::of_stream(&first) != Compression::None;
+        let text = text_of(Box::new(Cursor::new(first)), content).map_err(failed)?;
         let mut bytes = Vec::new();
-        let read = text.read_to_end(&mut bytes);
-        // What is compressed is cut off anywhere.
-        return if is_compressed && !is_all {
+        let read = text.take(MAX_PIPE_TEXT_BYTES as u64).read_to_end(&mut bytes);
+        // The prefix of a compressed stream ends within a block, which is not an error here.
+        return if is_compressed && !is_all || bytes.len() == MAX_PIPE_TEXT_BYTES {
             Ok((bytes, false))
         } else {
             read.map_err(failed).map(|_| (bytes, is_all))
@@ -165,10 +195,8 @@ fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
     let (file, about) = object::open(zip::stored_at(path))?;
     let mut stored = match Compression::of(path).map_err(io::Error::other)? {
         Compression::None => DecompressedInput::Plain(file),
-        Compression::Gzip => {
-            DecompressedInput::Compressed(Box::new(Gunzip::new(BufReader::with_capacity(64 << 10, file))))
-        }
         Compression::Zip => DecompressedInput::Compressed(zip::open(file, path)?),
+        compression => DecompressedInput::Compressed(compression.decompress(file)?),
     };
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut stored).take(START_BYTES as u64).read_to_end(&mut start)?;
@@ -230,13 +258,16 @@ fn decoded(
     }
 }
 
-/// The text of what can be read only once. It may be compressed with gzip, which no name tells here.
+/// The text of what can be read only once. Its compression is detected from its first bytes.
 pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::with_capacity(START_BYTES);
     (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
-    if content != Content::Bytes && start.starts_with(&[0x1f, 0x8b]) {
-        let compressed = BufReader::with_capacity(64 << 10, Cursor::new(start).chain(bytes));
-        bytes = Box::new(Gunzip::new(compressed));
+    if content != Content::Bytes && start.starts_with(b"BZh") {
+        (&mut bytes).take((MAGIC_BYTES - START_BYTES) as u64).read_to_end(&mut start)?;
+    }
+    let compression = Compression::of_stream(&start);
+    if content != Content::Bytes && compression != Compression::None {
+        bytes = compression.decompress(Cursor::new(start).chain(bytes))?;
         start = Vec::with_capacity(START_BYTES);
         (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     }
@@ -249,6 +280,8 @@ pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::
 fn check_text(start: &[u8]) -> io::Result<()> {
     let what = match start {
         [0x1f, 0x8b, ..] => "it is compressed with gzip: its name must end in .gz",
+        [0x28, 0xb5, 0x2f, 0xfd] => "it is compressed with zstd: its name must end in .zst",
+        b"Obj\x01" => "it is an Avro file: the table's 'format' has to be 'avro'",
         b"PK\x03\x04" => {
             "it is a ZIP archive, as workbooks are: its name must end in .zip, or in .xlsx or .ods"
         }
