@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
@@ -61,7 +61,19 @@ pub enum ParseWarning {
     DeadLetter,
     /// A text is no Unicode.
     Charset,
+    /// A column or field is missing from the inferred schema, and is not read.
+    UnknownColumn,
+    /// Totals or notes at the end of a file were skipped.
+    Footer,
+    /// A marker such as `NA` became NULL.
+    MissingValue,
+    /// A value has a higher precision than its inferred column.
+    Precision,
 }
+
+/// The remedy for input that does not match its inferred schema.
+pub const SCAN_ADVICE: &str =
+    "/*+ OPTIONS('source.inference.scan-size' = 'all') */ infers the schema from the whole of each file";
 
 /// The parse warnings of a decoder, at most one of each kind.
 #[derive(Default)]
@@ -88,7 +100,7 @@ impl ParseWarnings {
 
 /// The kinds of [`ParseWarning`] that have been reported. Each is reported once.
 #[derive(Debug, Clone, Default)]
-pub struct ReportedWarnings(Arc<AtomicU8>);
+pub struct ReportedWarnings(Arc<AtomicU16>);
 
 impl ReportedWarnings {
     /// Whether this one was not.

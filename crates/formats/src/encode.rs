@@ -13,7 +13,7 @@ use streamkeeper_types::text::time::TimestampFormat;
 
 use crate::cells::Column;
 use crate::codec::Encoder;
-use crate::csv::{self, CsvEncoder, CsvOptions};
+use crate::csv::{self, CsvEncoder, CsvOptions, FormulaPolicy};
 use crate::ipc::{IpcEncoder, IpcForm};
 use crate::json::{self, JsonEncoder, JsonOptions, MapNullKey};
 use crate::parquet::{ParquetEncoder, ParquetOptions, sql_type};
@@ -29,6 +29,7 @@ pub enum TextForm {
     /// The same with tabs between the values.
     Tsv,
     /// CSV as Excel opens it where a number has a decimal comma: with `;` between the values, and a byte order mark.
+    /// A string that Excel would evaluate as a formula gets a leading apostrophe.
     ExcelCsv,
     /// An object per line.
     Json,
@@ -85,6 +86,24 @@ impl RowEncoder {
     /// # Errors
     /// When the form has nothing for the type of a column.
     pub fn new(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
+        Self::with_formula_policy(form, columns, FormulaPolicy::Ignore)
+    }
+
+    /// Like [`RowEncoder::new`], for a file that may be opened in a spreadsheet. CSV and TSV are written
+    /// unchanged, with one warning if a value would run as a formula.
+    ///
+    /// # Errors
+    /// When the form does not support the type of a column.
+    #[doc(hidden)]
+    pub fn for_file(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
+        Self::with_formula_policy(form, columns, FormulaPolicy::Warn)
+    }
+
+    fn with_formula_policy(
+        form: TextForm,
+        columns: &[Field],
+        formulas: FormulaPolicy,
+    ) -> Result<Self, ConnectorError> {
         let rows = match form {
             TextForm::Csv | TextForm::Tsv | TextForm::ExcelCsv => {
                 csv::check(columns)?;
@@ -95,7 +114,9 @@ impl RowEncoder {
                 };
                 let options =
                     CsvOptions { delimiter, scientific: false, plain_doubles: true, ..CsvOptions::default() };
-                RowEncoderKind::Text(Box::new(CsvEncoder::new(options, columns).with_quoted_empty_texts()))
+                let formulas = if form == TextForm::ExcelCsv { FormulaPolicy::Escape } else { formulas };
+                let encoder = CsvEncoder::new(options, columns).with_quoted_empty_texts();
+                RowEncoderKind::Text(Box::new(encoder.with_formula_policy(formulas)))
             }
             TextForm::Json => {
                 json::check(columns)?;

@@ -194,6 +194,9 @@ impl Format {
             {
                 "a table with 'csv.decimal-separator' or 'csv.date-order'".to_owned()
             }
+            Self::Csv(options) if options.missing_values.is_some() => {
+                "a table with 'csv.missing-values'".to_owned()
+            }
             Self::Raw(options) if options.charset != Charset::UTF_8 => {
                 "a table with 'raw.charset'".to_owned()
             }
@@ -275,6 +278,8 @@ pub enum FileFormat {
     Records(Format),
     Parquet(ParquetOptions),
     Arrow,
+    /// Avro object container files, which can only be read.
+    Avro,
 }
 
 impl FileFormat {
@@ -286,6 +291,7 @@ impl FileFormat {
                 Ok(Self::Parquet(ParquetOptions::from_options(options)?))
             }
             "arrow" => Ok(Self::Arrow),
+            "avro" => Format::from_options(options).map(|_| Self::Avro),
             _ => Ok(Self::Records(Format::from_options(options)?)),
         }
     }
@@ -294,7 +300,11 @@ impl FileFormat {
     pub fn exact(self, cuts_times: bool) -> Self {
         match self {
             Self::Records(format) => Self::Records(format.exact(cuts_times)),
-            Self::Parquet(_) | Self::Arrow => self,
+            Self::Parquet(mut options) => {
+                options.reports_truncation = !cuts_times;
+                Self::Parquet(options)
+            }
+            Self::Arrow | Self::Avro => self,
         }
     }
 
@@ -304,6 +314,7 @@ impl FileFormat {
             Self::Records(format) => format.name(),
             Self::Parquet(_) => "parquet",
             Self::Arrow => "arrow",
+            Self::Avro => "avro",
         }
     }
 
@@ -311,7 +322,7 @@ impl FileFormat {
     pub fn add_metadata(&mut self, column: &MetadataColumn, key: &str) -> Result<usize, ConnectorError> {
         match self {
             Self::Records(format) => format.add_metadata(column, key),
-            Self::Parquet(_) | Self::Arrow => Err(ConnectorError::invalid(format!(
+            Self::Parquet(_) | Self::Arrow | Self::Avro => Err(ConnectorError::invalid(format!(
                 "Invalid metadata key '{}' in column '{}': {} files have no per-row metadata",
                 column.key,
                 column.name,
@@ -325,7 +336,18 @@ impl FileFormat {
         match self {
             Self::Records(format) => format.check(columns),
             Self::Parquet(_) => parquet::check(columns),
-            Self::Arrow => Ok(()),
+            Self::Arrow | Self::Avro => Ok(()),
+        }
+    }
+
+    /// Rejects formats and options that can only be read.
+    pub fn check_written(&self) -> Result<(), ConnectorError> {
+        match self {
+            Self::Records(format) => format.check_written(),
+            Self::Parquet(_) | Self::Arrow => Ok(()),
+            Self::Avro => Err(ConnectorError::invalid(
+                "Avro files can be read but not written: declare a table with format 'parquet' to write to",
+            )),
         }
     }
 
@@ -336,7 +358,8 @@ impl FileFormat {
             Self::Parquet(options) => {
                 FileEncoder::Parquet(Box::new(ParquetEncoder::new(options.clone(), columns)))
             }
-            Self::Arrow => FileEncoder::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
+            // No sink has the format Avro: see `check_written`.
+            Self::Arrow | Self::Avro => FileEncoder::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
         }
     }
 }

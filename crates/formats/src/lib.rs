@@ -5,7 +5,7 @@
 //! | text | `csv`, `json`, `raw`; the logs `apache`, `nginx` and `syslog` |
 //! | change data capture | `debezium-json`, `canal-json`, `maxwell-json`, `ogg-json` |
 //! | binary records | `avro`, `avro-confluent`, `protobuf` |
-//! | columnar files | `parquet`, `arrow` |
+//! | self-describing files | `parquet`, `arrow`, `avro` |
 //! | workbooks | `.xlsx`, `.xls` and `.ods`, read as `csv`; `.xlsx` can be written |
 //!
 //! Formats that Flink also has follow its options and semantics. A decoder appends directly to Arrow builders,
@@ -62,5 +62,7 @@ pub mod raw;
 mod units;
 mod value_types;
 pub mod warnings;
+#[doc(hidden)]
+pub mod widening;
 #[cfg(feature = "xlsx")]
 mod workbook;

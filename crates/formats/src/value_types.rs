@@ -7,8 +7,9 @@
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::notation::{self, DateOrder, Notation, Unit};
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::time::{TimestampFormat, parse_date, parse_timestamp, write_date};
+use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_date, parse_timestamp};
 
+use crate::codec::shorten;
 use crate::column::Column;
 
 /// A set of types, one bit each.
@@ -29,6 +30,10 @@ const ISO_TIMESTAMP_LTZ: Types = 1 << 8;
 /// The number of decimal digits that survive a round trip through a double.
 const DOUBLE_DIGITS: usize = 15;
 const MAX_PRECISION: usize = 38;
+/// The longest mantissa with which programs print a double: NumPy's `%.18e`.
+const MAX_MANTISSA_DIGITS: usize = 19;
+/// The number of whole days before and after 1970 that 64 bits of nanoseconds cover.
+const NANOSECOND_RANGE_DAYS: i64 = 106_750;
 
 /// Where a value occurs. JSON distinguishes numbers from strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +56,7 @@ pub(crate) enum Times {
 }
 
 /// The types that are consistent with all values of a column so far.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TypeCandidates {
     types: Types,
     /// The same if times are read in any form.
@@ -63,6 +68,8 @@ pub(crate) struct TypeCandidates {
     whole: usize,
     scale: usize,
     fraction: usize,
+    /// A date is outside the range of nanosecond timestamps.
+    has_distant_date: bool,
 }
 
 impl Default for TypeCandidates {
@@ -75,6 +82,7 @@ impl Default for TypeCandidates {
             whole: 0,
             scale: 0,
             fraction: 0,
+            has_distant_date: false,
         }
     }
 }
@@ -87,7 +95,7 @@ impl TypeCandidates {
                 if place == ValueContext::JsonString { written_time(text, DateOrder::Ymd) } else { None };
             let found = found.unwrap_or_default();
             self.any_form &= found.types;
-            self.fraction = self.fraction.max(found.fraction);
+            self.measure(&found);
         }
         if self.types == 0 {
             return;
@@ -106,6 +114,7 @@ impl TypeCandidates {
         self.whole = self.whole.max(found.whole);
         self.scale = self.scale.max(found.scale);
         self.fraction = self.fraction.max(found.fraction);
+        self.has_distant_date |= found.days.abs() > NANOSECOND_RANGE_DAYS;
     }
 
     /// The same for a field of CSV whose numbers and dates are written so; `plain` is a buffer.
@@ -153,6 +162,8 @@ impl TypeCandidates {
         let precision = match self.fraction {
             0..=3 => 3,
             4..=6 => 6,
+            // No unit holds both. The decoder warns if it has to drop a digit.
+            _ if self.has_distant_date => 6,
             _ => 9,
         };
         let kind = if has(BOOLEAN) {
@@ -187,6 +198,11 @@ impl TypeCandidates {
         found.types & self.types != 0
     }
 
+    /// Whether the column is a STRING, whatever values follow.
+    pub(crate) fn is_string(&self) -> bool {
+        self.types == 0
+    }
+
     /// Whether there was any text.
     pub(crate) fn has_any(&self) -> bool {
         self.any
@@ -199,6 +215,9 @@ struct ValueTypes {
     whole: usize,
     scale: usize,
     fraction: usize,
+    /// The days since 1970 and the nanoseconds of the day, of a date or timestamp.
+    days: i64,
+    nanos: i64,
 }
 
 /// What a field of CSV is, if its numbers and dates are written so; `None`: it is neither, or in the usual form.
@@ -219,7 +238,7 @@ fn written_types(text: &[u8], written: Notation, plain: &mut Vec<u8>) -> Option<
 
 /// A date, which is also the midnight that begins it, or a time.
 fn written_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
-    let (_, nanos, is_zoned) = notation::moment(text, order)?;
+    let (days, nanos, is_zoned) = notation::moment(text, order)?;
     let mut fraction = nanos.unwrap_or(0) % 1_000_000_000;
     let mut digits = if fraction == 0 { 0 } else { 9 };
     while fraction != 0 && fraction % 10 == 0 {
@@ -230,7 +249,7 @@ fn written_time(text: &[u8], order: DateOrder) -> Option<ValueTypes> {
         (_, false) => TIMESTAMP,
         (_, true) => TIMESTAMP_LTZ,
     };
-    Some(ValueTypes { types, fraction: digits, ..ValueTypes::default() })
+    Some(ValueTypes { types, fraction: digits, days, ..ValueTypes::default() })
 }
 
 fn types_of(text: &[u8]) -> ValueTypes {
@@ -263,15 +282,14 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
     if whole == digits.len() && whole == 0 {
         return None;
     }
-    let found = |types, scale| Some(ValueTypes { types, whole, scale, fraction: 0 });
+    let found = |types, scale| Some(ValueTypes { types, whole, scale, ..ValueTypes::default() });
+    if whole == digits.len() && whole <= DOUBLE_DIGITS && text != b"-0" {
+        return found(BIGINT | DOUBLE | DECIMAL, 0);
+    }
     let text = std::str::from_utf8(text).ok()?;
     match &digits[whole..] {
         [] if text == "-0" => found(DOUBLE, 0),
-        [] => {
-            let integer = text.parse::<i64>().ok();
-            let double = if whole <= DOUBLE_DIGITS { DOUBLE } else { 0 };
-            found(integer.map_or(0, |_| BIGINT) | double | DECIMAL, 0)
-        }
+        [] => found(text.parse::<i64>().map_or(0, |_| BIGINT) | DECIMAL, 0),
         [b'.', fraction @ ..] if !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit) => {
             let significant = whole + fraction.len();
             let double = if significant <= DOUBLE_DIGITS || is_same_as_double(text) { DOUBLE } else { 0 };
@@ -281,7 +299,11 @@ fn number(text: &[u8]) -> Option<ValueTypes> {
         // With an exponent.
         _ if digits.iter().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(byte)) => {
             let value: f64 = text.parse().ok()?;
-            found(if value.is_finite() && digits.len() <= DOUBLE_DIGITS { DOUBLE } else { 0 }, 0)
+            // Without a point, a long one is more likely a hexadecimal id.
+            let mantissa = digits.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e')).count();
+            let is_printed_double = digits.get(whole) == Some(&b'.') && mantissa <= MAX_MANTISSA_DIGITS + 1;
+            let fits = digits.len() <= DOUBLE_DIGITS || is_printed_double;
+            found(if value.is_finite() && fits { DOUBLE } else { 0 }, 0)
         }
         _ => None,
     }
@@ -292,26 +314,24 @@ fn is_same_as_double(text: &str) -> bool {
     text.parse::<f64>().is_ok_and(|value| value.to_string() == text.trim_end_matches('0'))
 }
 
-/// A date of the calendar, `yyyy-MM-dd`.
-fn is_date(text: &[u8]) -> bool {
-    let mut again = Vec::with_capacity(10);
-    parse_date(text).is_some_and(|days| {
-        write_date(days, &mut again);
-        again == text
-    })
+/// Parses `yyyy-MM-dd` into days since 1970. Unlike Flink's parser, it rejects February 30.
+pub(crate) fn calendar_date(text: &[u8]) -> Option<i64> {
+    let days = parse_date(text)?;
+    let day = (text[8] - b'0') * 10 + (text[9] - b'0');
+    (day <= 28 || civil_from_days(days).2 == u32::from(day)).then_some(days)
 }
 
 fn time(text: &[u8]) -> Option<ValueTypes> {
-    let date = text.get(..10).filter(|date| is_date(date))?;
-    if date.len() == text.len() {
-        return Some(ValueTypes { types: DATE, ..ValueTypes::default() });
+    let days = calendar_date(text.get(..10)?)?;
+    if text.len() == 10 {
+        return Some(ValueTypes { types: DATE, days, ..ValueTypes::default() });
     }
     let (format, zoned) = (
         if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql },
         text.last() == Some(&b'Z'),
     );
     // The midnight at the end of a day is that of the next one.
-    parse_timestamp(text, format, zoned).filter(|_| !text[11..].starts_with(b"24"))?;
+    let (_, nanos) = parse_timestamp(text, format, zoned).filter(|_| !text[11..].starts_with(b"24"))?;
     let fraction = text.iter().position(|byte| *byte == b'.').map_or(0, |point| text.len() - point - 1);
     let types = match (format, zoned) {
         (TimestampFormat::Sql, false) => TIMESTAMP,
@@ -322,13 +342,16 @@ fn time(text: &[u8]) -> Option<ValueTypes> {
     Some(ValueTypes {
         types,
         fraction: fraction - usize::from(zoned && fraction > 0),
+        days,
+        nanos,
         ..ValueTypes::default()
     })
 }
 
 /// Whether a column of an inferred type holds this text without loss. The formats themselves are more generous, as Flink's are: `yes` is
-/// false to them, and 007 is 7.
-pub(crate) fn keeps(column: &Column, text: &[u8]) -> bool {
+/// false to them, and 007 is 7. With `may_truncate`, a timestamp may have more fractional digits than its
+/// column.
+pub(crate) fn keeps(column: &Column, text: &[u8], may_truncate: bool) -> bool {
     let has = |types: Types| types_of(text).types & types != 0;
     match column {
         Column::Boolean(_) => is_boolean(trim(text)),
@@ -341,10 +364,33 @@ pub(crate) fn keeps(column: &Column, text: &[u8]) -> bool {
         Column::Date(_) => has(DATE),
         Column::Timestamp { per_second, .. } => {
             let found = types_of(text);
-            found.types != 0 && 10i64.pow(found.fraction.min(9) as u32) <= *per_second
+            found.types != 0 && (may_truncate || found.nanos % (1_000_000_000 / *per_second) == 0)
         }
         _ => true,
     }
+}
+
+/// Whether a timestamp has nanoseconds that its microsecond column drops. Inference chooses such a column
+/// when it also has dates that nanoseconds cannot reach, such as `9999-12-31 23:59:59.9999999`.
+pub(crate) fn drops_nanoseconds(column: &Column, text: &[u8]) -> bool {
+    matches!(column, Column::Timestamp { per_second: 1_000_000, .. })
+        && memchr::memrchr2(b'.', b',', text).is_some_and(|point| {
+            text[point + 1..]
+                .iter()
+                .take_while(|byte| byte.is_ascii_digit())
+                .skip(6)
+                .any(|digit| *digit != b'0')
+        })
+}
+
+/// The warning for a value for which [`drops_nanoseconds`] is true.
+pub(crate) fn nanoseconds_warning(column: &str, text: &[u8]) -> String {
+    format!(
+        "column `{column}`: {} and values like it are truncated to microseconds, the precision of the \
+         inferred type (nanoseconds only cover the years 1678 to 2261); declare the column as STRING to \
+         read all digits",
+        shorten(text)
+    )
 }
 
 #[cfg(test)]
@@ -371,6 +417,9 @@ mod tests {
             (&["0.1234567890123456789", "12"], "DECIMAL(38, 19)"),
             (&["12345678901234567890", "0.5"], "DECIMAL(38, 1)"),
             (&["12e4567"], "STRING"),
+            (&["0.5", "1.2345678901234568e-05", "1.000000000000000000e+00"], "DOUBLE"),
+            (&["2024-01-01 10:00:00.1234567"], "TIMESTAMP(9)"),
+            (&["2024-01-01 10:00:00.1234567", "9999-12-31 00:00:00"], "TIMESTAMP(6)"),
             (&["true", "FALSE"], "BOOLEAN"),
             (&["true", "yes"], "STRING"),
             (&["true", "1"], "STRING"),

@@ -265,6 +265,7 @@ mod tests {
                 return std::io::read_to_string(file).unwrap().lines().map(|n| n.parse().unwrap()).collect();
             }
             FileFormat::Parquet(_) => ParquetRecordBatchReader::try_new(file, 1024).unwrap().collect(),
+            FileFormat::Avro => panic!("Avro files are not written"),
             FileFormat::Arrow => arrow::ipc::reader::FileReader::try_new(file, None).unwrap().collect(),
         };
         let values = |batch: &RecordBatch| batch.column(0).as_primitive::<Int64Type>().values().to_vec();

@@ -3,7 +3,7 @@
 //! Invariant: a split's position is that of the first record that `poll` has not returned.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch};
@@ -15,7 +15,8 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
-use streamkeeper_formats::codec::{BATCH_ROWS, ReportedWarnings};
+use streamkeeper_formats::avro::AvroRows;
+use streamkeeper_formats::codec::{BATCH_ROWS, ReportedWarnings, SCAN_ADVICE};
 use streamkeeper_formats::file::content::Content;
 use streamkeeper_formats::file::input::{self, Compression, Input};
 use streamkeeper_formats::file::pipe::Pipe;
@@ -23,6 +24,7 @@ use streamkeeper_formats::file::zip;
 use streamkeeper_formats::format::{FileFormat, Format};
 use streamkeeper_formats::ipc::IpcRows;
 use streamkeeper_formats::parquet::{ParquetRows, ParquetScanConfig};
+use streamkeeper_formats::widening::InferredProjection;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
@@ -30,7 +32,7 @@ use super::dead_letters::DeadLetters;
 use super::file_columns::FileColumns;
 use super::parallel_decode::{self, ParallelDecoder};
 use super::records::{CHUNK_BYTES, LineCounter, OpenSplit, RecordPoll, SplitInput};
-use super::source::{FileRange, FileSource, decode_split, encode_split};
+use super::source::{FileRange, FileSource, InferredSchema, decode_split, encode_split};
 use super::tail::{self, Tail};
 use super::version::Version;
 use crate::rate_limit::{MonotonicTime, RateLimiter};
@@ -48,7 +50,7 @@ pub(crate) struct FileReader {
     filters: Vec<Filter>,
     /// Of files that are stored by columns.
     wanted: Option<Arc<ParquetScanConfig>>,
-    inferred: Option<String>,
+    inferred: Option<InferredSchema>,
     told: ReportedWarnings,
     dead_letters: Option<DeadLetters>,
     /// The subtask was never started before.
@@ -91,6 +93,7 @@ enum SplitRowReader {
     Ahead(Box<ParallelDecoder>),
     Columns(FileRange, Box<ParquetRows>),
     Arrow(FileRange, Box<IpcRows>),
+    Avro(FileRange, Box<AvroRows>),
     /// Its rows are not wanted.
     None(FileRange),
 }
@@ -100,7 +103,9 @@ impl SplitRowReader {
         match self {
             Self::Records(split) => &split.range,
             Self::Ahead(ahead) => &ahead.range,
-            Self::Columns(range, _) | Self::Arrow(range, _) | Self::None(range) => range,
+            Self::Columns(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) | Self::None(range) => {
+                range
+            }
         }
     }
 
@@ -108,7 +113,7 @@ impl SplitRowReader {
     fn ended(&self) -> Option<FinishedFile> {
         let (range, position) = match self {
             Self::Records(split) => (&split.range, Some(split.position).filter(|_| split.grows)),
-            Self::Columns(range, _) | Self::Arrow(range, _) => (range, None),
+            Self::Columns(range, _) | Self::Arrow(range, _) | Self::Avro(range, _) => (range, None),
             Self::Ahead(_) | Self::None(_) => return None,
         };
         let (version, took_rest) = (range.version.clone(), range.end.is_some());
@@ -121,7 +126,7 @@ impl SplitRowReader {
     fn is_finished(&self) -> bool {
         match self {
             Self::Records(split) => split.finished,
-            Self::Columns(..) | Self::Arrow(..) | Self::Ahead(_) => false,
+            Self::Columns(..) | Self::Arrow(..) | Self::Avro(..) | Self::Ahead(_) => false,
             Self::None(_) => true,
         }
     }
@@ -146,6 +151,11 @@ impl SplitRowReader {
                 Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
             }
             Self::Arrow(range, rows) => {
+                let batch = rows.next(max_rows)?;
+                range.position = Some(rows.position());
+                Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
+            }
+            Self::Avro(range, rows) => {
                 let batch = rows.next(max_rows)?;
                 range.position = Some(rows.position());
                 Ok(batch.map_or(RecordPoll::End, RecordPoll::Batch))
@@ -244,6 +254,7 @@ impl FileReader {
             (FileFormat::Parquet(_), Some(wanted)) => {
                 let part = (range.start as usize, range.end.map(|end| end as usize));
                 let rows = ParquetRows::open(&range.path, wanted.clone(), part, range.position)?;
+                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
                 SplitRowReader::Columns(range, Box::new(rows))
             }
             (FileFormat::Records(format), _) => {
@@ -252,13 +263,42 @@ impl FileReader {
             }
             (FileFormat::Arrow, Some(wanted)) => {
                 let rows = IpcRows::open(&range.path, &wanted.columns, range.position.unwrap_or(0))?;
+                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
                 SplitRowReader::Arrow(range, Box::new(rows))
             }
-            (FileFormat::Parquet(_) | FileFormat::Arrow, None) => {
+            (FileFormat::Avro, Some(wanted)) => {
+                let rows = AvroRows::open(&range.path, &wanted.columns, range.position.unwrap_or(0))?;
+                self.check_schema(&range.path, wanted, || rows.stored_columns())?;
+                SplitRowReader::Avro(range, Box::new(rows))
+            }
+            (FileFormat::Parquet(_) | FileFormat::Arrow | FileFormat::Avro, None) => {
                 return Err(OperatorError::fatal("no columns were requested from the file"));
             }
         };
         Ok(CurrentFileSplit { id, facts, rows })
+    }
+
+    /// Compares a self-describing file with an inferred schema, which may have been derived from other files.
+    fn check_schema(
+        &self,
+        path: &Path,
+        wanted: &ParquetScanConfig,
+        stored: impl FnOnce() -> Vec<Field>,
+    ) -> OperatorResult<()> {
+        let Some(inferred) = &self.inferred else { return Ok(()) };
+        let projection = InferredProjection {
+            columns: &wanted.columns,
+            is_complete: (0..self.columns.len()).all(|column| self.projection.contains(&column)),
+            truncates_timestamps: inferred.truncates_timestamps,
+        };
+        let path = path.display();
+        let warnings = projection
+            .compare(&stored())
+            .map_err(|reason| OperatorError::fatal(format!("{path}: {reason}")))?;
+        for (_, warning) in warnings.iter().filter(|(kind, _)| self.told.is_new(*kind)) {
+            tracing::warn!("{path}: {warning}");
+        }
+        Ok(())
     }
 
     /// Lets other cores help with a file that turns out to be a large one.
@@ -377,12 +417,12 @@ impl FileReader {
     }
 }
 
-/// What is malformed may be so only for the columns that were inferred.
-fn explained(error: OperatorError, inferred: Option<&str>) -> OperatorError {
+/// Adds the remedies to an error about a text record, which may only be malformed for the inferred columns.
+fn explained(error: OperatorError, inferred: Option<&InferredSchema>) -> OperatorError {
     match inferred {
-        Some(name) if !error.is_recoverable() => OperatorError::fatal(format!(
-            "{error}. The columns were inferred from the beginning of the data: SHOW CREATE TABLE \
-             '{name}' prints a statement in which you can change them; STRING accepts any value"
+        Some(InferredSchema { path, .. }) if !error.is_recoverable() => OperatorError::fatal(format!(
+            "{error}. The columns were inferred from the data: {SCAN_ADVICE}, and SHOW CREATE TABLE \
+             '{path}' prints a statement in which you can change them; STRING accepts any value"
         )),
         _ => error,
     }
@@ -437,7 +477,8 @@ impl SourceReader<RecordBatch> for FileReader {
                 },
             };
             let next = split.rows.next(&mut self.buffer, max_rows, &self.metrics, &mut self.dead_letters);
-            next.map_err(|error| explained(error, self.inferred.as_deref()))?
+            let inferred = self.inferred.as_ref().filter(|_| self.wanted.is_none());
+            next.map_err(|error| explained(error, inferred))?
         };
         match next {
             RecordPoll::Batch(batch) => {

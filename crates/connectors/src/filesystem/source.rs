@@ -75,8 +75,7 @@ pub(crate) struct FileSource {
     /// The columns of the batches.
     pub(crate) output: Vec<Field>,
     pub(crate) facts: FileColumns,
-    /// The name by which the columns were inferred, if they were.
-    pub(crate) inferred: Option<String>,
+    pub(crate) inferred: Option<InferredSchema>,
     /// Of all readers together.
     pub(crate) max_rows_per_second: Option<f64>,
     pub(crate) split_bytes: u64,
@@ -86,6 +85,15 @@ pub(crate) struct FileSource {
     /// The directory for records that cannot be read; `None`: such a record is an error.
     pub(crate) dead_letters: Option<PathBuf>,
     pub(crate) selection: Selection,
+}
+
+/// The origin of a table's columns, if they were inferred.
+#[derive(Debug, Clone)]
+pub(crate) struct InferredSchema {
+    /// The path as the query spells it.
+    pub(crate) path: String,
+    /// A column is a time attribute, which has milliseconds by design.
+    pub(crate) truncates_timestamps: bool,
 }
 
 /// Which files below the path are read, and whether new ones are monitored.
@@ -147,7 +155,7 @@ impl FileSource {
             FileFormat::Records(_) => return None,
             FileFormat::Parquet(options) => options.clone(),
             // None of them is about such files.
-            FileFormat::Arrow => ParquetOptions::for_all(),
+            FileFormat::Arrow | FileFormat::Avro => ParquetOptions::for_all(),
         };
         let filters = self.filters.iter().filter_map(|filter| match self.facts.output.get(filter.column) {
             Some(file_columns::FileColumnSource::Rows(column)) => {
@@ -189,7 +197,7 @@ impl FileSource {
             |start, end| FileRange { path: file.path.clone(), start, end, position: None, version: None };
         let is_small = parallelism == 1 || file.length <= self.split_bytes;
         let format = match &self.format {
-            FileFormat::Arrow => return Ok(vec![range(0, None)]),
+            FileFormat::Arrow | FileFormat::Avro => return Ok(vec![range(0, None)]),
             FileFormat::Parquet(_) if is_small => return Ok(vec![range(0, None)]),
             FileFormat::Parquet(_) => {
                 let ranges = self.row_groups(&file.path)?;

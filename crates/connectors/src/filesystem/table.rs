@@ -13,6 +13,7 @@ use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless
 use streamkeeper_formats::file::files;
 use streamkeeper_formats::file::partition_path::DEFAULT_PARTITION;
 use streamkeeper_formats::format::FileFormat;
+use streamkeeper_formats::infer;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
@@ -23,7 +24,7 @@ use super::partition_commit::{PartitionCommitPolicy, Trigger};
 use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::FileSink;
-use super::source::{FileSource, Selection};
+use super::source::{FileSource, InferredSchema, Selection};
 use crate::api::connector::{
     Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
     takes_changes_by_format,
@@ -76,6 +77,12 @@ const OPTIONS: &[OptionSpec] = &[
     text("format", "required", "one of the [formats](formats.md)"),
     text("source.monitor-interval", "none", "how often to check for new files; makes the table unbounded"),
     text("source.path.regex-pattern", "all", "reads only files whose whole absolute path matches"),
+    text(
+        "source.inference.scan-size",
+        "32 MB",
+        "[schema inference](#schema-inference) reads all of an input up to this size, or of any size with \
+         `all`; not in Flink",
+    ),
     text(
         DEAD_LETTERS,
         "none",
@@ -151,7 +158,7 @@ fn dead_letters(
     let Some(text) = options.get(DEAD_LETTERS) else { return Ok(None) };
     match format {
         FileFormat::Records(format) => format.check_dead_letters(DEAD_LETTERS)?,
-        FileFormat::Parquet(_) | FileFormat::Arrow => {
+        FileFormat::Parquet(_) | FileFormat::Arrow | FileFormat::Avro => {
             let expected = format!(
                 "supported for {}, whose files have no individual records that could be malformed",
                 format.name()
@@ -303,9 +310,14 @@ fn file_source(
         }
     }
     let (format, inferred) = match options.required("path")? {
-        path if table.inferred => (format.exact(table.cuts_times), Some(path.to_owned())),
+        path if table.inferred => {
+            let inferred = InferredSchema { path: path.to_owned(), truncates_timestamps: table.cuts_times };
+            (format.exact(table.cuts_times), Some(inferred))
+        }
         _ => (format, None),
     };
+    // Schema inference has used it already.
+    infer::scan_size(options)?;
     let max_rows_per_second = options.number::<f64>("source.max-rows-per-second")?;
     if let Some(rate) = max_rows_per_second.filter(|rate| !(*rate > 0.0 && rate.is_finite())) {
         return Err(options.invalid("source.max-rows-per-second", &rate.to_string(), "greater than 0"));
@@ -358,9 +370,7 @@ fn file_sink(
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let directory = files::local_path(options.required("path")?, &table.base_dir)?;
     let format = FileFormat::from_options(options)?;
-    if let FileFormat::Records(format) = &format {
-        format.check_written()?;
-    }
+    format.check_written()?;
     let columns: Vec<Field> = in_files(table).iter().map(|i| table.columns[*i].clone()).collect();
     format.check(&columns)?;
     let completion = completion(options)?;

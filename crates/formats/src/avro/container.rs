@@ -7,10 +7,10 @@ use std::io::{Read, Write};
 
 use super::schema::{Names, Schema, WriterSchema};
 
-const MAGIC: &[u8] = b"Obj\x01";
-const SYNC_BYTES: usize = 16;
+pub(super) const MAGIC: &[u8] = b"Obj\x01";
+pub(super) const SYNC_BYTES: usize = 16;
 /// Maximum uncompressed size of a block.
-const MAX_BLOCK_BYTES: usize = 256 << 20;
+pub(super) const MAX_BLOCK_BYTES: usize = 256 << 20;
 /// A block that is written ends at this size.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum number of values in one record. The next constant limits their nesting.
@@ -169,10 +169,11 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
     Ok(())
 }
 
-fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
+pub(super) fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
     let damaged = |error: &dyn std::fmt::Display| format!("a block is corrupt: {error}");
     let too_long = || format!("a block has more than {MAX_BLOCK_BYTES} bytes");
     let reader: Box<dyn Read> = match codec {
+        b"bzip2" => Box::new(bzip2::bufread::BzDecoder::new(block)),
         b"null" => Box::new(block),
         b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
         b"zstandard" => Box::new(zstd::Decoder::with_buffer(block).map_err(|e| damaged(&e))?),
@@ -187,7 +188,9 @@ fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
         }
         other => {
             let other = String::from_utf8_lossy(other);
-            return Err(format!("it is compressed with {other}; deflate, snappy and zstandard can be read"));
+            return Err(format!(
+                "it is compressed with {other}; bzip2, deflate, snappy and zstandard can be read"
+            ));
         }
     };
     let mut plain = Vec::new();

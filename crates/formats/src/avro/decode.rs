@@ -92,6 +92,18 @@ impl AvroDecoder {
     }
 }
 
+/// Decodes the value at the start of `bytes` into a column, or skips it. Returns the remaining bytes.
+pub(super) fn read_value<'a>(
+    bytes: &'a [u8],
+    written: &'a WriterSchema,
+    schema: &Schema,
+    column: Option<&mut Column>,
+) -> Result<&'a [u8], String> {
+    let mut input = Input { bytes, written, depth: 0 };
+    input.read(schema, column)?;
+    Ok(input.bytes)
+}
+
 struct Input<'a> {
     bytes: &'a [u8],
     written: &'a WriterSchema,

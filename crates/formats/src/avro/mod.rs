@@ -1,15 +1,18 @@
-//! The `avro` and `avro-confluent` formats: messages in Avro's binary encoding.
+//! The `avro` and `avro-confluent` formats: messages in Avro's binary encoding, and object container files.
 //!
 //! - `schema`: parses Avro schemas, and derives them from a table's columns
 //! - `decode`, `encode`: convert records
-//! - `container`: object container files, for Iceberg's manifests
+//! - `file`: reads the rows of an object container file; `sql_types`: maps its schema to columns
+//! - `container`: object container files value by value, for Iceberg's manifests
 //! - `registry`: fetches schemas by the id at the start of a message
 
 pub mod container;
 mod decode;
 mod encode;
+mod file;
 mod registry;
 mod schema;
+mod sql_types;
 
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
@@ -20,6 +23,8 @@ use crate::declared::{OptionSpec, needless, only, secret, text};
 use crate::options::Options;
 pub(crate) use decode::AvroDecoder;
 pub(crate) use encode::AvroEncoder;
+pub use file::AvroRows;
+pub(crate) use file::columns_of;
 
 pub(crate) const OPTIONS: &[OptionSpec] =
     &[text("encoding", "`binary`", "the only supported encoding"), only("timestamp_mapping.legacy", "true")];
@@ -40,9 +45,9 @@ pub struct AvroOptions {
 
 impl AvroOptions {
     pub(crate) fn from_options(name: &str, options: &Options<'_>) -> Result<Self, ConnectorError> {
-        if options.is_of("filesystem") {
+        if options.is_of("filesystem") && name != "avro" {
             return Err(ConnectorError::invalid(format!(
-                "format '{name}' supports only messages; Avro files cannot be read or written"
+                "format '{name}' supports only messages; read Avro files with format 'avro'"
             )));
         }
         if name == "avro" {

@@ -12,13 +12,14 @@ use streamkeeper_types::schema::{DataType, Field};
 
 use super::fast::CsvFastPath;
 use super::hints::{self, advice, is_header, null_advice};
-use super::notes::{TAIL_BYTES, is_blank, notes};
+use super::notes::{Coverage, TAIL_BYTES, footer, is_blank};
 use super::scan::{Scan, scan_field};
-use super::values::{misread, push_written, type_name};
-use super::{CsvOptions, header};
+use super::values::{is_null, misread, push_written, type_name};
+use super::{CsvOptions, header, is_missing_marker};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
 use crate::late_charset::mend;
+use crate::value_types::{drops_nanoseconds, nanoseconds_warning};
 
 /// Decodes records of a fixed list of columns.
 pub struct CsvDecoder {
@@ -44,6 +45,8 @@ pub struct CsvDecoder {
     is_within: bool,
     /// How many bytes of totals and notes end the file, once that was looked for.
     notes: Option<usize>,
+    /// Whether the file's first row is among those in which the footer is searched.
+    coverage: Coverage,
     /// That of texts which are no Unicode, once there was one.
     charset: Option<Charset>,
     doubts: ParseWarnings,
@@ -98,6 +101,7 @@ impl CsvDecoder {
             width: columns.len(),
             is_within: false,
             notes: None,
+            coverage: Coverage::LastRows,
             charset: None,
             doubts: ParseWarnings::default(),
         }
@@ -140,13 +144,14 @@ impl CsvDecoder {
     /// Whether all that follows are totals and notes; `None`: that is not known yet.
     fn is_at_notes(&mut self, left: &[u8], eof: bool) -> Option<bool> {
         if self.is_within || left.len() > TAIL_BYTES {
+            self.coverage = Coverage::LastRows;
             return Some(false);
         }
         if !eof {
             return None;
         }
-        let (options, width) = (&self.options, self.width);
-        let found = || notes(options, left, width).map_or(0, |begin| left.len() - begin);
+        let (options, width, coverage) = (&self.options, self.width, self.coverage);
+        let found = || footer(options, left, width, coverage).start.map_or(0, |start| left.len() - start);
         Some(left.len() <= *self.notes.get_or_insert_with(found))
     }
 
@@ -161,7 +166,13 @@ impl CsvDecoder {
         }
         match self.options.by_name.then(|| self.is_at_notes(&bytes[start..], eof)) {
             None | Some(Some(false)) => None,
-            Some(Some(true)) => Some(Record::Comment(bytes.len())),
+            Some(Some(true)) => {
+                if self.options.exact {
+                    self.doubts
+                        .add(ParseWarning::Footer, start, bytes.len(), || hints::footer(&bytes[start..]));
+                }
+                Some(Record::Comment(bytes.len()))
+            }
             Some(None) => Some(Record::Incomplete),
         }
     }
@@ -248,7 +259,14 @@ impl CsvDecoder {
     fn named_columns(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
         match header::find(&self.options, &self.fields, bytes, eof) {
             header::HeaderSearch::Header(names, next) => {
+                if self.options.exact
+                    && self.columns.iter().all(Option::is_some)
+                    && let Some(warning) = hints::unknown_column(&names, &self.fields)
+                {
+                    self.doubts.add(ParseWarning::UnknownColumn, 0, 0, || warning);
+                }
                 self.arrange(names);
+                self.coverage = Coverage::AllRows;
                 self.file = CsvFilePosition::Within;
                 Ok(Some(next))
             }
@@ -415,10 +433,7 @@ impl CsvDecoder {
         if options.trims {
             value = value.trim_ascii();
         }
-        // In an array or a row it stands for elements.
-        let is_null = options.null_literal.as_deref() == Some(value)
-            && !matches!(column, Column::List { .. } | Column::Row { .. });
-        if is_null {
+        if is_null(column, value, options) {
             column.push_null();
         } else if push_written(column, name, value, options, plain)
             || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
@@ -433,6 +448,17 @@ impl CsvDecoder {
                     )
                 });
             }
+            if options.exact && !options.cuts_times && drops_nanoseconds(column, value) {
+                doubts.add(ParseWarning::Precision, start, end, || nanoseconds_warning(name, value));
+            }
+        } else if options.exact && is_missing_marker(value) {
+            doubts.add(ParseWarning::MissingValue, start, end, || {
+                format!(
+                    "column `{name}`: '{}' and other markers of missing values become NULL",
+                    shorten(value)
+                )
+            });
+            column.push_null();
         } else {
             let reason = || format!("column `{name}`: '{}' is not {}", shorten(value), type_name(column));
             if !options.ignore_parse_errors {
@@ -561,7 +587,16 @@ impl Decoder for CsvDecoder {
     }
 
     fn read_header(&mut self, start: &[u8]) -> Result<(), RecordError> {
-        self.named_columns(start, true).map(drop)
+        let rows = &start[self.named_columns(start, true)?.unwrap_or(0)..];
+        self.coverage = Coverage::LastRows;
+        // A reader that resumes within a small file must find the same footer as one that starts at its top.
+        if rows.len() <= TAIL_BYTES {
+            let footer = footer(&self.options, rows, self.width, Coverage::AllRows);
+            self.notes = Some(footer.start.map_or(0, |start| rows.len() - start));
+        }
+        // The reader of the file's start has reported them.
+        self.doubts.new.clear();
+        Ok(())
     }
 
     fn take_doubts(&mut self) -> Vec<(ParseWarning, RecordError)> {

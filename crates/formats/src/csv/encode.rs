@@ -16,10 +16,34 @@ use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, wr
 
 use super::CsvOptions;
 use crate::cells::{Column, TypedArray};
-use crate::codec::Encoder;
+use crate::codec::{Encoder, shorten};
 
 /// Longer strings, in UTF-16 units, are always quoted.
 const MAX_QUOTE_CHECK: usize = 24;
+
+/// What to do with a string that a spreadsheet would evaluate as a formula.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FormulaPolicy {
+    /// Write it unchanged.
+    Ignore,
+    /// Write it unchanged, and warn about the first one.
+    Warn,
+    /// Prefix it with an apostrophe, so that it stays text.
+    Escape,
+}
+
+/// Whether a spreadsheet evaluates this field. Quotes around it do not prevent that.
+fn is_formula(text: &[u8]) -> bool {
+    match text {
+        [b'-', rest @ ..] => {
+            let number = || String::from_utf8_lossy(text).replace(',', ".").parse::<f64>();
+            rest.iter().any(|byte| *byte != b'-') && !number().is_ok_and(f64::is_finite)
+        }
+        [b'=' | b'+' | b'@', _, ..] => true,
+        [b'\t' | b'\r', ..] => is_formula(text.trim_ascii_start()),
+        _ => false,
+    }
+}
 
 /// Encodes rows of a fixed list of columns.
 pub struct CsvEncoder {
@@ -29,6 +53,7 @@ pub struct CsvEncoder {
     min_safe: u8,
     /// An empty text is `""`, so that it is no NULL.
     quotes_empty: bool,
+    formulas: FormulaPolicy,
     scratch: Vec<u8>,
 }
 
@@ -36,12 +61,23 @@ impl CsvEncoder {
     /// An encoder of rows with `columns`.
     pub fn new(options: CsvOptions, columns: &[Field]) -> Self {
         let min_safe = options.delimiter.max(options.quote.unwrap_or(0)).max(b'\n') + 1;
-        Self { options, columns: columns.len(), min_safe, quotes_empty: false, scratch: Vec::new() }
+        Self {
+            options,
+            columns: columns.len(),
+            min_safe,
+            quotes_empty: false,
+            formulas: FormulaPolicy::Ignore,
+            scratch: Vec::new(),
+        }
     }
 
     /// Flink writes an empty text as it writes a NULL: here it is told apart.
     pub(crate) fn with_quoted_empty_texts(self) -> Self {
         Self { quotes_empty: true, ..self }
+    }
+
+    pub(crate) fn with_formula_policy(self, formulas: FormulaPolicy) -> Self {
+        Self { formulas, ..self }
     }
 
     fn write(&mut self, column: &Column<'_>, row: usize, out: &mut Vec<u8>) {
@@ -77,7 +113,25 @@ impl CsvEncoder {
         }
     }
 
-    fn write_text(&self, text: &[u8], out: &mut Vec<u8>) {
+    fn write_text(&mut self, text: &[u8], out: &mut Vec<u8>) {
+        match self.formulas {
+            FormulaPolicy::Escape if is_formula(text) => {
+                return self.write_field(&[b"'", text].concat(), out);
+            }
+            FormulaPolicy::Warn if is_formula(text) => {
+                self.formulas = FormulaPolicy::Ignore;
+                tracing::warn!(
+                    "the output contains '{}', which a spreadsheet would run as a formula; write an .xlsx \
+                     file, or use --format excel-csv, to keep such values as text",
+                    shorten(text)
+                );
+            }
+            _ => {}
+        }
+        self.write_field(text, out);
+    }
+
+    fn write_field(&self, text: &[u8], out: &mut Vec<u8>) {
         let Some(quote) = self.options.quote.filter(|_| self.needs_quotes(text)) else {
             out.extend_from_slice(text);
             return;

@@ -3,11 +3,10 @@
 //! Invariant: it appends exactly what the slow path would. When in doubt it appends nothing, and the slow
 //! path decides.
 
-use streamkeeper_types::text::time::parse_date;
-
 use super::CsvOptions;
 use super::ends::FieldEndFinder;
 use crate::column::Column;
+use crate::value_types::calendar_date;
 
 /// The fast path's state, and what the table's options allow it to parse.
 pub(super) struct CsvFastPath {
@@ -36,10 +35,15 @@ impl CsvFastPath {
     pub(super) fn new(options: &CsvOptions) -> Self {
         let null = options.null_literal.as_ref().and_then(|text| text.first().copied());
         let special = [Some(options.delimiter), options.quote, options.escape, null];
+        let has_numeric_marker = options
+            .missing_values
+            .iter()
+            .flatten()
+            .any(|marker| marker.ends_with(|c: char| c.is_ascii_digit()));
         Self {
             delimiter: options.delimiter,
             quote: options.quote,
-            numbers: !special.into_iter().flatten().any(is_of_numbers),
+            numbers: !has_numeric_marker && !special.into_iter().flatten().any(is_of_numbers),
             texts: options.escape.is_none() && !options.trims,
             dates: DateCache { text: *b"1970-01-01", days: 0 },
             ends: FieldEndFinder::new(options.delimiter),
@@ -191,7 +195,7 @@ fn fast_timestamp(
 ) -> Option<(i64, usize)> {
     let field: &[u8; 20] = bytes.get(at..at + 20)?.try_into().ok()?;
     if field[..10] != dates.text {
-        let days = parse_date(&field[..10])?;
+        let days = calendar_date(&field[..10])?;
         dates.text.copy_from_slice(&field[..10]);
         dates.days = days;
     }

@@ -7,6 +7,7 @@ use streamkeeper_types::text::number::trim;
 use super::CsvOptions;
 use super::scan::{Scan, scan_field};
 use super::values::push_value;
+use crate::codec::{SCAN_ADVICE, shorten};
 use crate::column::Column;
 
 /// The hint on how to skip a header.
@@ -83,6 +84,25 @@ pub(super) fn null_advice(options: &CsvOptions, value: &[u8]) -> String {
         return String::new();
     }
     format!(" ('csv.null-literal' = '{}' reads it as NULL)", String::from_utf8_lossy(value))
+}
+
+/// The warning for a skipped footer.
+pub(super) fn footer(footer: &[u8]) -> String {
+    let line = &footer[..memchr::memchr2(b'\n', b'\r', footer).unwrap_or(footer.len())];
+    format!(
+        "totals and notes at the end of a file are skipped, such as '{}'; /*+ \
+         OPTIONS('csv.skip-footer' = 'false') */ reads them as rows",
+        shorten(line)
+    )
+}
+
+/// The warning for a header that names a column which the inferred schema lacks.
+pub(super) fn unknown_column(header: &[String], columns: &[Field]) -> Option<String> {
+    let is_unknown = |(at, name): &(usize, &String)| {
+        **name != format!("column{at}") && columns.iter().all(|column| column.name != **name)
+    };
+    let (_, name) = header.iter().enumerate().find(is_unknown)?;
+    Some(format!("column `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}"))
 }
 
 /// How many values are of their columns' types.

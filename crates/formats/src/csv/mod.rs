@@ -8,6 +8,7 @@ mod ends;
 mod fast;
 mod header;
 mod hints;
+mod missing;
 mod notes;
 mod records;
 mod scan;
@@ -19,6 +20,7 @@ use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::notation::{DateOrder, Notation};
+use streamkeeper_types::text::number::trim;
 
 use crate::declared::{OptionSpec, flag, text};
 use crate::file::workbook::SheetName;
@@ -26,9 +28,12 @@ use crate::infinity::InfinityMode;
 use crate::options::Options;
 pub use decode::CsvDecoder;
 pub use encode::CsvEncoder;
+pub(crate) use encode::FormulaPolicy;
 pub(crate) use header::{column_names, count_titles, names_columns};
-pub(crate) use notes::{TAIL_BYTES, notes};
+pub(crate) use missing::is_missing_marker;
+pub(crate) use notes::{Coverage, Footer, TAIL_BYTES, footer};
 pub(crate) use records::Records;
+pub(crate) use scan::UNCLOSED_QUOTE;
 pub use scan::end_of_records;
 pub(crate) use units::is_row_of_units;
 pub(crate) use values::type_name;
@@ -53,6 +58,17 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
          line lacks are NULL. Lines above the header, empty lines, a units line below the header, \
          and totals and notes at the end are skipped. Columns called `column0`, `column1`, … need no \
          header. For `filesystem` only; not in Flink",
+    ),
+    flag(
+        "skip-footer",
+        "true",
+        "with `csv.columns-by-name`: skips notes, and totals that add up, at the end of a file; not in Flink",
+    ),
+    text(
+        "missing-values",
+        "none",
+        "texts that mean NULL, as blank fields then do, in columns that are not strings: `NA;n/a`; not \
+         in Flink",
     ),
     flag("trim-blanks", "false", "trims whitespace around a value, and before a quote; not in Flink"),
     text(
@@ -88,6 +104,8 @@ pub(crate) const OPTIONS: &[OptionSpec] = &[
 
 /// The option that names columns with the other decimal separator.
 pub(crate) const OTHER_DECIMAL: &str = "csv.decimal-separator.except";
+/// The option that lists the markers of missing values.
+pub(crate) const MISSING_VALUES: &str = "csv.missing-values";
 
 /// Flink's `csv.*` options.
 #[derive(Debug, Clone)]
@@ -106,6 +124,10 @@ pub struct CsvOptions {
     pub plain_doubles: bool,
     /// Columns are found by the names in each file's header.
     pub by_name: bool,
+    /// With `by_name`, totals and notes at the end of a file are not rows.
+    pub skips_footer: bool,
+    /// The markers that mean NULL in columns that are not strings. If set, so does a blank field.
+    pub missing_values: Option<Vec<String>>,
     /// Blanks around values are no part of them.
     pub trims: bool,
     /// How numbers and dates are written.
@@ -137,6 +159,8 @@ impl Default for CsvOptions {
             scientific: true,
             plain_doubles: false,
             by_name: false,
+            skips_footer: true,
+            missing_values: None,
             trims: false,
             written: Notation::default(),
             other_decimal: Vec::new(),
@@ -150,6 +174,14 @@ impl Default for CsvOptions {
 }
 
 impl CsvOptions {
+    /// Whether `csv.missing-values` makes this field NULL in a column that is not a string.
+    pub(crate) fn is_missing_value(&self, field: &[u8]) -> bool {
+        self.missing_values.as_ref().is_some_and(|markers| {
+            let field = trim(field);
+            field.is_empty() || markers.iter().any(|marker| marker.as_bytes() == field)
+        })
+    }
+
     /// How the numbers and dates of a column are written.
     pub(crate) fn written_in(&self, column: &str) -> Notation {
         if self.other_decimal.iter().any(|name| name == column) {
@@ -197,6 +229,10 @@ impl CsvOptions {
             scientific: options.bool("csv.write-bigdecimal-in-scientific-notation", true)?,
             plain_doubles: false,
             by_name: is_files && options.bool("csv.columns-by-name", false)?,
+            skips_footer: options.bool("csv.skip-footer", true)?,
+            missing_values: options
+                .get(MISSING_VALUES)
+                .map(|markers| markers.split(';').map(|marker| marker.trim().to_owned()).collect()),
             trims: options.bool("csv.trim-blanks", false)?,
             written: written(options)?,
             other_decimal: options

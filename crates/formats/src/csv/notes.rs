@@ -2,9 +2,11 @@
 
 use streamkeeper_types::text::number::trim;
 
-use super::CsvOptions;
-use super::scan::{Scan, scan_field};
-use super::sums::ends_with_totals;
+use super::sums::Totals;
+use super::{CsvOptions, Records};
+
+/// Maximum number of records in a footer.
+const MAX_FOOTER_RECORDS: usize = 100;
 
 /// Totals and footnotes must be within this many bytes of the file's end.
 pub(crate) const TAIL_BYTES: usize = 64 << 10;
@@ -52,19 +54,6 @@ pub(crate) fn is_blank(bytes: &[u8], delimiter: u8) -> Option<usize> {
     matches!(bytes.get(end), None | Some(b'\n' | b'\r')).then_some(end)
 }
 
-/// A record near the end of a file.
-struct TrailingRecord {
-    start: usize,
-    end: usize,
-    fields: usize,
-    filled: usize,
-    is_total: bool,
-    /// Its first value reads as a note and not as a name or a number.
-    is_sentence: bool,
-    is_marked: bool,
-    begins_empty: bool,
-}
-
 /// `Source: …`, `(2 rows affected)`, `* provisional`, `As of 31 December`.
 fn is_sentence(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
@@ -78,61 +67,89 @@ fn is_marked(text: &[u8]) -> bool {
     is_sentence(text) && (has_colon || matches!(text.first(), Some(b'*' | b'(')))
 }
 
-/// Where the totals and notes begin that end a file with records of `width` fields; `tail` begins with a record and is the end of the file.
+/// Which rows of a file a footer is searched in. This determines how a totals row is verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    /// All rows, without the header: a totals row must be their sum.
+    AllRows,
+    /// The last rows: a totals row must not be less than their sum.
+    LastRows,
+    /// The header has not been found yet, so a label is enough.
+    Unknown,
+}
+
+/// The totals and notes at the end of a file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Footer {
+    /// The offset of its first record, if there is one.
+    pub(crate) start: Option<usize>,
+    /// The number of its records.
+    pub(crate) records: usize,
+    /// The label of the last row, if that row calls itself a total but does not add up.
+    pub(crate) unverified_total: Option<String>,
+}
+
+/// Finds the footer of a file with records of `width` fields. `tail` starts with a record and ends the file.
 ///
-/// A note is a few words with no fields beside them, not even empty ones, or below an empty line, or marked as one: `Source: …`. A row of totals calls
-/// itself so, or is the sum of those above it.
-pub(crate) fn notes(options: &CsvOptions, tail: &[u8], width: usize) -> Option<usize> {
-    let (mut records, mut at, mut scratch) = (Vec::new(), 0, Vec::new());
-    while at < tail.len() {
-        let mut record = TrailingRecord {
-            start: at,
-            end: at,
-            fields: 0,
-            filled: 0,
-            is_total: false,
-            is_sentence: false,
-            is_marked: false,
-            begins_empty: false,
+/// A note is a few words that have no fields beside them, follow an empty line, or are marked as in
+/// `Source: …`. A totals row has a label such as `Total`, or none at all, and adds up the rows above it.
+pub(crate) fn footer(options: &CsvOptions, tail: &[u8], width: usize, coverage: Coverage) -> Footer {
+    let mut footer = Footer::default();
+    let records = Records::read(options, tail, true, usize::MAX);
+    if !options.skips_footer || records.malformed.is_some() {
+        return footer;
+    }
+    for at in (0..records.len()).rev().filter(|at| !records.is_blank(*at)).take(MAX_FOOTER_RECORDS) {
+        let label = first_value(&records, at);
+        let is_alone = records.get(at).filter(|field| !trim(field).is_empty()).count() == 1;
+        let follows_gap = at > 0 && records.is_blank(at - 1);
+        let stands_apart = records.get(at).len() == 1 || (width > 2 && (follows_gap || is_marked(label)));
+        let is_footer = if is_alone && width > 1 && (is_total(label) || is_sentence(label) && stands_apart) {
+            true
+        } else if is_total(label) && width > 1 {
+            let adds_up = is_labelled_total(&records, at, coverage);
+            if !adds_up && footer.start.is_none() {
+                footer.unverified_total = Some(String::from_utf8_lossy(label).into_owned());
+            }
+            adds_up
+        } else {
+            is_unlabelled_total(&records, at, follows_gap, coverage)
         };
-        loop {
-            let Ok((Scan::Field(end), unescaped)) = scan_field(options, tail, at, true, &mut scratch) else {
-                return None;
-            };
-            let value = trim(if unescaped { &scratch } else { &tail[at..end] });
-            if record.filled == 0 {
-                record.is_total = is_total(value);
-                record.is_sentence = is_sentence(value);
-                record.is_marked = is_marked(value);
-            }
-            record.begins_empty |= record.fields == 0 && value.is_empty();
-            record.filled += usize::from(!value.is_empty());
-            record.fields += 1;
-            at = end + 1;
-            if tail.get(end) != Some(&options.delimiter) {
-                at += usize::from(tail[end.min(tail.len())..].starts_with(b"\r\n"));
-                break;
-            }
+        if !is_footer {
+            break;
         }
-        record.end = at.min(tail.len());
-        records.push(record);
+        (footer.start, footer.records) = (Some(records.offset(at)), records.len() - at);
     }
-    let mut begin = None;
-    for (at, record) in records.iter().enumerate().rev() {
-        let below_gap = at.checked_sub(1).is_some_and(|above| records[above].filled == 0);
-        let stands_apart = record.fields == 1 || (width > 2 && (below_gap || record.is_marked));
-        let is_note = record.filled == 1 && width > 1 && record.is_sentence && stands_apart;
-        match record.filled {
-            0 => {}
-            _ if record.is_total || is_note => begin = Some(record.start),
-            _ if record.begins_empty && ends_with_totals(options, &tail[..record.end]) => {
-                begin = Some(record.start);
-                break;
-            }
-            _ => break,
-        }
+    footer
+}
+
+/// The first field of a record that is not blank.
+fn first_value(records: &Records, at: usize) -> &[u8] {
+    records.get(at).map(trim).find(|field| !field.is_empty()).unwrap_or_default()
+}
+
+/// Whether a labelled row adds up all rows above it, or those since the previous subtotal.
+fn is_labelled_total(records: &Records, row: usize, coverage: Coverage) -> bool {
+    if coverage == Coverage::Unknown {
+        return true;
     }
-    begin
+    let is_labelled: Vec<bool> = (0..row).map(|at| is_total(first_value(records, at))).collect();
+    let all = Totals { records, row, addends: 0..row, is_addend: &|at| !is_labelled[at] };
+    let group_start = is_labelled.iter().rposition(|is_labelled| *is_labelled).map(|subtotal| subtotal + 1);
+    all.is_sum()
+        || group_start.is_some_and(|start| Totals { addends: start..row, ..all }.is_sum())
+        || coverage == Coverage::LastRows && all.may_be_sum()
+}
+
+/// Whether a row has no first value, unlike the rows above it, and adds them up.
+fn is_unlabelled_total(records: &Records, row: usize, follows_gap: bool, coverage: Coverage) -> bool {
+    let has_key = |at: usize| records.field(at, 0).is_some_and(|field| !trim(field).is_empty());
+    let above = (0..row).rev().filter(|at| !records.is_blank(*at));
+    if has_key(row) || above.take(2).filter(|at| has_key(*at)).count() < 2 {
+        return false;
+    }
+    let totals = Totals { records, row, addends: 0..row, is_addend: &has_key };
+    totals.is_sum() || coverage != Coverage::AllRows && follows_gap && totals.may_be_sum()
 }
 
 #[cfg(test)]
@@ -143,7 +160,9 @@ mod tests {
     fn what_ends_a_file_is_told_from_its_rows() {
         let kept = |text: &str, width| {
             let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
-            notes(&options, text.as_bytes(), width).map(|begin| text[..begin].to_owned())
+            footer(&options, text.as_bytes(), width, Coverage::AllRows)
+                .start
+                .map(|begin| text[..begin].to_owned())
         };
         assert_eq!(kept("1;a;3\n;;\nSumme;;3\n", 3).as_deref(), Some("1;a;3\n;;\n"));
         assert_eq!(kept("1;a;3\r\nGesamt: ;;3\r\n\r\nStand: 1.1.2025\r\n", 3).as_deref(), Some("1;a;3\r\n"));
@@ -155,5 +174,31 @@ mod tests {
         assert_eq!(kept("a\nb\n", 1), None);
         assert_eq!(is_blank(b" ;;\r\n1", b';'), Some(3));
         assert_eq!(is_blank(b";;1\n", b';'), None);
+    }
+
+    #[test]
+    fn a_totals_row_must_add_up() {
+        let skipped = |text: &str, coverage| {
+            let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
+            footer(&options, text.as_bytes(), 2, coverage).records
+        };
+        for (text, of_all_rows, of_last_rows) in [
+            ("a;100\nb;150\nTotal;250\n", 1, 1),
+            ("a;100\nb;150\nTotal;260\n", 0, 1),
+            ("a;100\nb;150\nAll;150\n", 0, 0),
+            ("a;100\nb;NA\nc;150\nTotal;250\n", 1, 1),
+            ("a;33.33\nb;33.33\nc;33.33\nTotal;100.00\n", 1, 1),
+            ("a;0;3\nb;0;4\nAll;0;2\n", 0, 0),
+            ("a;x\nall;y\n", 0, 0),
+            ("a;1\nSubtotal;1\nb;2\nc;3\nSubtotal;5\nTotal;6\n", 2, 2),
+            ("Jan;1.000,50\nFeb;2,25\n;1.002,75\n", 1, 1),
+            ("Jan;10\nFeb;20\n\n;31\n", 0, 1),
+            ("Jan;10\nFeb;20\n;31\n", 0, 0),
+            (";10\n;20\n;30\n", 0, 0),
+            ("Jan;10\n;10\n", 0, 0),
+        ] {
+            let found = (skipped(text, Coverage::AllRows), skipped(text, Coverage::LastRows));
+            assert_eq!(found, (of_all_rows, of_last_rows), "{text}");
+        }
     }
 }

@@ -9,6 +9,8 @@ pub(crate) struct Records {
     text: Vec<u8>,
     fields: Vec<usize>,
     records: Vec<usize>,
+    /// The end of each record in the input that it was read from.
+    input_ends: Vec<usize>,
     /// Why there are no more, if the text is malformed there.
     pub(crate) malformed: Option<String>,
 }
@@ -17,20 +19,43 @@ impl Records {
     /// At most `most` records of `bytes`; what is cut off at its end is none, unless that is the `end` of the file.
     pub(crate) fn read(options: &CsvOptions, bytes: &[u8], end: bool, most: usize) -> Self {
         let mut records = Self::default();
+        records.append(options, bytes, end, most);
+        records
+    }
+
+    /// Adds the records of further input, as [`Records::read`] finds them.
+    pub(crate) fn append(&mut self, options: &CsvOptions, bytes: &[u8], end: bool, most: usize) {
         let (mut at, mut scratch) = (0, Vec::new());
-        while at < bytes.len() && records.len() < most {
-            match records.record(options, bytes, at, end, &mut scratch) {
-                Ok(Some(next)) => at = next,
+        while at < bytes.len() && self.len() < most {
+            match self.record(options, bytes, at, end, &mut scratch) {
+                Ok(Some(next)) => {
+                    at = next;
+                    self.input_ends.push(next);
+                }
                 Ok(None) => break,
                 Err(reason) => {
-                    records.malformed = Some(reason);
+                    self.malformed = Some(reason);
                     break;
                 }
             }
         }
-        let whole = records.records.last().copied().unwrap_or(0);
-        records.fields.truncate(whole);
-        records
+        self.fields.truncate(self.records.last().copied().unwrap_or(0));
+        self.text.truncate(self.fields.last().copied().unwrap_or(0));
+    }
+
+    /// The input offset at which a record starts; for `len()`, the end of the last record.
+    pub(crate) fn offset(&self, record: usize) -> usize {
+        record.checked_sub(1).map_or(0, |before| self.input_ends[before])
+    }
+
+    /// Whether a record has a line end inside a value.
+    pub(crate) fn spans_lines(&self, record: usize) -> bool {
+        self.get(record).any(|field| field.contains(&b'\n'))
+    }
+
+    /// Whether all fields of a record are blank.
+    pub(crate) fn is_blank(&self, record: usize) -> bool {
+        self.get(record).all(|field| field.trim_ascii().is_empty())
     }
 
     /// Adds the record at `at` and returns where the next one begins; `None`: it goes on behind the bytes at hand.

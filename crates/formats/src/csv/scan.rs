@@ -12,6 +12,13 @@ pub(super) enum Scan {
     Incomplete,
 }
 
+/// The error for a quoted value that reaches the end of the file.
+pub(crate) const UNCLOSED_QUOTE: &str = "a quoted value is never closed";
+
+/// The remedies for a quote that is out of place.
+const QUOTE_ADVICE: &str = "'csv.disable-quote-character' = 'true' reads quotes as text, and \
+     'csv.escape-character' = '\\' reads \\\" as a quote";
+
 /// Where scanning stopped, and why.
 pub(super) type ScanError = (usize, String);
 
@@ -48,7 +55,7 @@ pub(super) fn scan_field(
         match bytes[i] {
             byte if byte == escape => {
                 let Some(next) = bytes.get(i + 1) else { break };
-                scratch.push(unescape(*next));
+                unescape(options, *next, scratch);
                 i += 2;
             }
             byte if byte == options.delimiter || byte == b'\n' || byte == b'\r' => {
@@ -91,14 +98,18 @@ pub fn end_of_records(options: &CsvOptions, bytes: &[u8]) -> usize {
     end
 }
 
-/// What a character after the escape character stands for.
-fn unescape(byte: u8) -> u8 {
+/// Appends the value of an escape sequence. Flink drops the escape character of an unknown sequence, but an
+/// inferred table must not lose it: `C:\data`, `\N`.
+fn unescape(options: &CsvOptions, byte: u8, value: &mut Vec<u8>) {
     match byte {
-        b'0' => b'\0',
-        b'n' => b'\n',
-        b'r' => b'\r',
-        b't' => b'\t',
-        other => other,
+        b'0' => value.push(b'\0'),
+        b'n' => value.push(b'\n'),
+        b'r' => value.push(b'\r'),
+        b't' => value.push(b'\t'),
+        other if options.exact && (other.is_ascii_alphanumeric() || !other.is_ascii()) => {
+            value.extend(options.escape.into_iter().chain([other]));
+        }
+        other => value.push(other),
     }
 }
 
@@ -116,7 +127,7 @@ fn quoted_field(
     loop {
         let Some(found) = memchr::memchr2(quote, escape, &bytes[i..]) else {
             return if eof {
-                Err((bytes.len(), "a quoted value is never closed".into()))
+                Err((bytes.len(), format!("{UNCLOSED_QUOTE} ({QUOTE_ADVICE})")))
             } else {
                 Ok(Scan::Incomplete)
             };
@@ -136,7 +147,7 @@ fn quoted_field(
             let Some(next) = next else {
                 return Err((bytes.len(), "the file ends with an escape character".into()));
             };
-            scratch.push(unescape(next));
+            unescape(options, next, scratch);
             i += 2;
         }
     }
@@ -152,7 +163,9 @@ fn quoted_field(
         Some(byte) if *byte == options.delimiter => Ok(Scan::Field(end)),
         Some(byte) => {
             let (expected, found) = (char::from(options.delimiter), char::from(*byte));
-            Err((end, format!("expected the delimiter '{expected}' after the closing quote, not '{found}'")))
+            let reason =
+                format!("expected the delimiter '{expected}' after the closing quote, not '{found}'");
+            Err((end, format!("{reason} ({QUOTE_ADVICE})")))
         }
     }
 }

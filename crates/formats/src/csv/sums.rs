@@ -1,54 +1,65 @@
-//! Detects an unlabelled totals row at the end of a CSV file: it is empty where the rows above have their
-//! labels.
+//! Verifies that a row at the end of a CSV file is the sum of the rows above it.
+//!
+//! Invariant: if all rows are available, only an actual sum passes. Otherwise a row passes unless the
+//! available rows already exceed it.
+
+use std::ops::Range;
 
 use streamkeeper_types::text::notation::number;
-use streamkeeper_types::text::number::trim;
 
-use super::{CsvOptions, Records};
+use super::Records;
 
-/// Whether the last record of these is one: a number in it is the sum of those above, or it stands below an empty line.
-pub(super) fn ends_with_totals(options: &CsvOptions, records: &[u8]) -> bool {
-    let records = Records::read(options, records, true, usize::MAX);
-    let has_name = |at: usize| records.field(at, 0).is_some_and(|text| !trim(text).is_empty());
-    let is_empty = |at: usize| records.get(at).all(|text| trim(text).is_empty());
-    let Some(last) = (0..records.len()).rev().find(|at| !is_empty(*at)) else { return false };
-    let mut above = (0..last).rev().filter(|at| !is_empty(*at));
-    let is_unnamed = !has_name(last) && above.by_ref().take(2).filter(|at| has_name(*at)).count() == 2;
-    if !is_unnamed {
-        return false;
-    }
-    let decimals = options.written.decimal.map_or(vec![b'.', b','], |decimal| vec![decimal]);
-    let is_sum = |column: usize, decimal: u8| {
-        let mut plain = Vec::new();
-        let mut value = |at: usize| {
-            plain.clear();
-            number(records.field(at, column)?, decimal, &mut plain)?;
-            std::str::from_utf8(&plain).ok()?.parse::<f64>().ok()
-        };
-        let Some(total) = value(last) else { return false };
-        // What is no number, such as the column's name, stands above the rows.
-        let rows = (0..last).rev().filter(|at| !is_empty(*at)).take_while(|at| has_name(*at));
-        let sum: f64 = rows.map_while(&mut value).sum();
-        (sum - total).abs() <= total.abs() * 1e-9
-    };
-    let is_apart = last > 0 && is_empty(last - 1);
-    is_apart
-        || (1..records.get(last).len()).any(|column| decimals.iter().any(|decimal| is_sum(column, *decimal)))
+/// The relative error that adding doubles may introduce.
+const EPSILON: f64 = 1e-9;
+
+/// Parses a field, and returns its value and its number of fractional digits.
+fn parse(field: &[u8], decimal: u8, plain: &mut Vec<u8>) -> Option<(f64, usize)> {
+    plain.clear();
+    number(field, decimal, plain)?;
+    let scale = plain.iter().position(|byte| *byte == b'.').map_or(0, |point| plain.len() - point - 1);
+    Some((std::str::from_utf8(plain).ok()?.parse().ok()?, scale))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// A candidate totals row, with the rows that it may add up.
+pub(super) struct Totals<'a> {
+    pub(super) records: &'a Records,
+    pub(super) row: usize,
+    pub(super) addends: Range<usize>,
+    /// Returns false for an addend that is a subtotal.
+    pub(super) is_addend: &'a dyn Fn(usize) -> bool,
+}
 
-    #[test]
-    fn a_sum_without_a_name_is_no_row() {
-        let is_total = |text: &str| {
-            let options = CsvOptions { delimiter: b';', ..CsvOptions::default() };
-            ends_with_totals(&options, text.as_bytes())
+impl Totals<'_> {
+    /// Whether one of the row's numbers is the sum of its column. Fractions may have been rounded.
+    pub(super) fn is_sum(&self) -> bool {
+        self.any_column(|total, scale, values| {
+            let rounding =
+                if scale == 0 { 0.0 } else { values.len() as f64 * 0.5 / 10f64.powi(scale as i32) };
+            let tolerance = rounding.min(total.abs() * 1e-3) + total.abs() * EPSILON;
+            (values.iter().sum::<f64>() - total).abs() <= tolerance
+        })
+    }
+
+    /// Whether one of the row's numbers can be the sum of its column, of which only the end is available.
+    pub(super) fn may_be_sum(&self) -> bool {
+        self.any_column(|total, _, values| {
+            values.iter().any(|value| *value < 0.0) || values.iter().sum::<f64>() <= total * (1.0 + EPSILON)
+        })
+    }
+
+    /// Tests each number of the row, in both decimal notations, against the numbers above it. Zero proves
+    /// nothing.
+    fn any_column(&self, test: impl Fn(f64, usize, &[f64]) -> bool) -> bool {
+        let mut plain = Vec::new();
+        let mut passes = |column: usize, decimal: u8| {
+            let mut value = |row: usize| parse(self.records.field(row, column)?, decimal, &mut plain);
+            let Some((total, scale)) = value(self.row).filter(|(total, _)| *total != 0.0) else {
+                return false;
+            };
+            let rows = self.addends.clone().filter(|row| (self.is_addend)(*row));
+            let values: Vec<f64> = rows.filter_map(value).map(|(value, _)| value).collect();
+            !values.is_empty() && test(total, scale, &values)
         };
-        assert!(is_total("month;fee\nJan;1.000,50\nFeb;2,25\n;1.002,75\n"));
-        assert!(is_total("Jan;x;10\nFeb;y;20\n\n;;31\n"), "it stands apart");
-        assert!(!is_total("Jan;10\nFeb;20\n;31\n"), "a row without its name");
-        assert!(!is_total(";10\n;20\n;30\n") && !is_total("Jan;10\n;10\n"));
+        (1..self.records.get(self.row).len()).any(|column| passes(column, b'.') || passes(column, b','))
     }
 }

@@ -8,7 +8,7 @@ use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_len
 use super::CsvOptions;
 use crate::codec::ParseWarning;
 use crate::column::Column;
-use crate::value_types::keeps;
+use crate::value_types::{drops_nanoseconds, keeps};
 
 /// Appends a field's value, in whatever form the options say that it is written; false when it is not one of the column's type.
 pub(super) fn push_written(
@@ -18,9 +18,10 @@ pub(super) fn push_written(
     options: &CsvOptions,
     plain: &mut Vec<u8>,
 ) -> bool {
+    let may_truncate = !options.exact || options.cuts_times || drops_nanoseconds(column, value);
     let value = match (&*column, options.written_in(name)) {
         (Column::Date(_) | Column::Timestamp { .. }, Notation { dates: Some(order), .. }) => {
-            return column.push_written_time(value, order, options.cuts_times || !options.exact);
+            return column.push_written_time(value, order, may_truncate);
         }
         (_, Notation { decimal: Some(decimal), .. }) if column.is_number() && !is_word(value) => {
             if is_dash(value) {
@@ -35,11 +36,20 @@ pub(super) fn push_written(
         }
         _ => value,
     };
-    let may_lose = !options.exact || options.cuts_times && matches!(column, Column::Timestamp { .. });
-    (may_lose || keeps(column, value)) && push_value(column, value, options)
+    (!options.exact || keeps(column, value, may_truncate)) && push_value(column, value, options)
 }
 
-/// `NaN` and `InfinityMode` are numbers, too.
+/// Whether a field is NULL because of `csv.null-literal` or `csv.missing-values`.
+pub(super) fn is_null(column: &Column, value: &[u8], options: &CsvOptions) -> bool {
+    match column {
+        // In an array or a row, the null literal stands for an element.
+        Column::List { .. } | Column::Row { .. } => false,
+        Column::Text(_) | Column::Binary(_) => options.null_literal.as_deref() == Some(value),
+        _ => options.null_literal.as_deref() == Some(value) || options.is_missing_value(value),
+    }
+}
+
+/// `NaN` and `Infinity` are numbers, too.
 fn is_word(value: &[u8]) -> bool {
     matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
 }
@@ -146,6 +156,9 @@ pub(crate) fn type_name(column: &Column) -> &'static str {
         Column::Decimal { .. } => "a DECIMAL",
         Column::Date(_) => "a DATE (yyyy-MM-dd)",
         Column::Time(_) => "a TIME (HH:mm:ss)",
+        Column::Timestamp { zoned: false, per_second: 1_000_000_000, .. } => {
+            "a TIMESTAMP (yyyy-MM-dd HH:mm:ss[.fraction]) of the years 1678 to 2261, which nanoseconds cover"
+        }
         Column::Timestamp { zoned: false, .. } => "a TIMESTAMP (yyyy-MM-dd HH:mm:ss[.fraction])",
         Column::Timestamp { .. } => "a TIMESTAMP_LTZ (yyyy-MM-dd HH:mm:ss[.fraction]Z)",
         Column::Binary(_) => "base64",

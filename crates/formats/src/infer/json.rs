@@ -6,18 +6,21 @@ use super::{InferredFormat, Sample};
 use crate::json::Shape;
 use crate::value_types::Times;
 
-/// What the records say.
-pub(super) fn infer(samples: &[Sample]) -> Result<InferredFormat, String> {
+/// Infers the schema from the samples, and from up to `scan_budget` bytes of their files.
+pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<InferredFormat, String> {
     let (mut records, mut multi_line) = (Shape::default(), false);
     if let Err(reason) = lines(samples, &mut records) {
         (records, multi_line) = (Shape::default(), true);
-        let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole);
+        let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole).map(drop);
         let all = samples.iter().try_for_each(add);
         if all.is_err() || records.is_empty() {
             // Of a file with a record a line it helps to know which of them is wrong.
             let is_several = reason.contains("json.multi-line") && !records.is_empty();
             return Err(if is_several { all.err().unwrap_or(reason) } else { reason });
         }
+    }
+    for source in samples.iter().filter_map(|sample| sample.source.as_ref()) {
+        source.read(0, &mut scan_budget, |text, is_last| records.add_text(text, is_last).ok());
     }
     let times = records.times();
     let mut columns = records.columns(times).ok_or("its records have more than 1,000 different names")?;
@@ -36,7 +39,14 @@ pub(super) fn infer(samples: &[Sample]) -> Result<InferredFormat, String> {
         options.push(("json.multi-line", "true".to_owned()));
     }
     let format = if multi_line { "json over several lines" } else { "json" };
-    Ok(InferredFormat { options, columns, format: format.to_owned(), remarks: Vec::new() })
+    let mixed = records.mixed_field().map(|field| {
+        format!(
+            "`{field}` has both numbers and strings, so it is a STRING and compares as text; \
+             TRY_CAST(… AS DOUBLE) converts it"
+        )
+    });
+    let warnings = mixed.into_iter().collect();
+    Ok(InferredFormat { options, columns, format: format.to_owned(), remarks: Vec::new(), warnings })
 }
 
 /// Takes in the records of files that have them on their lines.

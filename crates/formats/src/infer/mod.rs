@@ -1,16 +1,17 @@
-//! Schema inference: derives the format, options and columns of undeclared files from their first bytes.
+//! Schema inference: derives the format, options and columns of undeclared files from a sample.
 //!
-//! - `csv`, `json`, `log`: text formats; `self_described`: Parquet and Arrow files; `partitions`: partition
-//!   directories; `blanks`: invisible whitespace
+//! - `csv`, `json`, `log`: text formats; `self_described`: Parquet, Arrow and Avro files; `partitions`:
+//!   partition directories; `blanks`: invisible whitespace; `scan`: the input beyond the sample
 //!
 //! Invariant: the result is an ordinary `filesystem` table. A later record that does not match its columns is
-//! an error, never a silently different value.
+//! an error or a warning, never a silently different value.
 
 mod blanks;
 mod csv;
 mod json;
 mod log;
 mod partitions;
+mod scan;
 mod self_described;
 
 use std::collections::BTreeMap;
@@ -20,18 +21,24 @@ use streamkeeper_text::Charset;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
+use self::scan::ScanSource;
+#[doc(hidden)]
+pub use self::scan::scan_size;
 use crate::csv::{CsvOptions, TAIL_BYTES};
 use crate::file::content::Content;
 use crate::file::files::{self, InputFile};
 use crate::file::input::{PIPE_BYTES, first_bytes, last_bytes};
 use crate::file::workbook;
 use crate::options::Options;
+use crate::warnings::Warnings;
 
 /// The sample size of the first file. The next constant is that of each further file.
 const FIRST_BYTES: usize = PIPE_BYTES;
 const FURTHER_BYTES: usize = 64 << 10;
-/// The number of files sampled. The others are assumed to match.
+/// The number of files sampled. The readers report any other file that does not match.
 const MAX_SAMPLED_FILES: usize = 64;
+/// The same for an input that is scanned. All samples are in memory at once.
+const MAX_SCANNED_FILES: usize = 1_024;
 /// Maximum number of columns listed in the human-readable summary.
 const MAX_SUMMARY_COLUMNS: usize = 12;
 
@@ -49,6 +56,7 @@ pub struct InferredTable {
 }
 
 /// The first bytes of a file.
+#[derive(Default)]
 struct Sample {
     name: String,
     bytes: Vec<u8>,
@@ -56,6 +64,8 @@ struct Sample {
     whole: bool,
     /// Otherwise the last ones, if they can be had without the others.
     tail: Vec<u8>,
+    /// The file, if its remainder can be scanned.
+    source: Option<ScanSource>,
 }
 
 /// The table options that the user has already specified.
@@ -64,13 +74,16 @@ struct UserOptions {
     options: BTreeMap<String, String>,
     /// Those of the format, if one of them is there.
     csv: Option<CsvOptions>,
+    /// `source.inference.scan-size`, in bytes.
+    scan_size: Option<u64>,
 }
 
 impl UserOptions {
     fn new(options: &BTreeMap<String, String>) -> Result<Self, ConnectorError> {
         let is_csv = options.keys().any(|name| name.starts_with("csv."));
-        let read = || CsvOptions::from_options(&Options::new("files", "filesystem", options));
-        Ok(Self { options: options.clone(), csv: is_csv.then(read).transpose()? })
+        let parser = Options::new("files", "filesystem", options);
+        let csv = is_csv.then(|| CsvOptions::from_options(&parser)).transpose()?;
+        Ok(Self { options: options.clone(), csv, scan_size: scan_size(&parser)? })
     }
 
     fn value(&self, name: &str) -> Option<&str> {
@@ -94,12 +107,14 @@ struct InferredFormat {
     format: String,
     options: Vec<(&'static str, String)>,
     columns: Vec<Field>,
-    /// What could have been read in another way, for a person.
+    /// Hints that are added to the summary.
     remarks: Vec<String>,
+    /// Decisions that skip or reinterpret data.
+    warnings: Vec<String>,
 }
 
 /// The table of the files that `path` stands for: a file, a directory, or a pattern; relative to `base_dir`. Options that are `given` are not
-/// guessed.
+/// guessed. The summary ends with any warnings.
 ///
 /// # Errors
 /// When there is no such file, it cannot be read, or its text is in no format that can be.
@@ -108,16 +123,36 @@ pub fn infer_table(
     base_dir: &Path,
     given: &BTreeMap<String, String>,
 ) -> Result<InferredTable, ConnectorError> {
+    let warnings = Warnings::default();
+    let mut table = infer_table_with_warnings(path, base_dir, given, &warnings)?;
+    for warning in warnings.take() {
+        table.summary = format!("{}. {warning}", table.summary);
+    }
+    Ok(table)
+}
+
+/// Like [`infer_table`], but adds the warnings to `warnings` instead of the summary.
+///
+/// # Errors
+/// As [`infer_table`].
+#[doc(hidden)]
+pub fn infer_table_with_warnings(
+    path: &str,
+    base_dir: &Path,
+    given: &BTreeMap<String, String>,
+    warnings: &Warnings,
+) -> Result<InferredTable, ConnectorError> {
     // As `-` names standard input elsewhere.
     let path = if path == "-" { "/dev/stdin" } else { path };
     let given = UserOptions::new(given)?;
     let place = files::local_path(path, base_dir)?;
     let files = files::list(&place)?;
     let inferred = match self_described::Kind::of(&files) {
-        Some(kind) => self_described::infer(kind, &files),
+        Some(kind) => self_described::infer(kind, &files, given.scan_size),
         None => {
-            let (samples, charset) = samples(&files, base_dir, &given)?;
-            infer(&samples, &given).map(|inferred| inferred.in_charset(charset))
+            let scan_budget = scan::budget(&files, given.scan_size);
+            let (samples, charset) = samples(&files, base_dir, &given, scan_budget > 0)?;
+            infer(&samples, &given, scan_budget).map(|inferred| inferred.in_charset(charset))
         }
     };
     let mut inferred = inferred.map_err(|reason| {
@@ -125,6 +160,9 @@ pub fn infer_table(
             "The columns of '{path}' cannot be inferred: {reason}. Declare them with CREATE TABLE"
         ))
     })?;
+    for warning in &inferred.warnings {
+        warnings.add(format!("'{path}': {warning}"));
+    }
     let partitions = inferred.add_partitions(&files, &place);
     if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {
         inferred.name_sheet(&first.path, &given);
@@ -195,6 +233,7 @@ fn samples(
     files: &[InputFile],
     base_dir: &Path,
     given: &UserOptions,
+    is_scanned: bool,
 ) -> Result<(Vec<Sample>, Charset), ConnectorError> {
     let mut samples = Vec::new();
     let sheet = given.csv.as_ref().and_then(|csv| csv.sheet);
@@ -215,9 +254,12 @@ fn samples(
             tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
         }
         if !bytes.is_empty() {
-            samples.push(Sample { name, bytes, whole, tail });
+            // A pipe has no length.
+            let can_scan = is_scanned && !whole && file.length > 0;
+            let source = can_scan.then(|| ScanSource { path: file.path.clone(), content: content(charset) });
+            samples.push(Sample { name, bytes, whole, tail, source });
         }
-        if samples.len() == MAX_SAMPLED_FILES {
+        if samples.len() == if is_scanned { MAX_SCANNED_FILES } else { MAX_SAMPLED_FILES } {
             break;
         }
     }
@@ -233,7 +275,7 @@ enum Layout {
     Lines,
 }
 
-fn infer(samples: &[Sample], given: &UserOptions) -> Result<InferredFormat, String> {
+fn infer(samples: &[Sample], given: &UserOptions, scan_budget: u64) -> Result<InferredFormat, String> {
     let Some(first) = samples.first() else { return Err("it is empty".into()) };
     let layout = match given.value("format") {
         Some("csv") => Layout::Csv(None),
@@ -245,10 +287,14 @@ fn infer(samples: &[Sample], given: &UserOptions) -> Result<InferredFormat, Stri
                 options: vec![("format", name.to_owned())],
                 columns: crate::log::columns(name),
                 remarks: Vec::new(),
+                warnings: Vec::new(),
             });
         }
         Some(other) => return Err(format!("columns cannot be inferred for format '{other}'")),
-        None if given.csv.is_some() => Layout::Csv(None),
+        None if given.csv.is_some() => match layout(first) {
+            Ok(csv @ Layout::Csv(_)) => csv,
+            _ => Layout::Csv(None),
+        },
         None => layout(first)?,
     };
     for other in &samples[1..] {
@@ -269,11 +315,12 @@ fn infer(samples: &[Sample], given: &UserOptions) -> Result<InferredFormat, Stri
         inferred
     };
     match layout {
-        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given).map(with_blanks),
-        Layout::Json => json::infer(samples).map(with_blanks),
+        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given, scan_budget).map(with_blanks),
+        Layout::Json => json::infer(samples, scan_budget).map(with_blanks),
         Layout::Lines => Ok(InferredFormat {
             format: "text, a row for each line".to_owned(),
             remarks: log::remark(first).into_iter().collect(),
+            warnings: Vec::new(),
             options: vec![("format", "raw".to_owned())],
             columns: vec![Field::new("line", streamkeeper_types::schema::DataType::string())],
         }),
@@ -283,7 +330,10 @@ fn infer(samples: &[Sample], given: &UserOptions) -> Result<InferredFormat, Stri
 /// By the name, if that tells, else by the text.
 fn layout(sample: &Sample) -> Result<Layout, String> {
     let name = sample.name.to_ascii_lowercase();
-    let name = [".gz", ".gzip", ".zip"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    let name = [".gz", ".gzip", ".zst", ".zstd", ".bz2", ".zip"]
+        .iter()
+        .find_map(|end| name.strip_suffix(end))
+        .unwrap_or(&name);
     if sample.bytes.contains(&0) {
         return Err(format!("{} is not a text file", sample.name));
     }
@@ -292,7 +342,7 @@ fn layout(sample: &Sample) -> Result<Layout, String> {
         "csv" | "xlsx" | "xlsm" | "xlsb" | "xls" | "ods" => Layout::Csv(None),
         "tsv" | "tab" => Layout::Csv(Some(b'\t')),
         "json" | "jsonl" | "ndjson" => Layout::Json,
-        _ if matches!(begins, Some(b'{' | b'[')) && json::infer(std::slice::from_ref(sample)).is_ok() => {
+        _ if matches!(begins, Some(b'{' | b'[')) && json::infer(std::slice::from_ref(sample), 0).is_ok() => {
             Layout::Json
         }
         _ if !log::is_log(sample) && csv::layout::is_csv(sample) => Layout::Csv(None),

@@ -1,71 +1,136 @@
-//! Reads the schema of Parquet and Arrow files, which are self-describing.
+//! Merges the schemas of Parquet, Arrow and Avro files, which are self-describing.
 
-use streamkeeper_types::schema::Field;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::{InferredFormat, MAX_SAMPLED_FILES};
+use super::scan::DEFAULT_SCAN_BYTES;
+use super::{InferredFormat, MAX_SAMPLED_FILES, MAX_SCANNED_FILES};
 use crate::file::files::InputFile;
 use crate::file::input;
-use crate::{ipc, parquet};
+use crate::widening::{limit_precision, merge_columns};
+use crate::{avro, ipc, parquet};
 
 /// A self-describing file format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Parquet,
     Arrow,
+    Avro,
 }
 
 impl Kind {
-    /// What the first file that is not empty is; `None`: another one.
+    /// The format of the first file that is not empty, if it is self-describing.
     pub(super) fn of(files: &[InputFile]) -> Option<Self> {
         let first = files.iter().find(|file| file.length > 0).or(files.first())?;
         match &input::magic(&first.path)? {
             b"PAR1" => Some(Self::Parquet),
             // A text does not begin with them, whatever its encoding.
             b"ARRO" | [0xff, 0xff, 0xff, 0xff] => Some(Self::Arrow),
+            b"Obj\x01" => Some(Self::Avro),
             _ => None,
-        }
-    }
-
-    fn columns_of(self, file: &InputFile) -> Result<(Vec<Field>, Vec<String>), String> {
-        match self {
-            Self::Parquet => {
-                let opened = parquet::ParquetFile::open(&file.path).map_err(|e| e.to_string())?;
-                parquet::columns_of(opened.schema()).map_err(|e| format!("{}: {e}", file.path.display()))
-            }
-            Self::Arrow => ipc::columns_of(&file.path).map_err(|e| e.to_string()),
         }
     }
 }
 
-/// All columns that are in one of the files.
-///
-/// # Errors
-/// When a file is damaged, or has no column that a table can have.
-pub(super) fn infer(kind: Kind, files: &[InputFile]) -> Result<InferredFormat, String> {
-    let (mut columns, mut left_out): (Vec<Field>, Vec<String>) = (Vec::new(), Vec::new());
-    // A pipe has no length.
-    for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(MAX_SAMPLED_FILES) {
-        let (found, unknown) = kind.columns_of(file)?;
+/// The union of the schemas read so far.
+#[derive(Default)]
+struct MergedSchema {
+    columns: Vec<Field>,
+    /// The names of columns without a SQL type, and of those that occur twice in a file.
+    unsupported: Vec<String>,
+    duplicated: Vec<String>,
+    /// The names of INT96 columns with dates that nanoseconds cannot reach.
+    with_distant_dates: Vec<String>,
+}
+
+impl MergedSchema {
+    fn add(&mut self, kind: Kind, file: &InputFile, int96_budget: &mut u64) -> Result<(), String> {
+        let (found, unsupported) = match kind {
+            Kind::Parquet => {
+                let opened = parquet::ParquetFile::open(&file.path).map_err(|e| e.to_string())?;
+                add_names(&mut self.with_distant_dates, opened.columns_with_distant_dates(int96_budget));
+                parquet::columns_of(opened.schema()).map_err(|e| format!("{}: {e}", file.path.display()))?
+            }
+            Kind::Arrow => ipc::columns_of(&file.path).map_err(|e| e.to_string())?,
+            Kind::Avro => avro::columns_of(&file.path).map_err(|e| e.to_string())?,
+        };
+        let mut unique: Vec<Field> = Vec::with_capacity(found.len());
         for column in found {
-            if !columns.iter().any(|known| known.name == column.name) {
-                columns.push(column);
+            if unique.iter().any(|known| known.name == column.name) {
+                add_names(&mut self.duplicated, [column.name]);
+            } else {
+                unique.push(column);
             }
         }
-        left_out.extend(unknown);
+        // A column with incompatible types only fails the queries that read it.
+        merge_columns(&mut self.columns, &unique);
+        add_names(&mut self.unsupported, unsupported);
+        Ok(())
     }
-    if columns.is_empty() {
-        return Err(match left_out.first() {
+
+    fn warnings(&self) -> Vec<String> {
+        // A column that is all NULL in one file has its type in another.
+        let skipped = self.unsupported.iter().filter(|name| self.columns.iter().all(|c| c.name != **name));
+        let skipped = skipped.map(|name| format!("column `{name}` is skipped: it has no SQL type"));
+        let duplicated = self
+            .duplicated
+            .iter()
+            .map(|name| format!("several columns are named `{name}`; only the first is read"));
+        let times = self.columns.iter().filter(|column| matches!(column.data_type.kind, TypeKind::Time(4..)));
+        let times =
+            times.map(|column| format!("column `{}` is truncated to milliseconds, as TIME is", column.name));
+        skipped.chain(duplicated).chain(times).collect()
+    }
+}
+
+fn add_names(names: &mut Vec<String>, more: impl IntoIterator<Item = String>) {
+    for name in more {
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+}
+
+/// All columns that are in any of the files, each with the type that holds its values in all of them.
+///
+/// # Errors
+/// When a file is corrupt, or has no column that a table can have.
+pub(super) fn infer(
+    kind: Kind,
+    files: &[InputFile],
+    scan_size: Option<u64>,
+) -> Result<InferredFormat, String> {
+    let max_files = match scan_size {
+        Some(u64::MAX) => usize::MAX,
+        Some(0) => MAX_SAMPLED_FILES,
+        None if files.iter().any(|file| is_remote(&file.path)) => MAX_SAMPLED_FILES,
+        _ => MAX_SCANNED_FILES,
+    };
+    let (mut schema, mut int96_budget) = (MergedSchema::default(), scan_size.unwrap_or(DEFAULT_SCAN_BYTES));
+    // A pipe has no length.
+    for file in files.iter().filter(|file| file.length > 0 || files.len() == 1).take(max_files) {
+        schema.add(kind, file, &mut int96_budget)?;
+    }
+    if schema.columns.is_empty() {
+        return Err(match schema.unsupported.first() {
             Some(column) => format!("the only column, `{column}`, has no SQL type"),
             None => "there are no columns".to_owned(),
         });
     }
-    if let Some(column) = left_out.first() {
-        tracing::warn!("column `{column}` is skipped: it has no SQL type");
+    for column in schema.columns.iter_mut().filter(|column| schema.with_distant_dates.contains(&column.name))
+    {
+        limit_precision(&mut column.data_type, 6);
     }
     let (name, format) = match kind {
         Kind::Parquet => ("Parquet", "parquet"),
         Kind::Arrow => ("Arrow", "arrow"),
+        Kind::Avro => ("Avro", "avro"),
     };
-    let options = vec![("format", format.to_owned())];
-    Ok(InferredFormat { format: name.to_owned(), options, columns, remarks: Vec::new() })
+    Ok(InferredFormat {
+        format: name.to_owned(),
+        options: vec![("format", format.to_owned())],
+        warnings: schema.warnings(),
+        columns: schema.columns,
+        remarks: Vec::new(),
+    })
 }

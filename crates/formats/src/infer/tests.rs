@@ -1,13 +1,13 @@
 use super::*;
 
 fn sample(name: &str, text: &str) -> Sample {
-    Sample { name: name.into(), bytes: text.into(), whole: true, tail: Vec::new() }
+    Sample { name: name.into(), bytes: text.into(), whole: true, ..Sample::default() }
 }
 
 /// Options, then columns.
 fn told(files: &[(&str, &str)]) -> String {
     let samples: Vec<Sample> = files.iter().map(|(name, text)| sample(name, text)).collect();
-    match infer(&samples, &UserOptions::default()) {
+    match infer(&samples, &UserOptions::default(), 0) {
         Ok(inferred) => {
             let options: Vec<String> = inferred
                 .options
@@ -66,7 +66,7 @@ fn csv_files_as_people_save_them() {
         (
             "first row unknown.csv",
             "1,N/A,x\n2,5,y\n",
-            "format=csv | column0 BIGINT, column1 STRING, column2 STRING",
+            "format=csv missing-values=N/A | column0 BIGINT, column1 BIGINT, column2 STRING",
         ),
         ("one column.csv", "n\n1\n2\n", "format=csv ignore-first-line=true | n BIGINT"),
         ("DATA.CSV.GZ", "n,m\n1,2\n", "format=csv ignore-first-line=true | n BIGINT, m BIGINT"),
@@ -156,7 +156,7 @@ fn csv_files_as_offices_keep_them() {
         (
             "numbers with other separators are not mixed",
             "Pos;Preis;Summe\n1.1;1,50;-\n1.20;2,50;3,00\n",
-            "format=csv field-delimiter=; ignore-first-line=true decimal-separator=, | Pos STRING, Preis DOUBLE, Summe DOUBLE",
+            "format=csv field-delimiter=; ignore-first-line=true decimal-separator=, missing-values=- | Pos STRING, Preis DOUBLE, Summe DOUBLE",
         ),
         (
             "a column of another program",
@@ -179,16 +179,18 @@ fn csv_files_as_offices_keep_them() {
 
 /// The rows of a file, as its inferred table reads them, and what is remarked of it.
 fn read(text: &str) -> (String, String) {
-    let inferred = infer(&[sample("a.csv", text)], &UserOptions::default()).unwrap();
+    let inferred = infer(&[sample("a.csv", text)], &UserOptions::default(), 0).unwrap();
     let given = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     let format = crate::format::Format::Csv(UserOptions::new(&given).unwrap().csv.unwrap()).exact(false);
     let all: Vec<usize> = (0..inferred.columns.len()).collect();
     let mut decoder = format.decoder(&inferred.columns, &all);
     decoder.start_file();
     decoder.decode(text.as_bytes(), true, usize::MAX, 100).map_err(|error| error.reason).unwrap();
+    let parse_warnings = decoder.take_doubts().into_iter().map(|(_, warning)| warning.reason).collect();
+    let messages: Vec<String> = [inferred.remarks, inferred.warnings, parse_warnings].concat();
     let mut out = Vec::new();
     crate::print::print_batch(&decoder.finish().unwrap(), all.len(), b"", &mut out).unwrap();
-    (String::from_utf8(out).unwrap().replace("+I", "").replace('\n', ""), inferred.remarks.join(". "))
+    (String::from_utf8(out).unwrap().replace("+I", "").replace('\n', ""), messages.join(". "))
 }
 
 #[test]
@@ -235,6 +237,46 @@ fn blanks_that_nobody_sees_stay_and_are_told() {
 }
 
 #[test]
+fn ambiguous_input_is_read_with_a_warning() {
+    for (text, rows, warning) in [
+        (
+            "k,n\nNA,2\nb,NA\nc,#DIV/0!\nd,\n",
+            "[NA, 2][b, null][c, null][d, null]",
+            "'NA', '#DIV/0!' in `n` are",
+        ),
+        ("k,n\na,true\nb,n/a\n", "[a, true][b, null]", "'n/a' in `n` is read as NULL"),
+        ("k,n\na,1\nb,tbd\nc,3\n", "[a, 1][b, tbd][c, 3]", "`n` is a STRING and compares as text"),
+        ("land,2022,2023\nFR,1,2\nDE,3,4\n", "[FR, 1, 2][DE, 3, 4]", "years as column names"),
+        ("land,2022\nFR,1.5\nDE,3.5\nTotal,5.0\n", "[FR, 1.5][DE, 3.5]", "such as 'Total,5.0'"),
+        ("k,n\na,100\nb,150\nTotal,260\n", "[a, 100][b, 150][Total, 260]", "is not the sum"),
+        ("Sales,\nk,n\na,1\n", "[a, 1]", "above the table are skipped, such as 'Sales,'"),
+        ("n,t\n1,\"a \\\"b\\\" C:\\data\"\n", "[1, a \"b\" C:\\data]", "quotes are escaped"),
+        (
+            "k,t\na,9999-12-31 23:59:59.9999999\n",
+            "[a, 9999-12-31T23:59:59.999999]",
+            "truncated to microseconds",
+        ),
+    ] {
+        let (found, messages) = read(text);
+        assert!(found == rows && messages.contains(warning), "{text}: {found}: {messages}");
+    }
+}
+
+#[test]
+fn unambiguous_input_is_read_without_a_warning() {
+    for (text, rows) in [
+        ("Ann,1980,2001\nBob,1975,1999\n", "[Ann, 1980, 2001][Bob, 1975, 1999]"),
+        ("Ann,2000\nBob,3500\n", "[Ann, 2000][Bob, 3500]"),
+        ("id\ttitle\n1\t\"Blue\" in winter\n2\t\"x\"\n", "[1, \"Blue\" in winter][2, \"x\"]"),
+        ("id\ttitle\n1\t\"Blue\n2\t12\"\n", "[1, \"Blue][2, 12\"]"),
+        ("id\ttitle\n1\t\"two\nlines\"\n", "[1, twolines]"),
+        ("k,t\na,0001-01-01 00:00:01.0000000\n", "[a, 0001-01-01T00:00:01]"),
+    ] {
+        assert_eq!(read(text), (rows.to_owned(), String::new()), "{text}");
+    }
+}
+
+#[test]
 fn files_with_other_columns_are_one_table() {
     let files =
         [("1.csv", "a,b\n1,x\n"), ("2.csv", "c,b,a\n2.5,y,2\n"), ("3.csv", "Title,,\na,b,c\n3,z,1\n")];
@@ -245,15 +287,18 @@ fn files_with_other_columns_are_one_table() {
 fn what_is_given_is_not_guessed() {
     let of = |text: &str, given: &[(&str, &str)]| {
         let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&given).unwrap()).unwrap();
+        let inferred = infer(&[sample("a.csv", text)], &UserOptions::new(&given).unwrap(), 0).unwrap();
         let columns: Vec<String> =
             inferred.columns.iter().map(|c| format!("{} {}", c.name, c.data_type)).collect();
-        (columns.join(", "), inferred.remarks.len())
+        (columns.join(", "), inferred.warnings.len())
     };
     let unclear = "a,n\n01/02/2025,1\n";
     assert_eq!(of(unclear, &[]), ("a STRING, n BIGINT".into(), 1), "and says so");
     assert_eq!(of(unclear, &[("csv.date-order", "DMY")]), ("a DATE, n BIGINT".into(), 0));
     assert_eq!(of("a b\n1 2\n", &[("csv.field-delimiter", " ")]), ("a BIGINT, b BIGINT".into(), 0));
+    let marked = "a,b\n2,NA\nNA,x\n";
+    assert_eq!(of(marked, &[("csv.null-literal", "NA")]), ("a BIGINT, b STRING".into(), 0));
+    assert_eq!(of(marked, &[("csv.missing-values", "")]), ("a STRING, b STRING".into(), 0));
     assert_eq!(of("a,b\n1,2\n", &[("format", "raw")]), ("line STRING".into(), 0));
     assert!(of("", &[("format", "nginx")]).0.starts_with("address STRING"));
 }

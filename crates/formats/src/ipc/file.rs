@@ -210,6 +210,10 @@ fn failed(path: &Path, trouble: &IpcReadError) -> OperatorError {
 /// When it cannot be read.
 pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>)> {
     let schema = Messages::open(path).and_then(|messages| messages.schema()).map_err(|e| failed(path, &e))?;
+    Ok(sql_columns(&schema))
+}
+
+fn sql_columns(schema: &SchemaRef) -> (Vec<Field>, Vec<String>) {
     let (mut columns, mut unknown) = (Vec::new(), Vec::new());
     for field in schema.fields() {
         let kind = match field.data_type() {
@@ -221,7 +225,7 @@ pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>
             None => unknown.push(field.name().clone()),
         }
     }
-    Ok((columns, unknown))
+    (columns, unknown)
 }
 
 /// Reads the rows of a file from a given position.
@@ -264,6 +268,11 @@ impl IpcRows {
             }
         }
         Ok(rows)
+    }
+
+    /// The file's own columns.
+    pub fn stored_columns(&self) -> Vec<Field> {
+        self.messages.schema.iter().flat_map(|schema| sql_columns(schema).0).collect()
     }
 
     /// How many rows of the file are behind.

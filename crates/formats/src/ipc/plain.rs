@@ -11,6 +11,7 @@ use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow::compute::{cast, take};
 use arrow::datatypes::{ByteArrayType, DataType as ArrowType, Field, FieldRef, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
+use streamkeeper_dataflow::notice;
 
 /// The same values, in a form that a type of SQL has, if there is one.
 ///
@@ -64,11 +65,17 @@ pub(super) fn plain(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
         // As milliseconds, which both INTERVAL and BIGINT columns store.
         ArrowType::Duration(unit) => {
             let values = cast(array, &ArrowType::Int64)?.as_primitive::<Int64Type>().clone();
+            let per_milli = match unit {
+                TimeUnit::Second | TimeUnit::Millisecond => 1,
+                TimeUnit::Microsecond => 1_000,
+                TimeUnit::Nanosecond => 1_000_000,
+            };
+            if values.iter().flatten().any(|value| value % per_milli != 0) {
+                notice::warn("durations are truncated to milliseconds, the highest precision of INTERVAL");
+            }
             Arc::new(match unit {
                 TimeUnit::Second => values.unary::<_, Int64Type>(|value| value.saturating_mul(1_000)),
-                TimeUnit::Millisecond => values,
-                TimeUnit::Microsecond => values.unary(|value| value.div_euclid(1_000)),
-                TimeUnit::Nanosecond => values.unary(|value| value.div_euclid(1_000_000)),
+                _ => values.unary(|value| value.div_euclid(per_milli)),
             })
         }
         _ => array.clone(),

@@ -19,7 +19,7 @@ use super::parser::{Parser, Text, special};
 use super::{JsonOptions, advice};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError, projected_schema, shorten};
 use crate::column::Column;
-use crate::value_types::keeps;
+use crate::value_types::{drops_nanoseconds, keeps, nanoseconds_warning};
 
 /// The position in a line at which the next record is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl JsonDecoder {
         kept.sort_unstable();
         kept.dedup();
         Self {
-            options,
+            options: JsonOptions { reads_all_columns: kept.len() == columns.len(), ..options },
             names: kept.iter().map(|i| columns[*i].name.clone()).collect(),
             columns: kept.iter().map(|i| Column::new(&columns[*i].data_type)).collect(),
             projection: projection.iter().filter_map(|i| kept.binary_search(i).ok()).collect(),
@@ -234,6 +234,7 @@ impl Parser<'_> {
         let mut more = self.open(b'{', depth)?;
         // Fields mostly come in the order of the columns.
         let (mut next, mut number, mut missing) = (0, 0, columns.len());
+        let reports_unknown = self.options.exact && (depth > 1 || self.options.reads_all_columns);
         // As in Flink, fields that follow when all columns have a value do not count.
         while more && missing > 0 {
             let known = layout.as_ref().and_then(|layout| layout.find(number, &self.bytes[self.at..]));
@@ -244,12 +245,15 @@ impl Parser<'_> {
                 }
                 None => {
                     let start = self.at;
-                    let name = self.name()?;
-                    let name = self.text(&name);
+                    let key = self.name()?;
+                    let name = self.text(&key);
                     let column = match names.get(next) {
                         Some(column) if column.as_bytes() == name => Some(next),
                         _ => names.iter().position(|column| column.as_bytes() == name),
                     };
+                    if reports_unknown && column.is_none() {
+                        self.report_unknown_field(&key, names);
+                    }
                     if let Some(layout) = &mut layout {
                         layout.note(number, &self.bytes[start..self.at], column);
                     }
@@ -275,11 +279,14 @@ impl Parser<'_> {
             more = self.more(b'}')?;
         }
         // Only a record that is all there counts.
-        if more && missing == 0 && depth == 1 && self.skip_flat() {
+        if more && missing == 0 && depth == 1 && !reports_unknown && self.skip_flat() {
             return Ok(());
         }
         while more {
-            self.name()?;
+            let key = self.name()?;
+            if reports_unknown {
+                self.report_unknown_field(&key, names);
+            }
             self.skip(depth + 1)?;
             more = self.more(b'}')?;
         }
@@ -442,9 +449,11 @@ impl Parser<'_> {
         let quoted = first == Some(b'"');
         let mut doubt = None;
         let is_time = matches!(column, Column::Date(_) | Column::Timestamp { .. });
-        let may_lose = !self.options.exact || is_time && (self.options.any_time || self.options.cuts_times);
+        let truncates = self.options.exact && !self.options.cuts_times && drops_nanoseconds(column, text);
+        let may_truncate = truncates || self.options.cuts_times || !self.options.exact;
+        let is_checked = self.options.exact && !(is_time && self.options.any_time);
         let ok = match column {
-            _ if !may_lose && !keeps(column, text) => false,
+            _ if is_checked && !keeps(column, text, may_truncate) => false,
             Column::Text(c) => {
                 c.push(text);
                 true
@@ -467,7 +476,7 @@ impl Parser<'_> {
             // Unlike in CSV, a time has its seconds.
             Column::Time(_) if text.len() < 8 => false,
             Column::Date(_) | Column::Timestamp { .. } if self.options.any_time => {
-                column.push_written_time(text, DateOrder::Ymd, self.options.cuts_times || !self.options.exact)
+                column.push_written_time(text, DateOrder::Ymd, may_truncate)
             }
             Column::Timestamp { .. } if self.options.either_time && text.get(10) == Some(&b'T') => {
                 column.push_time(text, TimestampFormat::Iso8601)
@@ -496,6 +505,9 @@ impl Parser<'_> {
         let value = &self.bytes[start..self.at];
         if !ok {
             return Err(advice::not_of_type(column, value, self.options));
+        }
+        if truncates {
+            self.doubt(ParseWarning::Precision, || nanoseconds_warning(name, value));
         }
         if let Some((doubt, becomes)) = doubt {
             let options = self.options;

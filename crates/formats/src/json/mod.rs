@@ -68,7 +68,9 @@ pub struct JsonOptions {
     pub(crate) ignore_null_fields: bool,
     /// The types were inferred: a value that they would change is malformed.
     pub(crate) exact: bool,
-    /// But a time may have more digits than its column.
+    /// The query reads all columns, as `SELECT *` does, so it misses any top-level field that is not one.
+    pub(crate) reads_all_columns: bool,
+    /// A time may have more digits than its inferred column.
     pub cuts_times: bool,
     /// Times with a T are read whatever `timestamps` says: so Debezium writes those with a time zone.
     pub(crate) either_time: bool,
@@ -89,6 +91,7 @@ impl Default for JsonOptions {
             plain_doubles: false,
             ignore_null_fields: false,
             exact: false,
+            reads_all_columns: false,
             cuts_times: false,
             either_time: false,
             name: "json".into(),
@@ -140,6 +143,7 @@ impl JsonOptions {
             plain_doubles: false,
             ignore_null_fields: options.bool(&name("encode.ignore-null-fields"), false)?,
             exact: false,
+            reads_all_columns: false,
             cuts_times: false,
             either_time: false,
             name: format!("{}{format}", options.prefix()),

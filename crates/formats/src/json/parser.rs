@@ -4,7 +4,7 @@
 use streamkeeper_types::text::number::{parse_f64, write_f64};
 
 use super::JsonOptions;
-use crate::codec::{ParseWarning, ParseWarnings};
+use crate::codec::{ParseWarning, ParseWarnings, SCAN_ADVICE, shorten};
 
 /// How deep objects and arrays may be nested, the record itself included: as deep as in Flink.
 const MAX_DEPTH: usize = 1000;
@@ -36,6 +36,21 @@ impl Parser<'_> {
     pub(super) fn doubt(&mut self, doubt: ParseWarning, reason: impl FnOnce() -> String) {
         let at = self.line + self.at.min(self.bytes.len());
         self.doubts.add(doubt, at, at, reason);
+    }
+
+    /// Warns once if a field is not among the inferred `names`.
+    #[cold]
+    pub(super) fn report_unknown_field(&mut self, key: &Text, names: &[String]) {
+        let name = self.text(key);
+        if self.doubts.known.contains(&ParseWarning::UnknownColumn)
+            || names.iter().any(|known| known.as_bytes() == name)
+        {
+            return;
+        }
+        let name = shorten(name);
+        self.doubt(ParseWarning::UnknownColumn, || {
+            format!("field `{name}` is not in the inferred schema and is not read; {SCAN_ADVICE}")
+        });
     }
 
     /// The next byte that is not white space.

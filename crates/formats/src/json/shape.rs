@@ -26,6 +26,8 @@ pub(crate) struct Shape {
     array: bool,
     /// Of objects, in the order in which they were first seen.
     fields: Vec<(String, Shape)>,
+    /// The index after the field that was seen last. Records usually repeat their field order.
+    next_field: usize,
     /// Of the elements of arrays.
     item: Option<Box<Shape>>,
 }
@@ -33,15 +35,16 @@ pub(crate) struct Shape {
 impl Shape {
     /// Takes in the records of a line, which the decoder finds in it as well.
     pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), String> {
-        self.add(line, BufferEnd::Line)
+        self.add(line, BufferEnd::Line).map(drop)
     }
 
     /// The same for a text whose records stand on any number of lines; `is_whole`: it is not cut off.
-    pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<(), String> {
+    /// Returns the offset after the last complete record, from which the next call can continue.
+    pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<usize, String> {
         self.add(text, if is_whole { BufferEnd::File } else { BufferEnd::Open })
     }
 
-    fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<(), String> {
+    fn add(&mut self, line: &[u8], end: BufferEnd) -> Result<usize, String> {
         let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
         // Doubts are for who reads the records.
         let mut doubts = ParseWarnings::default();
@@ -57,13 +60,14 @@ impl Shape {
         };
         let mut place = At::Start;
         loop {
+            let consumed = parser.at;
             let read = match parser.find_record(&mut place, end, true) {
                 Ok(JsonLineItem::Row) => self.value(&mut parser, 1),
-                Ok(_) => return Ok(()),
+                Ok(_) => return Ok(consumed),
                 Err(reason) => Err(reason),
             };
             match read {
-                Err(_) if end == BufferEnd::Open && parser.cut => return Ok(()),
+                Err(_) if end == BufferEnd::Open && parser.cut => return Ok(consumed),
                 Err(reason) if end == BufferEnd::Line => return Err(reason + advice::lines(line, parser.cut)),
                 read => read?,
             }
@@ -85,7 +89,10 @@ impl Shape {
             Some(b'-' | b'0'..=b'9') => {
                 self.number = true;
                 let number = parser.number()?;
-                self.scalars.add(parser.text(&number), ValueContext::JsonNumber);
+                // At the end of a chunk, it may be only the start of a number.
+                if parser.at < parser.bytes.len() {
+                    self.scalars.add(parser.text(&number), ValueContext::JsonNumber);
+                }
                 Ok(())
             }
             Some(b't') => {
@@ -117,7 +124,11 @@ impl Shape {
     fn field(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
         let key = parser.name()?;
         let key = parser.text(&key);
-        let known = self.fields.iter().position(|(name, _)| name.as_bytes() == key);
+        let is_key = |(name, _): &(String, Self)| name.as_bytes() == key;
+        let known = match self.fields.get(self.next_field) {
+            Some(expected) if is_key(expected) => Some(self.next_field),
+            _ => self.fields.iter().position(is_key),
+        };
         let at = match known {
             Some(at) => at,
             None if self.fields.len() > MAX_FIELDS => return parser.skip(depth),
@@ -126,7 +137,19 @@ impl Shape {
                 self.fields.len() - 1
             }
         };
+        self.next_field = at + 1;
         self.fields[at].1.value(parser, depth)
+    }
+
+    /// The path of the first field that has both numbers and strings, and therefore becomes a STRING.
+    pub(crate) fn mixed_field(&self) -> Option<String> {
+        self.fields.iter().find_map(|(name, shape)| {
+            let shape = shape.item.as_deref().unwrap_or(shape);
+            if shape.number && shape.text {
+                return Some(name.clone());
+            }
+            shape.mixed_field().map(|path| format!("{name}.{path}"))
+        })
     }
 
     /// How the columns with times write them: in one of Flink's forms if that is all of them.

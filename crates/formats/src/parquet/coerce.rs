@@ -9,14 +9,16 @@ use arrow::array::{
 };
 use arrow::datatypes::{
     ArrowPrimitiveType, DataType as ArrowType, Decimal128Type, Float16Type, Float32Type, Float64Type,
-    Int8Type, Int16Type, Int32Type, Int64Type, Time32MillisecondType, Time64MicrosecondType,
-    Time64NanosecondType, TimeUnit, UInt8Type, UInt16Type, UInt32Type, UInt64Type,
+    Int8Type, Int16Type, Int32Type, Int64Type, Time32MillisecondType, Time32SecondType, TimeUnit, UInt8Type,
+    UInt16Type, UInt32Type, UInt64Type,
 };
 use arrow::error::ArrowError;
+use streamkeeper_dataflow::notice;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::local::LocalClock;
 use super::types::sql_type;
+use crate::widening::DOUBLE_DIGITS;
 
 /// The values of `array` as those of type `to`.
 ///
@@ -47,9 +49,14 @@ pub(super) fn fitted(
                 ArrowType::Int16 => converted::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
                 ArrowType::Int32 => converted::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
                 ArrowType::Int64 => converted::<$from, Int64Type>(array, to, |value| value.try_into().ok()),
-                ArrowType::Decimal128(precision, 0) => {
-                    let most = 10i128.pow(u32::from(*precision));
-                    let within = |value| Some(i128::from(value)).filter(|value| value.abs() < most);
+                ArrowType::Float64 => converted::<$from, Float64Type>(array, to, |value| {
+                    let value = i128::from(value);
+                    Some(value as f64).filter(|double| *double as i128 == value)
+                }),
+                ArrowType::Decimal128(precision, scale @ 0..) => {
+                    let (most, factor) = (10i128.pow(u32::from(*precision)), 10i128.pow(*scale as u32));
+                    let within =
+                        |value| i128::from(value).checked_mul(factor).filter(|value| value.abs() < most);
                     retyped(&converted::<$from, Decimal128Type>(array, to, within)?, &wanted)
                 }
                 _ => Err(misfit(from, to)),
@@ -72,19 +79,29 @@ pub(super) fn fitted(
         (ArrowType::Float32, ArrowType::Float64) => {
             converted::<Float32Type, Float64Type>(array, to, |value| Some(value.into()))
         }
+        (ArrowType::Float16, ArrowType::Float64) => {
+            converted::<Float16Type, Float64Type>(array, to, |value| Some(value.to_f64()))
+        }
+        (ArrowType::Decimal128(..=DOUBLE_DIGITS, scale @ 0..), ArrowType::Float64) => {
+            let factor = 10f64.powi(i32::from(*scale));
+            converted::<Decimal128Type, Float64Type>(array, to, |value| Some(value as f64 / factor))
+        }
         (ArrowType::Decimal128(_, scale), ArrowType::Decimal128(precision, wider)) if wider >= scale => {
             let factor = 10i128.pow((wider - scale) as u32);
             let most = 10i128.pow(u32::from(*precision));
             let within = |value: i128| value.checked_mul(factor).filter(|value| value.abs() < most);
             retyped(&converted::<Decimal128Type, Decimal128Type>(array, to, within)?, &wanted)
         }
-        (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Time32(_)) => {
-            let millis = |value: i64| i32::try_from(value / 1_000).ok();
-            converted::<Time64MicrosecondType, Time32MillisecondType>(array, to, millis)
+        (ArrowType::Time32(TimeUnit::Second), ArrowType::Time32(_)) => {
+            converted::<Time32SecondType, Time32MillisecondType>(array, to, |value| value.checked_mul(1_000))
         }
-        (ArrowType::Time64(_), ArrowType::Time32(_)) => {
-            let millis = |value: i64| i32::try_from(value / 1_000_000).ok();
-            converted::<Time64NanosecondType, Time32MillisecondType>(array, to, millis)
+        (ArrowType::Time64(unit), ArrowType::Time32(_)) => {
+            let (ticks, per_milli) = (retyped(array, &ArrowType::Int64)?, per_second(*unit) / 1_000);
+            if ticks.as_primitive::<Int64Type>().iter().flatten().any(|value| value % per_milli != 0) {
+                notice::warn("TIME values are truncated to milliseconds, the highest precision of that type");
+            }
+            let millis = |value: i64| i32::try_from(value / per_milli).ok();
+            converted::<Int64Type, Time32MillisecondType>(&ticks, to, millis)
         }
         (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(wanted_unit, _)) => {
             let (from, per_second) = (per_second(*unit), per_second(*wanted_unit));

@@ -115,8 +115,8 @@ impl ParquetEncoder {
 
 impl OpenFile {
     fn new(options: &ParquetOptions, columns: &[Field]) -> Result<Self> {
-        let timestamps = options.int64.map_or(Timestamps::Int96, Timestamps::Int64);
-        let given = options.int64.map_or(Timestamps::Bytes, Timestamps::Int64);
+        let int64 = options.int64.map(|unit| Timestamps::Int64(Some(unit).filter(|_| !options.keeps_nanos)));
+        let (timestamps, given) = (int64.unwrap_or(Timestamps::Int96), int64.unwrap_or(Timestamps::Bytes));
         let fields = to_arrow_schema(columns).fields.clone();
         let stored = |field: &Arc<ArrowField>| {
             ArrowField::new(field.name(), stored_type(field.data_type(), timestamps), true)

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, new_empty_array, new_null_array};
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Fields, SchemaRef};
+use arrow::datatypes::{SchemaRef, TimeUnit};
 use arrow::error::ArrowError;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, RowGroups, RowSelection, RowSelector};
 use parquet::arrow::{FieldLevels, ProjectionMask, parquet_to_arrow_field_levels, parquet_to_arrow_schema};
-use parquet::basic::{Compression, Type as Physical};
+use parquet::basic::Compression;
 use parquet::column::page::{PageIterator, PageReader};
 use parquet::errors::{ParquetError, Result as FileResult};
 use parquet::file::metadata::{FooterTail, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::schema::types::SchemaDescriptor;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -25,10 +25,13 @@ use super::ParquetOptions;
 use super::brotli::BrotliPageReader;
 use super::chunk::Chunk;
 use super::coerce::fitted;
+use super::int96::{self, Int96Range, UnitHints};
 use super::local::LocalClock;
 use super::skip::may_match;
-use crate::codec::BATCH_ROWS;
+use super::types::{INT96_BYTES, columns_of};
+use crate::codec::{BATCH_ROWS, SCAN_ADVICE};
 use crate::file::ranges::RandomAccessFile;
+use crate::widening::limit_precision;
 
 /// The size of a file's trailer: the footer length and `PAR1`.
 const TAIL_BYTES: usize = 8;
@@ -56,6 +59,8 @@ pub struct ParquetRows {
     wanted: Arc<ParquetScanConfig>,
     schema: SchemaRef,
     levels: FieldLevels,
+    /// The INT96 leaf columns that are read, with their units.
+    int96_units: Vec<(usize, TimeUnit)>,
     /// Of each wanted column, if the file has it.
     places: Vec<Option<ParquetColumnLocation>>,
     /// The row group to open next, and the one at which to stop.
@@ -116,6 +121,35 @@ impl ParquetFile {
 
     fn rows(&self, row_group: usize) -> u64 {
         self.metadata.row_group(row_group).num_rows().unsigned_abs()
+    }
+
+    /// The names of the columns with INT96 values outside the range of nanoseconds. Stops at the first row
+    /// group after `budget` bytes of values, and deducts what it has inspected.
+    pub(crate) fn columns_with_distant_dates(&self, budget: &mut u64) -> Vec<String> {
+        let mut leaves: Vec<usize> = int96::leaves(self.schema()).collect();
+        let mut names = Vec::new();
+        for group in 0..self.metadata.num_row_groups() {
+            if *budget == 0 {
+                break;
+            }
+            leaves.retain(|leaf| {
+                *budget = budget.saturating_sub(self.rows(group).saturating_mul(INT96_BYTES as u64));
+                // A corrupt column only fails the queries that read it.
+                let is_distant = self.int96_range(group, *leaf).is_ok_and(|range| range.has_distant_date);
+                if is_distant {
+                    names.push(self.schema().get_column_root(*leaf).name().to_owned());
+                }
+                !is_distant
+            });
+        }
+        names
+    }
+
+    fn int96_range(&self, group: usize, leaf: usize) -> FileResult<Int96Range> {
+        guarded(|| match (Group { file: self, index: group }).column_chunks(leaf)?.next() {
+            Some(pages) => Int96Range::of(self.schema().column(leaf), pages?),
+            None => Ok(Int96Range::default()),
+        })
     }
 }
 
@@ -185,10 +219,11 @@ impl ParquetRows {
                 file.ranges.path.display()
             )));
         }
-        let (places, levels) = plan(&file, &wanted)?;
+        let ReadPlan { places, levels, int96_units } = plan(&file, &wanted)?;
         Ok(Self {
             schema: to_arrow_schema(&wanted.columns),
             levels,
+            int96_units,
             places,
             next,
             end: end.map_or(count, |end| end.min(count)),
@@ -198,6 +233,20 @@ impl ParquetRows {
             file,
             wanted,
         })
+    }
+
+    /// The file's own columns. An INT96 does not declare its precision, and is listed with the lowest.
+    pub fn stored_columns(&self) -> Vec<Field> {
+        let schema = self.file.schema();
+        // The schema was converted before, when the file was opened.
+        let (mut columns, _) = columns_of(schema).unwrap_or_default();
+        for leaf in int96::leaves(schema) {
+            let name = schema.get_column_root(leaf).name();
+            for column in columns.iter_mut().filter(|column| column.name == name) {
+                limit_precision(&mut column.data_type, 3);
+            }
+        }
+        columns
     }
 
     /// How many rows of the file are behind.
@@ -246,6 +295,7 @@ impl ParquetRows {
             return Ok(());
         }
         let read: Vec<usize> = read.collect();
+        self.check_int96(group)?;
         let metadata = self.file.metadata.row_group(group);
         let schema = self.file.schema();
         let bytes: i64 = (0..metadata.num_columns())
@@ -265,6 +315,33 @@ impl ParquetRows {
             ParquetRecordBatchReader::try_new_with_row_groups(&self.levels, &chunks, batch, selection)
         });
         self.reader = Some(reader.map_err(|e| self.damaged(group, &e))?);
+        Ok(())
+    }
+
+    /// Rejects INT96 values that would wrap around in their unit, and reports those that it truncates.
+    fn check_int96(&self, group: usize) -> OperatorResult<()> {
+        let is_inferred = self.wanted.options.reports_truncation;
+        for &(leaf, unit) in &self.int96_units {
+            if unit != TimeUnit::Nanosecond && !is_inferred {
+                continue;
+            }
+            let range = self.file.int96_range(group, leaf).map_err(|e| self.damaged(group, &e))?;
+            let name = self.file.schema().get_column_root(leaf).name();
+            if unit == TimeUnit::Nanosecond && range.has_distant_date {
+                let remedy = if is_inferred { SCAN_ADVICE } else { "declare it as TIMESTAMP(6)" };
+                return Err(OperatorError::fatal(format!(
+                    "{}, column `{name}`: a timestamp is outside the years 1678 to 2261, which \
+                     TIMESTAMP(9) covers; {remedy}",
+                    self.file.ranges.path.display()
+                )));
+            }
+            if range.is_truncated_by(unit) {
+                notice::warn(format_args!(
+                    "column `{name}`: INT96 timestamps are truncated to the precision of the inferred type \
+                     (nanoseconds only cover the years 1678 to 2261)"
+                ));
+            }
+        }
         Ok(())
     }
 
@@ -326,11 +403,14 @@ fn fitted_column(
     })
 }
 
-/// Where the wanted columns are, and what to read for them.
-fn plan(
-    file: &ParquetFile,
-    wanted: &ParquetScanConfig,
-) -> OperatorResult<(Vec<Option<ParquetColumnLocation>>, FieldLevels)> {
+/// The locations of the wanted columns, and how to decode them.
+struct ReadPlan {
+    places: Vec<Option<ParquetColumnLocation>>,
+    levels: FieldLevels,
+    int96_units: Vec<(usize, TimeUnit)>,
+}
+
+fn plan(file: &ParquetFile, wanted: &ParquetScanConfig) -> OperatorResult<ReadPlan> {
     let path = &file.ranges.path;
     let schema = file.schema();
     let roots = schema.root_schema().get_fields();
@@ -338,11 +418,7 @@ fn plan(
     let mut read: Vec<usize> = wanted.columns.iter().filter_map(root_of).collect();
     read.sort_unstable();
     read.dedup();
-    let int96 = |root: usize| {
-        (0..schema.num_columns()).any(|leaf| {
-            schema.get_column_root_idx(leaf) == root && schema.column(leaf).physical_type() == Physical::INT96
-        })
-    };
+    let int96 = |root: usize| int96::leaves(schema).any(|leaf| schema.get_column_root_idx(leaf) == root);
     let places: Vec<Option<ParquetColumnLocation>> = wanted
         .columns
         .iter()
@@ -352,19 +428,10 @@ fn plan(
         })
         .collect();
     check_compression(file, &read)?;
+    let mut units = UnitHints::new(schema);
     let levels = guarded(|| {
-        // An INT96 is read in the unit of the column: in nanoseconds it would end in 2262.
         let fields = parquet_to_arrow_schema(schema, None)?.fields;
-        let hint = |(root, field): (usize, &Arc<ArrowField>)| {
-            let column = wanted.columns.iter().find(|column| column.name == *field.name());
-            match (field.data_type(), column.map(|column| column.data_type.to_arrow())) {
-                (ArrowType::Timestamp(..), Some(ArrowType::Timestamp(unit, _))) if int96(root) => {
-                    Arc::new(field.as_ref().clone().with_data_type(ArrowType::Timestamp(unit, None)))
-                }
-                _ => field.clone(),
-            }
-        };
-        let hints: Fields = fields.iter().enumerate().map(hint).collect();
+        let hints = units.fields(&fields, Some(to_arrow_schema(&wanted.columns).fields()));
         parquet_to_arrow_field_levels(
             schema,
             ProjectionMask::roots(schema, read.iter().copied()),
@@ -387,7 +454,7 @@ fn plan(
             fitted_column(file, column, *place, &values, wanted)?;
         }
     }
-    Ok((places, levels))
+    Ok(ReadPlan { places, levels, int96_units: units.units })
 }
 
 fn check_compression(file: &ParquetFile, read: &[usize]) -> OperatorResult<()> {

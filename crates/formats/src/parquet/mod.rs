@@ -6,13 +6,14 @@
 //! - [`coerce`]: converts decoded columns to the table's types
 //! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
 //! - [`skip`]: row group pruning
-//! - [`local`]: local-time INT96 timestamps
+//! - [`int96`]: the unit and range of INT96 timestamps; [`local`]: their time zone
 
 mod brotli;
 mod chunk;
 mod coerce;
 mod encode;
 mod file;
+mod int96;
 mod local;
 mod skip;
 mod stored;
@@ -61,6 +62,10 @@ pub struct ParquetOptions {
     utc: bool,
     /// How timestamps are written: as INT64 in this unit, or as INT96.
     int64: Option<TimeUnit>,
+    /// Columns with nanoseconds are written in nanoseconds, and the others in microseconds.
+    keeps_nanos: bool,
+    /// Warn if an INT96 value has a higher precision than its column, whose type was inferred.
+    pub(crate) reports_truncation: bool,
 }
 
 impl Default for ParquetOptions {
@@ -72,6 +77,8 @@ impl Default for ParquetOptions {
             dictionary: true,
             utc: false,
             int64: None,
+            keeps_nanos: false,
+            reports_truncation: false,
         }
     }
 }
@@ -79,7 +86,7 @@ impl Default for ParquetOptions {
 impl ParquetOptions {
     /// For any reader: timestamps as INT64, in UTC.
     pub fn for_all() -> Self {
-        Self { utc: true, int64: Some(TimeUnit::Microsecond), ..Self::default() }
+        Self { utc: true, int64: Some(TimeUnit::Microsecond), keeps_nanos: true, ..Self::default() }
     }
 
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
@@ -100,6 +107,7 @@ impl ParquetOptions {
             dictionary: options.bool("enable.dictionary", true)?,
             utc: options.bool("utc-timezone", false)?,
             int64: options.bool("write.int64.timestamp", false)?.then_some(unit),
+            ..defaults
         };
         // Settings of Hadoop's writer that change how a file is laid out, but not what is in it.
         for (name, _) in options.rest() {

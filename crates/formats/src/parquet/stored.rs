@@ -25,8 +25,10 @@ pub(super) fn stored_type(of: &DataType, timestamps: Timestamps) -> DataType {
         Arc::new(Field::new(field.name(), data_type, field.is_nullable()))
     };
     match of {
-        DataType::Timestamp(_, zone) => match timestamps {
-            Timestamps::Int64(unit) => DataType::Timestamp(unit, zone.clone()),
+        DataType::Timestamp(own, zone) => match timestamps {
+            Timestamps::Int64(Some(unit)) => DataType::Timestamp(unit, zone.clone()),
+            Timestamps::Int64(None) if *own == TimeUnit::Nanosecond => of.clone(),
+            Timestamps::Int64(None) => DataType::Timestamp(TimeUnit::Microsecond, zone.clone()),
             Timestamps::Int96 | Timestamps::Bytes => DataType::FixedSizeBinary(INT96_BYTES),
         },
         DataType::List(item) => DataType::List(field(item)),

@@ -12,7 +12,8 @@ use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 /// How timestamps are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timestamps {
-    Int64(TimeUnit),
+    /// In this unit; `None`: in nanoseconds for a column that has them, and otherwise in microseconds.
+    Int64(Option<TimeUnit>),
     Int96,
     /// The twelve bytes of an INT96, for a writer that knows no such type.
     Bytes,
@@ -78,14 +79,15 @@ fn file_type(
                 .with_precision(p)
                 .with_scale(s)
         }
-        TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => match timestamps {
+        TypeKind::Timestamp(digits) | TypeKind::TimestampLtz(digits) => match timestamps {
             Timestamps::Int96 => primitive(Physical::INT96, None),
             Timestamps::Bytes => primitive(Physical::FIXED_LEN_BYTE_ARRAY, None).with_length(INT96_BYTES),
             Timestamps::Int64(unit) => {
                 let unit = match unit {
-                    TimeUnit::Millisecond => FileUnit::MILLIS,
-                    TimeUnit::Nanosecond => FileUnit::NANOS,
-                    TimeUnit::Second | TimeUnit::Microsecond => FileUnit::MICROS,
+                    Some(TimeUnit::Millisecond) => FileUnit::MILLIS,
+                    Some(TimeUnit::Nanosecond) => FileUnit::NANOS,
+                    None if *digits > 6 => FileUnit::NANOS,
+                    Some(TimeUnit::Second | TimeUnit::Microsecond) | None => FileUnit::MICROS,
                 };
                 let is_instant = matches!(data_type.kind, TypeKind::TimestampLtz(_));
                 primitive(Physical::INT64, Some(LogicalType::timestamp(is_instant, unit)))

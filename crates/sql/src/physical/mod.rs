@@ -51,7 +51,7 @@ use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
 use self::node::BatchNode;
 pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
-pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
+pub(crate) use self::sort::{input_paths, keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::live_config::documents;

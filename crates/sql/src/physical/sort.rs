@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{ScanRequest, create_source};
+use streamkeeper_formats::file::files::local_path;
 use streamkeeper_types::ConnectorError;
 
 use super::digest::{digest, table_text};
@@ -31,6 +32,17 @@ pub(super) fn ends(plan: &Plan, base_dir: &std::path::Path) -> Result<bool, SqlE
 pub(crate) fn reads_only_files(plan: &Plan) -> bool {
     let tables = tables(plan);
     !tables.is_empty() && tables.iter().all(|table| table.inferred)
+}
+
+/// The paths of the `filesystem` tables that the plan reads, including those of lookup joins.
+pub(crate) fn input_paths(plan: &Plan, base_dir: &std::path::Path) -> Vec<std::path::PathBuf> {
+    let Node::Scan { table, .. } = &plan.node else {
+        return plan.node.operands().into_iter().flat_map(|operand| input_paths(operand, base_dir)).collect();
+    };
+    let is_files = table.options.get("connector").is_some_and(|name| name == "filesystem");
+    let path = table.options.get("path").filter(|_| is_files);
+    // An invalid path is reported when its source is created.
+    path.and_then(|path| local_path(path, base_dir).ok()).into_iter().collect()
 }
 
 /// Whether all tables of the plan are materialized ones that are read as they are at one moment, and there are some.

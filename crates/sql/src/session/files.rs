@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_formats::infer::{InferredTable, infer_table};
+use streamkeeper_formats::infer::{InferredTable, infer_table_with_warnings};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -49,7 +49,8 @@ pub(super) fn find(
     {
         return Ok((name, Some(table.clone())));
     }
-    let inferred = infer_table(path, base_dir, hints).map_err(|error| {
+    let warnings = super::found(found).warnings.clone();
+    let inferred = infer_table_with_warnings(path, base_dir, hints, &warnings).map_err(|error| {
         let missing = matches!(&error, ConnectorError::Io { reason, .. } if reason.kind() == std::io::ErrorKind::NotFound);
         let message = if missing { not_there(catalog, &name, path, base_dir) } else { error.to_string() };
         SqlError::new(ErrorKind::Validation, message).at(span)

@@ -94,6 +94,8 @@ pub struct PlannedJob {
     pub sinks: Vec<String>,
     /// Their definitions, for [`PlannedJob::earlier_output`].
     outputs: Vec<TableDescriptor>,
+    /// The paths of the `filesystem` tables that it reads.
+    input_paths: Vec<PathBuf>,
     /// The configuration documents that it reads, by the names that CONFIG gives them.
     pub config_documents: BTreeSet<String>,
     /// The statements that make, in an empty catalog, the tables and views that it needs, in an order in which they can be executed.
@@ -123,6 +125,12 @@ impl PlannedJob {
     /// What a person should know before the job is begun anew: each place that has rows already, in a line.
     pub fn earlier_output(&self) -> BTreeSet<String> {
         self.outputs.iter().filter_map(earlier_output).collect()
+    }
+
+    /// The files, directories and globs that the job reads.
+    #[doc(hidden)]
+    pub fn input_paths(&self) -> &[PathBuf] {
+        &self.input_paths
     }
 }
 
@@ -173,6 +181,8 @@ struct StatementLookups {
     /// What a person has not been told yet, and what was.
     notes: Vec<String>,
     told: BTreeSet<String>,
+    /// The warnings of schema inference.
+    warnings: Warnings,
 }
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -260,6 +270,7 @@ impl Session {
     /// What a person should know of the statements since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = std::mem::take(&mut self.warnings);
+        warnings.append(&mut found(&self.found).warnings.take());
         warnings.append(&mut self.of_tables.take());
         warnings
     }
@@ -537,6 +548,8 @@ impl Session {
         let names = sinks.iter().map(|s| s.table.name()).collect();
         let outputs =
             sinks.iter().filter(|s| !s.overwrites).map(|s| descriptor(&s.table, &self.base_dir)).collect();
+        let input_paths =
+            sinks.iter().flat_map(|sink| crate::physical::input_paths(&sink.plan, &self.base_dir)).collect();
         let mut graph = JobGraph::new(self.config.max_parallelism());
         let planned = self.plan(sinks, &mut graph)?;
         let config_documents = planned.config_documents.clone();
@@ -556,6 +569,7 @@ impl Session {
             graph,
             sinks: names,
             outputs,
+            input_paths,
             config_documents,
             definitions,
             statement: None,

@@ -6,7 +6,7 @@ use streamkeeper_types::text::notation::{DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
 use super::layout::filled;
-use crate::csv::{Records, count_titles, is_row_of_units};
+use crate::csv::{Records, count_titles, is_missing_marker, is_row_of_units};
 use crate::value_types::TypeCandidates;
 
 /// The number of leading records searched for a header.
@@ -15,6 +15,10 @@ const HEADER_RECORDS: usize = 20;
 const TYPE_SAMPLE_RECORDS: usize = 1_000;
 /// Maximum plausible length of a column name.
 const NAME_CHARS: usize = 64;
+/// The numbers that may be years in a header.
+const YEARS: Range<u32> = 1700..2200;
+/// Maximum distance between the years of neighboring columns.
+const MAX_YEAR_STEP: u32 = 50;
 
 /// The number and date notations to try, the standard one first.
 const NOTATIONS: [Notation; 3] = [
@@ -35,7 +39,7 @@ impl ColumnTypesBelow {
                 let fields =
                     rows.clone().take(TYPE_SAMPLE_RECORDS).filter_map(|at| records.field(at, column));
                 fields
-                    .filter(|field| !trim(field).is_empty())
+                    .filter(|field| !is_missing_marker(field))
                     .for_each(|field| seen.add_written(field, written, &mut plain));
                 (seen, written)
             };
@@ -47,8 +51,10 @@ impl ColumnTypesBelow {
 
     /// Of the fields in columns of numbers and dates: how many there are, and how many are of that kind.
     fn fitting(&self, record: &[&[u8]]) -> (usize, usize) {
-        let typed =
-            record.iter().zip(&self.0).filter(|(text, (seen, _))| seen.is_typed() && !trim(text).is_empty());
+        let typed = record
+            .iter()
+            .zip(&self.0)
+            .filter(|(text, (seen, _))| seen.is_typed() && !is_missing_marker(text));
         typed.fold((0, 0), |(all, fit), (text, (seen, written))| {
             (all + 1, fit + usize::from(seen.takes(text, *written)))
         })
@@ -74,7 +80,7 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
             let is_header = if typed == 0 {
                 looks_like_names(&record, records, at, rows.end)
             } else {
-                fitting * 2 < typed
+                fitting * 2 < typed || names_years(&record, records, at + 1..rows.end, &below)
             };
             match is_header && above.iter().all(is_title) {
                 true if is_full => return Some(at),
@@ -88,6 +94,45 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
     }
     let (titles, _) = count_titles(rows.clone().map(|at| records.get(at)), usual);
     first.filter(|at| *at >= rows.start + titles)
+}
+
+fn year(field: &[u8]) -> Option<u32> {
+    let year = std::str::from_utf8(trim(field)).ok().filter(|text| text.len() == 4)?.parse().ok()?;
+    YEARS.contains(&year).then_some(year)
+}
+
+/// Whether a record names its number columns by years, as in `country,2022,2023`: they are in order, and the
+/// values below are not years. A single year is too weak a sign, unless the values below have fractions.
+fn names_years(record: &[&[u8]], records: &Records, rows: Range<usize>, below: &ColumnTypesBelow) -> bool {
+    let is_number =
+        |field: &[u8]| below.0.iter().any(|(seen, written)| seen.is_typed() && seen.takes(field, *written));
+    let mut years = Vec::new();
+    for (column, field) in record.iter().enumerate() {
+        match year(field) {
+            Some(year) => years.push((column, year)),
+            None if is_number(field) => return false,
+            None => {}
+        }
+    }
+    let values = || {
+        let rows = rows.clone().take(TYPE_SAMPLE_RECORDS);
+        let fields =
+            rows.flat_map(|at| years.iter().filter_map(move |(column, _)| records.field(at, *column)));
+        fields.filter(|field| !is_missing_marker(field))
+    };
+    let follows = |earlier: u32, later: u32| (1..=MAX_YEAR_STEP).contains(&later.saturating_sub(earlier));
+    let is_ordered =
+        years.is_sorted_by(|a, b| follows(a.1, b.1)) || years.is_sorted_by(|a, b| follows(b.1, a.1));
+    match years.len() {
+        0 => false,
+        1 => values().next().is_some() && values().all(|field| field.iter().any(|byte| b".,".contains(byte))),
+        _ => is_ordered && values().filter(|field| year(field).is_some()).count() * 2 < values().count(),
+    }
+}
+
+/// Whether one of a header's names is a year, so that it could also be a row.
+pub(super) fn has_year(names: &[String]) -> bool {
+    names.iter().any(|name| year(name.as_bytes()).is_some())
 }
 
 /// Whether the first of these rows says in which units the others are.

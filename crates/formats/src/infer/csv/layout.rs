@@ -2,7 +2,7 @@
 
 use streamkeeper_types::text::number::trim;
 
-use crate::csv::{CsvOptions, Records, TAIL_BYTES, notes};
+use crate::csv::{CsvOptions, Records};
 use crate::infer::Sample;
 
 /// Candidate delimiters, the likeliest first.
@@ -74,18 +74,4 @@ pub(super) fn has_blanks(records: &Records) -> bool {
         with_blank += usize::from(field.starts_with(b" "));
     }
     all > 1 && all == with_blank
-}
-
-/// How many of the last records are totals and notes.
-pub(super) fn count_notes(options: &CsvOptions, sample: &Sample, width: usize) -> usize {
-    let mut tail = &sample.tail[..];
-    if sample.whole {
-        tail = &sample.bytes[sample.bytes.len().saturating_sub(TAIL_BYTES)..];
-        if tail.len() < sample.bytes.len() {
-            // It begins within a record.
-            tail = memchr::memchr(b'\n', tail).map_or(&[][..], |line_end| &tail[line_end + 1..]);
-        }
-    }
-    notes(options, tail, width)
-        .map_or(0, |begin| Records::read(options, &tail[begin..], true, TAIL_BYTES).len())
 }

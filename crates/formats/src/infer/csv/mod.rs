@@ -1,44 +1,60 @@
 //! Infers the schema of CSV files, whether machine-generated or saved by hand.
 //!
 //! - `layout`: the delimiter and the lines around the data; `header`: the header record; `spelling`: number
-//!   and date notation
+//!   and date notation; `quoting`: non-standard quotes; `columns`: types and missing values
+//! - `remainder`: the records after the sample; `report`: the resulting options and warnings
 //!
 //! Invariant: a file whose header is its first line, and whose values use the format's standard notation,
 //! needs only Flink's options.
 
+mod columns;
 mod header;
 pub(super) mod layout;
+mod quoting;
+mod remainder;
+mod report;
 mod spelling;
 
 use std::ops::Range;
 use std::path::Path;
 
-use layout::{count_notes, filled, usual};
+use columns::{ColumnSummary, StrayWords};
+use layout::{filled, usual};
+use remainder::{Remainder, Scanner};
+use spelling::Spelling;
 use streamkeeper_types::schema::{DataType, Field};
 use streamkeeper_types::text::notation::Notation;
 use streamkeeper_types::text::number::trim;
-use streamkeeper_types::text::time::TimestampFormat;
 
 use super::{InferredFormat, Sample, UserOptions, blanks};
-use crate::csv::{CsvOptions, OTHER_DECIMAL, Records, column_names, count_titles, names_columns};
+use crate::csv::{
+    Coverage, CsvOptions, Footer, OTHER_DECIMAL, Records, TAIL_BYTES, column_names, count_titles, footer,
+    names_columns,
+};
 use crate::file::workbook::is_workbook;
-use crate::value_types::{TypeCandidates, ValueContext};
 
-/// The number of records per file that are sampled for types.
-const RECORDS: usize = 100_000;
+/// Maximum number of scans. Another one is only needed if a scan changes the quoting or the notation.
+const MAX_SCANS: usize = 3;
 /// The number of leading records searched for a header.
 const HEADER_RECORDS: usize = 100;
 
 /// The records of a file, and which of them are rows.
 struct File<'a> {
     sample: &'a Sample,
+    /// The records of the sample, followed by those that a scan has collected.
     records: Records,
+    /// The length of a first line `sep=;`, which is not among the records.
+    hint_bytes: usize,
+    /// The offset after the last complete record of the sample.
+    sampled_bytes: usize,
+    /// The last records of a file that is longer than its sample.
+    tail: Vec<u8>,
     /// The names that its header gives.
     names: Option<Vec<String>>,
     rows: Range<usize>,
     /// How many lines above the header were passed over.
     above: usize,
-    notes: usize,
+    footer: Footer,
     /// A row below the header says in which units the columns are.
     has_units: bool,
     /// There is something that is no row, or a row that lacks fields.
@@ -46,17 +62,22 @@ struct File<'a> {
 }
 
 impl<'a> File<'a> {
-    fn read(sample: &'a Sample, options: &CsvOptions) -> Self {
+    fn read(sample: &'a Sample, remainder: &Remainder, options: &CsvOptions) -> Self {
         let hint = layout::told(&sample.bytes).map_or(0, |(_, length)| length);
-        let records = Records::read(options, &sample.bytes[hint..], sample.whole, RECORDS);
+        let mut records = Records::read(options, &sample.bytes[hint..], sample.whole, usize::MAX);
+        let sampled_bytes = hint + records.offset(records.len());
+        records.append(options, &remainder.records, true, usize::MAX);
         let rows = 0..records.len();
         Self {
             sample,
+            hint_bytes: hint,
+            sampled_bytes,
+            tail: if sample.tail.is_empty() { remainder.tail.clone() } else { sample.tail.clone() },
             records,
             names: None,
             rows,
             above: usize::from(hint > 0),
-            notes: 0,
+            footer: Footer::default(),
             has_units: false,
             is_uneven: false,
         }
@@ -66,12 +87,37 @@ impl<'a> File<'a> {
         self.rows.clone().take(1_000).map(|at| filled(&self.records, at))
     }
 
-    /// Leaves out what ends the file without being a row.
-    fn leave_out_notes(&mut self, options: &CsvOptions, width: usize) {
-        self.notes = count_notes(options, self.sample, width);
+    /// Removes the footer from the rows. Totals can only be verified once the first row is known.
+    fn skip_footer(&mut self, options: &CsvOptions, width: usize, is_first_row_known: bool) {
+        let (mut tail, mut coverage) = (self.tail.as_slice(), Coverage::LastRows);
+        let count = self.records.len();
         if self.sample.whole {
-            self.rows.end = self.rows.end.saturating_sub(self.notes).max(self.rows.start);
+            let text = &self.sample.bytes[self.hint_bytes..];
+            let is_in_tail = |at: &usize| text.len() - self.records.offset(*at) <= TAIL_BYTES;
+            let first = (self.rows.start..count).find(is_in_tail).unwrap_or(count);
+            tail = &text[self.records.offset(first)..];
+            if first == self.rows.start {
+                coverage = Coverage::AllRows;
+            }
         }
+        self.footer =
+            footer(options, tail, width, if is_first_row_known { coverage } else { Coverage::Unknown });
+        if self.sample.whole {
+            self.rows.end = count.saturating_sub(self.footer.records).max(self.rows.start);
+        }
+    }
+
+    /// Whether the file has anything but a header and complete rows, which Flink's options cannot read.
+    fn has_uneven_lines(&self) -> bool {
+        if self.above > 0 || self.footer.records > 0 || self.has_units {
+            return true;
+        }
+        let Some(width) = self.names.as_ref().map(Vec::len) else { return false };
+        let is_uneven = |at: usize| {
+            let fields = self.records.get(at).len();
+            fields < width || fields > width + 1 || (fields > 1 && filled(&self.records, at) == 0)
+        };
+        self.records.get(self.rows.start - 1).len() < width || self.rows.clone().any(is_uneven)
     }
 
     /// Leaves out what stands above the rows of a file without a header.
@@ -79,7 +125,6 @@ impl<'a> File<'a> {
         let (titles, _) = count_titles(self.rows.clone().map(|at| self.records.get(at)), width);
         self.above += titles;
         self.rows.start += titles;
-        self.is_uneven = self.above > 0 || self.notes > 0;
     }
 
     /// Takes the record `at` for the header. A last column without a name is one if it has values; if not, there is but a delimiter at the
@@ -99,36 +144,184 @@ impl<'a> File<'a> {
         self.has_units = header::begins_with_units(&self.records, &self.rows);
         self.rows.start += usize::from(self.has_units);
     }
-
-    /// The fields of a column.
-    fn each(&self, column: usize, take: &mut dyn FnMut(&[u8]) -> bool) -> bool {
-        spelling::each(&self.records, self.rows.clone(), column, take)
-    }
 }
 
-/// What the columns of the rows of one file have in common, by their places.
-fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], written: &[Notation]) -> Vec<TypeCandidates> {
-    let (mut columns, mut plain) = (vec![TypeCandidates::default(); written.len()], Vec::new());
-    for (file, places) in files.iter().zip(places) {
-        for at in file.rows.clone() {
-            for (field, place) in file.records.get(at).zip(places).filter(|(field, _)| !field.is_empty()) {
-                let Some(place) = *place else { continue };
-                match written[place] == Notation::default() {
-                    true => columns[place].add(field, ValueContext::Csv),
-                    false if trim(field).is_empty() => {}
-                    false => columns[place].add_written(field, written[place], &mut plain),
-                }
+/// The sampled files of a table, with their fields mapped to its columns.
+struct SampledTable<'a> {
+    options: CsvOptions,
+    files: Vec<File<'a>>,
+    has_header: bool,
+    names: Vec<String>,
+    /// For each file, the column of each of its fields.
+    positions: Vec<Vec<Option<usize>>>,
+}
+
+impl<'a> SampledTable<'a> {
+    /// Finds the quoting, the headers and the rows of the files.
+    fn read(
+        samples: &'a [Sample],
+        remainders: &[Remainder],
+        mut options: CsvOptions,
+        given: &UserOptions,
+    ) -> Result<Self, String> {
+        let read = |options: &CsvOptions| -> Vec<File<'a>> {
+            samples.iter().zip(remainders).map(|(sample, rest)| File::read(sample, rest, options)).collect()
+        };
+        let mut files = read(&options);
+        if !options.trims && files.first().is_some_and(|file| layout::has_blanks(&file.records)) {
+            options.trims = true;
+            files = read(&options);
+        }
+        let quoting = ["csv.quote-character", "csv.disable-quote-character", "csv.escape-character"];
+        if !quoting.iter().any(|option| given.has(option))
+            && let Some(other) = quoting::detect(&options, &files, read)
+        {
+            options = other;
+            files = read(&options);
+        }
+        if files.iter().all(|file| file.records.len() == 0) {
+            let reason = files.iter().find_map(|file| file.records.malformed.clone());
+            return Err(reason.unwrap_or_else(|| "its first record is longer than the sample".into()));
+        }
+        files.retain(|file| file.widths().any(|width| width > 0));
+        let Some(first) = files.first() else { return Err("there are only empty lines in it".into()) };
+        let width = usual(first.widths()).max(1);
+        files.iter_mut().for_each(|file| file.skip_footer(&options, width, false));
+        let header = names(&mut files, given)?;
+        for file in &mut files {
+            if header.is_none() {
+                file.leave_out_titles(width);
+            }
+            file.skip_footer(&options, file.names.as_ref().map_or(width, Vec::len), true);
+            file.is_uneven = file.has_uneven_lines();
+        }
+        let has_header = header.is_some();
+        let names = header.unwrap_or_else(|| numbered_columns(&files));
+        let position = |name: &String| names.iter().position(|known| known == name);
+        let positions = files
+            .iter()
+            .map(|file| match &file.names {
+                Some(own) => own.iter().map(position).collect(),
+                None => (0..names.len()).map(Some).collect(),
+            })
+            .collect();
+        Ok(Self { options, files, has_header, names, positions })
+    }
+
+    /// Passes the values of a column to `take`, until it returns false. Missing values are skipped.
+    fn each_value(&self, column: usize, take: &mut dyn FnMut(&[u8]) -> bool) {
+        for (file, positions) in self.files.iter().zip(&self.positions) {
+            let Some(own) = positions.iter().position(|position| *position == Some(column)) else { continue };
+            let fields = file.rows.clone().filter_map(|at| file.records.field(at, own));
+            if !fields.filter(|field| columns::is_value(field, &self.options)).all(&mut *take) {
+                return;
             }
         }
     }
-    columns
+
+    /// Summarizes each column's fields in its notation.
+    fn summaries(&self, notations: &[Notation]) -> Vec<ColumnSummary> {
+        let (mut columns, mut plain) = (vec![ColumnSummary::default(); notations.len()], Vec::new());
+        for (file, positions) in self.files.iter().zip(&self.positions) {
+            for (field, position) in file.rows.clone().flat_map(|at| file.records.get(at).zip(positions)) {
+                if let Some(column) = *position {
+                    columns[column].add(field, notations[column], &self.options, &mut plain);
+                }
+            }
+        }
+        columns
+    }
+
+    /// Infers the notation of numbers and dates, stores it in the options, and summarizes the columns in it.
+    fn with_types(mut self, given: &UserOptions) -> TypedTable<'a> {
+        let plain = self.summaries(&vec![Notation::default(); self.names.len()]);
+        let types: Vec<_> = plain.iter().map(|column| column.types.clone()).collect();
+        // A sheet's delimiter was not chosen by its author, and says nothing about its locale.
+        let is_sheet = self.files.iter().any(|file| is_workbook(Path::new(&file.sample.name)));
+        let delimiter = Some(self.options.delimiter).filter(|_| !is_sheet);
+        let mut spelling =
+            spelling::find(&self.names, &types, delimiter, |at, take| self.each_value(at, take));
+        spelling.prefer(self.options.written);
+        self.options.written = spelling.written;
+        if given.has(OTHER_DECIMAL) {
+            spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL));
+        } else {
+            self.options.other_decimal = spelling.others();
+        }
+        let notations: Vec<Notation> = self.names.iter().map(|name| self.options.written_in(name)).collect();
+        let is_plain = notations.iter().all(|notation| *notation == Notation::default());
+        let columns = if is_plain { plain } else { self.summaries(&notations) };
+        TypedTable { sampled: self, spelling, notations, columns }
+    }
 }
 
-/// What the texts say; `delimiter`: known by the file's name.
+/// A table with the notation and the summary of each column.
+struct TypedTable<'a> {
+    sampled: SampledTable<'a>,
+    spelling: Spelling,
+    notations: Vec<Notation>,
+    columns: Vec<ColumnSummary>,
+}
+
+impl TypedTable<'_> {
+    /// Scans the files after their samples. Returns whether the inference must be repeated with `remainders`.
+    fn scan(&self, samples: &[Sample], remainders: &mut [Remainder], budget: u64) -> bool {
+        let SampledTable { options, files, positions, .. } = &self.sampled;
+        let columns = self.columns.clone();
+        let mut scanner =
+            Scanner { options, notations: &self.notations, columns, budget, has_layout_change: false };
+        for (sample, remainder) in samples.iter().zip(remainders) {
+            let Some(at) = files.iter().position(|file| std::ptr::eq(file.sample, sample)) else { continue };
+            let found = scanner.scan(&files[at], &positions[at]);
+            remainder.records.extend(found.records);
+            remainder.tail = found.tail;
+        }
+        let differs = |(before, after): (&ColumnSummary, &ColumnSummary)| {
+            before.data_type() != after.data_type() || before.markers != after.markers
+        };
+        scanner.has_layout_change || self.columns.iter().zip(&scanner.columns).any(differs)
+    }
+
+    /// Whether a scan would split and parse the fields in the same way for both tables.
+    fn parses_like(&self, other: &Self) -> bool {
+        let quoting = |table: &Self| (table.sampled.options.quote, table.sampled.options.escape);
+        quoting(self) == quoting(other) && self.notations == other.notations
+    }
+
+    /// The indices of the columns without a narrower type than STRING.
+    fn string_columns(&self) -> impl Iterator<Item = usize> {
+        (0..self.columns.len()).filter(|at| !self.columns[*at].types.is_typed())
+    }
+
+    /// A hint about the first string with surrounding whitespace.
+    fn padding_remark(&self) -> Option<String> {
+        self.string_columns().filter(|_| !self.sampled.options.trims).find_map(|at| {
+            let mut remark = None;
+            self.sampled.each_value(at, &mut |value| {
+                remark = blanks::around(&self.sampled.names[at], value);
+                remark.is_none()
+            });
+            remark
+        })
+    }
+
+    /// Warnings about the columns that a few words turn into strings.
+    fn stray_word_warnings(&self) -> impl Iterator<Item = String> {
+        self.string_columns().filter(|_| self.sampled.options.missing_values.is_none()).filter_map(|at| {
+            let (mut words, mut plain) = (StrayWords::default(), Vec::new());
+            self.sampled.each_value(at, &mut |value| words.add(value, self.notations[at], &mut plain));
+            words.warning(&self.sampled.names[at])
+        })
+    }
+}
+
+/// Infers the table from the samples, and from up to `scan_budget` bytes of the rest of their files.
+/// `delimiter` is the one that the file's extension implies.
 pub(super) fn infer(
     samples: &[Sample],
     delimiter: Option<u8>,
     given: &UserOptions,
+    scan_budget: u64,
 ) -> Result<InferredFormat, String> {
     let delimiter = given
         .csv
@@ -137,76 +330,29 @@ pub(super) fn infer(
         .map(|csv| csv.delimiter)
         .or(delimiter);
     let delimiter = delimiter.or_else(|| samples.iter().find_map(layout::delimiter)).unwrap_or(b',');
-    let mut options = CsvOptions { delimiter, ..given.csv.clone().unwrap_or_default() };
-    let mut files: Vec<File<'_>> = samples.iter().map(|sample| File::read(sample, &options)).collect();
-    if !options.trims && files.first().is_some_and(|file| layout::has_blanks(&file.records)) {
-        options.trims = true;
-        files = samples.iter().map(|sample| File::read(sample, &options)).collect();
-    }
-    if files.iter().all(|file| file.records.len() == 0) {
-        let reason = files.iter().find_map(|file| file.records.malformed.clone());
-        return Err(reason.unwrap_or_else(|| "its first record is longer than the sample".into()));
-    }
-    files.retain(|file| file.widths().any(|width| width > 0));
-    let Some(first) = files.first() else { return Err("there are only empty lines in it".into()) };
-    let width = usual(first.widths()).max(1);
-    for file in &mut files {
-        file.leave_out_notes(&options, width);
-    }
-    let names = names(&mut files, given)?;
-    if names.is_none() {
-        files.iter_mut().for_each(|file| file.leave_out_titles(width));
-    }
-    let mut width = names.as_ref().map_or_else(|| files[0].widths().max().unwrap_or(1), Vec::len);
-    if names.is_none() {
-        let fields =
-            |file: &File<'_>| file.rows.clone().take(1_000).map(|at| file.records.get(at).len()).max();
-        width = width.max(files.iter().filter_map(fields).min().unwrap_or(1));
-    }
-    // Where each field of a file goes.
-    let place = |name: &String| names.as_ref()?.iter().position(|known| known == name);
-    let places: Vec<Vec<Option<usize>>> = files
-        .iter()
-        .map(|file| match &file.names {
-            Some(own) => own.iter().map(place).collect(),
-            None => (0..width).map(Some).collect(),
-        })
-        .collect();
-    let column_names = names.clone().unwrap_or_else(|| column_names((0..width).map(|_| &b""[..])));
-    let plain = seen(&files, &places, &vec![Notation::default(); width]);
-    let values = |column: usize, take: &mut dyn FnMut(&[u8]) -> bool| {
-        for (file, places) in files.iter().zip(&places) {
-            let own = places.iter().position(|place| *place == Some(column));
-            if !own.is_none_or(|own| file.each(own, take)) {
-                return;
-            }
-        }
+    let options = CsvOptions { delimiter, exact: true, ..given.csv.clone().unwrap_or_default() };
+    let analyze = |remainders: &[Remainder]| {
+        SampledTable::read(samples, remainders, options.clone(), given).map(|table| table.with_types(given))
     };
-    // What a sheet's text has between its fields is ours.
-    let is_sheet = samples.iter().any(|sample| is_workbook(Path::new(&sample.name)));
-    let mut spelling = spelling::find(&column_names, &plain, Some(delimiter).filter(|_| !is_sheet), values);
-    spelling.prefer(options.written);
-    options.written = spelling.written;
-    if given.has(OTHER_DECIMAL) {
-        spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL));
-    } else {
-        options.other_decimal = spelling.others();
+    let mut remainders = vec![Remainder::default(); samples.len()];
+    let mut table = analyze(&remainders)?;
+    for _ in 0..MAX_SCANS {
+        if !table.scan(samples, &mut remainders, scan_budget) {
+            break;
+        }
+        let scanned = std::mem::replace(&mut table, analyze(&remainders)?);
+        if table.parses_like(&scanned) {
+            break;
+        }
     }
-    let written: Vec<Notation> = column_names.iter().map(|name| options.written_in(name)).collect();
-    let is_plain = written.iter().all(|written| *written == Notation::default());
-    let columns = if is_plain { plain } else { seen(&files, &places, &written) };
-    let mut padded = None;
-    for at in (0..width).filter(|at| !options.trims && !columns[*at].is_typed()) {
-        values(at, &mut |value| {
-            padded = padded.take().or_else(|| blanks::around(&column_names[at], value));
-            padded.is_none()
-        });
-    }
-    spelling.remarks.extend(padded);
-    let fields = column_names.into_iter().zip(&columns);
-    let fields: Vec<Field> =
-        fields.map(|(name, seen)| Field::new(name, seen.data_type(TimestampFormat::Sql))).collect();
-    Ok(told(&files, &options, names.is_some(), fields, spelling))
+    Ok(report::inferred_format(&table, given))
+}
+
+/// The column names of files without a header: `column0`, `column1`, ….
+fn numbered_columns(files: &[File<'_>]) -> Vec<String> {
+    let fields = |file: &File<'_>| file.rows.clone().take(1_000).map(|at| file.records.get(at).len()).max();
+    let width = files[0].widths().max().unwrap_or(1).max(files.iter().filter_map(fields).min().unwrap_or(1));
+    column_names((0..width).map(|_| &b""[..]))
 }
 
 /// The names of all columns; `None`: the files have no header.
@@ -241,84 +387,5 @@ fn names(files: &mut [File<'_>], given: &UserOptions) -> Result<Option<Vec<Strin
             }
         }
     }
-    let width = |file: &File<'_>| file.names.as_ref().map_or(0, Vec::len);
-    for file in files.iter_mut() {
-        let (width, row) = (width(file), file.rows.start - usize::from(file.has_units));
-        let is_uneven = |at: usize| {
-            let fields = file.records.get(at).len();
-            fields < width || fields > width + 1 || (fields > 1 && filled(&file.records, at) == 0)
-        };
-        let header = file.records.get(row - 1).len();
-        file.is_uneven = file.above > 0
-            || file.notes > 0
-            || file.has_units
-            || header < width
-            || file.rows.clone().any(is_uneven);
-    }
     Ok(Some(names))
-}
-
-/// The table with its options, and what a person should know of it.
-fn told(
-    files: &[File<'_>],
-    csv: &CsvOptions,
-    has_header: bool,
-    columns: Vec<Field>,
-    spelling: spelling::Spelling,
-) -> InferredFormat {
-    let mut options = vec![("format", "csv".to_owned()), ("csv.null-literal", String::new())];
-    if csv.delimiter != b',' {
-        let text =
-            if csv.delimiter == b'\t' { "\\t".to_owned() } else { char::from(csv.delimiter).to_string() };
-        options.push(("csv.field-delimiter", text));
-    }
-    if csv.trims {
-        options.push(("csv.trim-blanks", "true".to_owned()));
-    }
-    let mut format =
-        if has_header { "csv with a header line" } else { "csv without a header line" }.to_owned();
-    if has_header {
-        let names = files.iter().map(|file| &file.names);
-        let differ =
-            names.clone().any(|names| *names != files[0].names) || files.len() == super::MAX_SAMPLED_FILES;
-        let option = if differ || files.iter().any(|file| file.is_uneven) {
-            "csv.columns-by-name"
-        } else {
-            "csv.ignore-first-line"
-        };
-        options.push((option, "true".to_owned()));
-    } else if files.iter().any(|file| file.is_uneven) {
-        options.push(("csv.columns-by-name", "true".to_owned()));
-    }
-    let mut details = Vec::new();
-    if let Some(decimal) = spelling.written.decimal {
-        options.push(("csv.decimal-separator", char::from(decimal).to_string()));
-        details.push(format!("numbers as {}", if decimal == b',' { "1.234,50" } else { "1,234.50" }));
-    }
-    if !csv.other_decimal.is_empty() {
-        options.push((OTHER_DECIMAL, csv.other_decimal.join(";")));
-        details.push(format!("with the other decimal separator in {}", csv.other_decimal.join(" and ")));
-    }
-    if let Some(order) = spelling.written.dates {
-        options.push(("csv.date-order", order.name().to_owned()));
-        details.push(format!("dates as {}", order.name()));
-    }
-    let lines = |count: usize| if count == 1 { "1 line".to_owned() } else { format!("{count} lines") };
-    let count = |count: fn(&File<'_>) -> usize| files.iter().map(count).sum::<usize>();
-    let top = if has_header { "above the header" } else { "above the rows" };
-    match (count(|file| file.above), count(|file| file.notes)) {
-        (0, 0) => {}
-        (above, 0) => details.push(format!("without {} {top}", lines(above))),
-        (0, below) => details.push(format!("without {} at the end", lines(below))),
-        (above, below) => {
-            details.push(format!("without {} {top} and {below} at the end", lines(above)));
-        }
-    }
-    if files.iter().any(|file| file.has_units) {
-        details.push("without the line of units".to_owned());
-    }
-    if !details.is_empty() {
-        format = format!("{format} ({})", details.join(", "));
-    }
-    InferredFormat { options, columns, format, remarks: spelling.remarks }
 }

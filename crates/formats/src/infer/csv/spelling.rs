@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use streamkeeper_types::text::notation::{self, DateOrder, Notation};
 use streamkeeper_types::text::number::trim;
 
-use crate::csv::{OTHER_DECIMAL, Records};
+use crate::csv::OTHER_DECIMAL;
 use crate::value_types::TypeCandidates;
 
 const COMMA: u8 = 1;
@@ -231,14 +231,4 @@ fn numbers(
             ));
         }
     }
-}
-
-/// The fields of one column, of the records from `first` up to `end`, as long as they are asked for.
-pub(super) fn each(
-    records: &Records,
-    rows: std::ops::Range<usize>,
-    column: usize,
-    take: &mut dyn FnMut(&[u8]) -> bool,
-) -> bool {
-    rows.filter_map(|at| records.field(at, column)).filter(|field| !trim(field).is_empty()).all(take)
 }

@@ -1,0 +1,345 @@
+//! Reads the rows of an Avro object container file, one block at a time. Columns are matched by name.
+//!
+//! Invariant: every length in the file is validated before memory is allocated for it.
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use arrow::array::{RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::container::{MAGIC, MAX_BLOCK_BYTES, SYNC_BYTES, decompressed};
+use super::decode::read_value;
+use super::schema::{Names, Schema, WriterSchema};
+use super::sql_types;
+use crate::codec::BATCH_ROWS;
+use crate::column::Column;
+use crate::file::ranges::RandomAccessFile;
+
+/// The size of one read, which is one request in S3.
+const READ_BYTES: usize = 1 << 20;
+
+fn corrupt(reason: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, reason.into())
+}
+
+fn failed(path: &Path, error: &io::Error) -> OperatorError {
+    let reason = match error.kind() {
+        ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
+        ErrorKind::InvalidData => error.to_string(),
+        _ => return OperatorError::io(format!("cannot read {}", path.display()), error),
+    };
+    OperatorError::fatal(format!("{}: not a readable Avro file: {reason}", path.display()))
+}
+
+/// Reads a file, an object or a spooled pipe from its start.
+struct SequentialReader {
+    file: RandomAccessFile,
+    offset: u64,
+}
+
+impl Read for SequentialReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = (self.file.length - self.offset).min(into.len() as u64) as usize;
+        if length > 0 {
+            into[..length].copy_from_slice(&self.file.read(self.offset, length)?);
+            self.offset += length as u64;
+        }
+        Ok(length)
+    }
+}
+
+/// A container file whose header has been read.
+struct Container {
+    input: BufReader<SequentialReader>,
+    schema: String,
+    codec: Vec<u8>,
+    sync: [u8; SYNC_BYTES],
+}
+
+impl Container {
+    fn open(path: &Path) -> io::Result<Self> {
+        let reader = SequentialReader { file: RandomAccessFile::open(path)?, offset: 0 };
+        let input = BufReader::with_capacity(READ_BYTES, reader);
+        let mut file = Self { input, schema: String::new(), codec: b"null".to_vec(), sync: [0; SYNC_BYTES] };
+        if file.array::<4>()? != MAGIC {
+            return Err(corrupt("it does not start with the header of an object container file"));
+        }
+        loop {
+            let count = file.long()?;
+            if count == 0 {
+                break;
+            }
+            if count < 0 {
+                // The size of the entries in bytes.
+                file.long()?;
+            }
+            for _ in 0..count.unsigned_abs() {
+                let (key, value) = (file.bytes()?, file.bytes()?);
+                match key.as_slice() {
+                    b"avro.schema" => file.schema = String::from_utf8_lossy(&value).into_owned(),
+                    b"avro.codec" => file.codec = value,
+                    _ => {}
+                }
+            }
+        }
+        file.sync = file.array()?;
+        Ok(file)
+    }
+
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn long(&mut self) -> io::Result<i64> {
+        let mut value = 0u64;
+        for shift in (0..64).step_by(7) {
+            let [byte] = self.array()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
+            }
+        }
+        Err(corrupt("a number is too long"))
+    }
+
+    fn bytes(&mut self) -> io::Result<Vec<u8>> {
+        let length = u64::try_from(self.long()?).ok().filter(|length| *length <= MAX_BLOCK_BYTES as u64);
+        let length =
+            length.ok_or_else(|| corrupt(format!("a length exceeds {} MiB", MAX_BLOCK_BYTES >> 20)))?;
+        let mut bytes = Vec::new();
+        if (&mut self.input).take(length).read_to_end(&mut bytes)? as u64 != length {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes)
+    }
+
+    /// The next block's number of records and its compressed bytes; `None` at the end of the file.
+    fn next_block(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        if self.input.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let (count, block) = (self.long()?, self.bytes()?);
+        let has_marker = self.array::<SYNC_BYTES>()? == self.sync;
+        let count = u64::try_from(count).ok().filter(|_| has_marker);
+        Ok(Some((count.ok_or_else(|| corrupt("a block is corrupt"))?, block)))
+    }
+
+    fn writer_schema(&self) -> io::Result<WriterSchema> {
+        let written = WriterSchema::parse(&self.schema, Names::default())
+            .map_err(|reason| corrupt(format!("its schema is invalid: {reason}")))?;
+        match written.root {
+            Schema::Record(_) => Ok(written),
+            _ => Err(corrupt("its values are not records")),
+        }
+    }
+
+    /// Call [`Container::writer_schema`] first, which rejects invalid JSON.
+    fn columns(&self) -> (Vec<Field>, Vec<String>) {
+        sql_types::columns(&serde_json::from_str(&self.schema).unwrap_or_default())
+    }
+}
+
+/// The columns of a file, and the names of the fields that have no SQL type.
+///
+/// # Errors
+/// When the file cannot be read, or its header is corrupt.
+pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>)> {
+    let columns = Container::open(path).and_then(|file| file.writer_schema().map(|_| file.columns()));
+    columns.map_err(|error| failed(path, &error))
+}
+
+/// Reads the rows of a file from a given position.
+pub struct AvroRows {
+    path: PathBuf,
+    file: Container,
+    written: WriterSchema,
+    schema: SchemaRef,
+    /// One per field of the writer schema; `None` is skipped.
+    builders: Vec<Option<Column>>,
+    /// For each requested column, its index in `builders`, if the file has it.
+    sources: Vec<Option<usize>>,
+    /// The current block, the offset of its next record, and the number of its unread records.
+    block: Vec<u8>,
+    offset: usize,
+    unread: u64,
+    position: u64,
+}
+
+impl AvroRows {
+    /// Opens a file to read `columns`, after its first `position` rows.
+    ///
+    /// # Errors
+    /// When it cannot be read, or has fewer rows.
+    pub fn open(path: &Path, columns: &[Field], position: u64) -> OperatorResult<Self> {
+        let file = Container::open(path).map_err(|e| failed(path, &e))?;
+        let written = file.writer_schema().map_err(|e| failed(path, &e))?;
+        let fields = record_fields(&written);
+        let builder = |(name, _): &(String, Schema)| {
+            columns.iter().find(|column| column.name == *name).map(|column| Column::new(&column.data_type))
+        };
+        let source = |column: &Field| fields.iter().position(|(name, _)| *name == column.name);
+        let mut rows = Self {
+            path: path.to_owned(),
+            schema: to_arrow_schema(columns),
+            builders: fields.iter().map(builder).collect(),
+            sources: columns.iter().map(source).collect(),
+            file,
+            written,
+            block: Vec::new(),
+            offset: 0,
+            unread: 0,
+            position: 0,
+        };
+        rows.skip_to(position)?;
+        Ok(rows)
+    }
+
+    /// The file's own columns.
+    pub fn stored_columns(&self) -> Vec<Field> {
+        self.file.columns().0
+    }
+
+    /// The number of the file's rows that have been read.
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// At most `max_rows` rows; `None` at the end.
+    ///
+    /// # Errors
+    /// When the file is corrupt, or a value does not fit its column.
+    pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
+        let (mut rows, mut bytes) = (0, 0);
+        while rows < max_rows.min(BATCH_ROWS) && bytes < MAX_BATCH_BYTES && self.has_record(0)? {
+            bytes += self.read_record(true)?;
+            rows += 1;
+        }
+        if rows == 0 {
+            return Ok(None);
+        }
+        let finished =
+            self.builders.iter_mut().map(|builder| builder.as_mut().map(Column::finish).transpose());
+        let finished = finished.collect::<Result<Vec<_>, _>>()?;
+        let arrays = self.sources.iter().zip(self.schema.fields()).map(|(source, field)| {
+            let array = source.and_then(|at| finished[at].clone());
+            array.unwrap_or_else(|| new_null_array(field.data_type(), rows))
+        });
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        Ok(Some(RecordBatch::try_new_with_options(self.schema.clone(), arrays.collect(), &options)?))
+    }
+
+    fn skip_to(&mut self, position: u64) -> OperatorResult<()> {
+        while self.position < position && self.has_record(position)? {
+            if self.position < position {
+                self.read_record(false)?;
+            }
+        }
+        if self.position < position {
+            return Err(OperatorError::fatal(format!(
+                "{} has fewer than the {position} rows that had been read when the checkpoint was \
+                 taken: it was replaced; start without the checkpoint to read it again",
+                self.path.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Loads the next block if necessary. Blocks that end at or before row `skip_to` are not decompressed.
+    fn has_record(&mut self, skip_to: u64) -> OperatorResult<bool> {
+        let failed = |error: io::Error| failed(&self.path, &error);
+        while self.unread == 0 {
+            if self.offset < self.block.len() {
+                return Err(failed(corrupt("a block has more bytes than records")));
+            }
+            let Some((count, stored)) = self.file.next_block().map_err(failed)? else { return Ok(false) };
+            if count > 0 && count <= skip_to.saturating_sub(self.position) {
+                self.position += count;
+                continue;
+            }
+            self.block = decompressed(&self.file.codec, &stored).map_err(corrupt).map_err(failed)?;
+            if count > self.block.len() as u64 {
+                return Err(failed(corrupt("a block has more records than bytes")));
+            }
+            (self.offset, self.unread) = (0, count);
+        }
+        Ok(true)
+    }
+
+    /// Decodes or skips the next record of the block, and returns its size.
+    fn read_record(&mut self, is_wanted: bool) -> OperatorResult<usize> {
+        let mut rest = &self.block[self.offset..];
+        for ((name, schema), builder) in record_fields(&self.written).iter().zip(&mut self.builders) {
+            let builder = builder.as_mut().filter(|_| is_wanted);
+            rest = read_value(rest, &self.written, schema, builder).map_err(|reason| {
+                let (path, row) = (self.path.display(), self.position + 1);
+                OperatorError::fatal(format!("{path}, row {row}, column `{name}`: {reason}"))
+            })?;
+        }
+        let size = self.block.len() - self.offset - rest.len();
+        self.offset += size;
+        self.unread -= 1;
+        self.position += 1;
+        Ok(size)
+    }
+}
+
+fn record_fields(written: &WriterSchema) -> &[(String, Schema)] {
+    if let Schema::Record(fields) = &written.root { fields } else { &[] }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::AsArray;
+    use arrow::datatypes::Int64Type;
+
+    use super::super::container::{Datum, write};
+    use super::*;
+
+    const SCHEMA: &str = r#"{"type": "record", "name": "r", "fields": [
+        {"name": "text", "type": "string"}, {"name": "n", "type": ["null", "long"]}]}"#;
+
+    fn file(rows: i64, text_bytes: usize) -> Vec<u8> {
+        let record =
+            |n| Datum::Record(vec![("text", Datum::Bytes(vec![b'x'; text_bytes])), ("n", Datum::Long(n))]);
+        write(SCHEMA, &[], (0..rows).map(record)).unwrap()
+    }
+
+    fn numbers(path: &Path, position: u64) -> OperatorResult<Vec<i64>> {
+        let columns = [Field::new("n", streamkeeper_types::schema::TypeKind::BigInt.into())];
+        let (mut rows, mut numbers) = (AvroRows::open(path, &columns, position)?, Vec::new());
+        while let Some(batch) = rows.next(3)? {
+            numbers.extend(batch.column(0).as_primitive::<Int64Type>().values());
+            assert_eq!(rows.position(), position + numbers.len() as u64);
+        }
+        Ok(numbers)
+    }
+
+    #[test]
+    fn reading_resumes_at_every_row() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.avro");
+        // Four records per block.
+        std::fs::write(&path, file(10, 20_000)).unwrap();
+        for position in 0..=10 {
+            assert_eq!(numbers(&path, position).unwrap(), (position as i64..10).collect::<Vec<_>>());
+        }
+        assert!(numbers(&path, 11).unwrap_err().to_string().contains("fewer than the 11 rows"));
+    }
+
+    #[test]
+    fn a_truncated_file_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, whole, header) = (directory.path().join("a.avro"), file(3, 5), file(0, 0).len());
+        for length in (0..whole.len()).filter(|length| *length != header) {
+            std::fs::write(&path, &whole[..length]).unwrap();
+            let error = numbers(&path, 0).unwrap_err().to_string();
+            assert!(error.contains("not a readable Avro file"), "{length}: {error}");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Detects CSV files that do not quote as in RFC 4180: dumps without quoting, and quotes escaped as `\"`.
+//!
+//! Invariant: another dialect is only chosen if the standard one fails, or if it would join lines of a TSV
+//! file that are all complete records.
+
+use super::File;
+use crate::csv::{CsvOptions, Records, UNCLOSED_QUOTE};
+
+/// The options with which the files are well-formed, if `options` are not. `standard` has the files as read
+/// with `options`, and `read` reads them with others.
+pub(super) fn detect<'a>(
+    options: &CsvOptions,
+    standard: &[File<'a>],
+    read: impl Fn(&CsvOptions) -> Vec<File<'a>>,
+) -> Option<CsvOptions> {
+    let error = standard.iter().find_map(|file| file.records.malformed.as_deref());
+    let is_tsv = options.delimiter == b'\t';
+    let joins_lines = |file: &File<'_>| (0..file.records.len()).any(|at| file.records.spans_lines(at));
+    if error.is_none() && !(is_tsv && standard.iter().any(joins_lines)) {
+        return None;
+    }
+    if error.is_some() {
+        let escaped = CsvOptions { escape: Some(b'\\'), ..options.clone() };
+        let files = read(&escaped);
+        // A sample may end within the value that was malformed before, which proves nothing.
+        let reads_further = |(file, before): (&File<'_>, &File<'_>)| {
+            file.records.malformed.is_none()
+                && (before.records.malformed.is_none() || file.records.len() > before.records.len())
+        };
+        if files.iter().zip(standard).all(reads_further) {
+            return Some(escaped);
+        }
+    }
+    let unquoted = CsvOptions { quote: None, ..options.clone() };
+    let files = read(&unquoted);
+    // With other delimiters, quoting is the rule: the file is more likely truncated or corrupt.
+    let is_plausible = is_tsv
+        || !error.is_some_and(|error| error.starts_with(UNCLOSED_QUOTE))
+            && !files.iter().any(|file| has_quoted_field(&file.records));
+    (is_plausible && files.iter().all(|file| is_unquoted_table(&file.records))).then_some(unquoted)
+}
+
+fn has_quoted_field(records: &Records) -> bool {
+    (0..records.len()).flat_map(|at| records.get(at)).any(|field| matches!(field, [b'"', .., b'"']))
+}
+
+/// Whether all lines have the same number of fields, and the first line has no quoted one.
+fn is_unquoted_table(records: &Records) -> bool {
+    let mut lines = (0..records.len()).filter(|at| !records.is_blank(*at));
+    let Some(first) = lines.next() else { return true };
+    let width = records.get(first).len();
+    width > 1
+        && !records.get(first).any(|field| field.starts_with(b"\""))
+        && lines.all(|at| records.get(at).len() == width)
+}

@@ -1,0 +1,101 @@
+//! Scans the part of a CSV file after its sample for records that change the inferred schema.
+//!
+//! Those records are added to the sample, and the inference is repeated. So a value has the same effect
+//! wherever it is in the file.
+//!
+//! Invariant: a record is collected only if it changes a column's summary, which can happen a bounded number
+//! of times, or if it casts doubt on the quoting.
+
+use streamkeeper_types::text::notation::Notation;
+
+use super::File;
+use super::columns::ColumnSummary;
+use crate::csv::{Coverage, CsvOptions, Records, TAIL_BYTES, footer};
+
+/// What scans have found after a file's sample.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Remainder {
+    /// The text of the collected records.
+    pub(super) records: Vec<u8>,
+    /// The last records of the file, if a scan has reached them.
+    pub(super) tail: Vec<u8>,
+}
+
+/// Scans the files of one table.
+pub(super) struct Scanner<'a> {
+    pub(super) options: &'a CsvOptions,
+    pub(super) notations: &'a [Notation],
+    pub(super) columns: Vec<ColumnSummary>,
+    pub(super) budget: u64,
+    /// A footer or doubtful quoting was found, which the columns' summaries do not show.
+    pub(super) has_layout_change: bool,
+}
+
+impl Scanner<'_> {
+    /// Scans one file. `positions` maps its fields to the table's columns.
+    pub(super) fn scan(&mut self, file: &File<'_>, positions: &[Option<usize>]) -> Remainder {
+        let mut found = Remainder::default();
+        let Some(source) = &file.sample.source else { return found };
+        let (mut budget, mut plain) = (self.budget, Vec::new());
+        let mut checks_line_ends = self.options.delimiter == b'\t';
+        source.read(file.sampled_bytes, &mut budget, |text, is_last| {
+            // The footer is not part of the rows, so the last bytes wait for the end of the file.
+            let text = if is_last { text } else { &text[..text.len().saturating_sub(TAIL_BYTES)] };
+            let records = Records::read(self.options, text, is_last, usize::MAX);
+            let mut rows = records.len();
+            if is_last && records.malformed.is_none() {
+                let first =
+                    (0..rows).find(|at| text.len() - records.offset(*at) <= TAIL_BYTES).unwrap_or(rows);
+                found.tail = text[records.offset(first)..].to_vec();
+                let footer = footer(self.options, &found.tail, positions.len(), Coverage::LastRows);
+                self.has_layout_change |= footer != file.footer && file.sample.tail.is_empty();
+                rows -= footer.records;
+            }
+            for at in 0..rows {
+                let spans_lines = checks_line_ends && records.spans_lines(at);
+                checks_line_ends &= !spans_lines;
+                self.has_layout_change |= spans_lines;
+                // A short record fails the job. In the sample it would make the reader pad it with NULL.
+                let is_row = file.is_uneven || records.get(at).len() >= positions.len();
+                if is_row && self.add(&records, at, positions, &mut plain) || spans_lines {
+                    found.collect(&text[records.offset(at)..records.offset(at + 1)]);
+                }
+            }
+            let used = records.offset(records.len());
+            if records.malformed.is_some() {
+                found.collect(text[used..].split_inclusive(|byte| *byte == b'\n').next()?);
+                self.has_layout_change = true;
+                return None;
+            }
+            Some(used)
+        });
+        self.budget = budget;
+        found
+    }
+
+    /// Adds a record to the columns' summaries, and returns whether one of them has changed.
+    fn add(
+        &mut self,
+        records: &Records,
+        at: usize,
+        positions: &[Option<usize>],
+        plain: &mut Vec<u8>,
+    ) -> bool {
+        let mut is_changed = false;
+        for (field, position) in records.get(at).zip(positions) {
+            if let Some(column) = *position {
+                is_changed |= self.columns[column].add(field, self.notations[column], self.options, plain);
+            }
+        }
+        is_changed
+    }
+}
+
+impl Remainder {
+    fn collect(&mut self, record: &[u8]) {
+        self.records.extend_from_slice(record);
+        if !record.ends_with(b"\n") {
+            self.records.push(b'\n');
+        }
+    }
+}

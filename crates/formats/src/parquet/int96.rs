@@ -1,0 +1,130 @@
+//! Chooses the unit in which INT96 timestamps are decoded, and checks that it holds their values.
+//!
+//! An INT96 has nanosecond precision in any year, and no statistics. No 64-bit unit covers both, and the
+//! `parquet` crate wraps around on overflow, so the values are inspected in a separate pass.
+
+use std::sync::Arc;
+
+use arrow::datatypes::{DataType, FieldRef, Fields, TimeUnit};
+use parquet::basic::Type as Physical;
+use parquet::column::page::PageReader;
+use parquet::column::reader::ColumnReaderImpl;
+use parquet::data_type::{Int96, Int96Type};
+use parquet::errors::Result;
+use parquet::schema::types::{ColumnDescPtr, SchemaDescriptor};
+
+use crate::codec::BATCH_ROWS;
+
+/// What the values of an INT96 column chunk require of their unit.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Int96Range {
+    /// A value is outside the years 1678 to 2261, which nanoseconds cover.
+    pub(super) has_distant_date: bool,
+    has_micros: bool,
+    has_nanos: bool,
+}
+
+impl Int96Range {
+    pub(super) fn of(column: ColumnDescPtr, pages: Box<dyn PageReader>) -> Result<Self> {
+        let mut reader = ColumnReaderImpl::<Int96Type>::new(column, pages);
+        let (mut definitions, mut repetitions, mut values) = (Vec::new(), Vec::new(), Vec::new());
+        let mut range = Self::default();
+        loop {
+            let (records, _, levels) = reader.read_records(
+                BATCH_ROWS,
+                Some(&mut definitions),
+                Some(&mut repetitions),
+                &mut values,
+            )?;
+            if records == 0 && levels == 0 {
+                return Ok(range);
+            }
+            values.drain(..).for_each(|value| range.add(&value));
+            definitions.clear();
+            repetitions.clear();
+        }
+    }
+
+    fn add(&mut self, value: &Int96) {
+        let (micros, nanos) = (value.to_micros(), value.to_nanos());
+        // Both are derived from the same value, so they only differ by more if the nanoseconds wrapped.
+        self.has_distant_date |= (i128::from(micros) * 1_000 - i128::from(nanos)).abs() >= 1_000;
+        self.has_nanos |= nanos != micros.wrapping_mul(1_000);
+        self.has_micros |= micros % 1_000 != 0;
+    }
+
+    /// Whether decoding in this unit drops digits.
+    pub(super) fn is_truncated_by(self, unit: TimeUnit) -> bool {
+        match unit {
+            TimeUnit::Nanosecond => false,
+            TimeUnit::Microsecond => self.has_nanos,
+            TimeUnit::Millisecond | TimeUnit::Second => self.has_nanos || self.has_micros,
+        }
+    }
+}
+
+/// The indices of a file's INT96 leaf columns.
+pub(super) fn leaves(schema: &SchemaDescriptor) -> impl Iterator<Item = usize> + '_ {
+    (0..schema.num_columns()).filter(|leaf| schema.column(*leaf).physical_type() == Physical::INT96)
+}
+
+/// Gives each INT96 leaf, at any depth, the unit of the table's column.
+pub(super) struct UnitHints<'a> {
+    schema: &'a SchemaDescriptor,
+    next_leaf: usize,
+    /// The INT96 leaves that are read as timestamps, with their units.
+    pub(super) units: Vec<(usize, TimeUnit)>,
+}
+
+impl<'a> UnitHints<'a> {
+    pub(super) fn new(schema: &'a SchemaDescriptor) -> Self {
+        Self { schema, next_leaf: 0, units: Vec::new() }
+    }
+
+    /// The file's fields, with the units that the fields of the same names in `wanted` have.
+    pub(super) fn fields(&mut self, stored: &Fields, wanted: Option<&Fields>) -> Fields {
+        let wanted = |name: &str| wanted?.find(name).map(|(_, field)| field.data_type());
+        stored.iter().map(|field| self.field(field, wanted(field.name()))).collect()
+    }
+
+    fn field(&mut self, stored: &FieldRef, wanted: Option<&DataType>) -> FieldRef {
+        let data_type = match stored.data_type() {
+            DataType::Struct(fields) => DataType::Struct(self.fields(fields, struct_fields(wanted))),
+            DataType::List(item) => DataType::List(self.field(item, item_type(wanted))),
+            DataType::Map(entries, sorted) => {
+                DataType::Map(self.entries(entries, item_type(wanted)), *sorted)
+            }
+            leaf => self.leaf(leaf, wanted),
+        };
+        Arc::new(stored.as_ref().clone().with_data_type(data_type))
+    }
+
+    /// A map's key and value are matched by position, because writers name them differently.
+    fn entries(&mut self, stored: &FieldRef, wanted: Option<&DataType>) -> FieldRef {
+        let wanted = |at: usize| struct_fields(wanted)?.get(at).map(|field| field.data_type());
+        let pair = struct_fields(Some(stored.data_type())).into_iter().flatten().enumerate();
+        let pair: Fields = pair.map(|(at, field)| self.field(field, wanted(at))).collect();
+        Arc::new(stored.as_ref().clone().with_data_type(DataType::Struct(pair)))
+    }
+
+    fn leaf(&mut self, stored: &DataType, wanted: Option<&DataType>) -> DataType {
+        let leaf = self.next_leaf;
+        self.next_leaf += 1;
+        let is_int96 = self.schema.columns().get(leaf).is_some_and(|c| c.physical_type() == Physical::INT96);
+        match wanted {
+            Some(DataType::Timestamp(unit, _)) if is_int96 => {
+                self.units.push((leaf, *unit));
+                DataType::Timestamp(*unit, None)
+            }
+            _ => stored.clone(),
+        }
+    }
+}
+
+fn struct_fields(of: Option<&DataType>) -> Option<&Fields> {
+    if let DataType::Struct(fields) = of? { Some(fields) } else { None }
+}
+
+fn item_type(of: Option<&DataType>) -> Option<&DataType> {
+    if let DataType::List(item) | DataType::Map(item, _) = of? { Some(item.data_type()) } else { None }
+}
