@@ -278,7 +278,7 @@ fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(P
 /// How rows are shown; `None`: as the print connector prints them.
 fn settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
     match output {
-        Some((_, format)) => Some(Settings::new(*format, None, config)),
+        Some((_, format)) => Some(Settings { is_file: true, ..Settings::new(*format, None, config) }),
         None => terminal::settings(args.format, config),
     }
 }
@@ -378,6 +378,14 @@ fn run_job(
     if let Some((query, settings)) = &shown {
         let out = match output {
             Some((path, _)) => {
+                let mut inputs = planned.input_paths().iter().chain(&args.file).chain(&args.init);
+                if inputs.any(|input| result_file::is_among(path, input)) {
+                    return Err(Failure::usage(format!(
+                        "--output would overwrite {}, which this command reads: write to another file, \
+                         outside the queried directories and patterns",
+                        path.display()
+                    )));
+                }
                 let failed = |e| Failure::usage(format!("cannot write {}: {e}", path.display()));
                 let (created, out) = OutputFile::create(path, !query.bounded).map_err(failed)?;
                 place = Some(created);

@@ -107,7 +107,7 @@ fn a_result_is_written_as_its_file_is_called() {
     let refused = fail("SELECT 1; SELECT 2;", &["--output", "r.csv"], 2);
     assert!(refused.contains("one SELECT"), "{refused}");
     // A query that fails leaves the file as it was.
-    let output = run(query(directory.path(), "SELECT CAST(k AS INT) FROM 'r.csv'", &["-o", "r.csv"]), "");
+    let output = run(query(directory.path(), "SELECT CAST(k AS INT) FROM 'r.tsv'", &["-o", "r.csv"]), "");
     assert!(!output.status.success());
     assert!(std::fs::read_to_string(path("r.csv")).expect("a text").starts_with("k,v,d\n"));
 }

@@ -4,7 +4,11 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::file::{files, zip};
 
 use super::Format;
 
@@ -35,6 +39,17 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
         )),
         _ => Ok(None),
     }
+}
+
+/// Whether `output` is one of the files that `input` stands for, under any name.
+pub(crate) fn is_among(output: &Path, input: &Path) -> bool {
+    let identity = |path: &Path| {
+        std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|file| (file.dev(), file.ino()))
+    };
+    // The job reports an input that cannot be listed.
+    let inputs = || files::list(input).unwrap_or_default();
+    let Some(output) = identity(output).filter(|_| !is_remote(input)) else { return false };
+    inputs().iter().any(|file| identity(zip::stored_at(&file.path)) == Some(output))
 }
 
 /// An output file that appears under its final name once the result is complete.

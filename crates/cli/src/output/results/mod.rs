@@ -125,6 +125,8 @@ pub(crate) struct Settings {
     pub(crate) most_shown: Option<u64>,
     /// Where the days of a TIMESTAMP_LTZ begin.
     pub(crate) zone: Zone,
+    /// The rows go to a file, which may be opened in a spreadsheet.
+    pub(crate) is_file: bool,
 }
 
 impl Settings {
@@ -143,6 +145,7 @@ impl Settings {
             max_rows: usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX),
             most_shown: None,
             zone: config::time_zone(config),
+            is_file: false,
         }
     }
 }
@@ -334,7 +337,8 @@ impl QueryOutput {
         let writer = match (form, picture) {
             (_, Some(kind)) => Writer::Chart(ChartWriter::new(kind, &query.columns, settings.zone)?),
             (Some(form), None) => {
-                let mut encoder = RowEncoder::new(form, &query.columns).map_err(|e| e.to_string())?;
+                let create = if settings.is_file { RowEncoder::for_file } else { RowEncoder::new };
+                let mut encoder = create(form, &query.columns).map_err(|e| e.to_string())?;
                 encoder.begin(&mut text).map_err(|e| e.to_string())?;
                 Writer::Text(encoder)
             }
