@@ -17,7 +17,7 @@ pub enum Kind {
     Semicolon,
     /// `\G`, which ends a statement whose rows are shown one column a line.
     Vertical,
-    /// Any other character that is no white space.
+    /// Any other character that is not whitespace, or an `E'…'` literal.
     Other,
 }
 
@@ -72,6 +72,10 @@ fn first(text: &str) -> Option<(Kind, usize, bool)> {
             let (length, is_open) = quoted(text, character);
             (Kind::Quoted(character), length, is_open)
         }
+        'e' | 'E' if text[1..].starts_with('\'') => {
+            let (length, is_open) = escaped(text.as_bytes());
+            (Kind::Other, length, is_open)
+        }
         '-' if text.starts_with("--") => {
             // The end of the line closes it, and so does the end of the text.
             (Kind::Comment, text.find('\n').unwrap_or(text.len()), false)
@@ -103,6 +107,19 @@ fn quoted(text: &str, quote: char) -> (usize, bool) {
     (text.len(), true)
 }
 
+/// The length of an `E'…'` literal, in which a backslash also escapes a quote, and whether it is open.
+fn escaped(text: &[u8]) -> (usize, bool) {
+    let mut at = 2;
+    while let Some(rest) = text.get(at..) {
+        match rest {
+            [b'\\', _, ..] | [b'\'', b'\'', ..] => at += 2,
+            [b'\'', ..] => return (at + 1, false),
+            _ => at += 1,
+        }
+    }
+    (text.len(), true)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,6 +133,10 @@ mod tests {
             closed.map(|text| (text, false)).into_iter().chain([("'open", true)]).collect();
         assert_eq!(found, expected);
         assert!(pieces("/* open").all(|piece| piece.is_open) && pieces(" \n").next().is_none());
+        let escapes: Vec<_> = pieces(r"E'\';''\\' else'\';e'\'").map(|p| (p.text, p.is_open)).collect();
+        let expected =
+            [(r"E'\';''\\'", false), ("else", false), (r"'\'", false), (";", false), (r"e'\'", true)];
+        assert_eq!(escapes, expected);
         assert_eq!(pieces("é—'ü'").map(|piece| piece.end()).collect::<Vec<_>>(), [2, 5, 9]);
     }
 }

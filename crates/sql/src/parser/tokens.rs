@@ -2,8 +2,8 @@
 //! that Flink does not have.
 //!
 //! The rewrites cover table hints (`t /*+ OPTIONS(…) */ AS x` becomes `t AS x WITH (OPTIONS(…))`), the target
-//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `N'…'` and `_UTF16'…'` (plain
-//! strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
+//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `E'…'`, `N'…'` and `_UTF16'…'`
+//! (plain strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
 //! (appended to the pattern as a symbol). Every new token keeps the span of the text that it replaces.
 
 use sqlparser::keywords::Keyword;
@@ -75,6 +75,9 @@ fn unfinished(message: &str) -> String {
         m if m.starts_with("Unterminated string literal") => {
             "this string has no closing quote (')".to_string()
         }
+        m if m.starts_with("Unterminated encoded string literal") => {
+            "this E'…' string has an invalid escape sequence, or no closing quote (')".to_string()
+        }
         m if m.contains("EOF while in a multi-line comment") => "this comment has no closing */".to_string(),
         m if m.starts_with("Expected close delimiter '`'") => {
             "this identifier has no closing backtick (`)".to_string()
@@ -109,7 +112,9 @@ fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
     let mut tokens = tokens.into_iter().peekable();
     while let Some(TokenWithSpan { token, span }) = tokens.next() {
         let token = match token {
-            Token::NationalStringLiteral(text) => Token::SingleQuotedString(text),
+            Token::NationalStringLiteral(text) | Token::EscapedStringLiteral(text) => {
+                Token::SingleQuotedString(text)
+            }
             Token::UnicodeStringLiteral(mut text) => {
                 if tokens.peek().is_some_and(|t| is_word(t, "UESCAPE")) {
                     tokens.next();
@@ -231,7 +236,6 @@ fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
         Token::CaretAt => "use STARTSWITH(s, 'prefix')",
         Token::Backslash => "write a quote in a string as two quotes ('it''s')",
         Token::CustomBinaryOperator(_) => "SHOW FUNCTIONS lists the functions that may replace it",
-        Token::EscapedStringLiteral(_) => "write escapes as Unicode code points, as in U&'\\000A'",
         Token::DollarQuotedString(_) => "enclose strings in 'single quotes'",
         _ => return Ok(()),
     };
