@@ -290,6 +290,12 @@ impl Pattern {
     /// Reads a whole text as `DateTimeFormatter` does: a day that the month does not have becomes its last, and what the
     /// pattern does not name is that of 1970-01-01 00:00:00. The milliseconds of the local time.
     pub fn read(&self, text: &str) -> Option<i64> {
+        self.read_with_nanos(text).map(|(millis, _)| millis)
+    }
+
+    /// Like [`Self::read`], and also returns the nanoseconds below the millisecond.
+    #[doc(hidden)]
+    pub fn read_with_nanos(&self, text: &str) -> Option<(i64, i64)> {
         let mut found = ParsedDateFields::default();
         let rest = self.read_items(&self.items, text, &mut found)?;
         if !rest.is_empty() {
@@ -312,7 +318,7 @@ impl Pattern {
         if !(0..24).contains(&hour) || !(0..60).contains(&found.minute) || !(0..60).contains(&found.second) {
             return None;
         }
-        days.checked_mul(DAY_MS)?.checked_add(found.clock(hour))
+        Some((days.checked_mul(DAY_MS)?.checked_add(found.clock(hour))?, found.nanos % 1_000_000))
     }
 
     /// Reads the start of a text as a lenient `SimpleDateFormat` does: the 30th of February is the 1st of March. The
@@ -438,9 +444,9 @@ impl Pattern {
             'h' | 'K' => found.half_day_hour = Some(value % 12),
             'm' => found.minute = value,
             's' => found.second = value,
-            'S' if self.style == Style::Simple => found.millis = value,
-            'S' => found.millis = format!("{:0<9}", &digits[..width])[..3].parse().ok()?,
-            'n' => found.millis = value / 1_000_000,
+            'S' if self.style == Style::Simple => found.nanos = value * 1_000_000,
+            'S' => found.nanos = value * 10i64.pow(9 - width as u32),
+            'n' => found.nanos = value,
             _ => {}
         }
         Some(&digits[width..])
@@ -464,7 +470,7 @@ struct ParsedDateFields {
     pm: Option<bool>,
     minute: i64,
     second: i64,
-    millis: i64,
+    nanos: i64,
     offset_seconds: Option<i64>,
 }
 
@@ -478,7 +484,7 @@ impl ParsedDateFields {
     }
 
     fn clock(&self, hour: i64) -> i64 {
-        ((hour * 60 + self.minute) * 60 + self.second) * 1000 + self.millis
+        ((hour * 60 + self.minute) * 60 + self.second) * 1000 + self.nanos / 1_000_000
     }
 }
 

@@ -2,18 +2,18 @@
 //! value, and can fail.
 //!
 //! Invariant: a DECIMAL overflow yields NULL. A string that cannot be parsed is an error, or NULL with
-//! TRY_CAST.
+//! TRY_CAST. So is a timestamp outside the range of its type.
+
+mod nested;
 
 use std::sync::Arc;
 
 use arrow::array::{
     Array, ArrayRef, AsArray, BinaryArray, BooleanArray, Date32Array, Decimal128Array, Float32Array,
-    Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, ListArray, MapArray, StringArray,
-    StructArray, Time32MillisecondArray, TimestampMicrosecondArray, TimestampMillisecondArray,
-    TimestampNanosecondArray, new_null_array,
+    Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, StringArray, Time32MillisecondArray,
+    TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray, new_null_array,
 };
-use arrow::buffer::OffsetBuffer;
-use arrow::compute::{cast as arrow_cast, is_null, nullif};
+use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
 use streamkeeper_formats::decode::time_of_program;
@@ -22,9 +22,21 @@ use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::decimal::{fits, pow10, rescale};
 use super::functions::bitmap;
-use super::temporal::{DAY_MS, millis, timestamp_at};
+use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
 use super::{EvalContext, EvalError, budget, types};
 use crate::zone::Zone;
+
+/// What becomes of a value that cannot be cast.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnError {
+    /// It is an error, as in CAST.
+    Fail,
+    /// It becomes NULL, as in TRY_CAST.
+    Null,
+    /// Like `Fail`, but a timestamp outside the range of its type becomes the nearest end of that range. A
+    /// comparison with a timestamp inside the range then has the correct result.
+    Saturate,
+}
 
 /// Whether Flink has such a cast and it is built here.
 pub(crate) fn can_cast(from: &TypeKind, to: &TypeKind) -> bool {
@@ -32,7 +44,9 @@ pub(crate) fn can_cast(from: &TypeKind, to: &TypeKind) -> bool {
     let stamp = |k: &TypeKind| matches!(k, Date | Timestamp(_) | TimestampLtz(_));
     let number = |k: &TypeKind| types::is_numeric(k) || *k == Boolean;
     let nested = match (from, to) {
-        (TypeKind::Array(from), TypeKind::Array(to)) => can_cast_element(from, to),
+        (TypeKind::Array(from), TypeKind::Array(to)) | (TypeKind::Multiset(from), TypeKind::Multiset(to)) => {
+            can_cast_element(from, to)
+        }
         (TypeKind::Map(key, value), TypeKind::Map(to_key, to_value)) => {
             can_cast_element(key, to_key) && can_cast_element(value, to_value)
         }
@@ -68,7 +82,7 @@ pub(crate) fn cast_array(
     array: &ArrayRef,
     from: &DataType,
     to: &DataType,
-    try_cast: bool,
+    on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
     if from.kind == to.kind {
@@ -89,55 +103,14 @@ pub(crate) fn cast_array(
         }
         return Ok(to_string(array, from, to, ctx));
     }
-    match (&from.kind, &to.kind) {
-        (TypeKind::Array(from), TypeKind::Array(element)) => {
-            let list = array.as_list::<i32>();
-            let (first, last) = (list.value_offsets()[0] as usize, list.value_offsets()[list.len()] as usize);
-            let values = list.values().slice(first, last - first);
-            let values = cast_array(&values, from, element, try_cast, ctx)?;
-            let offsets = OffsetBuffer::from_lengths(list.offsets().lengths());
-            let ArrowType::List(field) = to.to_arrow() else {
-                return Err(EvalError(format!("{to} is not an array")));
-            };
-            return Ok(Arc::new(ListArray::try_new(field, offsets, values, list.nulls().cloned())?));
-        }
-        (TypeKind::Map(key, value), TypeKind::Map(to_key, to_value)) => {
-            let map = array.as_map();
-            let (first, last) = (map.value_offsets()[0] as usize, map.value_offsets()[map.len()] as usize);
-            let part = |column: &ArrayRef| column.slice(first, last - first);
-            let keys = cast_array(&part(map.keys()), key, to_key, try_cast, ctx)?;
-            let values = cast_array(&part(map.values()), value, to_value, try_cast, ctx)?;
-            let ArrowType::Map(entries, sorted) = to.to_arrow() else {
-                return Err(EvalError(format!("{to} is not a map")));
-            };
-            let ArrowType::Struct(fields) = entries.data_type() else {
-                return Err(EvalError(format!("{to} has no entries")));
-            };
-            let columns = StructArray::try_new(fields.clone(), vec![keys, values], None)?;
-            let offsets = OffsetBuffer::from_lengths(map.offsets().lengths());
-            return Ok(Arc::new(MapArray::try_new(entries, offsets, columns, map.nulls().cloned(), sorted)?));
-        }
-        (TypeKind::Row(from), TypeKind::Row(fields)) => {
-            let row = array.as_struct();
-            let is_null = is_null(row)?;
-            let columns = row.columns().iter().zip(from.iter().zip(fields));
-            // What a NULL row holds is not looked at.
-            let columns = columns.map(|(column, (from, to))| {
-                cast_array(&nullif(column, &is_null)?, &from.data_type, &to.data_type, try_cast, ctx)
-            });
-            let columns = columns.collect::<Result<Vec<_>, _>>()?;
-            let ArrowType::Struct(fields) = to.to_arrow() else {
-                return Err(EvalError(format!("{to} is not a row")));
-            };
-            return Ok(Arc::new(StructArray::try_new(fields, columns, row.nulls().cloned())?));
-        }
-        _ => {}
+    if to.to_arrow().is_nested() {
+        return nested::cast(array, from, to, on_error, ctx);
     }
     if let TypeKind::Binary(length) | TypeKind::Varbinary(length) = to.kind {
         return to_bytes(array, length, matches!(to.kind, TypeKind::Binary(_)));
     }
     if types::is_string(&from.kind) {
-        return from_string(array.as_string(), to, try_cast, ctx);
+        return from_string(array.as_string(), to, on_error, ctx);
     }
     if let TypeKind::Time(precision) = to.kind {
         let (ms, _) = millis(array)?;
@@ -147,7 +120,7 @@ pub(crate) fn cast_array(
         return Ok(times(ms.iter().map(|v| v.map(|v| local(v).rem_euclid(DAY_MS) as i32)), precision));
     }
     if let TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) | TypeKind::Date = to.kind {
-        return stamps(array, from, to, ctx);
+        return stamps(array, from, to, on_error, ctx);
     }
     numbers(array, from, to)
 }
@@ -223,13 +196,13 @@ fn pattern_of(text: &str) -> Option<&'static str> {
 fn parse_all<T, A: Array + FromIterator<Option<T>> + 'static>(
     texts: &StringArray,
     to: &DataType,
-    try_cast: bool,
+    on_error: OnError,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<ArrayRef, EvalError> {
     let one = |text: Option<&str>| match text {
         None => Ok(None),
         Some(text) => match parse(text) {
-            None if !try_cast => Err(wrong_text(text, to)),
+            None if on_error != OnError::Null => Err(wrong_text(text, to)),
             value => Ok(value),
         },
     };
@@ -253,7 +226,7 @@ fn parse_integer(text: &str) -> Option<i64> {
 fn from_string(
     texts: &StringArray,
     to: &DataType,
-    try_cast: bool,
+    on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
     let float = |text: &str| {
@@ -269,7 +242,7 @@ fn from_string(
         digits.unwrap_or(text).parse::<f64>().ok()
     };
     match &to.kind {
-        TypeKind::Boolean => parse_all::<_, BooleanArray>(texts, to, try_cast, |text| {
+        TypeKind::Boolean => parse_all::<_, BooleanArray>(texts, to, on_error, |text| {
             match text.to_ascii_lowercase().as_str() {
                 "t" | "true" | "y" | "yes" | "1" => Some(true),
                 "f" | "false" | "n" | "no" | "0" => Some(false),
@@ -277,20 +250,20 @@ fn from_string(
             }
         }),
         TypeKind::TinyInt => {
-            parse_all::<_, Int8Array>(texts, to, try_cast, |t| i8::try_from(parse_integer(t)?).ok())
+            parse_all::<_, Int8Array>(texts, to, on_error, |t| i8::try_from(parse_integer(t)?).ok())
         }
         TypeKind::SmallInt => {
-            parse_all::<_, Int16Array>(texts, to, try_cast, |t| i16::try_from(parse_integer(t)?).ok())
+            parse_all::<_, Int16Array>(texts, to, on_error, |t| i16::try_from(parse_integer(t)?).ok())
         }
         TypeKind::Int => {
-            parse_all::<_, Int32Array>(texts, to, try_cast, |t| i32::try_from(parse_integer(t)?).ok())
+            parse_all::<_, Int32Array>(texts, to, on_error, |t| i32::try_from(parse_integer(t)?).ok())
         }
-        TypeKind::BigInt => parse_all::<_, Int64Array>(texts, to, try_cast, parse_integer),
-        TypeKind::Float => parse_all::<_, Float32Array>(texts, to, try_cast, |t| float(t).map(|v| v as f32)),
-        TypeKind::Double => parse_all::<_, Float64Array>(texts, to, try_cast, float),
+        TypeKind::BigInt => parse_all::<_, Int64Array>(texts, to, on_error, parse_integer),
+        TypeKind::Float => parse_all::<_, Float32Array>(texts, to, on_error, |t| float(t).map(|v| v as f32)),
+        TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, float),
         TypeKind::Decimal { precision, scale } => {
             let parse = |t: &str| parse_decimal(t, u32::from(*scale));
-            let values = parse_all::<_, Decimal128Array>(texts, to, try_cast, parse)?;
+            let values = parse_all::<_, Decimal128Array>(texts, to, on_error, parse)?;
             decimals(values.as_primitive::<Decimal128Type>().iter(), *precision, *scale)
         }
         TypeKind::Time(precision) => {
@@ -298,18 +271,18 @@ fn from_string(
                 let (hour, minute, second, nanos) = parse_time(t)?;
                 Some((((hour * 60 + minute) * 60 + second) * 1000 + nanos / 1_000_000) as i32)
             };
-            let parsed = parse_all::<_, Int32Array>(texts, to, try_cast, parse)?;
+            let parsed = parse_all::<_, Int32Array>(texts, to, on_error, parse)?;
             let parsed = parsed.as_primitive::<arrow::datatypes::Int32Type>();
             Ok(times(parsed.iter(), *precision))
         }
-        TypeKind::Date => parse_all::<_, Date32Array>(texts, to, try_cast, |t| parse_date(t).map(days)),
+        TypeKind::Date => parse_all::<_, Date32Array>(texts, to, on_error, |t| parse_date(t).map(days)),
         kind => {
             let ltz = matches!(kind, TypeKind::TimestampLtz(_));
             let parse = |t: &str| {
                 let (stamp, is_utc) = match parse_timestamp(t) {
                     Some(stamp) => (stamp, false),
                     // Flink takes no such text, and TRY_CAST gives its NULL.
-                    None if !try_cast => of_program(t)?,
+                    None if on_error != OnError::Null => of_program(t)?,
                     None => return None,
                 };
                 match (ltz, is_utc) {
@@ -321,11 +294,11 @@ fn from_string(
             let parsed = texts.iter().map(|t| match t {
                 None => Ok(None),
                 Some(t) => match parse(t) {
-                    None if !try_cast => Err(wrong_text(t, to)),
+                    None if on_error != OnError::Null => Err(wrong_text(t, to)),
                     value => Ok(value),
                 },
             });
-            Ok(make_stamps(parsed.collect::<Result<Vec<_>, _>>()?.into_iter(), kind))
+            make_stamps(parsed.collect::<Result<Vec<_>, _>>()?.into_iter(), kind, on_error)
         }
     }
 }
@@ -354,7 +327,12 @@ fn to_instant(local: NaiveDateTime, ctx: &EvalContext) -> Option<NaiveDateTime> 
     local.checked_sub_signed(TimeDelta::milliseconds(ms - ctx.time_zone.first_instant(ms)))
 }
 
-fn make_stamps(values: impl Iterator<Item = Option<NaiveDateTime>>, kind: &TypeKind) -> ArrayRef {
+/// Timestamps of type `kind`, truncated to its precision.
+pub(super) fn make_stamps(
+    values: impl Iterator<Item = Option<NaiveDateTime>>,
+    kind: &TypeKind,
+    on_error: OnError,
+) -> Result<ArrayRef, EvalError> {
     let (precision, zone) = match kind {
         TypeKind::TimestampLtz(p) => (*p, Some("UTC")),
         TypeKind::Timestamp(p) => (*p, None),
@@ -364,27 +342,39 @@ fn make_stamps(values: impl Iterator<Item = Option<NaiveDateTime>>, kind: &TypeK
         let unit = 10i64.pow(u32::from(digits.saturating_sub(precision)));
         value.div_euclid(unit) * unit
     };
-    match time_unit(precision) {
+    Ok(match time_unit(precision) {
         arrow::datatypes::TimeUnit::Microsecond => {
             let values = values.map(|v| v.map(|t| keep(t.and_utc().timestamp_micros(), 6)));
             Arc::new(values.collect::<TimestampMicrosecondArray>().with_timezone_opt(zone))
         }
         arrow::datatypes::TimeUnit::Nanosecond => {
-            let values =
-                values.map(|v| v.and_then(|t| t.and_utc().timestamp_nanos_opt()).map(|t| keep(t, 9)));
-            Arc::new(values.collect::<TimestampNanosecondArray>().with_timezone_opt(zone))
+            let unit = 10i64.pow(u32::from(9u8.saturating_sub(precision)));
+            let nanos = |time: NaiveDateTime| {
+                let nanos = time.and_utc().timestamp_nanos_opt();
+                match (nanos.and_then(|nanos| nanos.checked_sub(nanos.rem_euclid(unit))), on_error) {
+                    (None, OnError::Fail) => Err(EvalError(format!("CAST: {}", out_of_range(time).0))),
+                    (None, OnError::Saturate) => {
+                        Ok(Some(if time < NaiveDateTime::default() { i64::MIN } else { i64::MAX }))
+                    }
+                    (nanos, _) => Ok(nanos),
+                }
+            };
+            let values: Result<TimestampNanosecondArray, _> =
+                values.map(|v| v.map_or(Ok(None), nanos)).collect();
+            Arc::new(values?.with_timezone_opt(zone))
         }
         _ => {
             let values = values.map(|v| v.map(|t| keep(t.and_utc().timestamp_millis(), 3)));
             Arc::new(values.collect::<TimestampMillisecondArray>().with_timezone_opt(zone))
         }
-    }
+    })
 }
 
 fn stamps(
     array: &ArrayRef,
     from: &DataType,
     to: &DataType,
+    on_error: OnError,
     ctx: &EvalContext,
 ) -> Result<ArrayRef, EvalError> {
     let read = |row: usize| {
@@ -414,7 +404,7 @@ fn stamps(
     if to.kind == TypeKind::Date {
         return Ok(Arc::new(values.map(|v| v.map(|t| days(t.date()))).collect::<Date32Array>()));
     }
-    Ok(make_stamps(values, &to.kind))
+    make_stamps(values, &to.kind, on_error)
 }
 
 fn decimals(

@@ -14,9 +14,10 @@ use arrow::array::{
 use arrow::compute::kernels::zip::zip;
 use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
 use arrow::datatypes::ArrowPrimitiveType;
-use streamkeeper_types::schema::DataType;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::budget::{self, Frame};
+use super::cast::OnError;
 use super::functions::{Kernel, kernel};
 use super::infer::{FunctionError, built};
 use super::tree::operands;
@@ -219,13 +220,9 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
         ScalarExpr::Literal { value, data_type } => {
             Arc::new(LiteralExpr { value: Arc::clone(value), data_type: data_type.clone() })
         }
-        ScalarExpr::Cast { input, data_type, try_cast } => Arc::new(CastExpr {
-            from: input.data_type().clone(),
-            input: compile(input, ctx)?,
-            data_type: data_type.clone(),
-            try_cast: *try_cast,
-            ctx: ctx.clone(),
-        }),
+        ScalarExpr::Cast { input, data_type, try_cast } => {
+            compile_cast(input, data_type, if *try_cast { OnError::Null } else { OnError::Fail }, ctx)?
+        }
         ScalarExpr::User { function, args, data_type } => Arc::new(UserExpr {
             function: Arc::clone(function),
             args: args.iter().map(|arg| compile(arg, ctx)).collect::<Result<_, _>>()?,
@@ -238,7 +235,7 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
             if *function == "IN" {
                 return member(args, data_type, ctx);
             }
-            let compiled = args.iter().map(|arg| compile(arg, ctx)).collect::<Result<Vec<_>, _>>()?;
+            let compiled = compile_arguments(function, args, ctx)?;
             let data_type = data_type.clone();
             match *function {
                 "CASE" => {
@@ -264,6 +261,41 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
             }
         }
     })
+}
+
+fn compile_cast(
+    input: &ScalarExpr,
+    to: &DataType,
+    on_error: OnError,
+    ctx: &EvalContext,
+) -> Result<ExprRef, FunctionError> {
+    let (from, input) = (input.data_type().clone(), compile(input, ctx)?);
+    Ok(Arc::new(CastExpr { input, from, data_type: to.clone(), on_error, ctx: ctx.clone() }))
+}
+
+/// In a comparison, one cast to a nanosecond timestamp saturates, so that it can be compared with a time in
+/// any year. If both operands saturated, different times could be equal. A literal takes precedence.
+fn compile_arguments(
+    function: &str,
+    args: &[ScalarExpr],
+    ctx: &EvalContext,
+) -> Result<Vec<ExprRef>, FunctionError> {
+    let is_comparison = matches!(
+        function,
+        "=" | "<>" | "<" | "<=" | ">" | ">=" | "IS DISTINCT FROM" | "IS NOT DISTINCT FROM"
+    );
+    let can_saturate = |at: &usize| {
+        matches!(&args[*at], ScalarExpr::Cast { data_type, try_cast: false, .. }
+            if is_comparison && matches!(data_type.kind, TypeKind::Timestamp(7..) | TypeKind::TimestampLtz(7..)))
+    };
+    let saturated = (0..args.len()).filter(can_saturate).max_by_key(|at| args[*at].is_constant());
+    let one = |(at, arg): (usize, &ScalarExpr)| match arg {
+        ScalarExpr::Cast { input, data_type, .. } if saturated == Some(at) => {
+            compile_cast(input, data_type, OnError::Saturate, ctx)
+        }
+        _ => compile(arg, ctx),
+    };
+    args.iter().enumerate().map(one).collect()
 }
 
 /// A chain of AND or OR, however long, is one expression: its evaluation goes no deeper than its deepest condition.
@@ -361,7 +393,7 @@ struct CastExpr {
     input: ExprRef,
     from: DataType,
     data_type: DataType,
-    try_cast: bool,
+    on_error: OnError,
     ctx: EvalContext,
 }
 
@@ -372,7 +404,7 @@ impl Expr for CastExpr {
         }
         let frame = Frame::open();
         let run = |array: &ArrayRef| {
-            let result = cast::cast_array(array, &self.from, &self.data_type, self.try_cast, &self.ctx)?;
+            let result = cast::cast_array(array, &self.from, &self.data_type, self.on_error, &self.ctx)?;
             if !Arc::ptr_eq(array, &result) {
                 frame.retain(array_bytes(&result))?;
             }

@@ -40,7 +40,7 @@ pub enum FunctionError {
         /// The types, separated by commas.
         types: String,
     },
-    /// A user's function does not take its arguments.
+    /// A function rejects its arguments, and gives the reason.
     #[error("function `{function}`: {reason}")]
     OfUser {
         /// Which function.
@@ -62,6 +62,11 @@ pub enum FunctionError {
 }
 
 impl FunctionError {
+    /// An error for an argument that has a valid type but an invalid value.
+    pub(super) fn invalid(function: &str, reason: impl Into<String>) -> Self {
+        Self::OfUser { function: function.into(), reason: reason.into() }
+    }
+
     /// Of a function that does not take arguments of these types.
     pub(super) fn of_types(function: &str, types: &[DataType]) -> Self {
         let types: Vec<_> = types.iter().map(|data_type| format!("<{}>", data_type.kind)).collect();

@@ -1,7 +1,8 @@
 //! Date and timestamp arithmetic for any time unit: calendar calculations, conversion to milliseconds, and
 //! interval addition.
 //!
-//! Invariant: the arithmetic never fails; overflow wraps as in Java.
+//! Invariant: overflow wraps as in Java, except for nanosecond timestamps. Their range is only 584 years,
+//! which Flink exceeds, so a result outside it is an error.
 
 use std::sync::Arc;
 
@@ -109,9 +110,20 @@ fn per_day(data_type: &ArrowType) -> i64 {
     }
 }
 
+/// The error for a time that 64 bits of nanoseconds cannot hold.
+pub(crate) fn out_of_range(time: impl std::fmt::Display) -> EvalError {
+    EvalError(format!(
+        "{time} is out of range: a timestamp with a precision of 7 to 9 covers the years 1678 to 2261; \
+         use a precision of 6 or less"
+    ))
+}
+
 /// Milliseconds as an array of a date, time or timestamp type.
 pub(crate) fn from_millis(values: &Int64Array, to: &ArrowType) -> Result<ArrayRef, EvalError> {
     let units = match to {
+        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
+            values.try_unary(|v| v.checked_mul(1_000_000).ok_or_else(|| out_of_range("the result")))?
+        }
         ArrowType::Date32 => values.unary(|v| v.div_euclid(DAY_MS)),
         _ => values.unary(|v| v.wrapping_mul(per_day(to) / DAY_MS)),
     };
@@ -153,6 +165,16 @@ pub(crate) fn add_interval(a: &Args<'_>, sign: i64) -> Result<ArrayRef, EvalErro
         moved.wrapping_mul(per_day).wrapping_add(value.rem_euclid(per_day))
     };
     let unit = (per_day / DAY_MS).max(1);
+    if matches!(stamp.data_type(), ArrowType::Timestamp(TimeUnit::Nanosecond, _)) {
+        let checked = |row| {
+            let (Some(value), Some(by)) = (x.get(row), y.get(row)) else { return Ok(None) };
+            let (days, by) = (value.div_euclid(per_day), by.wrapping_mul(sign));
+            let (count, each) = if months { (add_months(days, by) - days, per_day) } else { (by, unit) };
+            let moved = i64::try_from(i128::from(value) + i128::from(count) * i128::from(each));
+            moved.map(Some).map_err(|_| out_of_range("the result"))
+        };
+        return from_units((0..a.rows).map(checked).collect::<Result<_, _>>()?, stamp.data_type());
+    }
     if !time
         && !months
         && per_day > 1

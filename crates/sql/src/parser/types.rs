@@ -164,7 +164,8 @@ impl TypeParser<'_> {
             "NULL" => TypeKind::Null,
             "VARIANT" => TypeKind::Variant,
             "BITMAP" => TypeKind::Bitmap,
-            "RAW" | "STRUCTURED" | "SYMBOL" => {
+            "STRUCTURED" => self.structured(depth)?,
+            "RAW" | "SYMBOL" => {
                 return Err(SqlError::unsupported(format!("the data type {name}"), span));
             }
             _ => return Err(SqlError::parse(unknown_type(&name), span)),
@@ -303,6 +304,23 @@ impl TypeParser<'_> {
         } else {
             return Err(self.expected("`<` and the fields of the ROW"));
         };
+        self.fields(depth, &end)
+    }
+
+    /// `STRUCTURED<'class', name type, …>`, which is the ROW of its attributes.
+    fn structured(&mut self, depth: usize) -> Result<TypeKind, SqlError> {
+        self.expect(&Token::Lt)?;
+        if !matches!(self.peek(), Token::SingleQuotedString(_)) {
+            return Err(self.expected("a class name in single quotes"));
+        }
+        self.pos += 1;
+        if !self.token(&Token::Comma) {
+            return Err(self.expected("`,` and at least one attribute"));
+        }
+        self.fields(depth, &Token::Gt)
+    }
+
+    fn fields(&mut self, depth: usize, end: &Token) -> Result<TypeKind, SqlError> {
         let mut fields: Vec<Field> = Vec::new();
         loop {
             let span = self.span();
@@ -321,7 +339,7 @@ impl TypeParser<'_> {
                 break;
             }
         }
-        self.expect(&end)?;
+        self.expect(end)?;
         Ok(TypeKind::Row(fields))
     }
 

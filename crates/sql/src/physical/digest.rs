@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_types::schema::Field;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::expr::ScalarExpr;
+use crate::expr::types::is_approximate;
 use crate::integer_columns::widen;
 use crate::plan::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
@@ -280,10 +281,22 @@ fn write_call(function: &str, args: &[ScalarExpr], text: &mut String) {
     text.push('[');
     for (i, arg) in args.iter().enumerate() {
         text.push_str(if i == 0 { "" } else { ", " });
-        write_expression(arg, text);
+        if function == "TO_TIMESTAMP_LTZ" && is_approximate(&arg.data_type().kind) {
+            // Earlier releases cast this argument to BIGINT, and uids must not change.
+            text.push_str("cast[");
+            write_expression(arg, text);
+            let bigint = DataType { kind: TypeKind::BigInt, nullable: arg.data_type().nullable };
+            let _ = write!(text, "]:{bigint}{NOT_IN_UIDS}");
+        } else {
+            write_expression(arg, text);
+        }
     }
     text.push(']');
 }
+
+/// Marks an expression whose result was corrected after a release. It keeps the expression's digest apart from
+/// that of the expression it used to equal, and is removed before a uid is derived.
+pub(super) const NOT_IN_UIDS: &str = "\0corrected\0";
 
 /// A value by what it is made of: bits of floating-point numbers, units of decimals and times.
 fn literal(array: &dyn Array, row: usize, text: &mut String) {

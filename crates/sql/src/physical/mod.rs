@@ -539,7 +539,7 @@ impl Builder<'_> {
 /// 128 bits of FNV-1a, in hexadecimal.
 fn fingerprint(text: &str) -> String {
     let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    for byte in text.bytes() {
+    for byte in text.split(digest::NOT_IN_UIDS).flat_map(str::bytes) {
         hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
     }
     format!("{hash:032x}")

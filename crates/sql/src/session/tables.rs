@@ -292,7 +292,8 @@ fn columns(table: &CatalogTable, ctx: &EvalContext) -> Result<Vec<TableColumn>, 
                 (values[next - 1].clone(), true)
             }
             ColumnSource::Computed(expr) => {
-                (Binder::new(&EmptyResolver, ctx).scalar(expr, &scope)?.inline_columns(&values), false)
+                let value = Binder::new(&EmptyResolver, ctx).scalar(expr, &scope)?.inline_columns(&values);
+                (if table.is_rowtime(&c.name) { parsed_to_millis(value) } else { value }, false)
             }
             ColumnSource::Metadata { .. } => {
                 next_metadata += 1;
@@ -306,6 +307,29 @@ fn columns(table: &CatalogTable, ctx: &EvalContext) -> Result<Vec<TableColumn>, 
         columns.push(TableColumn { field: Field::new(c.name.clone(), data_type), value, is_physical });
     }
     Ok(columns)
+}
+
+/// Limits the precision of a rowtime column that `TO_TIMESTAMP_LTZ` parses from a string to milliseconds.
+/// Flink rejects a finer pattern there, but earlier releases accepted it and derived these types.
+fn parsed_to_millis(value: ScalarExpr) -> ScalarExpr {
+    fn parses(expr: &ScalarExpr) -> bool {
+        matches!(expr, ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, .. }
+            if matches!(args[0].data_type().kind, TypeKind::Char(_) | TypeKind::Varchar(_)))
+    }
+    fn contains_parse(expr: &ScalarExpr) -> bool {
+        parses(expr) || expr.children().iter().any(contains_parse)
+    }
+    if !matches!(value.data_type().kind, TypeKind::TimestampLtz(4..)) || !contains_parse(&value) {
+        return value;
+    }
+    let data_type = DataType { kind: TypeKind::TimestampLtz(3), nullable: value.data_type().nullable };
+    let is_direct = parses(&value);
+    match value {
+        ScalarExpr::Call { function, args, .. } if is_direct => {
+            ScalarExpr::Call { function, args, data_type }
+        }
+        other => ScalarExpr::Cast { input: Box::new(other), data_type, try_cast: false },
+    }
 }
 
 fn type_of(data_type: Option<&DataType>) -> DataType {

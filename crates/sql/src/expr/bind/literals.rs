@@ -9,7 +9,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
-use crate::expr::cast_text::parse_date;
+use crate::expr::cast_text::{parse_date, parse_timestamp};
 use crate::expr::{
     ColumnarValue, EvalContext, ScalarExpr, cast, compile, literal, literal_bigint, literal_boolean,
     literal_int, literal_null, literal_string,
@@ -105,7 +105,14 @@ pub(super) fn typed(data_type: &AstType, text: &Value, span: Span) -> Result<Sca
             text.push_str(if colons == 0 { ":00:00" } else { ":00" });
         }
     }
-    let data_type = DataType::from(kind.clone()).not_null();
+    // Nanoseconds cannot hold a literal such as '9999-12-31 23:59:59.999999999', but microseconds can.
+    let is_too_far =
+        parse_timestamp(&text).is_some_and(|time| time.and_utc().timestamp_nanos_opt().is_none());
+    let data_type = DataType::from(match kind {
+        TypeKind::Timestamp(7..) if is_too_far => TypeKind::Timestamp(6),
+        _ => kind.clone(),
+    })
+    .not_null();
     let expr = cast(literal_string(&text), data_type.clone(), false).map_err(|_| invalid())?;
     let ctx = EvalContext::default();
     let compiled = compile(&expr, &ctx).map_err(|_| invalid())?;

@@ -31,7 +31,7 @@ fn to_number(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new((0..a.rows).map(|i| number(text.get(i)?)).collect::<Int64Array>()))
 }
 
-/// Between the first parts and the last one zeros may be left out: `10.1` is `10.0.0.1`.
+/// Zero octets before the last one may be omitted: `10.1` is `10.0.0.1`, and `1` is `0.0.0.1`.
 fn number(text: &str) -> Option<i64> {
     let part = |part: &str| {
         let digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
@@ -40,6 +40,7 @@ fn number(text: &str) -> Option<i64> {
     };
     let parts = text.split('.').take(5).map(part).collect::<Option<Vec<u8>>>()?;
     let octets = match parts[..] {
+        [d] => [0, 0, 0, d],
         [a, d] => [a, 0, 0, d],
         [a, b, d] => [a, b, 0, d],
         [a, b, c, d] => [a, b, c, d],

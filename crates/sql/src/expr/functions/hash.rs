@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, BinaryBuilder};
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, BinaryBuilder};
 use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
 use md5::Md5;
 use sha1::Sha1;
@@ -35,12 +35,12 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         encode,
     ),
-    function("FROM_BASE64", "the string decoded from Base64", "S", string, OfArguments, from_base64),
+    function("FROM_BASE64", "the string decoded from Base64", "E", string, OfArguments, from_base64),
     function("HEX", "the integer or string in hexadecimal", "A", string, OfArguments, hex),
     function(
         "MD5",
         "the MD5 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(32),
         OfArguments,
         digest::<Md5>,
@@ -58,7 +58,7 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA1",
         "the SHA-1 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(40),
         OfArguments,
         digest::<Sha1>,
@@ -66,7 +66,7 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA2",
         "the SHA-2 hash of the given bit length in hexadecimal digits",
-        "SI",
+        "EI",
         |_| TypeKind::Varchar(128),
         OfArguments,
         sha2,
@@ -74,7 +74,7 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA224",
         "the SHA-224 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(56),
         OfArguments,
         digest::<Sha224>,
@@ -82,7 +82,7 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA256",
         "the SHA-256 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(64),
         OfArguments,
         digest::<Sha256>,
@@ -91,7 +91,7 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA384",
         "the SHA-384 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(96),
         OfArguments,
         digest::<Sha384>,
@@ -99,15 +99,16 @@ pub(crate) const TABLE: &[Function] = &[
     function(
         "SHA512",
         "the SHA-512 hash in hexadecimal digits",
-        "S",
+        "E",
         |_| TypeKind::Char(128),
         OfArguments,
         digest::<Sha512>,
     ),
-    function("TO_BASE64", "the string encoded in Base64", "S", string, OfArguments, |a| {
-        let text = a.str(0);
+    function("TO_BASE64", "the string or bytes encoded in Base64", "E", string, OfArguments, |a| {
+        let input = input_bytes(a)?;
+        let input = a.col(0, &input);
         texts(a, |i, out| {
-            base64::append(text.get(i)?.as_bytes(), out);
+            base64::append(input.get(i)?, out);
             Some(())
         })
     }),
@@ -137,19 +138,26 @@ fn hex_digits(bytes: &[u8], upper: bool, out: &mut String) {
     }
 }
 
+/// The first argument, a string or bytes, as bytes. The buffers are shared.
+fn input_bytes(a: &Args<'_>) -> Result<BinaryArray, EvalError> {
+    Ok(arrow::compute::cast(a.values[0].array(), &ArrowType::Binary)?.as_binary::<i32>().clone())
+}
+
 fn digest<D: Digest>(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
+    let input = input_bytes(a)?;
+    let input = a.col(0, &input);
     texts(a, |i, out| {
-        hex_digits(&D::digest(text.get(i)?.as_bytes()), false, out);
+        hex_digits(&D::digest(input.get(i)?), false, out);
         Some(())
     })
 }
 
 fn sha2(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let (text, length) = (a.str(0), a.prim::<Int32Type>(1));
+    let input = input_bytes(a)?;
+    let (input, length) = (a.col(0, &input), a.prim::<Int32Type>(1));
     let mut unknown = None;
     let result = texts(a, |i, out| {
-        let (text, length) = (text.get(i)?.as_bytes(), length.get(i)?);
+        let (text, length) = (input.get(i)?, length.get(i)?);
         match length {
             224 => hex_digits(&Sha224::digest(text), false, out),
             256 => hex_digits(&Sha256::digest(text), false, out),
@@ -185,14 +193,15 @@ fn hex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Null => return Ok(arrow::array::new_null_array(&ArrowType::Utf8, a.rows)),
         other => return Err(EvalError(format!("takes an integer or a string, not {other}"))),
     };
-    let numbers = arrow::array::AsArray::as_primitive::<Int64Type>(&numbers);
+    let numbers = numbers.as_primitive::<Int64Type>();
     texts(a, |i, out| {
         let number = numbers.value(place.index(i)?);
         write!(out, "{number:X}").ok()
     })
 }
 
-/// An odd text starts with a half byte; the result is NULL when there is another character.
+/// NULL if a character is not a hexadecimal digit. As in Flink, the first digit of an odd number of digits
+/// becomes a zero byte.
 fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     let mut result = BinaryBuilder::new();
@@ -201,7 +210,7 @@ fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let bytes = text.get(row).and_then(|text| {
             let digits = text.bytes().map(digit).collect::<Option<Vec<u8>>>()?;
             let (half, pairs) = digits.split_at(digits.len() % 2);
-            Some(half.iter().copied().chain(pairs.chunks(2).map(|p| p[0] << 4 | p[1])).collect::<Vec<u8>>())
+            Some(half.iter().map(|_| 0).chain(pairs.chunks(2).map(|p| p[0] << 4 | p[1])).collect::<Vec<u8>>())
         });
         result.append_option(bytes);
     }
@@ -209,19 +218,20 @@ fn unhex(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn from_base64(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let text = a.str(0);
+    let input = input_bytes(a)?;
+    let text = a.col(0, &input);
     let mut bad = None;
     let result = texts(a, |i, out| {
         let text = text.get(i)?;
         let mut bytes = Vec::new();
-        match base64::decode(text.as_bytes(), &mut bytes) {
+        match base64::decode(text, &mut bytes) {
             true => out.push_str(&String::from_utf8_lossy(&bytes)),
             false => bad = Some(text),
         }
         Some(())
     });
     match bad {
-        Some(text) => Err(EvalError(format!("'{text}' is not Base64"))),
+        Some(text) => Err(EvalError(format!("'{}' is not Base64", String::from_utf8_lossy(text)))),
         None => result,
     }
 }

@@ -83,7 +83,7 @@ fn is_json(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 fn checked(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, mut failed) = (a.str(0), None);
     let result = texts(a, |i, out| {
-        let text = text.get(i)?;
+        let text = text.get(i).filter(|text| !text.trim().is_empty())?;
         match Json::parse(text) {
             Some(json) => json.write(out),
             None => failed = Some(EvalError(format!("'{text}' is not JSON"))),
@@ -122,12 +122,35 @@ fn unquote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
     texts(a, |i, out| {
         let text = text.get(i)?;
-        match Json::parse(text) {
-            Some(Json::Text(said)) => out.push_str(&said),
-            _ => out.push_str(text),
+        if unescape(text, out).is_none() {
+            out.clear();
+            out.push_str(text);
         }
         Some(())
     })
+}
+
+/// Appends the text between the outer quotes, without its escapes. As in Flink, only the text up to the first
+/// unescaped inner quote has to be a valid JSON string.
+fn unescape(text: &str, out: &mut String) -> Option<()> {
+    let mut rest = text.strip_prefix('"')?.strip_suffix('"')?;
+    if let Ok(whole) = serde_json::from_str::<String>(text) {
+        out.push_str(&whole);
+        return Some(());
+    }
+    Json::parse(text)?;
+    while let Some((plain, escaped)) = rest.split_once('\\') {
+        out.push_str(plain);
+        // A surrogate pair is two escapes that are decoded together.
+        let (decoded, length) = [1, 5, 11].into_iter().find_map(|length| {
+            let quoted = format!("\"\\{}\"", escaped.get(..length)?);
+            Some((serde_json::from_str::<String>(&quoted).ok()?, length))
+        })?;
+        out.push_str(&decoded);
+        rest = &escaped[length..];
+    }
+    out.push_str(rest);
+    Some(())
 }
 
 /// The result of evaluating a JSON path.
@@ -227,10 +250,10 @@ fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, why) = match found {
             PathResult::Value(value) => {
-                let nested = matches!(value, Json::Array(_) | Json::Object(_));
+                let is_array = matches!(value, Json::Array(_));
                 let value = match wrapper.get(i) {
                     Some("UNCONDITIONAL") => Json::Array(vec![value]),
-                    Some("CONDITIONAL") if !nested => Json::Array(vec![value]),
+                    Some("CONDITIONAL") if !is_array => Json::Array(vec![value]),
                     _ => value,
                 };
                 match value {

@@ -16,6 +16,9 @@ use super::lists::{ElementRef, ListArg, encoded, pick, place};
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError};
 
+/// The error for a NULL key, which Arrow's maps cannot hold.
+pub(crate) const NULL_KEY: &str = "a map key must not be NULL; replace it with COALESCE(key, default)";
+
 /// The text of a constant.
 pub(crate) fn text(value: &ArrayRef) -> Option<&str> {
     value.as_string_opt::<i32>().filter(|s| s.len() == 1 && s.is_valid(0)).map(|s| s.value(0))
@@ -61,7 +64,7 @@ impl MapEntriesBuilder {
         };
         let keys = interleave(keys, &self.keys)?;
         if keys.null_count() > 0 {
-            return Err(EvalError("a map key must not be NULL".into()));
+            return Err(EvalError(NULL_KEY.into()));
         }
         let columns = vec![keys, interleave(values, &self.values)?];
         let entries = StructArray::try_new(fields, columns, None)?;

@@ -9,18 +9,20 @@ mod collection;
 mod conditional;
 mod group_window;
 mod hash;
+mod hash_code;
 mod json;
 
 mod json_path;
 mod json_text;
 pub(super) mod lists;
-mod maps;
+pub(super) mod maps;
 mod math;
 pub(super) mod pattern;
 mod printf;
 pub(super) mod regexp;
 pub(crate) mod signature;
 mod string;
+mod structured;
 mod temporal;
 mod variant;
 
@@ -38,7 +40,7 @@ use super::operators;
 pub(crate) type Kernel = fn(&Args<'_>) -> Result<ArrayRef, EvalError>;
 
 /// All function tables. An entry in one of them is the only registration that a built-in function needs.
-const TABLES: [&[Function]; 15] = [
+const TABLES: [&[Function]; 17] = [
     address::TABLE,
     bitmap::TABLE,
     printf::TABLE,
@@ -47,6 +49,8 @@ const TABLES: [&[Function]; 15] = [
     string::TABLE,
     regexp::TABLE,
     hash::TABLE,
+    hash_code::TABLE,
+    structured::TABLE,
     json::TABLE,
     math::TABLE,
     temporal::TABLE,

@@ -3,7 +3,9 @@
 //! Invariant: if the arguments do not match the format, the result is NULL, never a partial string.
 
 use arrow::array::{ArrayRef, AsArray};
-use arrow::datatypes::{Date32Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type};
+use arrow::datatypes::{
+    Date32Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type, Time32MillisecondType,
+};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::signature::ResultNullability::Always;
@@ -11,6 +13,7 @@ use super::signature::{Function, function, string};
 use super::string::texts;
 use crate::expr::cast_text::{double_text, float_text, value_text};
 use crate::expr::eval::Args;
+use crate::expr::temporal::timestamp_at;
 use crate::expr::{EvalError, budget};
 
 /// Maximum width of a format specifier.
@@ -50,14 +53,22 @@ enum Value {
 }
 
 impl Value {
+    /// Flink passes its internal representation to the formatter: a date, time or interval is a number, and an
+    /// instant is in UTC.
     fn of(array: &ArrayRef, data_type: &DataType, row: usize, a: &Args<'_>) -> Self {
         match &data_type.kind {
             TypeKind::Boolean => Self::Boolean(array.as_boolean().value(row)),
             TypeKind::TinyInt => Self::Integer(array.as_primitive::<Int8Type>().value(row).into(), 8),
             TypeKind::SmallInt => Self::Integer(array.as_primitive::<Int16Type>().value(row).into(), 16),
-            TypeKind::Int => Self::Integer(array.as_primitive::<Int32Type>().value(row).into(), 32),
-            TypeKind::BigInt => Self::Integer(array.as_primitive::<Int64Type>().value(row), 64),
-            // Flink gives the formatter what it has in memory: the days since 1970.
+            TypeKind::Int | TypeKind::IntervalYearMonth => {
+                Self::Integer(array.as_primitive::<Int32Type>().value(row).into(), 32)
+            }
+            TypeKind::BigInt | TypeKind::IntervalDayTime => {
+                Self::Integer(array.as_primitive::<Int64Type>().value(row), 64)
+            }
+            TypeKind::Time(_) => {
+                Self::Integer(array.as_primitive::<Time32MillisecondType>().value(row).into(), 32)
+            }
             TypeKind::Date => Self::Integer(array.as_primitive::<Date32Type>().value(row).into(), 32),
             TypeKind::Float => {
                 let value = array.as_primitive::<Float32Type>().value(row);
@@ -68,7 +79,10 @@ impl Value {
                 Self::Float(value, double_text(value))
             }
             TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => {
-                Self::Other(value_text(array, data_type, row, a.ctx.time_zone).replacen(' ', "T", 1))
+                // `LocalDateTime.toString`: the fraction has 0, 3, 6 or 9 digits, and zero seconds are omitted.
+                let Some(time) = timestamp_at(array, row) else { return Self::Null };
+                let text = time.format("%Y-%m-%dT%H:%M:%S%.f").to_string();
+                Self::Other(text.strip_suffix(":00").unwrap_or(&text).to_owned())
             }
             _ => Self::Other(value_text(array, data_type, row, a.ctx.time_zone)),
         }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a malformed regular expression matches nothing and extracts NULL; it never fails a job.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -11,6 +12,7 @@ use arrow::datatypes::Int32Type;
 use regex::Regex;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
+use super::hash_code::string_hash;
 use super::pattern::{RegexCache, similar};
 use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, boolean, function, int, string, strings};
@@ -32,7 +34,7 @@ pub(crate) const TABLE: &[Function] = &[
         },
     ),
     function("REGEXP_COUNT", "the number of matches of the regular expression", "SS", int, Always, |a| {
-        ints(a, |regex, text| interruptible(regex.find_iter(text), text).count() as i32)
+        ints(a, |regex, text| matches(regex, text).count() as i32)
     }),
     function(
         "REGEXP_EXTRACT",
@@ -94,6 +96,29 @@ pub(crate) const TABLE: &[Function] = &[
 fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterator<Item = T> {
     let bytes = text.len();
     matches.take_while(move |_| budget::poll(bytes).is_some())
+}
+
+/// Repeats `search`, which returns the next match from an offset and a value for it, as Java's `Matcher.find`
+/// does. Unlike in the `regex` crate, an empty match can directly follow another match.
+fn successive<T>(
+    text: &str,
+    mut search: impl FnMut(usize) -> Option<(Range<usize>, T)>,
+) -> impl Iterator<Item = T> {
+    let mut from = Some(0);
+    let next = move || {
+        let (found, value) = search(from?)?;
+        from = match found.is_empty() {
+            true => text[found.end..].chars().next().map(|skipped| found.end + skipped.len_utf8()),
+            false => Some(found.end),
+        };
+        Some(value)
+    };
+    interruptible(std::iter::from_fn(next), text)
+}
+
+/// The byte ranges of all matches.
+fn matches(regex: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
+    successive(text, move |from| regex.find_at(text, from).map(|found| (found.range(), found.range())))
 }
 
 fn booleans(a: &Args<'_>, one: impl Fn(Option<&Regex>, &str) -> bool) -> Result<ArrayRef, EvalError> {
@@ -158,9 +183,12 @@ fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             lists.append_null();
             continue;
         };
-        for found in interruptible(regex.captures_iter(text), text) {
-            lists.values().append_option(found.get(index).map(|found| found.as_str()));
-        }
+        let mut groups = regex.capture_locations();
+        let search = |from| {
+            let whole = regex.captures_read_at(&mut groups, text, from)?;
+            Some((whole.range(), groups.get(index).map(|(start, end)| &text[start..end])))
+        };
+        successive(text, search).for_each(|group| lists.values().append_option(group));
         lists.append(true);
     }
     Ok(Arc::new(lists.finish()))
@@ -180,10 +208,10 @@ fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             }
         };
         let mut done = 0;
-        for found in interruptible(regex.find_iter(text), text) {
-            out.push_str(&text[done..found.start()]);
+        for found in matches(regex, text) {
+            out.push_str(&text[done..found.start]);
             budget::push(out, with)?;
-            done = found.end();
+            done = found.end;
         }
         out.push_str(&text[done..]);
         Some(())
@@ -191,31 +219,31 @@ fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     failed.map_or(result, Err)
 }
 
-/// The escape character of LIKE and SIMILAR TO.
-fn escape(a: &Args<'_>) -> Result<Option<char>, EvalError> {
-    if a.len() < 3 {
-        return Ok(None);
-    }
-    let text = a.str(2).get(0).unwrap_or("");
+/// The ESCAPE clause of LIKE or SIMILAR TO in a row: empty without the clause, `None` if it is NULL.
+fn escape<'a>(a: &Args<'a>, row: usize) -> Option<&'a str> {
+    if a.len() < 3 { Some("") } else { a.str(2).get(row) }
+}
+
+fn escape_character(text: &str) -> Result<Option<char>, EvalError> {
     let mut chars = text.chars();
     match (chars.next(), chars.next()) {
-        (Some(c), None) => Ok(Some(c)),
+        (first, None) => Ok(first),
         _ => Err(EvalError(format!("the escape must be a single character, but is '{text}'"))),
     }
 }
 
 fn similar_to(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
-    let escape = escape(a)?;
-    let mut last: Option<(&str, String)> = None;
+    let mut last: Option<((&str, &str), String)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
     for row in 0..a.rows {
-        let (Some(text), Some(pattern)) = (text.get(row), pattern.get(row)) else {
+        let (Some(text), Some(pattern), Some(escape)) = (text.get(row), pattern.get(row), escape(a, row))
+        else {
             result.append_null();
             continue;
         };
-        if last.as_ref().is_none_or(|(of, _)| *of != pattern) {
-            last = Some((pattern, similar(pattern, escape)?));
+        if last.as_ref().is_none_or(|(of, _)| *of != (pattern, escape)) {
+            last = Some(((pattern, escape), similar(pattern, escape_character(escape)?)?));
         }
         let regex = last.as_ref().map_or("", |(_, regex)| regex);
         let Some(regex) = patterns.get(regex)? else {
@@ -239,17 +267,17 @@ pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if plain {
         return like::like(a);
     }
-    let escape = escape(a)?;
-    let mut last: Option<(&str, Vec<LikeToken>)> = None;
+    let mut last: Option<((&str, &str), Vec<LikeToken>)> = None;
     let mut result = arrow::array::BooleanBuilder::with_capacity(a.rows);
     let mut chars = Vec::new();
     for row in 0..a.rows {
-        let (Some(text), Some(pattern)) = (text.get(row), pattern.get(row)) else {
+        let (Some(text), Some(pattern), Some(escape)) = (text.get(row), pattern.get(row), escape(a, row))
+        else {
             result.append_null();
             continue;
         };
-        if last.as_ref().is_none_or(|(of, _)| *of != pattern) {
-            last = Some((pattern, parts(pattern, escape)?));
+        if last.as_ref().is_none_or(|(of, _)| *of != (pattern, escape)) {
+            last = Some(((pattern, escape), parts(pattern, escape_character(escape)?)?));
         }
         chars.clear();
         chars.extend(text.chars());
@@ -373,7 +401,7 @@ fn in_hash_order(entries: &mut [(&str, Option<&str>)]) {
         buckets *= 2;
     }
     entries.sort_by_key(|(key, _)| {
-        let hash = key.encode_utf16().fold(0_u32, |h, unit| h.wrapping_mul(31).wrapping_add(u32::from(unit)));
+        let hash = string_hash(key).cast_unsigned();
         (hash ^ (hash >> 16)) & (buckets - 1)
     });
 }

@@ -110,7 +110,8 @@ fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
     text.get(start..ends.next().unwrap_or(text.len()))
 }
 
-/// The separator may be the number of a character; an empty one is any run of blanks. An empty text has no parts.
+/// The separator may be a character code from 1 to 255. An empty separator matches any run of whitespace. An
+/// empty string has no parts.
 pub(super) fn split_index(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let index = a.prim::<Int32Type>(2);
     let text = a.str(0);
@@ -133,7 +134,7 @@ pub(super) fn split_index(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             },
             (None, Some(codes)) => {
                 let code = codes.as_primitive::<Int32Type>().value(place.index(i)?);
-                text.split(char::from_u32(u32::try_from(code).ok()?)?).nth(index)
+                text.split(char::from(u8::try_from(code).ok().filter(|code| *code > 0)?)).nth(index)
             }
             (None, None) => None,
         };

@@ -199,7 +199,15 @@ pub(super) fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 pub(crate) fn floor(a: &Args<'_>, ceil: bool) -> Result<ArrayRef, EvalError> {
     let field = field_at(a, 1)?;
     let kind = &a.types[0].kind;
-    let (ms, _) = millis(a.values[0].array())?;
+    let ms = match millis(a.values[0].array())? {
+        // Only here does Flink consider the digits below a millisecond.
+        (ms, Some(below))
+            if ceil && field == Field::Millisecond && matches!(kind, TypeKind::Timestamp(_)) =>
+        {
+            binary::<_, _, _, Int64Type>(&ms, &below, |ms, nanos| ms + i64::from(nanos > 0))?
+        }
+        (ms, _) => ms,
+    };
     let zone = matches!(kind, TypeKind::TimestampLtz(_)).then_some(a.ctx.time_zone);
     let date = *kind == TypeKind::Date;
     let one = |local: i64| match field.unit_ms() {

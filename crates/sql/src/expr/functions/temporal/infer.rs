@@ -6,18 +6,21 @@ use std::sync::Once;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
+use streamkeeper_types::date_format::{Pattern, Style};
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::fields::Field;
+use crate::expr::functions::maps;
 use crate::expr::functions::math::literal_digits;
 use crate::expr::functions::signature::{TypedCall, nullable};
 use crate::expr::infer::{coerce, wrong_types};
 use crate::expr::temporal::DAY_MS;
-use crate::expr::types::{is_integer, is_numeric, is_string};
+use crate::expr::types::{is_approximate, is_integer, is_numeric, is_string};
 use crate::expr::{
     FunctionError, ScalarExpr, call, cast, literal_int, literal_interval_day_time,
     literal_interval_year_month, literal_string,
 };
+use crate::zone::Zone;
 
 fn is_interval(kind: &TypeKind) -> bool {
     matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth)
@@ -68,22 +71,9 @@ pub(super) fn date_format_type(args: Vec<ScalarExpr>) -> Result<TypedCall, Funct
 }
 
 pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
-    if is_string(&kind(&args, 0)) {
-        let texts = args.iter().all(|arg| is_text_or_null(&arg.data_type().kind));
-        if args.get(1).and_then(unit_of).is_some_and(|pattern| has_offset(&pattern)) {
-            // Said once: an expression is looked at again and again.
-            OFFSET_WARNING.call_once(|| {
-                tracing::warn!(
-                    "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
-                     Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
-                );
-            });
-        }
-        return Ok(if texts {
-            Some((strings_of_null(args)?, TypeKind::TimestampLtz(3).into()))
-        } else {
-            None
-        });
+    let is_null_string = kind(&args, 0) == TypeKind::Null && is_string(&kind(&args, 1));
+    if is_string(&kind(&args, 0)) || is_null_string {
+        return parsed_instant_type(args);
     }
     let number = is_numeric(&kind(&args, 0)) || kind(&args, 0) == TypeKind::Null;
     let digits = args.len() == 1 || is_integer(&kind(&args, 1)) || kind(&args, 1) == TypeKind::Null;
@@ -91,7 +81,10 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, 
         return Ok(None);
     }
     let mut args = args.into_iter();
-    let value = coerce(args.next().expect("counted"), &TypeKind::BigInt)?;
+    let value = args.next().expect("counted");
+    // As in Flink, a DECIMAL loses its fraction, but a FLOAT or DOUBLE does not.
+    let value =
+        if is_approximate(&value.data_type().kind) { value } else { coerce(value, &TypeKind::BigInt)? };
     let digits = coerce(args.next().unwrap_or_else(|| literal_int(3)), &TypeKind::Int)?;
     let precision = match literal_digits(&digits) {
         Some(p) if !(0..=9).contains(&p) => return Ok(None),
@@ -99,6 +92,37 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<TypedCall, 
         None => 3,
     };
     Ok(Some((vec![value, digits], TypeKind::TimestampLtz(precision).into())))
+}
+
+/// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. The precision is the number of letters `S` that end a literal
+/// pattern, and at least 3.
+fn parsed_instant_type(args: Vec<ScalarExpr>) -> Result<TypedCall, FunctionError> {
+    if !args.iter().all(|arg| is_text_or_null(&arg.data_type().kind)) {
+        return Ok(None);
+    }
+    let literal = |at: usize| match args.get(at) {
+        Some(ScalarExpr::Literal { value, .. }) => maps::text(value),
+        _ => None,
+    };
+    let invalid = |reason| FunctionError::invalid("TO_TIMESTAMP_LTZ", reason);
+    let pattern = literal(1).unwrap_or_default();
+    Pattern::new(pattern, Style::Formatter)
+        .map_err(|error| invalid(format!("'{pattern}' is not a valid pattern: {error}")))?;
+    if let Some(zone) = literal(2) {
+        zone.parse::<Zone>()
+            .map_err(|error| invalid(format!("'{zone}' is not a valid time zone: {error}")))?;
+    }
+    if has_offset(&pattern.to_ascii_uppercase()) {
+        // An expression is bound many times.
+        OFFSET_WARNING.call_once(|| {
+            tracing::warn!(
+                "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
+                 Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
+            );
+        });
+    }
+    let precision = (pattern.len() - pattern.trim_end_matches('S').len()).clamp(3, 9) as u8;
+    Ok(Some((strings_of_null(args)?, TypeKind::TimestampLtz(precision).into())))
 }
 
 static OFFSET_WARNING: Once = Once::new();

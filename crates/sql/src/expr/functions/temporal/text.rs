@@ -6,18 +6,20 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, Date32Array, Int64Array, StringArray};
+use arrow::array::{ArrayRef, AsArray, Date32Array, Int64Array, StringArray};
 use arrow::compute::cast as arrow_cast;
-use arrow::datatypes::Int64Type;
+use arrow::datatypes::{DataType as ArrowType, Float64Type, Int32Type, Int64Type};
+use chrono::{DateTime, TimeDelta};
 use streamkeeper_types::date_format::{Moment, Pattern, Style};
 use streamkeeper_types::schema::{TypeKind, time_unit};
 
 use super::fields::local;
 use crate::expr::EvalError;
+use crate::expr::cast::{OnError, make_stamps};
 use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{ArgColumn, Args};
-use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis};
-use crate::expr::types::is_string;
+use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis, out_of_range};
+use crate::expr::types::{is_approximate, is_string};
 use crate::zone::Zone;
 
 /// Caches the compiled date-time pattern while consecutive rows use the same one.
@@ -207,8 +209,11 @@ pub(super) fn to_date(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new((0..a.rows).map(one).collect::<Result<Date32Array, EvalError>>()?))
 }
 
-/// Milliseconds of `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, whose day may be up to the 31st in every month.
-fn read_timestamp(text: &str) -> Option<i64> {
+/// Milliseconds since 1970, and the nanoseconds below them.
+type MillisAndNanos = (i64, i64);
+
+/// Parses `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, whose day may be up to the 31st in every month.
+fn read_timestamp(text: &str) -> Option<MillisAndNanos> {
     fn number<'t>(text: &'t str, end: &str) -> Option<(i64, &'t str)> {
         let (digits, rest) = if end.is_empty() {
             let run = text.bytes().take_while(u8::is_ascii_digit).count();
@@ -229,83 +234,84 @@ fn read_timestamp(text: &str) -> Option<i64> {
     let day = (day as u32).min(days_in_month(year, month as u32));
     let days = days_of(year, month as u32, day);
     if rest.is_empty() {
-        return Some(days * DAY_MS);
+        return Some((days * DAY_MS, 0));
     }
     let (hour, rest) = number(rest.strip_prefix(' ')?, ":")?;
     let (minute, rest) = number(rest, ":")?;
     let (second, rest) = number(rest, "")?;
-    let ms = match rest.strip_prefix('.') {
+    let nanos: i64 = match rest.strip_prefix('.') {
         Some(digits) if digits.len() <= 9 && digits.bytes().all(|b| b.is_ascii_digit()) => {
-            format!("{digits:0<3}")[..3].parse().ok()?
+            format!("{digits:0<9}").parse().ok()?
         }
         None if rest.is_empty() => 0,
         _ => return None,
     };
-    let midnight = hour == 24 && minute == 0 && second == 0 && ms == 0;
+    let midnight = hour == 24 && minute == 0 && second == 0 && nanos == 0;
     if !midnight && (hour > 23 || minute > 59 || second > 59) {
         return None;
     }
-    Some(days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + ms)
+    Some((days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + nanos / 1_000_000, nanos % 1_000_000))
 }
 
-/// Reads the texts of argument 0 by the patterns of argument 1.
-fn read_texts(a: &Args<'_>) -> impl FnMut(usize) -> Result<Option<Option<i64>>, EvalError> {
+/// Returns a parser for the strings of argument 0, with the patterns of argument 1. As in Flink, a string
+/// that does not match its pattern may still have the standard format.
+fn timestamp_parser(a: &Args<'_>) -> impl FnMut(usize) -> Option<MillisAndNanos> {
     let texts = a.str(0);
     let formats = (a.len() > 1).then(|| a.str(1));
     let mut known: Option<(String, Option<Pattern>)> = None;
     move |row| {
-        let Some(text) = texts.get(row) else { return Ok(None) };
-        let Some(formats) = &formats else { return Ok(Some(read_timestamp(text))) };
-        let Some(format) = formats.get(row) else { return Ok(None) };
+        let text = texts.get(row)?;
+        let Some(formats) = &formats else { return read_timestamp(text) };
+        let format = formats.get(row)?;
         if format == DEFAULT_PATTERN {
-            return Ok(Some(read_timestamp(text)));
+            return read_timestamp(text.trim());
         }
         if known.as_ref().is_none_or(|(text, _)| text != format) {
             known = Some((format.to_owned(), Pattern::new(format, Style::Formatter).ok()));
         }
-        let pattern = known.as_ref().and_then(|(_, pattern)| pattern.as_ref());
-        Ok(Some(pattern.and_then(|pattern| pattern.read(text))))
+        known.as_ref()?.1.as_ref()?.read_with_nanos(text).or_else(|| read_timestamp(text.trim()))
     }
 }
 
 pub(super) fn to_timestamp(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let mut read = read_texts(a);
-    let values =
-        (0..a.rows).map(|row| Ok(read(row)?.flatten())).collect::<Result<Int64Array, EvalError>>()?;
+    let mut parse = timestamp_parser(a);
+    let values: Int64Array = (0..a.rows).map(|row| Some(parse(row)?.0)).collect();
     from_millis(&values, &a.data_type.to_arrow())
+}
+
+pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    if is_string(&a.types[0].kind) { parse_instants(a) } else { epochs_to_instants(a) }
+}
+
+/// `TO_TIMESTAMP_LTZ(text [, pattern [, zone]])`. Without a pattern, a malformed string is an error.
+fn parse_instants(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    let mut parse = timestamp_parser(a);
+    let (zones, mut known) = ((a.len() > 2).then(|| a.str(2)), ZoneCache::new(str::parse::<Zone>));
+    let mut instant = |row| {
+        let (local, nanos) = parse(row)?;
+        let zone = match &zones {
+            None => Zone::UTC,
+            Some(zones) => known.get(zones.get(row)?).ok()?,
+        };
+        let instant = DateTime::from_timestamp_millis(zone.first_instant(local))?;
+        instant.naive_utc().checked_add_signed(TimeDelta::nanoseconds(nanos))
+    };
+    let texts = a.str(0);
+    let checked = |row| match (instant(row), texts.get(row)) {
+        (None, Some(text)) if a.len() == 1 => {
+            Err(EvalError(format!("'{text}' is not a timestamp of the expected format")))
+        }
+        (instant, _) => Ok(instant),
+    };
+    let instants = (0..a.rows).map(checked).collect::<Result<Vec<_>, _>>()?;
+    make_stamps(instants.into_iter(), &a.data_type.kind, OnError::Fail)
 }
 
 /// The first and last millisecond of the years 0 to 9999.
 const YEARS: std::ops::RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
 
-pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    if is_string(&a.types[0].kind) {
-        let mut read = read_texts(a);
-        let zones = (a.len() > 2).then(|| a.str(2));
-        let mut known = ZoneCache::new(str::parse::<Zone>);
-        let one = |row| {
-            let Some(local) = read(row)? else { return Ok(None) };
-            let Some(local) = local else {
-                if a.len() > 1 {
-                    return Ok(None);
-                }
-                let text = a.str(0).get(row).unwrap_or_default();
-                return Err(EvalError(format!("'{text}' is not a timestamp of the expected format")));
-            };
-            let zone = match &zones {
-                None => Zone::UTC,
-                Some(zones) => match zones.get(row) {
-                    None => return Ok(None),
-                    Some(name) => known
-                        .get(name)
-                        .map_err(|error| EvalError(format!("'{name}' is not a valid time zone: {error}")))?,
-                },
-            };
-            Ok(Some(zone.first_instant(local)))
-        };
-        let values = (0..a.rows).map(one).collect::<Result<Int64Array, EvalError>>()?;
-        return from_millis(&values, &a.data_type.to_arrow());
-    }
+/// `TO_TIMESTAMP_LTZ(number, precision)`: NULL outside the years 0 to 9999.
+fn epochs_to_instants(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let TypeKind::TimestampLtz(precision) = a.data_type.kind else {
         return Err(EvalError("the result type must be TIMESTAMP_LTZ".into()));
     };
@@ -314,15 +320,35 @@ pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         arrow::datatypes::TimeUnit::Nanosecond => 9,
         _ => 3,
     };
-    let (values, digits) = (a.prim::<Int64Type>(0), a.prim::<arrow::datatypes::Int32Type>(1));
-    let one = |row| {
-        let (value, digits) = (values.get(row)?, u32::try_from(digits.get(row)?).ok().filter(|d| *d <= 9)?);
-        let ms = i128::from(value) * 1000 / 10i128.pow(digits);
-        let in_years = i64::try_from(ms).is_ok_and(|ms| YEARS.contains(&ms));
-        let scaled = i128::from(value) * 10i128.pow(stored) / 10i128.pow(digits);
-        in_years.then(|| i64::try_from(scaled).ok()).flatten()
+    // Converts a count of 10^-digits seconds.
+    let convert = |count: i128, digits: u32| {
+        let with_digits = |wanted: u32| match wanted.checked_sub(digits) {
+            Some(more) => count.saturating_mul(10i128.pow(more)),
+            None => count.div_euclid(10i128.pow(digits - wanted)),
+        };
+        if !i64::try_from(with_digits(3)).is_ok_and(|ms| YEARS.contains(&ms)) {
+            return Ok(None);
+        }
+        let units = with_digits(u32::from(precision)) * 10i128.pow(stored - u32::from(precision));
+        i64::try_from(units).map(Some).map_err(|_| out_of_range("the result"))
     };
-    Ok(arrow_cast(&(0..a.rows).map(one).collect::<Int64Array>(), &a.data_type.to_arrow())?)
+    let digits = a.prim::<Int32Type>(1);
+    let digits = |row| u32::try_from(digits.get(row)?).ok().filter(|digits| *digits <= 9);
+    let units: Result<Int64Array, EvalError> = if is_approximate(&a.types[0].kind) {
+        let values = arrow_cast(a.values[0].array(), &ArrowType::Float64)?;
+        let values = a.col(0, values.as_primitive::<Float64Type>());
+        // As in Flink, the product is rounded to a DOUBLE before it is truncated.
+        let nanos = |row| Some((values.get(row)? * f64::from(10u32.pow(9 - digits(row)?))) as i128);
+        (0..a.rows).map(|row| nanos(row).map_or(Ok(None), |nanos| convert(nanos, 9))).collect()
+    } else {
+        let values = a.prim::<Int64Type>(0);
+        let one = |row| match (values.get(row), digits(row)) {
+            (Some(value), Some(digits)) => convert(i128::from(value), digits),
+            _ => Ok(None),
+        };
+        (0..a.rows).map(one).collect()
+    };
+    Ok(arrow_cast(&units?, &a.data_type.to_arrow())?)
 }
 
 pub(super) fn convert_tz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {

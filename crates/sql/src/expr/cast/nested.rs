@@ -1,0 +1,143 @@
+//! Casts between arrays, maps, multisets and rows, element by element.
+//!
+//! Invariants: with TRY_CAST, one element that cannot be cast makes the whole value NULL, at every level.
+//! Elements that lie under a NULL, or outside a slice, are never cast.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, ListArray, MapArray, StructArray, UInt32Array};
+use arrow::buffer::{NullBuffer, OffsetBuffer};
+use arrow::compute::{is_null, nullif, take};
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::{OnError, cast_array};
+use crate::expr::functions::maps::NULL_KEY;
+use crate::expr::types::is_numeric;
+use crate::expr::{EvalContext, EvalError};
+
+pub(super) fn cast(
+    array: &ArrayRef,
+    from: &DataType,
+    to: &DataType,
+    on_error: OnError,
+    ctx: &EvalContext,
+) -> Result<ArrayRef, EvalError> {
+    let (from_types, to_types) = (child_types(from), child_types(to));
+    let types: Vec<_> = from_types.iter().zip(&to_types).collect();
+    let cast_children = |children: &[ArrayRef]| cast_children(children, &types, on_error, ctx);
+    match (array.data_type(), to.to_arrow()) {
+        (ArrowType::Struct(_), ArrowType::Struct(fields)) => {
+            let is_null = is_null(array)?;
+            let columns = array.as_struct().columns().iter().map(|column| nullif(column, &is_null));
+            let (columns, succeeded) = cast_children(&columns.collect::<Result<Vec<_>, _>>()?)?;
+            let nulls = NullBuffer::union(array.nulls(), succeeded.as_ref());
+            Ok(Arc::new(StructArray::try_new(fields, columns, nulls)?))
+        }
+        (ArrowType::List(_), ArrowType::List(field)) => {
+            let list = array.as_list::<i32>();
+            let input = Collections::new(list.offsets(), std::slice::from_ref(list.values()), list.nulls())?;
+            let Collections { offsets, mut children, nulls } = input.map(cast_children)?;
+            Ok(Arc::new(ListArray::try_new(field, offsets, children.remove(0), nulls)?))
+        }
+        (ArrowType::Map(..), ArrowType::Map(entries, sorted)) => {
+            let map = array.as_map();
+            let input = Collections::new(map.offsets(), map.entries().columns(), map.nulls())?;
+            let Collections { offsets, children, nulls } = input.map(|children| {
+                let (children, succeeded) = cast_children(children)?;
+                // A key that overflows its DECIMAL has become NULL.
+                match children[0].nulls().filter(|nulls| nulls.null_count() > 0) {
+                    Some(_) if on_error != OnError::Null => Err(EvalError(format!("CAST: {NULL_KEY}"))),
+                    keys => {
+                        let succeeded = NullBuffer::union(succeeded.as_ref(), keys);
+                        Ok((children, succeeded))
+                    }
+                }
+            })?;
+            let ArrowType::Struct(fields) = entries.data_type() else {
+                return Err(EvalError(format!("{to} has no entries")));
+            };
+            let pairs = StructArray::try_new(fields.clone(), children, None)?;
+            Ok(Arc::new(MapArray::try_new(entries, offsets, pairs, nulls, sorted)?))
+        }
+        _ => Err(EvalError(format!("cannot cast {from} to {to}"))),
+    }
+}
+
+/// The types of the child arrays of a nested type.
+fn child_types(data_type: &DataType) -> Vec<DataType> {
+    match &data_type.kind {
+        TypeKind::Array(element) => vec![(**element).clone()],
+        TypeKind::Map(key, value) => vec![(**key).clone(), (**value).clone()],
+        TypeKind::Multiset(element) => vec![(**element).clone(), TypeKind::Int.into()],
+        TypeKind::Row(fields) => fields.iter().map(|field| field.data_type.clone()).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Cast child arrays, and a mask that is NULL at each position where the cast of any child failed.
+type CastChildren = (Vec<ArrayRef>, Option<NullBuffer>);
+
+fn cast_children(
+    children: &[ArrayRef],
+    types: &[(&DataType, &DataType)],
+    on_error: OnError,
+    ctx: &EvalContext,
+) -> Result<CastChildren, EvalError> {
+    let (mut results, mut succeeded) = (Vec::with_capacity(children.len()), None);
+    for (child, (from, to)) in children.iter().zip(types) {
+        let result = cast_array(child, from, to, on_error, ctx)?;
+        // A number that overflows a DECIMAL is NULL with CAST too, so it is not a failure.
+        if on_error == OnError::Null
+            && !is_numeric(&from.kind)
+            && result.logical_null_count() > child.logical_null_count()
+        {
+            let mask: NullBuffer = (0..child.len()).map(|i| result.is_valid(i) || child.is_null(i)).collect();
+            succeeded = NullBuffer::union(succeeded.as_ref(), Some(&mask));
+        }
+        results.push(result);
+    }
+    Ok((results, succeeded))
+}
+
+/// A column of arrays or maps, whose children hold only the elements of its non-NULL rows.
+struct Collections {
+    offsets: OffsetBuffer<i32>,
+    children: Vec<ArrayRef>,
+    nulls: Option<NullBuffer>,
+}
+
+impl Collections {
+    fn new(
+        offsets: &OffsetBuffer<i32>,
+        children: &[ArrayRef],
+        nulls: Option<&NullBuffer>,
+    ) -> Result<Self, EvalError> {
+        let visible = |row: usize| {
+            let is_null = nulls.is_some_and(|nulls| nulls.is_null(row));
+            if is_null { 0..0 } else { offsets[row] as u32..offsets[row + 1] as u32 }
+        };
+        let rows = offsets.len() - 1;
+        let compact = OffsetBuffer::<i32>::from_lengths((0..rows).map(|row| visible(row).len()));
+        let (first, length) = (offsets[0] as usize, compact[rows] as usize);
+        let children = if first + length == offsets[rows] as usize {
+            children.iter().map(|child| child.slice(first, length)).collect()
+        } else {
+            let indices = UInt32Array::from_iter_values((0..rows).flat_map(visible).collect::<Vec<_>>());
+            children.iter().map(|child| take(child, &indices, None)).collect::<Result<_, _>>()?
+        };
+        Ok(Self { offsets: compact, children, nulls: nulls.cloned() })
+    }
+
+    /// Casts the children. A row with an element that failed becomes NULL.
+    fn map(
+        self,
+        cast: impl FnOnce(&[ArrayRef]) -> Result<CastChildren, EvalError>,
+    ) -> Result<Self, EvalError> {
+        let (children, succeeded) = cast(&self.children)?;
+        let Some(succeeded) = succeeded else { return Ok(Self { children, ..self }) };
+        let is_complete = |ends: &[i32]| (ends[0]..ends[1]).all(|at| succeeded.is_valid(at as usize));
+        let complete: NullBuffer = self.offsets.windows(2).map(is_complete).collect();
+        Self::new(&self.offsets, &children, NullBuffer::union(self.nulls.as_ref(), Some(&complete)).as_ref())
+    }
+}
