@@ -1,4 +1,4 @@
-//! S3 bucket clients, and requests to them from any thread.
+//! Bucket clients, and requests to them from any thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,20 +10,24 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
+use object_store::azure::MicrosoftAzure;
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpRequestBody};
+use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 pub(crate) use streamkeeper_net::blocking::begin;
 
-use crate::credentials::{self, Source};
+use crate::azure;
+use crate::credentials::{self, Source, TemporaryCredentials};
 use crate::error_codes::said;
-use crate::logins;
-use crate::path::parse;
+use crate::gcs::GcsBucket;
+use crate::logins::{self, AwsKeys, CredentialVendor};
+use crate::path::{Service, parse, service};
 use crate::requests::{Connector, Signer};
 use crate::settings::{self, Settings};
 
 /// The retry policy: an unreachable server is reported within seconds, and a busy one has time to recover.
-const RETRIES: RetryConfig = RetryConfig {
+pub(crate) const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(100),
         max_backoff: Duration::from_secs(3),
@@ -33,10 +37,36 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(60),
 };
 
-/// The client for one bucket.
-pub(crate) type Bucket = AmazonS3;
+/// The client type in the public `RangeReader`.
+pub(crate) type S3Bucket = AmazonS3;
 
-static BUCKETS: Mutex<BTreeMap<String, Arc<AmazonS3>>> = Mutex::new(BTreeMap::new());
+/// The client for one bucket or container.
+#[derive(Clone)]
+pub(crate) enum Bucket {
+    S3(Arc<AmazonS3>),
+    Gcs(Arc<GcsBucket>),
+    Azure(Arc<MicrosoftAzure>),
+}
+
+impl Bucket {
+    fn store(&self) -> Arc<dyn ObjectStore> {
+        match self {
+            Self::S3(store) => store.clone(),
+            Self::Gcs(bucket) => bucket.store.clone(),
+            Self::Azure(store) => store.clone(),
+        }
+    }
+
+    pub(crate) fn uploads(&self) -> Arc<dyn MultipartStore> {
+        match self {
+            Self::S3(store) => store.clone(),
+            Self::Gcs(bucket) => bucket.store.clone(),
+            Self::Azure(store) => store.clone(),
+        }
+    }
+}
+
+static BUCKETS: Mutex<BTreeMap<(Service, String), Bucket>> = Mutex::new(BTreeMap::new());
 
 /// The settings have changed: buckets that are in use stay as they are, others are made anew.
 pub(crate) fn forget() {
@@ -49,24 +79,59 @@ pub(crate) fn forget() {
 /// When it names no bucket, or the settings for it are incomplete.
 pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
     let (bucket, key) = bucket(path)?;
+    Ok((bucket.store(), key))
+}
+
+pub(crate) fn bucket(path: &Path) -> io::Result<(Bucket, Key)> {
+    let (authority, key) = parse(path)?;
+    let service = service(path).unwrap_or(Service::S3);
+    let bucket = cached(service, authority).map_err(|error| {
+        let name = if service == Service::S3 { logins::of(authority).1 } else { authority };
+        io::Error::new(error.kind(), format!("bucket `{name}`: {error}"))
+    })?;
     Ok((bucket, key))
 }
 
-pub(crate) fn bucket(path: &Path) -> io::Result<(Arc<AmazonS3>, Key)> {
-    let (name, key) = parse(path)?;
-    let mut buckets = BUCKETS.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = buckets.get(name) {
-        return Ok((known.clone(), key));
+pub(crate) fn s3_bucket(path: &Path) -> io::Result<(Arc<S3Bucket>, Key)> {
+    match bucket(path)? {
+        (Bucket::S3(store), key) => Ok((store, key)),
+        _ => Err(io::Error::new(ErrorKind::Unsupported, format!("{} is not in S3", path.display()))),
     }
-    let (whole, (own, name)) = (name, logins::of(name));
-    let settings = own.map_or_else(settings::current, |own| Arc::new(settings::current().with(name, own)));
+}
+
+/// Returns the client for a path's authority, and creates it on first use.
+fn cached(service: Service, authority: &str) -> io::Result<Bucket> {
+    let mut buckets = BUCKETS.lock().unwrap_or_else(PoisonError::into_inner);
+    let id = (service, authority.to_owned());
+    if let Some(known) = buckets.get(&id) {
+        return Ok(known.clone());
+    }
+    let settings = settings::current();
+    let bucket = match service {
+        Service::S3 => Bucket::S3(Arc::new(new_s3_bucket(authority, &settings)?)),
+        Service::Gcs => Bucket::Gcs(Arc::new(GcsBucket::new(authority, &settings, &environment)?)),
+        Service::Azure => Bucket::Azure(Arc::new(azure::container(authority, &settings, &environment)?)),
+    };
+    buckets.insert(id, bucket.clone());
+    Ok(bucket)
+}
+
+fn new_s3_bucket(authority: &str, settings: &Settings) -> io::Result<AmazonS3> {
+    let (login, name) = logins::of(authority);
+    let (own, vendor) = login.map(|login| (login.settings, login.vendor)).unwrap_or_default();
+    let settings = settings.with(name, own);
     for (setting, why) in settings.idle(name) {
         tracing::warn!("s3.{setting} has no effect for bucket `{name}`: {why}");
     }
-    let made = builder(name, &settings, &environment).and_then(build);
-    let made = Arc::new(made.map_err(|e| io::Error::new(e.kind(), format!("bucket `{name}`: {e}")))?);
-    buckets.insert(whole.to_owned(), made.clone());
-    Ok((made, key))
+    builder(name, &settings, vendor, &environment).and_then(build)
+}
+
+pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
+    // The name is not valid for a bucket, so no per-bucket settings apply. The client sends no request to S3.
+    let Bucket::S3(store) = cached(Service::S3, "AWS")? else { return Err(ErrorKind::Unsupported.into()) };
+    let found = wait(async move { store.credentials().get_credential().await })?;
+    let (key_id, secret_key, token) = (found.key_id.clone(), found.secret_key.clone(), found.token.clone());
+    Ok(AwsKeys { key_id, secret_key, token, expires_ms: None })
 }
 
 pub(crate) fn build(builder: AmazonS3Builder) -> io::Result<AmazonS3> {
@@ -77,6 +142,7 @@ pub(crate) fn build(builder: AmazonS3Builder) -> io::Result<AmazonS3> {
 pub(crate) fn builder(
     name: &str,
     settings: &Settings,
+    vendor: Option<Arc<dyn CredentialVendor>>,
     environment: &dyn Fn(&str) -> Option<String>,
 ) -> io::Result<AmazonS3Builder> {
     let get = |setting: &str| settings.get(name, setting).map(str::to_owned);
@@ -105,7 +171,12 @@ pub(crate) fn builder(
         let host = if in_host { format!("{name}.{host}") } else { host.to_owned() };
         builder = builder.with_endpoint(format!("{scheme}://{host}"));
     }
-    let builder = match credentials::find(settings, name, &region, environment)? {
+    builder = with_encryption(builder, get("encryption.algorithm"), get("encryption.key"))?;
+    let source = match vendor {
+        Some(vendor) => Source::Temporary(Arc::new(TemporaryCredentials::vended(vendor))),
+        None => credentials::find(settings, name, &region, environment)?,
+    };
+    let builder = match source {
         Source::Anonymous => {
             builder.with_skip_signature(true).with_credentials(Arc::new(AnonymousCredentials))
         }
@@ -122,6 +193,26 @@ pub(crate) fn builder(
         },
     };
     Ok(builder.with_http_connector(connector))
+}
+
+fn with_encryption(
+    builder: AmazonS3Builder,
+    algorithm: Option<String>,
+    key: Option<String>,
+) -> io::Result<AmazonS3Builder> {
+    let invalid = |reason| io::Error::new(ErrorKind::InvalidInput, reason);
+    let Some(algorithm) = algorithm else { return Ok(builder) };
+    let header_value = match (algorithm.to_ascii_uppercase().as_str(), key) {
+        ("SSE-KMS", Some(key)) => return Ok(builder.with_sse_kms_encryption(key)),
+        ("DSSE-KMS", Some(key)) => return Ok(builder.with_dsse_kms_encryption(key)),
+        ("SSE-C", Some(key)) => return Ok(builder.with_ssec_encryption(key)),
+        ("SSE-C", None) => return Err(invalid("SSE-C encryption requires s3.encryption.key")),
+        ("AES256", _) => "AES256",
+        ("SSE-KMS", None) => "aws:kms",
+        ("DSSE-KMS", None) => "aws:kms:dsse",
+        _ => return Err(invalid("s3.encryption.algorithm must be AES256, SSE-KMS, DSSE-KMS or SSE-C")),
+    };
+    Ok(builder.with_config("aws_server_side_encryption".parse().map_err(io::Error::other)?, header_value))
 }
 
 /// A credential provider for anonymous access. It prevents the default credential lookup.
@@ -147,16 +238,20 @@ pub(crate) fn wait<T: Send + 'static>(
 
 /// Waits for what comes of a request that was begun.
 pub(crate) fn received<T>(begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
-    let done = begun.recv().map_err(|_| io::Error::other("the request to S3 was cancelled"))?;
+    let done = begun.recv().map_err(|_| io::Error::other("the request to the object store was cancelled"))?;
     done.map_err(|error| io::Error::new(kind(&error), explain(&error)))
 }
 
-/// Asks for what is at a URL that is signed, and gives its text.
-pub(crate) fn ask(url: &str, body: HttpRequestBody) -> io::Result<String> {
+/// Gets the text at a URL, which is either presigned or needs a bearer token.
+pub(crate) fn ask(url: &str, bearer: Option<&str>) -> io::Result<String> {
     static CLIENT: OnceLock<object_store::Result<HttpClient>> = OnceLock::new();
     let client = CLIENT.get_or_init(|| Connector::new(&environment).connect(&ClientOptions::default()));
     let client = client.as_ref().map_err(|error| io::Error::other(explain(error)))?.clone();
-    let mut request = HttpRequest::new(body);
+    let mut request = HttpRequest::new(HttpRequestBody::empty());
+    if let Some(token) = bearer {
+        let value = format!("Bearer {token}").parse().map_err(io::Error::other)?;
+        request.headers_mut().insert("authorization", value);
+    }
     *request.uri_mut() = url.parse().map_err(io::Error::other)?;
     let failed = |error: HttpError| object_store::Error::Generic { store: "S3", source: error.into() };
     let (status, text) = wait(async move {
@@ -190,6 +285,8 @@ fn kind(error: &object_store::Error) -> ErrorKind {
         }
         // Not all servers answer 404.
         _ if explain(error).ends_with("(NoSuchUpload)") => ErrorKind::NotFound,
+        // Azure's uncommitted blocks are gone: they were committed before, or have expired.
+        _ if explain(error).ends_with("(InvalidBlockList)") => ErrorKind::NotFound,
         // A request that will never be taken.
         _ if status(&error.to_string()).is_some_and(|status| status.starts_with('4')) => {
             ErrorKind::InvalidInput
@@ -234,7 +331,7 @@ mod tests {
 
     fn shown(set: &[(&str, &str)]) -> Result<String, String> {
         let all = [&[("s3.access-key", "a"), ("s3.secret-key", "b")], set].concat();
-        let bucket = builder("my-data", &settings(&all), &|_| None).and_then(build);
+        let bucket = builder("my-data", &settings(&all), None, &|_| None).and_then(build);
         let bucket = bucket.map_err(|error| error.to_string())?;
         let key = Key::from("k");
         let signed = bucket.signed_url(Method::GET, &key, Duration::from_secs(1));
@@ -264,7 +361,7 @@ mod tests {
         let environment = |name: &str| {
             (name == "AWS_EC2_METADATA_SERVICE_ENDPOINT").then(|| "http://127.0.0.1:1".to_owned())
         };
-        let builder = builder("b", &set, &environment).expect("settings");
+        let builder = builder("b", &set, None, &environment).expect("settings");
         let address = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
         assert_eq!(address.as_deref(), Some("http://127.0.0.1:1"));
     }
@@ -274,7 +371,7 @@ mod tests {
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("bound");
         let endpoint = format!("http://{nobody}");
         let set = [("s3.access-key", "a"), ("s3.secret-key", "b"), ("s3.endpoint", endpoint.as_str())];
-        let bucket = builder("b", &settings(&set), &|_| None).and_then(build).expect("settings");
+        let bucket = builder("b", &settings(&set), None, &|_| None).and_then(build).expect("settings");
         let request = async move { object_store::ObjectStoreExt::head(&bucket, &Key::from("k")).await };
         let error = wait(request).expect_err("nobody listens");
         assert!(error.to_string().starts_with(&format!("{endpoint} cannot be reached: ")), "{error}");

@@ -1,4 +1,4 @@
-//! Replaces `bucket` in a build without the `s3` feature: every request to S3 fails, and names the feature.
+//! Replaces `bucket` in a build without the `s3` feature: every request fails, and names the feature.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -8,13 +8,15 @@ use std::sync::{Arc, mpsc};
 use object_store::ObjectStore;
 use object_store::path::Path as Key;
 
+use crate::logins::AwsKeys;
 use crate::path::parse;
 
 /// The client for one bucket. None is ever created in this build.
-pub(crate) type Bucket = dyn ObjectStore;
+pub(crate) type S3Bucket = dyn ObjectStore;
 
 fn unsupported() -> io::Error {
-    let message = "this program was built without S3 support; enable the Cargo feature `s3` of streamkeeper";
+    let message =
+        "this program was built without object store support; enable the Cargo feature `s3` of streamkeeper";
     io::Error::new(ErrorKind::Unsupported, message)
 }
 
@@ -23,7 +25,7 @@ fn unsupported() -> io::Error {
 /// # Errors
 /// Always, because this build has no S3 support.
 pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
-    bucket(path)
+    s3_bucket(path)
 }
 
 /// The message of an object store's error: that of the I/O error that caused it, if there is one.
@@ -32,8 +34,12 @@ pub fn explain(error: &object_store::Error) -> String {
     causes.find(|cause| cause.is::<io::Error>()).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-pub(crate) fn bucket(path: &Path) -> io::Result<(Arc<Bucket>, Key)> {
+pub(crate) fn s3_bucket(path: &Path) -> io::Result<(Arc<S3Bucket>, Key)> {
     parse(path)?;
+    Err(unsupported())
+}
+
+pub(crate) fn process_credentials() -> io::Result<AwsKeys> {
     Err(unsupported())
 }
 

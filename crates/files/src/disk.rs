@@ -1,4 +1,4 @@
-//! Basic operations on local and S3 paths: metadata, listing, reading whole files, and removal.
+//! Basic operations on local and object store paths: metadata, listing, reading whole files, and removal.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use futures_util::TryStreamExt;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
-use crate::bucket::{bucket, wait};
-use crate::path::{beside, is_remote};
+use crate::bucket::{store, wait};
+use crate::path::{Service, beside, is_remote, service};
 
 /// The metadata of a file, directory or object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub fn about(path: &Path) -> io::Result<PathMetadata> {
     if !is_remote(path) {
         return Ok(PathMetadata::local(&std::fs::metadata(path)?));
     }
-    let (store, key) = bucket(path)?;
+    let (store, key) = store(path)?;
     if !key.is_root() {
         let (store, key) = (store.clone(), key.clone());
         match wait(async move { store.head(&key).await }) {
@@ -80,7 +80,7 @@ pub fn is_file(path: &Path) -> bool {
     if !is_remote(path) {
         return path.is_file();
     }
-    bucket(path).is_ok_and(|(store, key)| wait(async move { store.head(&key).await }).is_ok())
+    store(path).is_ok_and(|(store, key)| wait(async move { store.head(&key).await }).is_ok())
 }
 
 /// Makes sure that a remote directory can be reached. It need not hold anything.
@@ -88,7 +88,7 @@ pub fn is_file(path: &Path) -> bool {
 /// # Errors
 /// When there is no such bucket, or its server is away or refuses.
 pub fn check_remote(directory: &Path) -> io::Result<()> {
-    let (store, key) = bucket(directory)?;
+    let (store, key) = store(directory)?;
     wait(async move { store.list(Some(&key)).try_next().await }).map(drop)
 }
 
@@ -108,7 +108,7 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     if !is_remote(path) {
         return std::fs::read(path);
     }
-    let (store, key) = bucket(path)?;
+    let (store, key) = store(path)?;
     wait(async move { store.get(&key).await?.bytes().await }).map(Vec::from)
 }
 
@@ -133,7 +133,7 @@ pub fn write_remote(path: &Path, text: String) -> io::Result<()> {
 /// # Errors
 /// When it is refused.
 pub fn write_object(path: &Path, bytes: Vec<u8>, replaces: bool) -> io::Result<bool> {
-    let (store, key) = bucket(path)?;
+    let (store, key) = store(path)?;
     let mode = if replaces { PutMode::Overwrite } else { PutMode::Create };
     match wait(async move { store.put_opts(&key, bytes.into(), mode.into()).await }) {
         Err(error) if !replaces && error.kind() == ErrorKind::AlreadyExists => Ok(false),
@@ -141,7 +141,7 @@ pub fn write_object(path: &Path, bytes: Vec<u8>, replaces: bool) -> io::Result<b
     }
 }
 
-/// Removes a file. S3 does not tell whether there was one.
+/// Removes a file. Removing a missing object succeeds, because S3 does not report it.
 ///
 /// # Errors
 /// When there is none, or it cannot be removed.
@@ -149,8 +149,11 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     if !is_remote(path) {
         return std::fs::remove_file(path);
     }
-    let (store, key) = bucket(path)?;
-    wait(async move { store.delete(&key).await })
+    let (store, key) = store(path)?;
+    match wait(async move { store.delete(&key).await }) {
+        Err(error) if error.kind() == ErrorKind::NotFound && service(path) != Some(Service::S3) => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Removes an empty directory. In S3 it is gone with what was in it.
@@ -180,7 +183,7 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
         }
         return Ok(found);
     }
-    let (store, key) = bucket(directory)?;
+    let (store, key) = store(directory)?;
     let listed = wait(async move { store.list_with_delimiter(Some(&key)).await })?;
     let name = |key: &object_store::path::Path| key.filename().unwrap_or_default().to_owned();
     let directories = listed.common_prefixes.iter().map(|key| (name(key), PathMetadata::DIRECTORY));
@@ -193,7 +196,7 @@ pub fn list(directory: &Path) -> io::Result<Vec<(String, PathMetadata)>> {
 /// # Errors
 /// When they cannot be listed.
 pub fn all_below(prefix: &Path) -> io::Result<Vec<(PathBuf, PathMetadata)>> {
-    let (store, key) = bucket(prefix)?;
+    let (store, key) = store(prefix)?;
     let found: Vec<ObjectMeta> = wait(async move { store.list(Some(&key)).try_collect().await })?;
     // Consoles make an empty object where they show a directory.
     let is_directory = |at: usize| {

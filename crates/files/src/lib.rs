@@ -1,19 +1,22 @@
-//! One interface for local files and S3 objects. A path that starts with `s3://` names an object or a prefix.
-//! Any other path is local, and behaves as in the standard library.
+//! One interface for local files and object stores. A path that starts with `s3://`, `gs://` or `abfs://` names
+//! an object or a prefix. Any other path is local, and behaves as in the standard library.
 //!
-//! - [`path`]: recognizes and parses S3 paths
-//! - [`settings`]: S3 configuration, per process or per bucket
+//! - [`path`]: recognizes and parses object store paths
+//! - [`settings`]: object store configuration, per process or per bucket
 //! - [`logins`]: settings that apply only to certain paths
 //! - `credentials`: credentials from the configuration, the environment, files or a container endpoint
-//! - `bucket`: bucket clients; `requests`: the HTTP layer; `refusals`: which errors can be retried
+//! - `bucket`: bucket clients, with `gcs` and `azure` for those clouds
+//! - `requests`: the HTTP layer; `error_codes`: which errors can be retried
 //! - [`disk`]: metadata, reading and removal
 //! - [`object`]: reads an object like a file
 //! - `upload`: multipart uploads, which any process can complete
 //! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
 //!   directory as an object store
 //!
-//! S3 needs the `s3` feature, which is on by default. Without it, opening such a path is an error.
+//! All object stores need the `s3` feature, which is on by default. Without it, opening such a path is an error.
 
+#[cfg(feature = "s3")]
+mod azure;
 #[cfg_attr(not(feature = "s3"), path = "bucket_disabled.rs")]
 mod bucket;
 #[cfg(feature = "s3")]
@@ -21,6 +24,8 @@ mod credentials;
 pub mod disk;
 #[cfg(feature = "s3")]
 mod error_codes;
+#[cfg(feature = "s3")]
+mod gcs;
 pub mod logins;
 #[cfg(all(test, feature = "s3"))]
 mod mock;

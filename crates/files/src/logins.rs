@@ -5,32 +5,81 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::path::{Service, service};
 
 /// Maximum number of cached logins. An evicted one is registered again when a path is requested.
 const MAX_LOGINS: usize = 1_024;
 
 type LoginSettings = BTreeMap<String, String>;
 
-/// The logins by name, the newest first.
-static LOGINS: Mutex<VecDeque<(String, LoginSettings)>> = Mutex::new(VecDeque::new());
+/// AWS credentials.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct AwsKeys {
+    pub key_id: String,
+    pub secret_key: String,
+    pub token: Option<String>,
+    /// When they expire, in epoch milliseconds, if that is known.
+    pub expires_ms: Option<i64>,
+}
 
-fn logins() -> MutexGuard<'static, VecDeque<(String, LoginSettings)>> {
+/// A source of temporary credentials, such as a catalog.
+#[doc(hidden)]
+pub trait CredentialVendor: Send + Sync {
+    /// Vendors with the same identity are interchangeable, so it must cover their own credentials.
+    fn identity(&self) -> &str;
+
+    /// Returns current credentials, and may block. It is called again before they expire, and when S3
+    /// rejects them.
+    fn credentials(&self) -> io::Result<AwsKeys>;
+}
+
+#[derive(Clone)]
+pub(crate) struct Login {
+    name: String,
+    pub(crate) settings: LoginSettings,
+    pub(crate) vendor: Option<Arc<dyn CredentialVendor>>,
+}
+
+/// The most recently used login comes first.
+static LOGINS: Mutex<VecDeque<Login>> = Mutex::new(VecDeque::new());
+
+fn logins() -> MutexGuard<'static, VecDeque<Login>> {
     LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The path by which an object is reached with settings that count before those of the process. They have the names of
-/// [`S3_SETTINGS`](crate::settings::S3_SETTINGS). It means nothing to other processes.
+/// The path that accesses an S3 object with settings that override the process's. They have the names of
+/// [`S3_SETTINGS`](crate::settings::S3_SETTINGS). The path is valid only in this process.
 pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
-    if settings.is_empty() {
+    vended_path(remote, settings, None)
+}
+
+/// Like [`path`], but the credentials come from the vendor, if there is one.
+#[doc(hidden)]
+pub fn vended_path(
+    remote: &str,
+    settings: &BTreeMap<String, String>,
+    vendor: Option<&Arc<dyn CredentialVendor>>,
+) -> PathBuf {
+    if settings.is_empty() && vendor.is_none() || service(Path::new(remote)) != Some(Service::S3) {
         return remote.into();
     }
+    let identity = vendor.map(|vendor| vendor.identity());
+    let is_same = |login: &Login| {
+        login.settings == *settings && login.vendor.as_ref().map(|vendor| vendor.identity()) == identity
+    };
     let mut logins = logins();
-    let known = logins.iter().position(|(_, known)| known == settings).and_then(|at| logins.remove(at));
-    let login = known
-        .unwrap_or_else(|| (format!("{:016x}", RandomState::new().hash_one(settings)), settings.clone()));
-    let path = remote.replacen("://", &format!("://{}@", login.0), 1);
+    let known = logins.iter().position(is_same).and_then(|at| logins.remove(at));
+    let login = known.unwrap_or_else(|| Login {
+        name: format!("{:016x}", RandomState::new().hash_one((settings, identity))),
+        settings: settings.clone(),
+        vendor: vendor.cloned(),
+    });
+    let path = remote.replacen("://", &format!("://{}@", login.name), 1);
     logins.push_front(login);
     if logins.len() > MAX_LOGINS {
         logins.pop_back();
@@ -40,16 +89,26 @@ pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
     path.into()
 }
 
-/// A text that may quote such paths, with them as people know them.
-pub fn hidden(text: &str) -> String {
-    logins().iter().fold(text.to_owned(), |text, (name, _)| text.replace(&format!("{name}@"), ""))
+/// The process's current AWS credentials, for signing requests to other services than S3. They come from the
+/// same sources as those for S3, and are cached and renewed in the same way.
+///
+/// # Errors
+/// When there are none.
+#[doc(hidden)]
+pub fn process_credentials() -> io::Result<AwsKeys> {
+    crate::bucket::process_credentials()
 }
 
-/// The settings of the login that stands before a bucket's name, if one does, and that name.
+/// Removes the login names from a text that may quote such paths.
+pub fn hidden(text: &str) -> String {
+    logins().iter().fold(text.to_owned(), |text, login| text.replace(&format!("{}@", login.name), ""))
+}
+
+/// Splits `LOGIN@bucket` into the login, if it is a known one, and the bucket's name.
 #[cfg(feature = "s3")]
-pub(crate) fn of(bucket: &str) -> (Option<LoginSettings>, &str) {
-    let known = bucket.split_once('@').and_then(|(login, bucket)| {
-        logins().iter().find(|(name, _)| name == login).map(|(_, settings)| (Some(settings.clone()), bucket))
+pub(crate) fn of(bucket: &str) -> (Option<Login>, &str) {
+    let known = bucket.split_once('@').and_then(|(name, bucket)| {
+        logins().iter().find(|login| login.name == name).map(|login| (Some(login.clone()), bucket))
     });
     known.unwrap_or((None, bucket))
 }

@@ -1,4 +1,4 @@
-//! Reads a local file or an S3 object, sequentially or by range.
+//! Reads a local file or an object, sequentially or by range.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{Bucket, begin, bucket, received, wait};
+use crate::bucket::{S3Bucket, begin, received, s3_bucket, store, wait};
 use crate::disk::PathMetadata;
 use crate::path::is_remote;
 
@@ -38,20 +38,22 @@ pub fn open(path: &Path) -> io::Result<(Box<dyn SeekableRead>, PathMetadata)> {
     Ok((Box::new(file), about))
 }
 
-/// A file that supports range reads.
+/// A local file or an object that supports range reads.
+#[doc(hidden)]
 #[derive(Debug)]
-pub enum RangeReader {
-    /// One of this machine.
+#[non_exhaustive]
+pub enum RangeFile {
+    /// A local file.
     Local(File),
-    /// An object, and the version that was there when it was opened.
-    Remote(Arc<Bucket>, Key, Option<String>),
+    /// An object, and its ETag when it was opened.
+    Remote(Arc<dyn ObjectStore>, Key, Option<String>),
 }
 
-impl RangeReader {
-    /// Opens a file, and says what is known of it.
+impl RangeFile {
+    /// Opens a file, and returns it with its metadata.
     ///
     /// # Errors
-    /// When there is none, or it cannot be read.
+    /// When it is missing or cannot be read.
     pub fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
         if !is_remote(path) {
             let file = File::open(path)?;
@@ -62,17 +64,13 @@ impl RangeReader {
         Ok((Self::Remote(object.store, object.key, object.version), about))
     }
 
-    /// `length` bytes from `start` on.
+    /// Reads `length` bytes at the offset `start`.
     ///
     /// # Errors
-    /// When there are not so many, or they cannot be read.
+    /// When the file is too short or cannot be read.
     pub fn read(&self, start: u64, length: usize) -> io::Result<Vec<u8>> {
         match self {
-            Self::Local(file) => {
-                let mut bytes = vec![0; length];
-                file.read_exact_at(&mut bytes, start)?;
-                Ok(bytes)
-            }
+            Self::Local(file) => read_local(file, start, length),
             Self::Remote(..) if length == 0 => Ok(Vec::new()),
             Self::Remote(store, key, version) => {
                 let bytes = received(&ask(store, key, version, start..start + length as u64)?)?;
@@ -82,9 +80,53 @@ impl RangeReader {
     }
 }
 
+fn read_local(file: &File, start: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length];
+    file.read_exact_at(&mut bytes, start)?;
+    Ok(bytes)
+}
+
+/// A local file or an S3 object that supports range reads.
+// Its released variants name the S3 client, so `RangeFile` serves the other object stores.
+#[derive(Debug)]
+pub enum RangeReader {
+    /// A local file.
+    Local(File),
+    /// An S3 object, and its ETag when it was opened.
+    Remote(Arc<S3Bucket>, Key, Option<String>),
+}
+
+impl RangeReader {
+    /// Opens a file, and returns it with its metadata.
+    ///
+    /// # Errors
+    /// When it is missing or cannot be read.
+    pub fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
+        Ok(match RangeFile::open(path)? {
+            (RangeFile::Local(file), about) => (Self::Local(file), about),
+            (RangeFile::Remote(_, key, version), about) => {
+                (Self::Remote(s3_bucket(path)?.0, key, version), about)
+            }
+        })
+    }
+
+    /// Reads `length` bytes at the offset `start`.
+    ///
+    /// # Errors
+    /// When the file is too short or cannot be read.
+    pub fn read(&self, start: u64, length: usize) -> io::Result<Vec<u8>> {
+        match self {
+            Self::Local(file) => read_local(file, start, length),
+            Self::Remote(store, key, version) => {
+                RangeFile::Remote(store.clone(), key.clone(), version.clone()).read(start, length)
+            }
+        }
+    }
+}
+
 /// Asks for a range of an object, as long as it is of this version.
 fn ask(
-    store: &Arc<Bucket>,
+    store: &Arc<dyn ObjectStore>,
     key: &Key,
     version: &Option<String>,
     range: std::ops::Range<u64>,
@@ -97,7 +139,7 @@ fn ask(
 
 /// An object that is read in ranges. The next range is prefetched while the current one is consumed.
 struct Object {
-    store: Arc<Bucket>,
+    store: Arc<dyn ObjectStore>,
     key: Key,
     length: u64,
     /// Tells it from another one that takes its place meanwhile.
@@ -119,7 +161,7 @@ struct Range {
 
 impl Object {
     fn open(path: &Path) -> io::Result<(Self, PathMetadata)> {
-        let (store, key) = bucket(path)?;
+        let (store, key) = store(path)?;
         let (asked, of) = (store.clone(), key.clone());
         let found = wait(async move { asked.head(&of).await })?;
         let about = PathMetadata::remote(&found);

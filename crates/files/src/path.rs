@@ -1,13 +1,42 @@
-//! Parses S3 paths: `s3://bucket/key`, and the `s3a` and `s3p` schemes of Flink's other plugins.
+//! Parses object store paths, such as `s3://bucket/key`, with the schemes of Flink's file system plugins.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use object_store::path::Path as Key;
 
-const SCHEMES: [&str; 3] = ["s3://", "s3a://", "s3p://"];
+/// An object storage service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Service {
+    S3,
+    Gcs,
+    Azure,
+}
 
-/// Whether a path is in S3 and not of this machine.
+const SCHEMES: [(&str, Service); 8] = [
+    ("s3://", Service::S3),
+    ("s3a://", Service::S3),
+    ("s3p://", Service::S3),
+    ("gs://", Service::Gcs),
+    ("abfs://", Service::Azure),
+    ("abfss://", Service::Azure),
+    ("wasb://", Service::Azure),
+    ("wasbs://", Service::Azure),
+];
+
+/// The service that stores a path; `None` for a local path.
+pub(crate) fn service(path: &Path) -> Option<Service> {
+    let text = path.to_str()?;
+    SCHEMES.into_iter().find(|(scheme, _)| text.starts_with(scheme)).map(|(_, service)| service)
+}
+
+/// Whether a path is in Azure, where unfinished uploads cannot be listed.
+#[doc(hidden)]
+pub fn is_azure(path: impl AsRef<Path>) -> bool {
+    service(path.as_ref()) == Some(Service::Azure)
+}
+
+/// Whether a path is in an object store.
 pub fn is_remote(path: impl AsRef<Path>) -> bool {
     split(path.as_ref()).is_some()
 }
@@ -15,7 +44,7 @@ pub fn is_remote(path: impl AsRef<Path>) -> bool {
 /// Scheme and bucket, and what follows.
 fn split(path: &Path) -> Option<(&str, &str, &str)> {
     let text = path.to_str()?;
-    let scheme = SCHEMES.into_iter().find(|scheme| text.starts_with(scheme))?;
+    let (scheme, _) = SCHEMES.into_iter().find(|(scheme, _)| text.starts_with(scheme))?;
     let rest = &text[scheme.len()..];
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
     Some((&text[..scheme.len()], bucket, key))
@@ -24,7 +53,7 @@ fn split(path: &Path) -> Option<(&str, &str, &str)> {
 /// What a remote path names: a bucket, and a key in it, or the beginning of keys.
 pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
     let wrong = |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("{}: {why}", path.display()));
-    let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is not an S3 path"))?;
+    let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is not an object store path"))?;
     if bucket.is_empty() {
         return Err(wrong("a bucket must follow the scheme, as in s3://bucket/path"));
     }
@@ -34,7 +63,8 @@ pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
 
 /// Whether both are objects in the same bucket.
 pub fn is_same_bucket(one: &Path, other: &Path) -> bool {
-    split(one).zip(split(other)).is_some_and(|((_, one, _), (_, other, _))| one == other)
+    service(one) == service(other)
+        && split(one).zip(split(other)).is_some_and(|((_, one, _), (_, other, _))| one == other)
 }
 
 /// The path of another key in the bucket of `path`.
@@ -76,6 +106,8 @@ mod tests {
         assert!(parsed("s3:///c").unwrap_err().contains("a bucket must follow"));
         assert!(parsed("s3://b/c/../d").unwrap_err().contains("`..`"));
         assert!(!is_remote("/s3://b") && !is_remote("s3/b") && !is_remote("file:///b"));
+        assert_eq!(parsed("abfss://c@a.dfs.core.windows.net/d").unwrap(), "c@a.dfs.core.windows.net|d");
+        assert!(!is_same_bucket(Path::new("gs://b/c"), Path::new("s3://b/c")));
         let joined = Path::new("s3://b/c").join("d");
         assert_eq!((joined.to_str(), joined.parent()), (Some("s3://b/c/d"), Some(Path::new("s3://b/c"))));
         assert_eq!(beside(&joined, "e/f"), Path::new("s3://b/e/f"));

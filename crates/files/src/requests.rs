@@ -59,13 +59,17 @@ impl HttpService for Requests {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let signed = self.signer.as_ref().filter(|_| request.headers().contains_key("authorization"));
         let mut again = signed.map(|signer| (signer, request.clone()));
-        let (answer, cure) = self.send(request).await?;
+        let (mut answer, cure) = self.send(request).await?;
         match (&mut again, cure) {
             (Some((signer, request)), Some(cure @ (RetryAction::Signature | RetryAction::Credentials))) => {
-                match signer.sign_anew(request, cure).await {
-                    true => Ok(self.send(request.clone()).await?.0),
-                    false => Ok(answer),
+                if signer.sign_anew(request, cure).await {
+                    return Ok(self.send(request.clone()).await?.0);
                 }
+                // Some stores report expired credentials as unknown. A later renewal cures that.
+                if signer.credentials.have_expired() {
+                    *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+                }
+                Ok(answer)
             }
             _ => Ok(answer),
         }
@@ -186,7 +190,7 @@ mod tests {
         let variable = file.to_str().expect("text").to_owned();
         let environment = |name: &str| (name == "AWS_SHARED_CREDENTIALS_FILE").then(|| variable.clone());
         let set = settings(&[("s3.endpoint", &url)]);
-        let bucket = builder("b", &set, &environment).and_then(build).expect("settings");
+        let bucket = builder("b", &set, None, &environment).and_then(build).expect("settings");
         let key = Key::from("k");
         let read = wait(async move { bucket.get(&key).await?.bytes().await });
         if read.is_err() {

@@ -1,5 +1,6 @@
-//! S3 configuration with Flink's keys: `s3.endpoint`, also spelled `s3a.endpoint` or `fs.s3a.endpoint`, and
-//! per bucket `s3.bucket.<name>.endpoint`.
+//! Object store configuration with Flink's keys: `s3.endpoint`, also spelled `s3a.endpoint` or
+//! `fs.s3a.endpoint`, and per bucket `s3.bucket.<name>.endpoint`; `gs.auth.type`, also with the prefix `fs.`; and
+//! `fs.azure.account.key`, per account `fs.azure.account.key.<account>.dfs.core.windows.net`.
 //!
 //! Invariant: as in Flink, it is local to the process. It contains secrets, and is never sent to other
 //! processes or displayed.
@@ -10,12 +11,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 const PREFIXES: [&str; 3] = ["s3.", "s3a.", "fs.s3a."];
 
 /// Aliases of setting names.
-const SYNONYMS: [(&str, &str); 5] = [
+const SYNONYMS: [(&str, &str); 7] = [
     ("access.key", "access-key"),
     ("secret.key", "secret-key"),
     ("session-token", "session.token"),
     ("path-style-access", "path.style.access"),
     ("endpoint.region", "region"),
+    ("server-side-encryption-algorithm", "encryption.algorithm"),
+    ("server-side-encryption.key", "encryption.key"),
 ];
 
 /// The declaration of an S3 setting.
@@ -74,6 +77,76 @@ pub const S3_SETTINGS: &[S3Setting] = &[
         "`~/.aws/credentials`",
         "the profile file, which may name a command that provides credentials (`credential_process`)",
     ),
+    known(
+        "encryption.algorithm",
+        &["AES256", "SSE-KMS", "DSSE-KMS", "SSE-C"],
+        "the bucket's default",
+        "server-side encryption: `AES256`, `SSE-KMS`, `DSSE-KMS` or `SSE-C`",
+    ),
+    known("encryption.key", &[], "none", "the KMS key id, or for `SSE-C` the key in Base64"),
+];
+
+/// The settings for Google Cloud Storage and Azure, with their complete names.
+#[doc(hidden)]
+pub const GCS_AND_AZURE_SETTINGS: &[S3Setting] = &[
+    known(
+        "gs.auth.type",
+        &["APPLICATION_DEFAULT", "SERVICE_ACCOUNT_JSON_KEYFILE", "COMPUTE_ENGINE", "UNAUTHENTICATED"],
+        "a credentials file",
+        "`COMPUTE_ENGINE` uses the metadata server; `UNAUTHENTICATED` is for public buckets",
+    ),
+    known(
+        "gs.auth.service.account.json.keyfile",
+        &[],
+        "`GOOGLE_APPLICATION_CREDENTIALS`, else gcloud's file",
+        "the credentials file of a service account or user",
+    ),
+    known("gs.storage.root.url", &[], "Google's", "the URL of the Cloud Storage XML API"),
+    known(
+        "fs.azure.account.auth.type",
+        &["SharedKey", "SAS", "OAuth"],
+        "the first that is configured",
+        "`SharedKey`, `SAS` or `OAuth`",
+    ),
+    known("fs.azure.account.key", &[], "none", "the storage account's shared key"),
+    known("fs.azure.sas.fixed.token", &[], "none", "a shared access signature"),
+    known(
+        "fs.azure.account.oauth.provider.type",
+        &[],
+        "none",
+        "`ClientCredsTokenProvider`, `WorkloadIdentityTokenProvider` or `MsiTokenProvider`",
+    ),
+    known(
+        "fs.azure.account.oauth2.client.id",
+        &[],
+        "none",
+        "the client id; for a workload identity also `AZURE_CLIENT_ID`",
+    ),
+    known("fs.azure.account.oauth2.client.secret", &[], "none", "the client secret"),
+    known(
+        "fs.azure.account.oauth2.client.endpoint",
+        &[],
+        "none",
+        "the token URL, which ends with `/TENANT/oauth2/token`",
+    ),
+    known(
+        "fs.azure.account.oauth2.msi.tenant",
+        &[],
+        "`AZURE_TENANT_ID`",
+        "the tenant of a workload identity",
+    ),
+    known(
+        "fs.azure.account.oauth2.token.file",
+        &[],
+        "`AZURE_FEDERATED_TOKEN_FILE`",
+        "the token file of a workload identity",
+    ),
+    known(
+        "fs.azure.blob.endpoint",
+        &[],
+        "the account's",
+        "the URL of the Blob service, such as an emulator's",
+    ),
 ];
 
 const BOOLEAN: &[&str] = &["true", "false"];
@@ -96,9 +169,22 @@ fn name_of(key: &str) -> Option<(Option<&str>, &str)> {
     Some((bucket, synonym.map_or(name, |(_, name)| name)))
 }
 
-/// Whether a key is of S3's configuration, be it known or not.
+/// The Google Cloud Storage or Azure setting that a key names, and the Azure account that it is limited to.
+fn gcs_or_azure_setting(key: &str) -> Option<(Option<&str>, &'static S3Setting)> {
+    let key = key.strip_prefix("fs.").filter(|rest| rest.starts_with("gs.")).unwrap_or(key);
+    GCS_AND_AZURE_SETTINGS.iter().find_map(|setting| match key.strip_prefix(setting.name)? {
+        "" => Some((None, setting)),
+        host => {
+            let (account, service) = host.strip_prefix('.')?.split_once('.')?;
+            let is_host = service.starts_with("dfs.") || service.starts_with("blob.");
+            (is_host && key.starts_with("fs.azure.")).then_some((Some(account), setting))
+        }
+    })
+}
+
+/// Whether a key configures an object store. Every key with an S3 prefix does, even an unknown one.
 pub fn is_setting(key: &str) -> bool {
-    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix)) || gcs_or_azure_setting(key).is_some()
 }
 
 /// Judges a setting; `None`: there is no such one.
@@ -106,8 +192,8 @@ pub fn is_setting(key: &str) -> bool {
 /// # Errors
 /// What is accepted. The value is not in it.
 pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
-    let (_, name) = name_of(key)?;
-    let S3Setting { accepted, .. } = S3_SETTINGS.iter().find(|known| known.name == name)?;
+    let of_s3 = name_of(key).and_then(|(_, name)| S3_SETTINGS.iter().find(|known| known.name == name));
+    let S3Setting { accepted, .. } = of_s3.or_else(|| Some(gcs_or_azure_setting(key)?.1))?;
     let fits = accepted.is_empty() || accepted.iter().any(|known| known.eq_ignore_ascii_case(value.trim()));
     Some(if fits { Ok(()) } else { Err(format!("supported are: {}", accepted.join(", "))) })
 }
@@ -118,7 +204,7 @@ pub(crate) struct Settings(BTreeMap<(Option<String>, String), String>);
 
 static CURRENT: RwLock<Option<Arc<Settings>>> = RwLock::new(None);
 
-/// Lets this process use what a configuration says of S3; whatever else is in it is of no interest here.
+/// Applies a configuration's object store settings to this process, and ignores its other keys.
 pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>) {
     let settings = Settings::of(entries.into_iter().map(|(key, value)| (key.as_str(), value.as_str())));
     let mut current = CURRENT.write().unwrap_or_else(PoisonError::into_inner);
@@ -135,11 +221,12 @@ pub(crate) fn current() -> Arc<Settings> {
 
 impl Settings {
     fn of<'a>(entries: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        let of_s3 = entries.filter_map(|(key, value)| {
-            let (bucket, name) = name_of(key)?;
+        let values = entries.filter_map(|(key, value)| {
+            let other = gcs_or_azure_setting(key).map(|(account, setting)| (account, setting.name));
+            let (bucket, name) = other.or_else(|| name_of(key))?;
             Some(((bucket.map(str::to_owned), name.to_owned()), value.trim().to_owned()))
         });
-        Self(of_s3.filter(|(_, value)| !value.is_empty()).collect())
+        Self(values.filter(|(_, value)| !value.is_empty()).collect())
     }
 }
 
@@ -153,6 +240,9 @@ impl Settings {
                 name.contains("credentials") || name.contains("token") || name.starts_with("auth.")
             };
             all.retain(|(_, name), _| !is_of_login(name) && name != "secret-key");
+        }
+        if own.contains_key("encryption.algorithm") {
+            all.retain(|(_, name), _| name != "encryption.key");
         }
         all.extend(own.into_iter().map(|(name, value)| ((Some(bucket.to_owned()), name), value)));
         Self(all)
@@ -178,6 +268,7 @@ impl Settings {
         let secure = self.is(bucket, "connection.ssl.enabled");
         let all = [
             ("session.token", !has_key, "it requires s3.access-key, which is not set"),
+            ("encryption.key", !is_set("encryption.algorithm"), "s3.encryption.algorithm is not set"),
             ("auth.profile.name", has_key, "s3.access-key takes precedence"),
             ("auth.profile.file", has_key, "s3.access-key takes precedence"),
             (

@@ -1,6 +1,7 @@
-//! S3 multipart uploads. An object is invisible until its upload is completed, which any process can do.
+//! Multipart uploads. An object is invisible until its upload is completed, which any process can do.
 //!
-//! Invariant: an upload that is neither completed nor aborted can be found by its key.
+//! Invariant: an upload that is neither completed nor aborted can be found by its key. Azure is the
+//! exception: it discards uncommitted blocks by itself, after seven days.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -9,15 +10,16 @@ use std::time::Duration;
 
 use object_store::ObjectStore;
 use object_store::aws::AmazonS3;
-use object_store::client::HttpRequestBody;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::signer::{Method, SignedUrlOptions, Signer};
 use serde::{Deserialize, Serialize};
 use streamkeeper_net::blocking::begin;
+use streamkeeper_net::form::encode_component;
 
-use crate::bucket::{ask, bucket, received, wait};
+use crate::bucket::{Bucket, ask, bucket, received, wait};
 use crate::error_codes::is_of_credentials;
+use crate::gcs::GcsBucket;
 use crate::path::beside;
 use crate::xml::{elements, text};
 
@@ -29,7 +31,7 @@ const LARGE_PART_BYTES: usize = 112 << 20;
 
 /// An object that is being written.
 pub struct Upload {
-    store: Arc<AmazonS3>,
+    store: Arc<dyn MultipartStore>,
     key: Key,
     pending: PendingUpload,
     buffer: Vec<u8>,
@@ -48,13 +50,17 @@ pub struct PendingUpload {
     parts: Vec<String>,
 }
 
+fn uploads(path: &Path) -> io::Result<(Arc<dyn MultipartStore>, Key)> {
+    bucket(path).map(|(bucket, key)| (bucket.uploads(), key))
+}
+
 impl Upload {
     /// Begins to write an object.
     ///
     /// # Errors
     /// When it is refused.
     pub fn begin(path: &Path) -> io::Result<Self> {
-        let (store, key) = bucket(path)?;
+        let (store, key) = uploads(path)?;
         let (asked, of) = (store.clone(), key.clone());
         let upload = wait(async move { asked.create_multipart(&of).await })?;
         let pending = PendingUpload { path: path.to_owned(), bytes: 0, upload, parts: Vec::new() };
@@ -110,7 +116,7 @@ const COMPLETE_CONCURRENCY: usize = 16;
 /// Lets objects appear. For each it is said whether it does; `false`: there is no such upload any more, since it was completed or given up.
 pub fn complete(all: &[&PendingUpload]) -> Vec<io::Result<bool>> {
     let begin = |pending: &&PendingUpload| {
-        let (store, key) = bucket(&pending.path)?;
+        let (store, key) = uploads(&pending.path)?;
         let (upload, parts) = (pending.upload.clone(), pending.parts.clone());
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
         begin(async move { store.complete_multipart(&key, &upload, parts).await })
@@ -152,7 +158,7 @@ impl UnfinishedUpload {
     /// # Errors
     /// When it is refused.
     pub fn abort(&self) -> io::Result<()> {
-        let (store, key) = bucket(&self.path)?;
+        let (store, key) = uploads(&self.path)?;
         let upload = self.upload.clone();
         match wait(async move { store.abort_multipart(&key, &upload).await }) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -161,12 +167,12 @@ impl UnfinishedUpload {
     }
 }
 
-/// The uploads whose objects would be below a remote directory.
+/// The uploads whose objects would be below a remote directory. Azure reports none.
 ///
 /// # Errors
 /// When they cannot be listed.
 pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
-    let (store, key) = bucket(directory)?;
+    let (bucket, key) = bucket(directory)?;
     let prefix = if key.is_root() { String::new() } else { format!("{key}/") };
     let mut found = Vec::new();
     let mut after: Option<(String, String)> = None;
@@ -175,21 +181,10 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
         if let Some((key, upload)) = after {
             query.extend([("key-marker".to_owned(), key), ("upload-id-marker".to_owned(), upload)]);
         }
-        let ask_for_page = || {
-            let (store, options) = (store.clone(), SignedUrlOptions::new().with_query(query.clone()));
-            let url = wait(async move {
-                store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
-            })?;
-            ask(url.as_str(), HttpRequestBody::empty())
-        };
-        let page = match ask_for_page() {
-            Err(refusal) if is_of_credentials(&refusal.to_string()) => {
-                // Only a request of the store's own renews them. Its answer does not matter: the next one tells what is wrong.
-                let (store, nothing) = (store.clone(), Key::from(format!("{prefix}.uploads")));
-                drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));
-                ask_for_page()?
-            }
-            page => page?,
+        let page = match &bucket {
+            Bucket::S3(store) => list_in_s3(store, &prefix, &query)?,
+            Bucket::Gcs(bucket) => list_in_gcs(bucket, &query)?,
+            Bucket::Azure(_) => return Ok(found),
         };
         let uploads = elements(&page, "Upload").filter_map(|upload| {
             Some(UnfinishedUpload {
@@ -205,6 +200,39 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<UnfinishedUpload>> {
             return Ok(found);
         }
     }
+}
+
+/// Returns one page of a `ListMultipartUploads` response.
+fn list_in_s3(store: &Arc<AmazonS3>, prefix: &str, query: &[(String, String)]) -> io::Result<String> {
+    let ask_for_page = || {
+        let (store, options) = (store.clone(), SignedUrlOptions::new().with_query(query.to_vec()));
+        let url = wait(async move {
+            store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
+        })?;
+        ask(url.as_str(), None)
+    };
+    match ask_for_page() {
+        Err(refusal) if is_of_credentials(&refusal.to_string()) => {
+            // Only the client's own requests renew credentials. If this one fails, the next reports the cause.
+            let (store, nothing) = (store.clone(), Key::from(format!("{prefix}.uploads")));
+            drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));
+            ask_for_page()
+        }
+        page => page,
+    }
+}
+
+/// Returns the same page from Google's XML API.
+fn list_in_gcs(bucket: &GcsBucket, query: &[(String, String)]) -> io::Result<String> {
+    let store = bucket.store.clone();
+    let credential = wait(async move { store.credentials().get_credential().await })?;
+    let parameter = |(name, value): &(String, String)| match value.is_empty() && name == "uploads" {
+        true => name.clone(),
+        false => format!("{name}={}", encode_component(value)),
+    };
+    let query: Vec<String> = query.iter().map(parameter).collect();
+    let bearer = Some(credential.bearer.as_str()).filter(|token| !token.is_empty());
+    ask(&format!("{}?{}", bucket.url, query.join("&")), bearer)
 }
 
 #[deprecated(note = "renamed to `PendingUpload`")]

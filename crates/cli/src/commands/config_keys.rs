@@ -4,7 +4,7 @@
 use serde_json::json;
 use streamkeeper_cluster::config as cluster;
 use streamkeeper_dataflow::config as dataflow;
-use streamkeeper_files::settings::{S3_SETTINGS, S3Setting};
+use streamkeeper_files::settings::{GCS_AND_AZURE_SETTINGS, S3_SETTINGS, S3Setting};
 use streamkeeper_keeper::config as keeper;
 
 use crate::Failure;
@@ -40,7 +40,12 @@ fn ours() -> Vec<SettingGroup> {
     ];
     let of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
     let mut lists: Vec<SettingGroup> = lists.map(|(name, list)| SettingGroup { name, rows: of(list) }).into();
-    lists.push(SettingGroup { name: "s3", rows: S3_SETTINGS.iter().map(row_of_s3).collect() });
+    for (name, prefix, settings) in
+        [("s3", "s3.", S3_SETTINGS), ("gcs and azure", "", GCS_AND_AZURE_SETTINGS)]
+    {
+        let rows = settings.iter().map(|setting| object_store_row(prefix, setting)).collect();
+        lists.push(SettingGroup { name, rows });
+    }
     lists
 }
 
@@ -78,9 +83,9 @@ fn row(setting: &dataflow::Setting) -> Option<SettingRow> {
     })
 }
 
-fn row_of_s3(known: &S3Setting) -> SettingRow {
+fn object_store_row(prefix: &str, known: &S3Setting) -> SettingRow {
     SettingRow {
-        name: format!("s3.{}", known.name),
+        name: format!("{prefix}{}", known.name),
         default: known.default.to_owned(),
         help: known.help.to_owned(),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
-use streamkeeper_files::path::is_remote;
+use streamkeeper_files::path::{is_azure, is_remote};
 use streamkeeper_formats::codec::ReportedWarnings;
 use streamkeeper_formats::declared::{OptionSpec, choice, flag, ignored, needless, text};
 use streamkeeper_formats::file::files;
@@ -204,6 +204,12 @@ fn completion(options: &Options<'_>) -> Result<Option<PartitionCommitPolicy>, Co
     {
         let (name, policy) = ("sink.partition-commit.policy.kind", policy.trim());
         match policy.to_ascii_lowercase().as_str() {
+            "success-file" if options.whole("path").is_some_and(is_azure) => {
+                options.refuse(
+                    name,
+                    "Azure does not list the pending uploads that a success file must wait for",
+                )?;
+            }
             "success-file" => tells = true,
             "metastore" => options.refuse(name, "there is no metastore; use success-file")?,
             "custom" => options.refuse(name, "Java classes cannot be loaded; use success-file")?,

@@ -366,7 +366,8 @@ pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
     let path = without_scheme(text.trim());
     if foreign_scheme(text.trim()).is_some() && !is_remote(path) {
         return Err(
-            "only local directories (`file:///path` or a plain path) and `s3://bucket/path` are supported"
+            "only local directories (`file:///path` or a plain path) and `s3://`, `gs://` and `abfs://` paths \
+             are supported"
                 .into(),
         );
     }

@@ -189,10 +189,11 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// Whether the value of a key is not to be shown: its name tells, as in Flink.
 pub fn is_secret(key: &str) -> bool {
-    const SENSITIVE_KEY_PARTS: [&str; 11] = [
+    const SENSITIVE_KEY_PARTS: [&str; 12] = [
         "password",
         "secret",
         "fs.azure.account.key",
+        "encryption.key",
         "apikey",
         "api-key",
         "auth-params",

@@ -24,6 +24,7 @@ use tokio::sync::Mutex;
 use super::profile::Profile;
 use super::refused;
 use crate::error_codes;
+use crate::logins::{AwsKeys, CredentialVendor};
 
 /// How long credentials without an expiry are cached, and the minimum for any that were just fetched.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -45,6 +46,8 @@ const PLAIN_HTTP_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd0
 pub(crate) enum Origin {
     /// The files of AWS's tools.
     Profile(Profile),
+    /// A catalog that vends them with a table.
+    Vendor(Arc<dyn CredentialVendor>),
     /// A server for containers, and the file or text with which one may ask it.
     Container {
         /// Whole.
@@ -116,6 +119,14 @@ impl Origin {
     async fn find(&self, client: &Client<Body>) -> io::Result<ExpiringCredential> {
         let (url, request) = match self {
             Self::Profile(profile) => return profile.find().await,
+            Self::Vendor(vendor) => {
+                let vendor = vendor.clone();
+                let vended = tokio::task::spawn_blocking(move || vendor.credentials()).await;
+                let AwsKeys { key_id, secret_key, token, expires_ms } =
+                    vended.map_err(io::Error::other)??;
+                let expiry = expires_ms.and_then(DateTime::from_timestamp_millis);
+                return Ok((AwsCredential { key_id, secret_key, token }, expiry));
+            }
             Self::Container { url, token } => {
                 let token = match token {
                     None => None,
@@ -211,11 +222,12 @@ pub(crate) struct TemporaryCredentials {
 impl std::fmt::Debug for TemporaryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let origin = match &*self.origin {
-            Origin::Profile(profile) => &profile.name,
+            Origin::Profile(profile) => profile.name.as_str(),
+            Origin::Vendor(_) => "catalog",
             Origin::Container { url, .. } => url,
             Origin::WebIdentity { role, .. } => role,
         };
-        f.debug_tuple("Temporary").field(origin).finish()
+        f.debug_tuple("Temporary").field(&origin).finish()
     }
 }
 
@@ -230,6 +242,16 @@ impl TemporaryCredentials {
     pub(super) fn new(origin: Origin, authorities: Option<PathBuf>) -> Self {
         let client = Arc::new(Client::new(ClientSettings::new(REQUEST_TIMEOUT, trusting(authorities))));
         Self { origin: Arc::new(origin), client, last: std::sync::Mutex::default(), renews: Mutex::default() }
+    }
+
+    pub(crate) fn vended(vendor: Arc<dyn CredentialVendor>) -> Self {
+        Self::new(Origin::Vendor(vendor), None)
+    }
+
+    /// Whether the cached credentials have expired, which means that their renewal has failed so far.
+    pub(crate) fn have_expired(&self) -> bool {
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.as_ref().and_then(|last| last.ends).is_some_and(|ends| ends <= Utc::now())
     }
 
     /// On the threads for requests: who asks may have a runtime without sockets, as checkpoints do.

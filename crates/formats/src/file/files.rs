@@ -27,8 +27,8 @@ pub fn local_path(text: &str, base_dir: &Path) -> Result<PathBuf, ConnectorError
     }
     if let Some(scheme) = foreign_scheme(text) {
         return Err(ConnectorError::invalid(format!(
-            "Could not find a file system implementation for scheme '{scheme}' (path '{text}'). Only local files and S3 \
-             are supported: use a path, a file:// URI or s3://bucket/path"
+            "Could not find a file system implementation for scheme '{scheme}' (path '{text}'). Use a \
+             local path, or a file://, s3://, gs:// or abfs:// URI"
         )));
     }
     Ok(base_dir.join(without_scheme(text)))

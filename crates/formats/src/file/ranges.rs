@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::object::RangeReader;
+use streamkeeper_files::object::RangeFile;
 
 use super::pipe;
 
@@ -13,7 +13,7 @@ use super::pipe;
 pub(crate) struct RandomAccessFile {
     pub(crate) path: PathBuf,
     pub(crate) length: u64,
-    parts: RangeReader,
+    parts: RangeFile,
 }
 
 impl RandomAccessFile {
@@ -25,9 +25,9 @@ impl RandomAccessFile {
         if disk::about(path)?.kind != Kind::File {
             let file = pipe::spooled(path)?;
             let length = file.metadata()?.len();
-            return Ok(Self { path: path.to_owned(), length, parts: RangeReader::Local(file) });
+            return Ok(Self { path: path.to_owned(), length, parts: RangeFile::Local(file) });
         }
-        let (parts, about) = RangeReader::open(path)?;
+        let (parts, about) = RangeFile::open(path)?;
         Ok(Self { path: path.to_owned(), length: about.length, parts })
     }
 
