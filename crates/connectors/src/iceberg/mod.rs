@@ -1,7 +1,7 @@
 //! The `iceberg` connector for Apache Iceberg tables. It takes the options of Iceberg's Flink runtime.
 //!
 //! - [`mod@format`]: the metadata formats (pure)
-//! - [`storage`]: file access, local or in S3; [`table`]: a loaded table
+//! - [`storage`]: file access, configured by [`storage_options`]; [`table`]: a loaded table
 //! - [`catalog`]: REST and Hadoop catalogs, which track a table's current metadata
 //! - [`statements`]: exposes such a catalog to SQL
 //! - [`read`], [`mod@write`]: the source and the sink
@@ -13,6 +13,7 @@ mod format;
 mod read;
 mod statements;
 mod storage;
+mod storage_options;
 mod table;
 mod write;
 

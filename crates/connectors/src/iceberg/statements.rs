@@ -7,10 +7,11 @@ use std::sync::Arc;
 use streamkeeper_dataflow::OperatorError;
 use streamkeeper_types::ConnectorError;
 
-use super::catalog::{self, Catalog, is_of_catalog};
-use super::format::metadata::{NewTable, Update};
+use super::catalog::{self, Catalog, History, is_of_catalog};
+use super::format::metadata::NewTable;
 use super::format::partition::Transform;
-use super::read::snapshots;
+use super::format::update::Update;
+use super::read::metadata_tables::MetadataTable;
 use super::write::check_format;
 use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
 use crate::api::connector::OptionMap;
@@ -102,8 +103,13 @@ impl IcebergCatalog {
             )));
         }
         for _ in 0..MAX_ALTER_ATTEMPTS {
-            let Some(table) = self.catalog.load(database, name).map_err(told)? else { break };
-            if self.catalog.commit(database, name, &table, Update::Properties(set, reset)).map_err(told)? {
+            let Some(table) = self.catalog.load(database, name, History::Heads).map_err(told)? else { break };
+            if self
+                .catalog
+                .commit(database, name, &table, Update::Properties(set, reset))
+                .map_err(told)?
+                .is_some()
+            {
                 return Ok(());
             }
         }
@@ -131,13 +137,14 @@ impl ExternalCatalog for IcebergCatalog {
     }
 
     fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError> {
-        let of = name.strip_suffix(snapshots::END);
-        let Some(table) = self.catalog.load(database, of.unwrap_or(name)).map_err(told)? else {
+        let metadata_table = MetadataTable::of(name);
+        let base = metadata_table.map_or(name, |(base, _)| base);
+        let Some(table) = self.catalog.load(database, base, History::Heads).map_err(told)? else {
             return Ok(None);
         };
-        if of.is_some() {
-            let (columns, options) =
-                (snapshots::columns().map(|field| (field, None)).into(), self.way_to(database, name, 0));
+        if let Some((_, kind)) = metadata_table {
+            let columns = kind.columns(&table.metadata).into_iter().map(|field| (field, None)).collect();
+            let options = self.way_to(database, name, 0);
             return Ok(Some(ExternalTable { columns, options, ..ExternalTable::default() }));
         }
         let (metadata, schema) = (&table.metadata, &table.metadata.schema);
@@ -149,6 +156,8 @@ impl ExternalCatalog for IcebergCatalog {
         let comment = options.remove("comment");
         // Whoever may change a table has no say in where its readers log in.
         options.retain(|option, _| !is_of_catalog(option));
+        // As in Flink, properties are also options. But `tag` is a common name for a mere label.
+        options.retain(|option, value| option != "tag" || metadata.reference(value).is_some());
         options.extend(self.way_to(database, name, schema.id));
         Ok(Some(ExternalTable {
             columns,
@@ -170,7 +179,7 @@ impl ExternalCatalog for IcebergCatalog {
             Change::CreateTable { name, .. }
             | Change::DropTable { name }
             | Change::AlterOptions { name, .. }
-                if name.ends_with(snapshots::END) =>
+                if MetadataTable::of(name).is_some() =>
             {
                 Err(ConnectorError::invalid(format!(
                     "`{name}` is a read-only metadata table, and cannot be changed"

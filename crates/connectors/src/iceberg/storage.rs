@@ -1,49 +1,65 @@
-//! Reads and writes an Iceberg table's files by location, on the local file system or in S3.
+//! Reads and writes an Iceberg table's files by location, on the local file system or in an object store.
 //!
 //! Invariant: a file appears atomically, and is durable when the write returns.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::{self, Kind};
-use streamkeeper_files::object::RangeReader;
+use streamkeeper_files::logins::CredentialVendor;
+use streamkeeper_files::object::RangeFile;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{logins, private};
 
+use super::format::metadata::MAX_DOCUMENT_BYTES;
+use super::storage_options::s3_settings;
 use crate::api::connector::OptionMap;
 
-/// Maximum size of a metadata file or manifest.
-pub(super) const MAX_DOCUMENT_BYTES: usize = 512 << 20;
-
-/// Maps Iceberg's S3 property names to Flink's.
-const S3_SETTINGS: [(&str, &str); 7] = [
-    ("s3.endpoint", "endpoint"),
-    ("s3.access-key-id", "access-key"),
-    ("s3.secret-access-key", "secret-key"),
-    ("s3.session-token", "session.token"),
-    ("s3.path-style-access", "path.style.access"),
-    ("s3.region", "region"),
-    ("client.region", "region"),
-];
-
-/// File access for a table, with its S3 settings.
-#[derive(Clone, Default)]
+/// File access for a table.
+#[derive(Clone)]
 pub(super) struct Storage {
-    /// What counts before the settings of the process.
-    s3: OptionMap,
+    scopes: Vec<StorageScope>,
+}
+
+/// The S3 settings for the locations that start with a prefix. They override those of the process.
+#[derive(Clone)]
+pub(super) struct StorageScope {
+    pub(super) prefix: String,
+    pub(super) settings: OptionMap,
+    pub(super) vendor: Option<Arc<dyn CredentialVendor>>,
+}
+
+/// Whether a location starts with a prefix. Hadoop's schemes for S3 count as `s3`.
+pub(super) fn has_prefix(location: &str, prefix: &str) -> bool {
+    let as_s3 = || location.strip_prefix("s3a://").map(|rest| format!("s3://{rest}"));
+    location.starts_with(prefix) || as_s3().is_some_and(|location| location.starts_with(prefix))
 }
 
 impl Storage {
-    pub(super) fn of(options: &OptionMap) -> Self {
-        let given = |(name, setting): (&str, &str)| Some((setting.to_owned(), options.get(name)?.clone()));
-        Self { s3: S3_SETTINGS.into_iter().filter_map(given).collect() }
+    /// Uses a catalog's options for all locations.
+    pub(super) fn of(options: &OptionMap) -> Result<Self, String> {
+        Ok(Self::new(vec![StorageScope {
+            prefix: String::new(),
+            settings: s3_settings(options)?,
+            vendor: None,
+        }]))
     }
 
-    /// The path by which [`streamkeeper_files`] reaches a location. What quotes it is shown by [`logins::hidden`].
+    /// A location uses the scope with the longest matching prefix.
+    pub(super) fn new(scopes: Vec<StorageScope>) -> Self {
+        Self { scopes }
+    }
+
+    /// The path for [`streamkeeper_files`]. Pass messages that quote it through [`logins::hidden`].
     pub(super) fn path(&self, location: &str) -> OperatorResult<PathBuf> {
         if is_remote(location) {
-            return Ok(logins::path(location, &self.s3));
+            let scopes = self.scopes.iter().filter(|scope| has_prefix(location, &scope.prefix));
+            return Ok(match scopes.max_by_key(|scope| scope.prefix.len()) {
+                Some(scope) => logins::vended_path(location, &scope.settings, scope.vendor.as_ref()),
+                None => location.into(),
+            });
         }
         let local =
             location.strip_prefix("file://").or_else(|| location.strip_prefix("file:")).unwrap_or(location);
@@ -51,8 +67,8 @@ impl Storage {
             return Ok(local.into());
         }
         Err(OperatorError::fatal(format!(
-            "cannot access {location}: only local files and s3:// are supported; HDFS and other \
-             stores are not supported"
+            "cannot access {location}: only local files, s3://, gs:// and abfs:// are supported; HDFS and \
+             other stores are not supported"
         )))
     }
 
@@ -75,7 +91,7 @@ impl Storage {
     }
 
     pub(super) fn has(&self, location: &str) -> OperatorResult<bool> {
-        self.with("access", location, |path| Ok(if_there(RangeReader::open(path))?.is_some()))
+        self.with("access", location, |path| Ok(if_there(RangeFile::open(path))?.is_some()))
     }
 
     /// Whether there is such a directory; in S3, anything below it.
@@ -144,7 +160,7 @@ fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn whole(path: &Path) -> io::Result<Vec<u8>> {
-    let (parts, about) = RangeReader::open(path)?;
+    let (parts, about) = RangeFile::open(path)?;
     match usize::try_from(about.length) {
         Ok(length @ ..=MAX_DOCUMENT_BYTES) => parts.read(0, length),
         _ => Err(io::Error::new(

@@ -6,7 +6,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::Field;
 
 use super::format::manifest::{Entry, Manifest, Status, read_list};
-use super::format::metadata::{Metadata, Snapshot};
+use super::format::metadata::{MAIN, Metadata, Snapshot};
 use super::format::schema::{Column, Schema};
 use super::storage::Storage;
 
@@ -17,6 +17,10 @@ pub(super) struct Table {
     /// Where the metadata is.
     pub(super) file: String,
     pub(super) storage: Storage,
+    /// Whether the catalog was asked only for the snapshots that branches and tags point to.
+    pub(super) is_partial: bool,
+    /// The bearer token that a REST catalog returned for requests about this table.
+    pub(super) token: Option<String>,
 }
 
 impl Table {
@@ -52,6 +56,50 @@ impl Table {
 
     pub(super) fn snapshot(&self, id: i64) -> OperatorResult<&Snapshot> {
         self.metadata.snapshot(id).map_err(|why| self.wrong(why))
+    }
+
+    /// The snapshot that a commit to a branch builds on. A new branch starts at the head of the main branch.
+    pub(super) fn head(&self, branch: &str) -> OperatorResult<Option<&Snapshot>> {
+        let id = self.metadata.reference(branch).or(self.metadata.reference(MAIN));
+        id.map(|id| self.snapshot(id)).transpose()
+    }
+
+    /// Visits the expired ancestors of `oldest`, newest first, until `visit` returns a result. They are found in
+    /// the table's earlier metadata files, so the search ends without a result where those end.
+    pub(super) fn search_expired<T>(
+        &self,
+        oldest: &Snapshot,
+        mut visit: impl FnMut(&Snapshot) -> Option<T>,
+    ) -> OperatorResult<Option<T>> {
+        let files = self.metadata.previous_files();
+        // Files that were written well after `oldest` have no more of its ancestors than the one that added it.
+        let end =
+            files.iter().position(|(time_ms, _)| *time_ms > oldest.time_ms).map_or(files.len(), |at| at + 1);
+        let (mut child, mut parent) = (oldest.id, oldest.parent);
+        for (_, file) in files[..end].iter().rev() {
+            let Some(earlier) = self.earlier_metadata(file)? else { continue };
+            parent = parent.or_else(|| earlier.find(child)?.parent);
+            for ancestor in earlier.ancestors(parent) {
+                if let Some(result) = visit(ancestor) {
+                    return Ok(Some(result));
+                }
+                (child, parent) = (ancestor.id, ancestor.parent);
+            }
+        }
+        Ok(None)
+    }
+
+    /// `None`: the file was deleted, or the catalog's clients cannot read it.
+    fn earlier_metadata(&self, file: &str) -> OperatorResult<Option<Metadata>> {
+        let parsed = match self.storage.read_if_there(file) {
+            Ok(bytes) => bytes.map(Metadata::parse_file).transpose(),
+            Err(error) if error.is_recoverable() => return Err(error),
+            Err(error) => Err(error.to_string()),
+        };
+        Ok(parsed.unwrap_or_else(|why| {
+            tracing::warn!("skipping the earlier metadata file {file}: {why}");
+            None
+        }))
     }
 
     pub(super) fn manifests(&self, snapshot: &Snapshot) -> OperatorResult<Vec<Manifest>> {

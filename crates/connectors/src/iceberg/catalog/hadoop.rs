@@ -4,7 +4,6 @@
 //! Invariant: the commit that creates the next version's file wins. `version-hint.text` is only the starting
 //! point of the search.
 
-use std::io::Read;
 use std::path::Path;
 
 use streamkeeper_dataflow::time::{Clock, SystemClock};
@@ -12,11 +11,12 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk::Kind;
 use streamkeeper_files::path::is_remote;
 
-use super::super::format::metadata::{Metadata, NewTable, Update};
-use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
+use super::super::format::metadata::{Metadata, NewTable};
+use super::super::format::update::Update;
+use super::super::storage::Storage;
 use super::super::table::Table;
 use super::super::uuid;
-use super::Catalog;
+use super::{Catalog, History};
 use crate::api::connector::OptionMap;
 
 /// Suffixes of metadata files. New files use the first.
@@ -46,7 +46,7 @@ impl HadoopCatalog {
             let whole = std::path::absolute(base_dir.join(given)).map_err(|e| format!("{given}: {e}"))?;
             warehouse = whole.to_string_lossy().into_owned();
         }
-        let storage = Storage::of(options);
+        let storage = Storage::of(options)?;
         storage.path(&warehouse).map_err(|error| error.to_string())?;
         let mut catalog = Self { warehouse: warehouse.trim_end_matches('/').to_owned(), storage };
         let base: Vec<&str> = base.iter().map(String::as_str).collect();
@@ -91,9 +91,9 @@ impl HadoopCatalog {
         Ok(newest.map(|(_, name)| format!("{table}/metadata/{name}")))
     }
 
-    fn write(&self, table: &str, version: u64, document: &serde_json::Value) -> OperatorResult<bool> {
+    fn write(&self, table: &str, version: u64, document: Vec<u8>) -> OperatorResult<bool> {
         let [plain, packed] = METADATA_SUFFIXES.map(|end| format!("{table}/metadata/v{version}{end}"));
-        Ok(!self.storage.has(&packed)? && self.storage.write_new(&plain, document.to_string().into())?)
+        Ok(!self.storage.has(&packed)? && self.storage.write_new(&plain, document)?)
     }
 
     /// The commit is made: what fails now only leaves work to others.
@@ -150,20 +150,12 @@ impl Catalog for HadoopCatalog {
         Ok(tables)
     }
 
-    fn load(&self, database: &str, name: &str) -> OperatorResult<Option<Table>> {
+    fn load(&self, database: &str, name: &str, _: History) -> OperatorResult<Option<Table>> {
         let Some(file) = self.newest(&self.directory(&[database, name])?)? else { return Ok(None) };
-        let bytes = self.storage.read(&file)?;
-        let document = match bytes.starts_with(&[0x1f, 0x8b]) {
-            true => {
-                let plain = flate2::read::GzDecoder::new(&*bytes).take(MAX_DOCUMENT_BYTES as u64);
-                serde_json::from_reader(std::io::BufReader::new(plain))
-            }
-            false => serde_json::from_slice(&bytes),
-        };
-        let metadata = document.map_err(|error| error.to_string()).and_then(Metadata::parse);
-        let metadata =
-            metadata.map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
-        Ok(Some(Table { name: format!("{database}.{name}"), metadata, file, storage: self.storage.clone() }))
+        let metadata = Metadata::parse_file(self.storage.read(&file)?)
+            .map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
+        let (name, storage) = (format!("{database}.{name}"), self.storage.clone());
+        Ok(Some(Table { name, metadata, file, storage, is_partial: false, token: None }))
     }
 
     fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool> {
@@ -176,7 +168,8 @@ impl Catalog for HadoopCatalog {
         let id = format!("{:032x}", uuid()?);
         let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
         let document = table.document(&id, &directory, SystemClock.now_ms());
-        let is_made = self.newest(&directory)?.is_none() && self.write(&directory, 1, &document)?;
+        let is_made =
+            self.newest(&directory)?.is_none() && self.write(&directory, 1, document.to_string().into())?;
         if is_made {
             self.tidy(&directory, 1, &[]);
         }
@@ -187,26 +180,37 @@ impl Catalog for HadoopCatalog {
         self.storage.remove_all(&self.directory(&[database, name])?)
     }
 
-    fn commit(&self, database: &str, name: &str, base: &Table, update: Update<'_>) -> OperatorResult<bool> {
+    fn commit(
+        &self,
+        database: &str,
+        name: &str,
+        base: &Table,
+        update: Update<'_>,
+    ) -> OperatorResult<Option<usize>> {
         let directory = self.directory(&[database, name])?;
         let version = version_of(&base.file)
             .ok_or_else(|| base.wrong("the name of its metadata file has no version number"))?
             + 1;
-        let (document, mut gone) = base.metadata.updated(update, &base.file, SystemClock.now_ms());
+        let (document, mut gone) = update.apply(&base.metadata, &base.file, SystemClock.now_ms());
+        let bytes = document.len();
         // Where old metadata is deleted, the next number may be free again: but then the base is gone as well.
-        if !self.storage.has(&base.file)? || !self.write(&directory, version, &document)? {
-            return Ok(false);
+        if !self.storage.has(&base.file)? || !self.write(&directory, version, document)? {
+            return Ok(None);
         }
-        if base.metadata.property("write.metadata.delete-after-commit.enabled") != Some("true") {
+        if !base
+            .metadata
+            .property("write.metadata.delete-after-commit.enabled")
+            .is_some_and(|is| is.eq_ignore_ascii_case("true"))
+        {
             gone.clear();
         } else if !self.storage.has(&base.file)? {
-            return Ok(false);
+            return Ok(None);
         }
         // A table that was copied names the files of its original.
         let own = |file: &String| Some(format!("{directory}/metadata/{}", file.rsplit('/').next()?));
         let gone: Vec<String> =
             gone.iter().filter(|file| version_of(file).is_some()).filter_map(own).collect();
         self.tidy(&directory, version, &gone);
-        Ok(true)
+        Ok(Some(bytes))
     }
 }

@@ -1,23 +1,31 @@
 //! Iceberg catalogs, which list tables and track the current metadata of each.
 //!
 //! - `hadoop`: a catalog in a directory; `rest`: a REST catalog
+//! - `rest_client`: its HTTP requests, authenticated by `oauth` and `sigv4`
+//! - `vended`: the storage credentials that it returns with a table
 //!
 //! Invariant: of two commits based on the same snapshot of a branch, at most one succeeds.
 
 mod hadoop;
+mod oauth;
 mod rest;
+mod rest_client;
+mod sigv4;
+mod vended;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_formats::declared::{OptionSpec, needless, secret, text};
+use streamkeeper_formats::declared::{OptionSpec, choice, flag, needless, secret, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use self::hadoop::HadoopCatalog;
 use self::rest::RestCatalog;
-use super::format::metadata::{NewTable, Update};
+use super::format::metadata::NewTable;
+use super::format::update::Update;
+use super::storage_options::ignored_options;
 use super::table::Table;
 use crate::api::connector::OptionMap;
 use crate::api::table::TableDescriptor;
@@ -31,8 +39,8 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text(
         "warehouse",
         "required for `hadoop`",
-        "the directory that contains the databases: a path, `file://…` or `s3://…`. For a REST \
-         catalog, the name of the warehouse",
+        "the directory that contains the databases: a path or a `file`, `s3`, `gs` or `abfs` URI. For a \
+         REST catalog, the name of the warehouse",
     ),
     text("uri", "required for `rest`", "the REST server's URL, without `/v1`"),
     text("default-database", "`default`", "the current database after `USE CATALOG`"),
@@ -43,12 +51,25 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     text("scope", "`catalog`", "the OAuth 2 scope"),
     text("prefix", "set by the server", "prefix of request paths"),
     text("header.*", "none", "HTTP headers added to every request"),
+    text(
+        "rest.auth.type",
+        "`oauth2`",
+        "`sigv4` signs requests for AWS, as does `'rest.sigv4-enabled' = 'true'`",
+    ),
+    text("rest.signing-name", "`execute-api`", "the AWS service, such as `glue` or `s3tables`"),
+    text("rest.signing-region", "`client.region`, else `AWS_REGION`", "the AWS region of the server"),
+    text("rest.access-key-id", "the process's S3 credentials", "the AWS credentials for SigV4"),
+    secret("rest.secret-access-key", "none", ""),
+    secret("rest.session-token", "none", ""),
+    flag("rest.purge-on-drop", "false", "`DROP TABLE` asks the server to delete the table's files"),
     text("s3.endpoint", "process setting", "this and the following options apply only to this catalog"),
     text("s3.access-key-id", "process setting", ""),
     secret("s3.secret-access-key", "process setting", ""),
     secret("s3.session-token", "none", ""),
     text("s3.path-style-access", "true with an endpoint", ""),
     text("client.region", "process setting", "or `s3.region`"),
+    choice("s3.sse.type", &["none", "s3", "kms", "dsse-kms", "custom"], "server-side encryption"),
+    secret("s3.sse.key", "none", "the KMS key id, or for `custom` the key in Base64"),
     needless("io-impl"),
     needless("cache-enabled"),
     needless("cache.expiration-interval-ms"),
@@ -65,6 +86,14 @@ pub(super) fn is_of_catalog(name: &str) -> bool {
         || matches!(name, "connector" | "schema-id" | "type")
 }
 
+/// Which snapshots the caller of a load needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum History {
+    All,
+    /// Only those that branches and tags point to. A REST catalog can omit the others.
+    Heads,
+}
+
 /// An Iceberg catalog: operations on databases and tables.
 pub(super) trait Catalog: Send + Sync {
     fn databases(&self) -> OperatorResult<Vec<String>>;
@@ -79,17 +108,24 @@ pub(super) trait Catalog: Send + Sync {
 
     fn tables(&self, database: &str) -> OperatorResult<Vec<String>>;
 
-    fn load(&self, database: &str, name: &str) -> OperatorResult<Option<Table>>;
+    fn load(&self, database: &str, name: &str, history: History) -> OperatorResult<Option<Table>>;
 
     /// False: there is one already.
     fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool>;
 
-    /// With its files.
+    /// A Hadoop catalog deletes the table's files. A REST catalog by default does not, as in Flink.
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
 
-    /// Changes a table, unless that has changed since it was loaded: then it gives false. After that, as after an error, the change may have been
-    /// made all the same, by a request that was repeated: only the table can tell.
-    fn commit(&self, database: &str, name: &str, base: &Table, update: Update<'_>) -> OperatorResult<bool>;
+    /// Applies an update, and returns the size of the new metadata in bytes; `None` if the table has changed since
+    /// `base` was loaded. After `None` or an error, a repeated request may still have applied the update: only
+    /// the table can tell.
+    fn commit(
+        &self,
+        database: &str,
+        name: &str,
+        base: &Table,
+        update: Update<'_>,
+    ) -> OperatorResult<Option<usize>>;
 }
 
 /// The catalog of these options. Nobody is asked anything yet.
@@ -146,6 +182,9 @@ impl IcebergTableRef {
                 options.warn(format_args!("unknown option '{near}'; did you mean '{}'?", known.name));
             }
         }
+        for name in ignored_options(&table.options) {
+            options.warn(format_args!("the storage option '{name}' is not supported, and has no effect"));
+        }
         let mut own = table.name.splitn(3, '.').skip(1);
         let mut name = |option| {
             let own = own.next();
@@ -153,6 +192,12 @@ impl IcebergTableRef {
         };
         let (database, name) = (name("catalog-database")?, name("catalog-table")?);
         Ok(Self { catalog, database, name, schema: options.number("schema-id")? })
+    }
+
+    #[cfg(test)]
+    pub(super) fn in_catalog(options: &OptionMap, database: &str, name: &str) -> Self {
+        let catalog = of(options, Path::new("/")).expect("catalog options");
+        Self { catalog, database: database.to_owned(), name: name.to_owned(), schema: None }
     }
 
     /// Another table of the same catalog.
@@ -165,8 +210,8 @@ impl IcebergTableRef {
         format!("iceberg {}.{}", self.database, self.name)
     }
 
-    pub(super) fn load(&self) -> OperatorResult<Table> {
-        self.catalog.load(&self.database, &self.name)?.ok_or_else(|| {
+    pub(super) fn load(&self, history: History) -> OperatorResult<Table> {
+        self.catalog.load(&self.database, &self.name, history)?.ok_or_else(|| {
             OperatorError::fatal(format!(
                 "the Iceberg catalog has no table `{}.{}`; a table declared with the connector is \
                  created by the first INSERT",
@@ -180,7 +225,7 @@ impl IcebergTableRef {
         &self,
         new: impl FnOnce() -> Result<NewTable, String>,
     ) -> OperatorResult<Table> {
-        if let Some(table) = self.catalog.load(&self.database, &self.name)? {
+        if let Some(table) = self.catalog.load(&self.database, &self.name, History::Heads)? {
             return Ok(table);
         }
         // A catalog has told of it, so somebody has dropped it since.
@@ -191,11 +236,11 @@ impl IcebergTableRef {
             }
             self.catalog.create(&self.database, &self.name, &new)?;
         }
-        self.load()
+        self.load(History::Heads)
     }
 
     /// As [`Catalog::commit`].
-    pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<bool> {
+    pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<Option<usize>> {
         self.catalog.commit(&self.database, &self.name, base, update)
     }
 }

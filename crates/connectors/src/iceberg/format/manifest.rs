@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use streamkeeper_formats::avro::container::{self, Datum};
 
 use super::literal::{Literal, Partition, unscaled};
-use super::metadata::{Metadata, Snapshot};
+use super::metadata::Metadata;
 use super::partition::PartitionSpec;
 use super::schema::Type;
+use super::update::NewSnapshot;
 
 /// Whether a file holds data, position deletes or equality deletes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +84,8 @@ pub(crate) struct Manifest {
     pub(crate) bytes: i64,
     pub(crate) spec: i32,
     pub(crate) has_deletes: bool,
-    sequence: i64,
+    /// The sequence number of the snapshot that wrote it.
+    pub(crate) sequence: i64,
     min_sequence: i64,
     /// Who has written it.
     pub(crate) snapshot: i64,
@@ -155,6 +157,21 @@ impl Manifest {
         self.counts[..2] != [Some(0); 2]
     }
 
+    /// Whether it may list files that its snapshot added.
+    pub(crate) fn has_added_files(&self) -> bool {
+        self.counts[0] != Some(0)
+    }
+
+    /// Whether it may list files that its snapshot removed.
+    pub(crate) fn has_removed_files(&self) -> bool {
+        self.counts[2] != Some(0)
+    }
+
+    /// The number of its files that are in the table, as far as they are counted.
+    pub(crate) fn live_files(&self) -> i64 {
+        self.counts[..2].iter().flatten().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
     /// Whether a list of the second version can have it as it is.
     pub(crate) fn is_counted(&self) -> bool {
         self.counts.iter().all(Option::is_some)
@@ -189,7 +206,7 @@ impl Manifest {
     /// A manifest that `snapshot` writes at `path`, and its file. The entries are all of data or all of deletes, and of one spec.
     pub(crate) fn write(
         path: String,
-        (table, snapshot): (&Metadata, &Snapshot),
+        (table, snapshot): (&Metadata, &NewSnapshot),
         entries: &[Entry],
     ) -> Result<(Self, Vec<u8>), String> {
         let first = &entries.first().ok_or("a manifest has no entries")?.file;
@@ -262,7 +279,7 @@ fn summary(entries: &[Entry], at: usize, data_type: &Type) -> PartitionFieldSumm
 }
 
 /// The file that lists the manifests of a snapshot.
-pub(crate) fn write_list(snapshot: &Snapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
+pub(crate) fn write_list(snapshot: &NewSnapshot, manifests: &[Manifest]) -> Result<Vec<u8>, String> {
     let bytes = |bytes: &Option<Vec<u8>>| bytes.clone().map_or(Datum::Null, Datum::Bytes);
     let summary = |summary: &PartitionFieldSummary| {
         Datum::Record(vec![

@@ -1,21 +1,28 @@
 //! Iceberg table metadata: schemas, partition specs, snapshots and branches.
 //!
-//! Invariant: updates preserve unknown fields of the JSON document.
+//! Invariant: the snapshots and the snapshot log, which grow with every commit, are never held as a JSON tree.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::io::Read;
 
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
 use super::partition::{FIRST_FIELD_ID, PartitionField, PartitionSpec, Transform};
+use super::raw_json::RawJson;
 use super::schema::{Column, Schema, Type, int, items};
+use super::update::STATISTICS;
 use crate::api::catalog::ExternalTable;
 use crate::api::connector::OptionMap;
 
 /// The name of the main branch.
 pub(crate) const MAIN: &str = "main";
 
+/// Maximum size of a metadata file or manifest.
+pub(crate) const MAX_DOCUMENT_BYTES: usize = 512 << 20;
+
 /// The state of a table at one point in time.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Snapshot {
     pub(crate) id: i64,
     pub(crate) parent: Option<i64>,
@@ -23,7 +30,43 @@ pub(crate) struct Snapshot {
     pub(crate) sequence: i64,
     pub(crate) time_ms: i64,
     pub(crate) manifest_list: String,
-    pub(crate) summary: OptionMap,
+    pub(super) json: RawJson,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct SnapshotFields {
+    snapshot_id: i64,
+    parent_snapshot_id: Option<i64>,
+    sequence_number: Option<i64>,
+    timestamp_ms: i64,
+    manifest_list: String,
+}
+
+/// An entry of the snapshot log: a snapshot became the head of the main branch.
+#[derive(Debug, Clone)]
+pub(crate) struct LogEntry {
+    pub(crate) time_ms: i64,
+    pub(crate) snapshot: i64,
+    pub(super) json: RawJson,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct LogEntryFields {
+    timestamp_ms: i64,
+    snapshot_id: i64,
+}
+
+/// A branch or tag, with its own retention settings.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reference<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) snapshot: i64,
+    pub(crate) is_tag: bool,
+    pub(crate) min_snapshots: Option<i64>,
+    pub(crate) max_snapshot_age_ms: Option<i64>,
+    pub(crate) max_age_ms: Option<i64>,
 }
 
 #[derive(Debug, Clone)]
@@ -38,17 +81,13 @@ pub(crate) struct Metadata {
     pub(crate) spec: PartitionSpec,
     pub(crate) specs: Vec<PartitionSpec>,
     pub(crate) properties: OptionMap,
-    pub(crate) snapshots: HashMap<i64, Snapshot>,
-    document: Value,
-}
-
-/// The metadata change that a commit applies.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Update<'a> {
-    /// A branch goes on with this snapshot.
-    Snapshot(&'a str, &'a Snapshot),
-    /// Properties are set, and others removed.
-    Properties(&'a OptionMap, &'a [String]),
+    /// In the document's order.
+    pub(crate) snapshots: Vec<Snapshot>,
+    /// Indices into `snapshots`, by id.
+    positions: HashMap<i64, usize>,
+    pub(crate) log: Vec<LogEntry>,
+    /// All fields but `snapshots` and `snapshot-log`.
+    pub(super) document: Value,
 }
 
 /// The definition of a table to create.
@@ -68,28 +107,60 @@ pub(crate) fn texts(object: &Value) -> OptionMap {
 }
 
 impl Snapshot {
-    fn parse(snapshot: &Value) -> Result<Self, String> {
-        Ok(Self {
-            id: snapshot["snapshot-id"].as_i64().ok_or("a snapshot has no id")?,
-            parent: snapshot["parent-snapshot-id"].as_i64().filter(|id| *id != -1),
-            sequence: snapshot["sequence-number"].as_i64().unwrap_or(0),
-            time_ms: snapshot["timestamp-ms"].as_i64().ok_or("a snapshot has no timestamp")?,
-            manifest_list: snapshot["manifest-list"]
-                .as_str()
-                .ok_or("a snapshot has no manifest list")?
-                .to_owned(),
-            summary: texts(&snapshot["summary"]),
-        })
+    fn of((fields, json): (SnapshotFields, RawJson)) -> Self {
+        Self {
+            id: fields.snapshot_id,
+            parent: fields.parent_snapshot_id.filter(|id| *id != -1),
+            sequence: fields.sequence_number.unwrap_or(0),
+            time_ms: fields.timestamp_ms,
+            manifest_list: fields.manifest_list,
+            json,
+        }
+    }
+
+    /// Parses the summary.
+    pub(crate) fn summary(&self) -> OptionMap {
+        texts(&self.json.parse::<Value>().unwrap_or_default()["summary"])
+    }
+
+    /// Whether the snapshot's JSON contains this text. It is much faster than parsing the summary.
+    pub(crate) fn mentions(&self, text: &str) -> bool {
+        memchr::memmem::find(self.json.bytes(), text.as_bytes()).is_some()
     }
 
     /// `append`, `replace`, `overwrite` or `delete`.
-    pub(crate) fn operation(&self) -> &str {
-        self.summary.get("operation").map_or("overwrite", String::as_str)
+    pub(crate) fn operation(&self) -> String {
+        self.summary().remove("operation").unwrap_or_else(|| "overwrite".to_owned())
     }
 }
 
 impl Metadata {
-    pub(crate) fn parse(document: Value) -> Result<Self, String> {
+    /// Parses a metadata file, which may be compressed with gzip.
+    pub(crate) fn parse_file(bytes: Vec<u8>) -> Result<Self, String> {
+        if !bytes.starts_with(&[0x1f, 0x8b]) {
+            return Self::parse(&RawJson::new(bytes));
+        }
+        let mut plain = Vec::new();
+        let mut decoder = flate2::read::GzDecoder::new(&*bytes).take(MAX_DOCUMENT_BYTES as u64);
+        decoder.read_to_end(&mut plain).map_err(|error| error.to_string())?;
+        Self::parse(&RawJson::new(plain))
+    }
+
+    pub(crate) fn parse(json: &RawJson) -> Result<Self, String> {
+        let (mut fields, mut snapshots, mut log) = (Map::new(), Vec::new(), Vec::new());
+        let entry = |(fields, json): (LogEntryFields, RawJson)| LogEntry {
+            time_ms: fields.timestamp_ms,
+            snapshot: fields.snapshot_id,
+            json,
+        };
+        for (name, value) in json.members()? {
+            match name.as_str() {
+                "snapshots" => snapshots = value.elements()?.into_iter().map(Snapshot::of).collect(),
+                "snapshot-log" => log = value.elements()?.into_iter().map(entry).collect(),
+                _ => drop(fields.insert(name, value.parse()?)),
+            }
+        }
+        let document = Value::Object(fields);
         let version = int(&document, "format-version")?;
         if !(1..=3).contains(&version) {
             return Err(format!(
@@ -113,7 +184,6 @@ impl Metadata {
             (int(&document, "current-schema-id").ok(), int(&document, "default-spec-id").ok());
         let schema = schemas.iter().find(|known| schema.is_none_or(|id| known.id == id));
         let spec = specs.iter().find(|known| spec.is_none_or(|id| known.id == id));
-        let snapshots = items(&document["snapshots"]).iter().map(|s| Snapshot::parse(s).map(|s| (s.id, s)));
         Ok(Self {
             version,
             uuid: document["table-uuid"].as_str().unwrap_or_default().to_owned(),
@@ -126,7 +196,9 @@ impl Metadata {
             schema: schema.ok_or("its current schema is missing")?.clone(),
             spec: spec.ok_or("its default partition spec is missing")?.clone(),
             properties: texts(&document["properties"]),
-            snapshots: snapshots.collect::<Result<_, _>>()?,
+            positions: snapshots.iter().enumerate().map(|(at, snapshot)| (snapshot.id, at)).collect(),
+            snapshots,
+            log,
             schemas,
             specs,
             document,
@@ -147,34 +219,64 @@ impl Metadata {
         self.document["refs"][name]["type"] == "tag"
     }
 
+    /// All branches and tags. Old writers record the main branch only as the current snapshot.
+    pub(crate) fn references(&self) -> Vec<Reference<'_>> {
+        let refs = &self.document["refs"];
+        let others =
+            refs.as_object().into_iter().flat_map(Map::keys).map(String::as_str).filter(|name| *name != MAIN);
+        let reference = |name| {
+            let number = |key: &str| refs[name][key].as_i64();
+            Some(Reference {
+                name,
+                snapshot: self.reference(name)?,
+                is_tag: self.is_tag(name),
+                min_snapshots: number("min-snapshots-to-keep"),
+                max_snapshot_age_ms: number("max-snapshot-age-ms"),
+                max_age_ms: number("max-ref-age-ms"),
+            })
+        };
+        std::iter::once(MAIN).chain(others).filter_map(reference).collect()
+    }
+
+    /// The snapshot with this id, unless it has expired.
+    pub(crate) fn find(&self, id: i64) -> Option<&Snapshot> {
+        self.snapshots.get(*self.positions.get(&id)?)
+    }
+
     pub(crate) fn snapshot(&self, id: i64) -> Result<&Snapshot, String> {
-        self.snapshots.get(&id).ok_or_else(|| format!("there is no snapshot {id}; it may have expired"))
+        self.find(id).ok_or_else(|| format!("there is no snapshot {id}; it may have expired"))
     }
 
     /// A snapshot and those before it, the newest first, as far as they have not expired.
     pub(crate) fn ancestors(&self, of: Option<i64>) -> impl Iterator<Item = &Snapshot> {
-        let find = |id: Option<i64>| self.snapshots.get(&id?);
+        let find = |id: Option<i64>| self.find(id?);
         std::iter::successors(find(of), move |snapshot| find(snapshot.parent)).take(self.snapshots.len())
     }
 
-    /// The snapshots behind `from` up to `to`, the oldest first; without `from` all that there are.
-    pub(crate) fn between(&self, from: Option<i64>, to: Option<i64>) -> Result<Vec<&Snapshot>, String> {
-        let mut found: Vec<_> = self.ancestors(to).take_while(|snapshot| Some(snapshot.id) != from).collect();
-        found.reverse();
-        let before = found.first().map_or(to, |first| first.parent);
-        match from {
-            Some(from) if before != Some(from) => Err(format!(
-                "snapshot {from} is not an ancestor of the latest snapshot: later snapshots have \
-                 expired, or the table was rolled back"
-            )),
-            _ => Ok(found),
-        }
+    /// Whether a snapshot has expired whose sequence number is strictly between these two. Unlike parent ids,
+    /// which some writers clear on expiry, sequence numbers always show the gap.
+    pub(crate) fn has_expired_between(&self, after: i64, before: i64) -> bool {
+        let retained = self.snapshots.iter().filter(|s| after < s.sequence && s.sequence < before).count();
+        (retained as i64) < before.saturating_sub(after).saturating_sub(1)
     }
 
-    /// The id of the snapshot that was the table at this time.
+    /// The id of the snapshot that was current at this time.
     pub(crate) fn as_of(&self, time_ms: i64) -> Option<i64> {
-        let is_before = |entry: &&Value| entry["timestamp-ms"].as_i64().is_some_and(|time| time <= time_ms);
-        items(&self.document["snapshot-log"]).iter().rfind(is_before)?["snapshot-id"].as_i64()
+        self.log.iter().rfind(|entry| entry.time_ms <= time_ms).map(|entry| entry.snapshot)
+    }
+
+    /// The earlier metadata files, oldest first, each with the time when it was written.
+    pub(crate) fn previous_files(&self) -> Vec<(i64, &str)> {
+        let entries = items(&self.document["metadata-log"]).iter();
+        entries
+            .filter_map(|entry| entry["timestamp-ms"].as_i64().zip(entry["metadata-file"].as_str()))
+            .collect()
+    }
+
+    /// The paths of the table's statistics files.
+    pub(crate) fn statistics_files(&self) -> impl Iterator<Item = &str> {
+        let files = STATISTICS.into_iter().flat_map(|list| items(&self.document[list]));
+        files.filter_map(|file| file["statistics-path"].as_str())
     }
 
     pub(crate) fn spec_of(&self, id: i32) -> Result<&PartitionSpec, String> {
@@ -195,64 +297,9 @@ impl Metadata {
         spec.fields.iter().map(of).collect()
     }
 
-    /// A snapshot as a document has it.
-    pub(crate) fn snapshot_json(&self, snapshot: &Snapshot) -> Value {
-        let mut json = json!({
-            "snapshot-id": snapshot.id, "sequence-number": snapshot.sequence, "timestamp-ms": snapshot.time_ms,
-            "manifest-list": snapshot.manifest_list, "summary": snapshot.summary, "schema-id": self.schema.id,
-        });
-        if let Some(parent) = snapshot.parent {
-            json["parent-snapshot-id"] = json!(parent);
-        }
-        json
-    }
-
-    /// A branch that has gone on to this snapshot, and is kept for as long as before.
-    pub(crate) fn branch_json(&self, name: &str, snapshot: i64) -> Value {
-        let mut branch = self.document["refs"][name].as_object().cloned().unwrap_or_default();
-        branch.extend([("snapshot-id".to_owned(), json!(snapshot)), ("type".to_owned(), json!("branch"))]);
-        Value::Object(branch)
-    }
-
     /// When it was last changed. No later change may have an earlier time.
     pub(crate) fn updated_ms(&self) -> i64 {
         self.document["last-updated-ms"].as_i64().unwrap_or(0)
-    }
-
-    /// The next document, if this one is in `file`; and the files of earlier ones that it names no more.
-    pub(crate) fn updated(&self, update: Update<'_>, file: &str, now_ms: i64) -> (Value, Vec<String>) {
-        let mut next = self.document.clone();
-        let with =
-            |list: &str, item: Value| items(&self.document[list]).iter().cloned().chain([item]).collect();
-        let mut time_ms = now_ms.max(self.updated_ms());
-        match update {
-            Update::Snapshot(branch, snapshot) => {
-                time_ms = snapshot.time_ms;
-                next["snapshots"] = Value::Array(with("snapshots", self.snapshot_json(snapshot)));
-                next["last-sequence-number"] = json!(snapshot.sequence);
-                let mut refs = self.document["refs"].as_object().cloned().unwrap_or_default();
-                refs.insert(branch.to_owned(), self.branch_json(branch, snapshot.id));
-                next["refs"] = Value::Object(refs);
-                if branch == MAIN {
-                    next["current-snapshot-id"] = json!(snapshot.id);
-                    let entry = json!({"timestamp-ms": time_ms, "snapshot-id": snapshot.id});
-                    next["snapshot-log"] = Value::Array(with("snapshot-log", entry));
-                }
-            }
-            Update::Properties(set, removed) => {
-                let all = self.properties.iter().chain(set).filter(|(key, _)| !removed.contains(key));
-                next["properties"] = json!(all.collect::<BTreeMap<_, _>>());
-            }
-        }
-        let mut log: Vec<Value> =
-            with("metadata-log", json!({"timestamp-ms": self.updated_ms(), "metadata-file": file}));
-        let kept = self.property("write.metadata.previous-versions-max").and_then(|kept| kept.parse().ok());
-        let over = log.len().saturating_sub(kept.unwrap_or(100usize).max(1));
-        let gone =
-            log.drain(..over).filter_map(|entry| Some(entry["metadata-file"].as_str()?.to_owned())).collect();
-        next["metadata-log"] = Value::Array(log);
-        next["last-updated-ms"] = json!(time_ms);
-        (next, gone)
     }
 }
 

@@ -4,7 +4,8 @@
 //! - [`schema`]: columns with their field ids and types, and the mapping to SQL types
 //! - [`literal`]: single values for partitions and column bounds
 //! - [`partition`]: partition specs and transforms
-//! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches) and its updates
+//! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches), split by [`raw_json`]
+//! - [`update`]: changes to the metadata; [`retention`]: which snapshots expire
 //! - [`manifest`]: the Avro files that list a snapshot's files
 //! - [`prune`]: skips files that cannot match a filter
 
@@ -13,4 +14,7 @@ pub(super) mod manifest;
 pub(super) mod metadata;
 pub(super) mod partition;
 pub(super) mod prune;
+pub(super) mod raw_json;
+pub(super) mod retention;
 pub(super) mod schema;
+pub(super) mod update;

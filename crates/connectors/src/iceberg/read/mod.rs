@@ -1,19 +1,21 @@
 //! The Iceberg source. It reads one snapshot, the appends between two snapshots, or new appends continuously.
 //!
-//! - `snapshot_selection`: selects snapshots from the options
+//! - `snapshot_selection`: selects snapshots from the options; `incremental`: the snapshots after a position
 //! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
 //! - `reader`: splits and their positions
-//! - `snapshots`: the `$snapshots` metadata table
+//! - `metadata_tables`: `$snapshots`, `$history` and, with `files_table`, `$files`
 //!
 //! Invariant: the snapshot to read, or the one after which a stream starts, is chosen once and stored in the
 //! splits.
 
 mod deletes;
+mod files_table;
+mod incremental;
+pub(super) mod metadata_tables;
 mod plan;
 mod reader;
 mod rows;
 mod snapshot_selection;
-pub(super) mod snapshots;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,10 +30,10 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
+use self::metadata_tables::{MetadataSource, MetadataTable};
 use self::plan::Scan;
 use self::reader::{IcebergSplit, Reader, StreamingSplit};
 use self::snapshot_selection::SnapshotSelection;
-use self::snapshots::Snapshots;
 use super::catalog::IcebergTableRef;
 use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
@@ -89,9 +91,11 @@ pub(super) fn table_source(
 ) -> Result<ScanTable, ConnectorError> {
     options.refuse("watermark-column", "declare a WATERMARK, in a TEMPORARY table that is LIKE this one")?;
     let place = IcebergTableRef::of(table, options)?;
-    if let Some(of) = place.name.strip_suffix(snapshots::END) {
+    if let Some((base, kind)) = MetadataTable::of(&place.name) {
         let wanted = request.projection.iter().map(|at| table.columns[*at].clone()).collect();
-        let source = Arc::new(Snapshots::new(place.beside(&place.database, of), wanted));
+        let selection = SnapshotSelection::of(&table.name, options, false)?;
+        let source =
+            Arc::new(MetadataSource::new(kind, place.beside(&place.database, base), selection, wanted));
         return Ok(ScanTable { description: place.description(), source });
     }
     let streams = options.bool("streaming", false)?;

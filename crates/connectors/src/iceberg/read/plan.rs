@@ -4,17 +4,19 @@
 //! filters.
 
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
+use super::super::catalog::History;
 use super::super::format::literal::Partition;
-use super::super::format::manifest::{ContentFile, Entry, Status};
+use super::super::format::manifest::{ContentFile, Entry, Manifest, Status};
 use super::super::format::metadata::Snapshot;
 use super::super::format::prune::ColumnRange;
 use super::super::format::schema::Column;
 use super::super::table::Table;
 use super::IcebergScanConfig;
+use super::incremental::{is_append, snapshots_after};
 use super::snapshot_selection::SnapshotRange;
 
 /// Maximum number of files per query. Each file stays in the checkpoints until it has been read.
@@ -77,7 +79,7 @@ pub(super) fn check_readable(table: &Table, file: &ContentFile) -> OperatorResul
 impl Scan {
     /// Loads the table.
     pub(super) fn new(wish: &IcebergScanConfig) -> OperatorResult<Self> {
-        let table = wish.place.load()?;
+        let table = wish.place.load(History::All)?;
         let schema = table.schema(wish.place.schema);
         let fields = wish.projection.iter().map(|at| &wish.columns[*at]);
         let columns = fields.map(|field| Ok((field.clone(), table.declared(schema, field)?.clone())));
@@ -100,7 +102,7 @@ impl Scan {
             SnapshotRange::Whole(None) => {}
             SnapshotRange::Whole(Some(id)) => tasks = self.tasks(self.table.snapshot(id)?, true)?,
             SnapshotRange::Between(from, to) => {
-                for snapshot in self.table.metadata.between(from, to).map_err(|why| self.table.wrong(why))? {
+                for snapshot in snapshots_after(&self.table, from, to)? {
                     tasks.extend(self.tasks(snapshot, false)?);
                     self.check_count(&tasks)?;
                 }
@@ -112,22 +114,15 @@ impl Scan {
     /// The files that a snapshot has, or else those that it has appended.
     pub(super) fn tasks(&self, snapshot: &Snapshot, is_whole: bool) -> OperatorResult<Vec<FileScanTask>> {
         let table = &self.table;
-        if !is_whole && snapshot.operation() != "append" {
-            // One that replaces files leaves the rows as they are.
-            if snapshot.operation() != "replace" {
-                notice::warn(format_args!(
-                    "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in \
-                     Flink they are skipped, including the rows that they add: only appends are read",
-                    table.name
-                ));
-            }
+        if !is_whole && !is_append(table, snapshot) {
             return Ok(Vec::new());
         }
         let manifests = table.manifests(snapshot)?;
         let has_deletes = is_whole && manifests.iter().any(|m| m.has_deletes && m.has_live_files());
         let mut tasks = Vec::new();
-        for manifest in manifests.iter().filter(|m| !m.has_deletes && (is_whole || m.snapshot == snapshot.id))
-        {
+        let is_read =
+            |m: &&Manifest| !m.has_deletes && (is_whole || m.snapshot == snapshot.id && m.has_added_files());
+        for manifest in manifests.iter().filter(is_read) {
             let spec = table.metadata.spec_of(manifest.spec).map_err(|why| table.wrong(why))?;
             if !self.ranges.iter().all(|range| range.may_be_listed(manifest, spec)) {
                 continue;

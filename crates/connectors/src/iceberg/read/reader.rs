@@ -17,8 +17,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::super::catalog::History;
 use super::IcebergScanConfig;
 use super::deletes::Deletes;
+use super::incremental::{ReadPosition, snapshots_after};
 use super::plan::{FileScanTask, Scan};
 use super::rows::DataFileReader;
 use super::snapshot_selection::SnapshotRange;
@@ -41,24 +43,40 @@ pub(super) struct StreamingSplit {
     within: Option<(i64, bool)>,
     /// The last of these files that was begun, and the position in it.
     at: Option<(FileScanTask, u64)>,
+    /// The sequence number of [`ReadPosition`]. It follows the other fields in the payload, where earlier
+    /// releases neither write nor read it.
+    #[serde(skip)]
+    sequence: Option<i64>,
 }
 
 impl StreamingSplit {
     pub(super) fn new(span: SnapshotRange, share: u64, shares: u64) -> Self {
-        let (behind, within) = match span {
-            SnapshotRange::Whole(snapshot) => (None, snapshot.map(|id| (id, true))),
-            SnapshotRange::Between(behind, _) => (behind, None),
+        let (start, within) = match span {
+            SnapshotRange::Whole(snapshot) => (ReadPosition::START, snapshot.map(|id| (id, true))),
+            SnapshotRange::Between(start, _) => (start, None),
         };
-        Self { share, shares, behind, within, at: None }
+        Self { share, shares, behind: start.snapshot, within, at: None, sequence: start.sequence }
     }
 }
 
 impl IcebergSplit {
     /// `table`: its UUID.
     pub(super) fn split(&self, id: String, table: &str) -> OperatorResult<Split> {
-        let payload = postcard::to_allocvec(&(table, self));
+        let sequence = if let Self::Follow(follow) = self { follow.sequence } else { None };
+        let payload = postcard::to_allocvec(&(table, self, sequence));
         let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot serialize a split: {e}")))?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
+    }
+
+    /// Returns the table's UUID and the split.
+    fn decode(payload: &[u8]) -> postcard::Result<(String, Self)> {
+        let ((table, mut split), rest) = postcard::take_from_bytes::<(String, Self)>(payload)?;
+        if let Self::Follow(follow) = &mut split
+            && !rest.is_empty()
+        {
+            follow.sequence = postcard::from_bytes(rest)?;
+        }
+        Ok((table, split))
     }
 }
 
@@ -85,6 +103,8 @@ struct ActiveSplit {
     tasks: Option<VecDeque<FileScanTask>>,
     snapshots: VecDeque<i64>,
     due_ms: Timestamp,
+    /// The sequence number of the snapshot that `tasks` belong to.
+    tasks_sequence: i64,
 }
 
 enum SplitPoll {
@@ -168,13 +188,18 @@ impl ActiveSplit {
                 })?;
                 self.due_ms =
                     now_ms.saturating_add(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1));
-                self.snapshots = files.snapshots_behind(&self.table, follow.behind)?;
+                self.snapshots = files.new_snapshots(
+                    &self.table,
+                    ReadPosition { snapshot: follow.behind, sequence: follow.sequence },
+                )?;
             }
             return Ok(SplitPoll::On);
         };
         let Some(tasks) = &mut self.tasks else {
             let scan = files.scan(&self.table)?;
-            let mut tasks = scan.tasks(scan.table.snapshot(snapshot)?, is_whole)?;
+            let snapshot = scan.table.snapshot(snapshot)?;
+            self.tasks_sequence = snapshot.sequence;
+            let mut tasks = scan.tasks(snapshot, is_whole)?;
             tasks.retain(|task| {
                 xxh3_64(task.path.as_bytes()) % follow.shares.max(1) == follow.share
                     && follow.at.as_ref().is_none_or(|(at, _)| at.order() <= task.order())
@@ -184,6 +209,7 @@ impl ActiveSplit {
         };
         let Some(task) = tasks.front() else {
             (follow.behind, follow.within, follow.at, self.tasks) = (Some(snapshot), None, None, None);
+            follow.sequence = Some(self.tasks_sequence);
             return Ok(SplitPoll::On);
         };
         let position =
@@ -199,20 +225,15 @@ impl ActiveSplit {
 }
 
 impl DataFileOpener {
-    /// Looks at the table anew. The columns stay those that they were, whatever they are called now.
-    fn snapshots_behind(&mut self, uuid: &str, behind: Option<i64>) -> OperatorResult<VecDeque<i64>> {
+    /// Reloads the table, and returns the snapshots after a position. Columns keep their ids, even if renamed.
+    fn new_snapshots(&mut self, uuid: &str, position: ReadPosition) -> OperatorResult<VecDeque<i64>> {
         if let Some(scan) = &mut self.scan {
-            scan.table = self.wish.place.load()?;
+            scan.table = self.wish.place.load(History::All)?;
         }
         let wish = self.wish.clone();
         let table = &self.scan(uuid)?.table;
-        let found = table.metadata.between(behind, table.metadata.reference(&wish.choice.branch));
-        let advice = "Start the job without its state, at another 'start-snapshot-id'";
-        Ok(found
-            .map_err(|why| table.wrong(format!("{why}. {advice}")))?
-            .iter()
-            .map(|snapshot| snapshot.id)
-            .collect())
+        let found = snapshots_after(table, position, table.metadata.reference(&wish.choice.branch))?;
+        Ok(found.iter().map(|snapshot| snapshot.id).collect())
     }
 }
 
@@ -226,7 +247,7 @@ impl Reader {
 
 impl SourceReader<RecordBatch> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let (table, work) = postcard::from_bytes(&split.payload).map_err(|e| {
+        let (table, work) = IcebergSplit::decode(&split.payload).map_err(|e| {
             OperatorError::fatal(format!("the checkpoint contains a split that is not an Iceberg split: {e}"))
         })?;
         if matches!(work, IcebergSplit::File(..)) && self.files.wish.interval.is_some() {
@@ -244,6 +265,7 @@ impl SourceReader<RecordBatch> for Reader {
             tasks,
             snapshots,
             due_ms: Timestamp::MIN,
+            tasks_sequence: 0,
         });
         Ok(())
     }
@@ -283,5 +305,26 @@ impl SourceReader<RecordBatch> for Reader {
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         self.splits.iter().map(|active| active.work.split(active.id.clone(), &active.table)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_split_has_no_sequence_number() {
+        let position = |payload: &[u8]| match IcebergSplit::decode(payload).expect("a split") {
+            (table, IcebergSplit::Follow(follow)) => (table, follow.behind, follow.sequence),
+            other => panic!("{other:?}"),
+        };
+        // The table `t`, `Follow`, share 0 of 1, after snapshot 7.
+        let released = [1, b't', 1, 0, 1, 1, 14, 0, 0];
+        assert_eq!(position(&released), ("t".to_owned(), Some(7), None));
+        let range = SnapshotRange::Between(ReadPosition { snapshot: Some(7), sequence: Some(3) }, None);
+        let split = IcebergSplit::Follow(StreamingSplit::new(range, 0, 1)).split(String::new(), "t");
+        let payload = split.expect("a split").payload;
+        assert!(payload.starts_with(&released));
+        assert_eq!(position(&payload), ("t".to_owned(), Some(7), Some(3)));
     }
 }

@@ -4,6 +4,7 @@ use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
 use super::super::format::metadata::{MAIN, Metadata, Snapshot};
+use super::incremental::ReadPosition;
 
 pub(super) const STRATEGIES: &[&str] = &[
     "TABLE_SCAN_THEN_INCREMENTAL",
@@ -47,8 +48,8 @@ pub(super) struct SnapshotSelection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SnapshotRange {
     Whole(Option<i64>),
-    /// What was appended behind the one, up to the other.
-    Between(Option<i64>, Option<i64>),
+    /// The rows appended after the position, up to the snapshot.
+    Between(ReadPosition, Option<i64>),
 }
 
 impl SnapshotSelection {
@@ -115,7 +116,9 @@ impl SnapshotSelection {
 
     pub(super) fn span(&self, table: &Metadata) -> Result<SnapshotRange, String> {
         let reference = |name: &str| match table.reference(name) {
-            None if name != MAIN => Err(format!("there is no branch or tag '{name}'")),
+            None if name != MAIN => Err(format!(
+                "there is no branch or tag '{name}'; check the options and the table's properties"
+            )),
             found => Ok(found),
         };
         let head = reference(&self.branch)?;
@@ -135,14 +138,14 @@ impl SnapshotSelection {
             id.map(|id| table.snapshot(id)).transpose()
         };
         let end = self.end.as_ref().map_or(Ok(head), |end| Ok::<_, String>(find(end)?.map(|s| s.id)))?;
-        let behind = match &self.start {
+        let start = match &self.start {
             ScanStart::Whole => return Ok(SnapshotRange::Whole(end)),
-            ScanStart::With(named) => find(named)?.and_then(|snapshot| snapshot.parent),
-            // It may have expired itself.
-            ScanStart::Behind(SnapshotSelector::Id(id)) => Some(*id),
-            ScanStart::Behind(named) => find(named)?.map(|snapshot| snapshot.id),
+            ScanStart::With(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::before),
+            ScanStart::Behind(SnapshotSelector::Id(id)) if table.find(*id).is_none() => {
+                ReadPosition { snapshot: Some(*id), sequence: None }
+            }
+            ScanStart::Behind(named) => find(named)?.map_or(ReadPosition::START, ReadPosition::after),
         };
-        table.between(behind, end)?;
-        Ok(SnapshotRange::Between(behind, end))
+        Ok(SnapshotRange::Between(start, end))
     }
 }

@@ -1,273 +1,275 @@
-//! The Iceberg committer: groups written files into snapshots and commits each exactly once.
-//!
-//! The write rounds of all subtasks before a barrier form one snapshot. A later round of the same subtask
-//! that deletes keys forms a separate snapshot, because its deletes must apply to the rows of the first.
+//! The Iceberg committer: turns each pending commit into a snapshot, exactly once.
 //!
 //! Invariant: a snapshot's summary records its commit id. The committer checks for that id in the same
 //! metadata on which it bases its commit, and the catalog accepts only one successor of that metadata. So a
 //! commit is never applied twice, whichever process retries it and whenever.
 
-use std::collections::{HashMap, HashSet};
+use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use arrow::array::{AsArray, RecordBatch};
-use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::metrics::TaskMetrics;
-use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
+use streamkeeper_dataflow::sink::{Committable, Committer};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_net::backoff::Backoff;
 
+use super::super::catalog::{History, IcebergTableRef};
 use super::super::format::manifest::{Content, ContentFile};
-use super::super::format::metadata::{Snapshot, Update};
+use super::super::format::partition::PartitionSpec;
+use super::super::format::update::Update;
 use super::super::table::Table;
 use super::super::uuid;
-use super::snapshot::PendingSnapshot;
-use super::writer::WriteRound;
-use super::{IcebergWriteTarget, check_writable};
+use super::commit::{Commit, CommitStatus};
+use super::expire::{self, expire_snapshots};
+use super::snapshot::{PendingSnapshot, check_overwritable, has_other_spec};
+use super::{IcebergWriteTarget, UNKNOWN_COMMIT, UnknownCommit, check_writable};
 use crate::api::connector::OptionMap;
-
-/// Snapshot summary keys: the commit id, the id of the sink and run, and the checkpoint id.
-const COMMIT: &str = "streamkeeper.commit-id";
-const STREAM: &str = "streamkeeper.sink-id";
-const CHECKPOINT: &str = "streamkeeper.checkpoint-id";
 
 /// Maximum retries of a commit after conflicts, and after transient catalog or storage failures. After that
 /// the job restarts.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
 const BACKOFF: Backoff = Backoff::from_millis(20, 2_000);
-const FRESH: Duration = Duration::from_secs(60);
 
-/// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
-/// change.
-#[derive(Debug, Serialize, Deserialize)]
-struct Commit {
-    id: String,
-    stream: String,
-    checkpoint: CheckpointId,
-    /// Database and name of the table, which a later version of the job may no longer write to; and its UUID.
-    place: (String, String),
-    table: String,
-    branch: String,
-    overwrites: bool,
-    files: Vec<ContentFile>,
+/// How long a prepared commit, or an observed sequence number, counts as recent. Within this time, a commit
+/// cannot have been applied elsewhere, compacted and expired.
+const RECENT: Duration = Duration::from_secs(60);
+
+/// The metadata size at which the first warning is raised: about 10,000 snapshots.
+const METADATA_WARNING_BYTES: usize = 8 << 20;
+
+pub(super) struct IcebergCommitter {
+    pub(super) target: Arc<IcebergWriteTarget>,
+    state: Mutex<CommitterState>,
 }
 
-#[derive(Clone)]
-pub(super) struct IcebergSink {
-    target: Arc<IcebergWriteTarget>,
-    /// The commits that were prepared here within [`FRESH`], and when. Others may have been made so long ago that no snapshot tells of it.
-    fresh: Arc<Mutex<HashMap<String, Instant>>>,
+/// What this process knows of the target table. It is not checkpointed.
+#[derive(Default)]
+struct CommitterState {
+    /// The ids of the commits that were recently prepared here, and when.
+    prepared: HashMap<String, Instant>,
+    /// The table's last sequence number, and when it was observed.
+    sequence: Option<(i64, Instant)>,
+    /// The id and sequence number of the last snapshot that was committed here.
+    last_snapshot: Option<(i64, i64)>,
+    /// The metadata size that the last warning named.
+    warned_bytes: usize,
 }
 
-/// Collects the write rounds of all writers.
-struct RoundCollector {
-    sink: IcebergSink,
-    stream: String,
-    /// As they came.
-    rounds: Vec<Vec<u8>>,
-    is_finished: bool,
-    /// An overwrite is made once, with all rows.
-    has_overwritten: bool,
-    metrics: Arc<TaskMetrics>,
-}
-
-/// Stored in the state in place of write rounds, once the table has been overwritten.
-const OVERWRITTEN: &[u8] = b"";
-
-fn decoded<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> OperatorResult<T> {
-    postcard::from_bytes(bytes).map_err(|e| {
-        OperatorError::fatal(format!("cannot deserialize the pending files of an Iceberg table: {e}"))
-    })
-}
-
-impl Sink<RecordBatch> for IcebergSink {
-    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
-        let mut rounds = restored_state(context)?;
-        let has_overwritten = rounds.iter().any(|round| round == OVERWRITTEN);
-        rounds.retain(|round| round != OVERWRITTEN);
-        let (sink, stream) = (self.clone(), format!("{}/{}", context.lineage, context.uid));
-        let metrics = context.metrics.clone();
-        Ok(Box::new(RoundCollector { sink, stream, rounds, is_finished: false, has_overwritten, metrics }))
-    }
-
-    fn committer(&self) -> Option<Arc<dyn Committer>> {
-        Some(Arc::new(self.clone()))
-    }
-}
-
-/// The files of each snapshot, in order.
-fn snapshots(rounds: Vec<WriteRound>) -> Vec<Vec<ContentFile>> {
-    let (mut snapshots, mut last) = (Vec::<Vec<ContentFile>>::new(), HashMap::new());
-    for WriteRound { subtask, files, .. } in rounds {
-        let deletes = files.iter().any(|file| file.content == Content::EqualityDeletes);
-        let at = *last.entry(subtask).and_modify(|at| *at += usize::from(deletes)).or_insert(0);
-        snapshots.resize_with(snapshots.len().max(at + 1), Vec::new);
-        snapshots[at].extend(files);
-    }
-    snapshots
-}
-
-impl SinkWriter<RecordBatch> for RoundCollector {
-    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let rounds = batch.columns().first().and_then(|rounds| rounds.as_binary_opt::<i32>());
-        for round in rounds
-            .ok_or_else(|| {
-                OperatorError::fatal("the Iceberg committer received data rows instead of file lists")
-            })?
-            .iter()
-            .flatten()
-        {
-            let files = decoded::<WriteRound>(round)?.files;
-            let rows: i64 =
-                files.iter().filter(|file| file.content == Content::Data).map(|file| file.records).sum();
-            // People ask how many rows a sink has written. The report itself was counted as one.
-            self.metrics.num_records_out.add(rows.unsigned_abs().saturating_sub(1));
-            self.rounds.push(round.to_vec());
-        }
-        Ok(())
-    }
-
-    fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        let IcebergWriteTarget { overwrites, branch, place, .. } = &*self.sink.target;
-        if *overwrites && (!self.is_finished || self.has_overwritten) {
-            return Ok(Vec::new());
-        }
-        self.has_overwritten = *overwrites;
-        let rounds = self
-            .rounds
-            .drain(..)
-            .map(|round| decoded(&round))
-            .collect::<OperatorResult<Vec<WriteRound>>>()?;
-        let table = rounds.first().map(|round| round.table.clone()).unwrap_or_default();
-        let mut snapshots = snapshots(rounds);
-        if *overwrites && snapshots.is_empty() {
-            snapshots.push(Vec::new());
-        }
-        let commit = |files| {
-            let (id, stream, table, branch) =
-                (format!("{:032x}", uuid()?), self.stream.clone(), table.clone(), branch.clone());
-            self.sink.fresh().insert(id.clone(), Instant::now());
-            let place = (place.database.clone(), place.name.clone());
-            let commit =
-                Commit { id, stream, checkpoint, place, table, branch, overwrites: *overwrites, files };
-            postcard::to_allocvec(&commit).map_err(OperatorError::fatal)
-        };
-        snapshots.into_iter().map(commit).collect()
-    }
-
-    fn state(&self) -> Vec<Vec<u8>> {
-        self.rounds.iter().cloned().chain(self.has_overwritten.then(|| OVERWRITTEN.to_vec())).collect()
-    }
-
-    fn finish(&mut self) {
-        self.is_finished = true;
-    }
-}
-
-impl Commit {
-    fn is_in(&self, snapshot: &Snapshot) -> bool {
-        snapshot.summary.get(COMMIT) == Some(&self.id)
-    }
-
-    /// Whether a commit of some time ago was made, although no snapshot names it: that may have expired.
-    fn was_made(&self, table: &Table) -> OperatorResult<bool> {
-        let metadata = &table.metadata;
-        let is_later = |snapshot: &Snapshot| {
-            let checkpoint = snapshot.summary.get(CHECKPOINT).and_then(|number| number.parse().ok());
-            snapshot.summary.get(STREAM) == Some(&self.stream) && checkpoint > Some(self.checkpoint)
-        };
-        if metadata.snapshots.values().any(is_later) {
-            return Ok(true);
-        }
-        let have_expired = (metadata.snapshots.len() as i64) < metadata.last_sequence;
-        // The first snapshot that is left behind it has its files, unless these were compacted before: then they have expired too.
-        let is_first =
-            |snapshot: &&Snapshot| snapshot.parent.is_some_and(|id| !metadata.snapshots.contains_key(&id));
-        let own: HashSet<&str> = self.files.iter().map(|file| file.path.as_str()).collect();
-        for first in metadata.snapshots.values().filter(is_first) {
-            let mut is_listed = false;
-            for manifest in table.manifests(first)? {
-                table.entries(&manifest, |entry| is_listed |= own.contains(entry.file.path.as_str()))?;
-            }
-            if is_listed {
-                return Ok(true);
-            }
-        }
-        for ContentFile { path, .. } in &self.files {
-            if table.storage.has(path)? {
-                continue;
-            }
-            let what = format!("{path} of checkpoint {} is missing", self.checkpoint);
-            if !have_expired {
-                return Err(table.wrong(format!(
-                    "{what}, and was never committed: it may have been removed as an orphan"
-                )));
-            }
-            notice::warn(format_args!(
-                "Iceberg table `{}`: {what}. Assuming that it was committed, compacted and expired; \
-                 if it was removed as an orphan, its rows are missing",
-                table.name
-            ));
-            return Ok(true);
-        }
-        Ok(false)
-    }
-}
-
-impl IcebergSink {
+impl IcebergCommitter {
     pub(super) fn new(target: Arc<IcebergWriteTarget>) -> Self {
-        Self { target, fresh: Arc::default() }
+        Self { target, state: Mutex::default() }
     }
 
-    fn fresh(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        let mut fresh = self.fresh.lock().unwrap_or_else(PoisonError::into_inner);
-        fresh.retain(|_, prepared| prepared.elapsed() < FRESH);
-        fresh
+    fn state(&self) -> MutexGuard<'_, CommitterState> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.prepared.retain(|_, prepared| prepared.elapsed() < RECENT);
+        state
     }
 
-    /// True when the commit is made. `refused`: the snapshot before, which the catalog has not taken.
-    fn try_commit(&self, commit: &Commit, refused: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
-        let target = &self.target;
-        let place = target.place.beside(&commit.place.0, &commit.place.1);
-        let table = place.load()?;
-        table.check_same(&commit.table)?;
-        if table.metadata.snapshots.values().any(|snapshot| commit.is_in(snapshot)) {
+    /// Registers a new commit, and returns its base sequence number. Any earlier one is correct too, but makes
+    /// an unknown status more likely, so an unreachable catalog does not fail the checkpoint.
+    pub(super) fn prepare(&self, id: &str) -> i64 {
+        let is_stale = self.state().sequence.is_none_or(|(_, observed)| observed.elapsed() >= RECENT);
+        if is_stale {
+            match self.target.place.load(History::Heads) {
+                Ok(table) => self.state().sequence = Some((table.metadata.last_sequence, Instant::now())),
+                Err(error) => tracing::warn!("cannot load the table before a checkpoint: {error}"),
+            }
+        }
+        let mut state = self.state();
+        state.prepared.insert(id.to_owned(), Instant::now());
+        state.sequence.map_or(0, |(sequence, _)| sequence)
+    }
+
+    /// Returns whether the commit is applied. `attempt` is the snapshot of the previous attempt.
+    fn try_commit(&self, commit: &Commit, attempt: &mut Option<PendingSnapshot>) -> OperatorResult<bool> {
+        let place = self.target.place.beside(&commit.table_name.0, &commit.table_name.1);
+        let is_recent = self.state().prepared.contains_key(&commit.id);
+        let table = load_for(&place, commit, is_recent && attempt.is_none())?;
+        if !self.is_due(&table, commit, is_recent)? {
             return Ok(true);
         }
-        // Another has its number, so that not even a request that is still on its way can commit it.
-        if let Some(draft) =
-            refused.take().filter(|draft| draft.snapshot.sequence <= table.metadata.last_sequence)
+        // Once its sequence number is taken, not even a delayed request can commit the previous attempt.
+        if let Some(draft) = attempt.take()
+            && draft.snapshot.sequence <= table.metadata.last_sequence
+            && table.metadata.find(draft.snapshot.id).is_none()
         {
             draft.discard(&table);
         }
-        let is_fresh = self.fresh().contains_key(&commit.id);
-        if !is_fresh && commit.was_made(&table)? {
-            return Ok(true);
-        }
         check_writable(&table, &commit.branch)?;
-        let options = target.declared.options.iter();
+        if commit.overwrites {
+            let spec = commit.files.first().map_or(table.metadata.spec.id, |file| file.spec);
+            check_overwritable(&table, &commit.branch, spec)?;
+        }
+        let Some(files) = scoped_files(&place, &table, commit)? else { return Ok(false) };
+        let options = self.target.declared.options.iter();
         let mut summary: OptionMap = options
             .filter_map(|(key, value)| Some((key.strip_prefix("snapshot-property.")?.into(), value.clone())))
             .collect();
-        let own =
-            [(COMMIT, &commit.id), (STREAM, &commit.stream), (CHECKPOINT, &commit.checkpoint.to_string())];
-        summary.extend(own.map(|(key, value)| (key.to_owned(), value.clone())));
-        let draft =
-            PendingSnapshot::write(&table, &commit.branch, (&commit.files, commit.overwrites), summary)?;
-        let is_made = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?;
-        *refused = Some(draft);
-        Ok(is_made)
+        summary.extend(commit.summary());
+        let draft = attempt.insert(PendingSnapshot::write(
+            &table,
+            &commit.branch,
+            (&files, commit.overwrites),
+            summary,
+        )?);
+        let Some(metadata_bytes) = place.commit(&table, Update::Snapshot(&commit.branch, &draft.snapshot))?
+        else {
+            return Ok(false);
+        };
+        let IcebergWriteTarget { place: own, branch, .. } = &*self.target;
+        if (&own.database, &own.name, branch) == (&place.database, &place.name, &commit.branch) {
+            self.after_commit(table, draft, metadata_bytes);
+        }
+        Ok(true)
+    }
+
+    /// Whether a commit still has to be applied.
+    fn is_due(&self, table: &Table, commit: &Commit, is_recent: bool) -> OperatorResult<bool> {
+        let status = commit.status(table, is_recent)?;
+        if status == CommitStatus::Applied || is_recent {
+            return Ok(status != CommitStatus::Applied);
+        }
+        let (name, checkpoint) = (&table.name, commit.checkpoint);
+        let warn = |text: &str| notice::warn(format_args!("Iceberg table `{name}`: {text}"));
+        let unknown = format!(
+            "cannot tell whether checkpoint {checkpoint} was committed, because the snapshots of that time have \
+             expired and the table does not list its files"
+        );
+        match (status, commit.missing_file(table)?, self.target.unknown_commit) {
+            (CommitStatus::Unknown, Some(path), _) => {
+                warn(&format!(
+                    "{path} of checkpoint {checkpoint} is missing. Assuming that it was committed, compacted and \
+                     expired; if it was removed as an orphan, its rows are missing"
+                ));
+                Ok(false)
+            }
+            (CommitStatus::Unknown, None, Some(action)) => Ok(action == UnknownCommit::Commit),
+            // Earlier releases applied such a commit. Without a base sequence number, any expiry leads here.
+            (CommitStatus::Unknown, None, None) if commit.base_sequence.is_none() => {
+                warn(&format!("{unknown}. Committing it; if its files were compacted, its rows are now duplicated"));
+                Ok(true)
+            }
+            (CommitStatus::Unknown, None, None) => Err(table.wrong(format!(
+                "{unknown}. Check whether the table has the rows of {}, and restore the job with the sink option \
+                 '{UNKNOWN_COMMIT}' = 'skip' if it does, or 'commit' if not",
+                commit.files.first().map_or("that checkpoint", |file| file.path.as_str())
+            ))),
+            (_, Some(path), _) => Err(table.wrong(format!(
+                "{path} of checkpoint {checkpoint} is missing, and its rows are not in the table: it was removed \
+                 as an orphan, or its snapshot was rolled back and has expired. Restore an earlier checkpoint"
+            ))),
+            (_, None, _) => {
+                if table.metadata.snapshots.iter().any(|snapshot| commit.has_created(snapshot)) {
+                    warn(&format!(
+                        "the table was rolled back, so checkpoint {checkpoint} is committed again. The rows of \
+                         earlier checkpoints that were rolled back are not written again"
+                    ));
+                }
+                Ok(true)
+            }
+        }
+    }
+
+    /// Records a commit that was based on `base`, and maintains the table. A failure here is only a warning.
+    fn after_commit(&self, base: Table, draft: &PendingSnapshot, metadata_bytes: usize) {
+        let (snapshot, name, options) = (&draft.snapshot, base.name.clone(), &self.target.expiry);
+        let property =
+            base.metadata.property(expire::ENABLED).is_some_and(|is| is.eq_ignore_ascii_case("true"));
+        let expires = options.is_enabled.unwrap_or(property);
+        let mut state = self.state();
+        state.sequence = Some((snapshot.sequence, Instant::now()));
+        if let Some((id, sequence)) = state.last_snapshot.replace((snapshot.id, snapshot.sequence))
+            && base
+                .metadata
+                .ancestors(snapshot.parent)
+                .find(|s| s.sequence <= sequence)
+                .is_some_and(|s| s.id != id)
+        {
+            notice::warn(format_args!(
+                "Iceberg table `{name}` was rolled back while the job was running. The rows that the rollback \
+                 removed are not written again"
+            ));
+        }
+        if metadata_bytes >= METADATA_WARNING_BYTES.max(state.warned_bytes * 2) {
+            state.warned_bytes = metadata_bytes;
+            let remedy = match expires {
+                true => "shorten 'history.expire.max-snapshot-age-ms'".to_owned(),
+                false => format!("set '{}' = 'true'", expire::ENABLED),
+            };
+            notice::warn(format_args!(
+                "Iceberg table `{name}` has {} MiB of metadata, which every commit rewrites and every query \
+                 reads. To retain fewer snapshots, {remedy}, or checkpoint less often",
+                metadata_bytes >> 20
+            ));
+        }
+        // The expiry loads the table again, and its metadata may be large.
+        drop((state, base));
+        if expires && let Err(error) = expire_snapshots(&self.target.place, options) {
+            notice::warn(format_args!(
+                "the commit succeeded, but the snapshot expiry after it failed: {error}"
+            ));
+        }
     }
 }
 
-impl Committer for IcebergSink {
+/// Loads as much of the table's history as the search for a commit needs: usually only the branch's head.
+fn load_for(place: &IcebergTableRef, commit: &Commit, is_first_attempt: bool) -> OperatorResult<Table> {
+    let mut table = place.load(if is_first_attempt { History::Heads } else { History::All })?;
+    if table.is_partial
+        && table.head(&commit.branch)?.is_some_and(|head| Some(head.sequence) > commit.base_sequence)
+    {
+        table = place.load(History::All)?;
+    }
+    table.check_same(&commit.table_uuid)?;
+    Ok(table)
+}
+
+/// The commit's files, with equality deletes that reach all rows of their keys.
+///
+/// A partition's deletes apply only to files of the same partition spec. If the table uses another spec too,
+/// they become global deletes, which need an unpartitioned spec. `None`: that spec had to be added first.
+fn scoped_files<'a>(
+    place: &IcebergTableRef,
+    table: &Table,
+    commit: &'a Commit,
+) -> OperatorResult<Option<Cow<'a, [ContentFile]>>> {
+    let metadata = &table.metadata;
+    let is_scoped = |file: &ContentFile| {
+        file.content == Content::EqualityDeletes
+            && metadata.spec_of(file.spec).is_ok_and(PartitionSpec::is_partitioned)
+    };
+    let mut specs: Vec<i32> =
+        commit.files.iter().filter(|file| is_scoped(file)).map(|file| file.spec).collect();
+    specs.dedup();
+    // A running compaction may yet move older rows to the default spec.
+    if specs.is_empty()
+        || specs == [metadata.spec.id] && !has_other_spec(table, &commit.branch, metadata.spec.id)?
+    {
+        return Ok(Some(Cow::Borrowed(&commit.files)));
+    }
+    let Some(global) = metadata.specs.iter().find(|spec| spec.fields.is_empty()) else {
+        let id = metadata.specs.iter().map(|spec| spec.id).max().unwrap_or(0).saturating_add(1);
+        place.commit(table, Update::AddSpec(&PartitionSpec { id, fields: Vec::new() }))?;
+        return Ok(None);
+    };
+    notice::warn(format_args!(
+        "Iceberg table `{}` uses several partition specs, so deletes apply to all partitions, which slows \
+         queries down. To end that, rewrite the older files (rewrite_data_files) and restart the job",
+        table.name
+    ));
+    let globalize = |file: &ContentFile| match is_scoped(file) {
+        true => ContentFile { spec: global.id, partition: Vec::new(), ..file.clone() },
+        false => file.clone(),
+    };
+    Ok(Some(commit.files.iter().map(globalize).collect()))
+}
+
+impl Committer for IcebergCommitter {
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()> {
         for committable in committables {
-            let commit: Commit = decoded(committable)?;
+            let commit = Commit::decode(committable)?;
             let (mut conflicts, mut failures, mut refused) = (0, 0, None);
             loop {
                 match self.try_commit(&commit, &mut refused) {
@@ -294,31 +296,90 @@ impl Committer for IcebergSink {
         Ok(())
     }
 
-    /// Files that no checkpoint holds stay: nobody reads them, and Iceberg's own tools remove them as orphans.
+    /// Leaves the files that no checkpoint holds. No snapshot lists them, and Iceberg's tools remove them as orphans.
     fn recover(&self, _: &str, _: Option<u32>, committables: &[Committable]) -> OperatorResult<()> {
         self.commit(committables)
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use super::*;
+    use streamkeeper_types::schema::{Field, TypeKind};
 
+    use super::super::expire::ExpiryOptions;
+    use super::*;
+    use crate::api::catalog::ExternalTable;
+
+    /// The bytes that this thread has read and written, and its read and write calls.
+    fn io_counters() -> [u64; 2] {
+        let text = std::fs::read_to_string("/proc/thread-self/io").expect("the I/O counters");
+        let values: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        [values[0] + values[1], values[2] + values[3]]
+    }
+
+    /// After 100,000 commits, a table has as many files. A few large commits reach that state quickly, and
+    /// `merge` tests the cost of the merges on the way. `STREAMKEEPER_SEEDS` makes every commit a real one.
     #[test]
-    fn deletes_of_a_later_round_come_in_a_later_snapshot() {
-        let round = |subtask, path: &str, content| WriteRound {
-            subtask,
-            table: String::new(),
-            files: vec![ContentFile { path: path.to_owned(), content, ..ContentFile::default() }],
-        };
-        let rounds = vec![
-            round(0, "a", Content::EqualityDeletes),
-            round(0, "b", Content::Data),
-            round(0, "c", Content::EqualityDeletes),
-            round(1, "d", Content::EqualityDeletes),
-            round(0, "e", Content::Data),
+    fn with_expiry_commit_100_000_costs_at_most_twice_commit_100() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let options = [
+            ("catalog-type", "hadoop"),
+            ("warehouse", directory.path().to_str().expect("a path")),
+            (expire::ENABLED, "true"),
+            ("history.expire.max-snapshot-age-ms", "0"),
+            ("history.expire.min-snapshots-to-keep", "40"),
+            ("commit.manifest.min-count-to-merge", "20"),
+            ("write.metadata.delete-after-commit.enabled", "true"),
         ];
-        let paths = |files: Vec<ContentFile>| files.into_iter().map(|file| file.path).collect::<String>();
-        assert_eq!(snapshots(rounds).into_iter().map(paths).collect::<Vec<_>>(), ["abd", "ce"]);
+        let options: OptionMap = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let place = IcebergTableRef::in_catalog(&options, "db", "t");
+        let columns = vec![(Field::new("n", TypeKind::BigInt.into()), None)];
+        let target = IcebergWriteTarget {
+            place: place.clone(),
+            declared: ExternalTable { columns, options: options.clone(), ..ExternalTable::default() },
+            changelog: false,
+            overwrites: false,
+            branch: "main".to_owned(),
+            expiry: ExpiryOptions::default(),
+            unknown_commit: None,
+        };
+        let table = target.open().expect("a table");
+        place.commit(&table, Update::Properties(&options, &[])).expect("properties");
+        let committer = IcebergCommitter::new(Arc::new(target));
+        let mut checkpoint = 0;
+        let mut cost = |commits: usize, files: usize| {
+            let before = io_counters();
+            for _ in 0..commits {
+                checkpoint += 1;
+                let id = format!("{:032x}", uuid().expect("an id"));
+                let file = |at| ContentFile { path: format!("/{id}-{at}"), ..ContentFile::default() };
+                let commit = Commit {
+                    files: (0..files).map(file).collect(),
+                    base_sequence: Some(committer.prepare(&id)),
+                    id,
+                    sink: "sink".to_owned(),
+                    checkpoint,
+                    table_name: ("db".to_owned(), "t".to_owned()),
+                    table_uuid: String::new(),
+                    branch: "main".to_owned(),
+                    overwrites: false,
+                };
+                committer.commit(&[commit.encode().expect("bytes")]).expect("a commit");
+            }
+            let after = io_counters();
+            [0, 1].map(|at| (after[at] - before[at]) / commits as u64)
+        };
+        cost(80, 1);
+        let early = cost(40, 1);
+        match std::env::var_os("STREAMKEEPER_SEEDS") {
+            Some(_) => cost(99_840, 1),
+            None => cost(3, 33_280),
+        };
+        let late = cost(40, 1);
+        println!("bytes and calls per commit: {early:?} at commit 100, {late:?} at commit 100,000");
+        assert!(late[0] <= 2 * early[0] && late[1] <= 2 * early[1], "{early:?} {late:?}");
+        let metadata_files =
+            std::fs::read_dir(directory.path().join("db/t/metadata")).expect("files").count();
+        assert!(metadata_files < 250, "{metadata_files} metadata files");
     }
 }

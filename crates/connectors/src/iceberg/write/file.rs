@@ -14,13 +14,14 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaData;
 use parquet::file::properties::WriterProperties;
 use parquet::file::statistics::Statistics;
+use parquet::schema::types::SchemaDescriptor;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::super::format::literal::{Literal, of_bound};
 use super::super::format::manifest::{Content, ContentFile};
 use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
-use super::storage_types::field;
+use super::storage_types::{field, parquet_schema};
 
 /// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
 /// enough have accumulated.
@@ -32,6 +33,7 @@ pub(super) struct Layout {
     content: Content,
     pub(super) schema: Schema,
     pub(super) arrow: SchemaRef,
+    parquet: SchemaDescriptor,
     properties: WriterProperties,
 }
 
@@ -64,12 +66,10 @@ impl Layout {
             // By the whole path others tell for which file deletes count.
             .set_statistics_truncate_length((content != Content::PositionDeletes).then_some(32));
         let fields = columns.iter().map(field).collect::<Result<Vec<_>, _>>()?;
-        Ok(Arc::new(Self {
-            content,
-            schema: Schema { id: 0, columns, identifiers: Vec::new() },
-            arrow: Arc::new(arrow::datatypes::Schema::new(fields)),
-            properties: properties.build(),
-        }))
+        let schema = Schema { id: 0, columns, identifiers: Vec::new() };
+        let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
+        let parquet = parquet_schema(&arrow, &schema).map_err(failed)?;
+        Ok(Arc::new(Self { content, schema, arrow, parquet, properties: properties.build() }))
     }
 }
 
@@ -105,7 +105,7 @@ impl OpenFile {
     fn begin(&mut self) -> OperatorResult<ArrowWriter<Vec<u8>>> {
         let options = ArrowWriterOptions::new()
             .with_properties(self.layout.properties.clone())
-            .with_schema_root("table".to_owned())
+            .with_parquet_schema(self.layout.parquet.clone())
             .with_skip_arrow_metadata(true);
         let writer = ArrowWriter::try_new_with_options(Vec::new(), self.layout.arrow.clone(), options);
         let mut writer = writer.map_err(failed)?;

@@ -3,13 +3,20 @@
 //!
 //! - `storage_types`: converts columns to Iceberg's storage types; `file`: one file and its statistics
 //! - `writer`: routes rows to the files of their partitions, and turns changes into deletes
-//! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests
+//! - `collector`: groups the files into commits; `commit`: one commit, and whether it is applied
+//! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests, and `merge` selects those to
+//!   merge
+//! - `expire`: expires snapshots and deletes their files
 //!
 //! Invariant: a file is complete and durable before it is reported to the committer, and is not part of the
 //! table before its checkpoint completes.
 
+mod collector;
+mod commit;
 mod committer;
+mod expire;
 mod file;
+mod merge;
 mod snapshot;
 mod storage_types;
 mod writer;
@@ -25,7 +32,9 @@ use streamkeeper_formats::declared::{OptionSpec, choice, flag, text};
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 
-use self::committer::IcebergSink;
+use self::collector::IcebergSink;
+use self::committer::IcebergCommitter;
+use self::expire::ExpiryOptions;
 use self::writer::Writer;
 use super::catalog::{IcebergTableRef, is_of_catalog};
 use super::format::metadata::{MAIN, NewTable};
@@ -58,7 +67,32 @@ pub(super) const OPTIONS: &[OptionSpec] = &[
     ),
     text("write-format", "`write.format.default`", "only `parquet`"),
     text("snapshot-property.*", "none", "added to the summary of each snapshot"),
+    flag(expire::ENABLED, "false", "expires old snapshots after commits, and deletes their files"),
+    text(
+        expire::MAX_AGE_SECONDS,
+        "`history.expire.max-snapshot-age-ms`, else 5 days",
+        "the age at which snapshots expire",
+    ),
+    text(
+        expire::RETAIN_LAST,
+        "`history.expire.min-snapshots-to-keep`, else 1",
+        "snapshots that are retained at any age",
+    ),
+    choice(
+        UNKNOWN_COMMIT,
+        &["fail", "skip", "commit"],
+        "for a restored commit that the table can no longer confirm",
+    ),
 ];
+
+const UNKNOWN_COMMIT: &str = "restore.unknown-commit";
+
+/// What the user has chosen to do with a restored commit whose status is unknown, instead of failing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum UnknownCommit {
+    Skip,
+    Commit,
+}
 
 /// The table and branch that a statement writes to, and the write mode.
 struct IcebergWriteTarget {
@@ -68,6 +102,8 @@ struct IcebergWriteTarget {
     changelog: bool,
     overwrites: bool,
     branch: String,
+    expiry: ExpiryOptions,
+    unknown_commit: Option<UnknownCommit>,
 }
 
 /// Refuses another format than Parquet.
@@ -136,12 +172,29 @@ impl IcebergWriteTarget {
             options: table.options.clone(),
         };
         let branch = options.get("branch").unwrap_or(MAIN).to_owned();
+        let unknown_commit = match options.get(UNKNOWN_COMMIT).map(str::to_ascii_lowercase).as_deref() {
+            None | Some("fail") => None,
+            Some("skip") => Some(UnknownCommit::Skip),
+            Some("commit") => Some(UnknownCommit::Commit),
+            Some(other) => return Err(options.invalid(UNKNOWN_COMMIT, other, "fail, skip or commit")),
+        };
+        for (name, value) in &table.options {
+            let is_maintenance = name.starts_with("flink-maintenance.") || name == "compaction-enabled";
+            if is_maintenance
+                && !value.eq_ignore_ascii_case("false")
+                && !OPTIONS.iter().any(|known| known.is(name))
+            {
+                options.warn_ignored(name);
+            }
+        }
         Ok(Arc::new(Self {
             place: IcebergTableRef::of(table, options)?,
             declared,
             changelog: request.changelog,
             overwrites,
             branch,
+            expiry: ExpiryOptions::of(options)?,
+            unknown_commit,
         }))
     }
 
@@ -192,5 +245,5 @@ pub(super) fn table_sink(
 ) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
     let target = IcebergWriteTarget::of(table, request, options)?;
     let description = target.place.description();
-    Ok((Arc::new(IcebergSink::new(target)), description))
+    Ok((Arc::new(IcebergSink(Arc::new(IcebergCommitter::new(target)))), description))
 }

@@ -10,21 +10,16 @@ use streamkeeper_dataflow::time::{Clock, SystemClock};
 
 use super::super::format::literal::Partition;
 use super::super::format::manifest::{Content, ContentFile, Entry, Manifest, Status, write_list};
-use super::super::format::metadata::{MAIN, Snapshot};
+use super::super::format::metadata::Snapshot;
+use super::super::format::update::NewSnapshot;
 use super::super::table::Table;
 use super::super::uuid;
+use super::merge::{MAX_ENTRIES, ManifestSize, MergePolicy};
 use crate::api::connector::OptionMap;
-
-/// Small manifests of one kind are merged when there are this many, so that the manifest list does not grow
-/// with each commit.
-const MERGE_COUNT: usize = 100;
-const SMALL_BYTES: i64 = 1 << 20;
-/// Maximum number of entries in a written manifest.
-const MAX_ENTRIES: usize = 50_000;
 
 /// A snapshot whose manifests are written, but which is not yet committed.
 pub(super) struct PendingSnapshot {
-    pub(super) snapshot: Snapshot,
+    pub(super) snapshot: NewSnapshot,
     directory: String,
     manifests: Vec<Manifest>,
     written: Vec<String>,
@@ -42,31 +37,21 @@ const TOTALS: [(&str, &str); 6] = [
     ("files-size", "removed"),
 ];
 
-/// The snapshot that a commit to a branch builds on: a new branch begins where the table is.
-fn parent<'a>(table: &'a Table, branch: &str) -> OperatorResult<Option<&'a Snapshot>> {
-    table
-        .metadata
-        .reference(branch)
-        .or(table.metadata.reference(MAIN))
-        .map(|id| table.snapshot(id))
-        .transpose()
+/// Whether a branch has data files of another partition spec than `spec`.
+pub(super) fn has_other_spec(table: &Table, branch: &str, spec: i32) -> OperatorResult<bool> {
+    let Some(head) = table.head(branch)?.filter(|_| table.metadata.specs.len() > 1) else { return Ok(false) };
+    let is_other =
+        |manifest: &Manifest| !manifest.has_deletes && manifest.spec != spec && manifest.has_live_files();
+    Ok(table.manifests(head)?.iter().any(is_other))
 }
 
-/// Deletes and overwrites reach one partition of one spec: refuses a table with rows that they would miss.
-pub(super) fn check_one_spec(table: &Table, branch: &str) -> OperatorResult<()> {
-    let metadata = &table.metadata;
-    let Some(head) =
-        parent(table, branch)?.filter(|_| metadata.specs.len() > 1 && metadata.spec.is_partitioned())
-    else {
-        return Ok(());
-    };
-    let is_other = |manifest: &Manifest| {
-        !manifest.has_deletes && manifest.spec != metadata.spec.id && manifest.has_live_files()
-    };
-    if table.manifests(head)?.iter().any(is_other) {
+/// An overwrite replaces partitions of one spec, so it rejects a table with rows that it would miss.
+pub(super) fn check_overwritable(table: &Table, branch: &str, spec: i32) -> OperatorResult<()> {
+    let is_partitioned = table.metadata.spec_of(spec).map_err(|why| table.wrong(why))?.is_partitioned();
+    if is_partitioned && has_other_spec(table, branch, spec)? {
         return Err(table.wrong(
-            "the table has files with an older partition spec, whose rows would not be overwritten: \
-             rewrite them first (rewrite_data_files)",
+            "the table has files with another partition spec, whose rows would not be overwritten: rewrite \
+             them (rewrite_data_files), and run the statement again",
         ));
     }
     Ok(())
@@ -80,12 +65,12 @@ impl PendingSnapshot {
         (files, overwrites): (&[ContentFile], bool),
         summary: OptionMap,
     ) -> OperatorResult<Self> {
-        let (metadata, parent, name) = (&table.metadata, parent(table, branch)?, uuid()?);
+        let (metadata, parent, name) = (&table.metadata, table.head(branch)?, uuid()?);
         let directory =
             metadata.property("write.metadata.path").map(|path| path.trim_end_matches('/').to_owned());
         let directory = directory.unwrap_or_else(|| format!("{}/metadata", metadata.location));
         let id = ((name >> 64) as i64 ^ name as i64) & i64::MAX;
-        let snapshot = Snapshot {
+        let snapshot = NewSnapshot {
             id,
             parent: parent.map(|parent| parent.id),
             sequence: metadata.last_sequence + 1,
@@ -155,25 +140,25 @@ impl PendingSnapshot {
         Ok(())
     }
 
-    /// Keeps all files of these manifests.
+    /// Retains all files of these manifests, and merges small manifests so that their list stays short.
     fn keep(&mut self, table: &Table, manifests: Vec<Manifest>) -> OperatorResult<()> {
-        let property = |name| table.metadata.property(name);
-        let merges = property("commit.manifest-merge.enabled") != Some("false");
-        let count = property("commit.manifest.min-count-to-merge").and_then(|count| count.parse().ok());
-        let mut small: BTreeMap<_, Vec<Manifest>> = BTreeMap::new();
+        let policy = MergePolicy::of(&table.metadata);
+        let size = |manifest: &Manifest| ManifestSize { files: manifest.live_files(), bytes: manifest.bytes };
+        let mut groups: BTreeMap<_, Vec<Manifest>> = BTreeMap::new();
         for manifest in manifests {
-            match manifest.is_counted() && (manifest.bytes >= SMALL_BYTES || !merges) {
-                true => self.manifests.push(manifest),
-                false => small.entry((manifest.has_deletes, manifest.spec)).or_default().push(manifest),
-            }
+            groups
+                .entry((manifest.has_deletes, manifest.spec, manifest.is_counted()))
+                .or_default()
+                .push(manifest);
         }
-        for manifests in small.into_values() {
-            if manifests.len() < count.unwrap_or(MERGE_COUNT).max(2)
-                && manifests.iter().all(Manifest::is_counted)
-            {
-                self.manifests.extend(manifests);
-                continue;
-            }
+        for ((.., is_counted), mut manifests) in groups {
+            manifests.sort_by_key(size);
+            // A version 2 list needs the counts that a version 1 manifest may lack.
+            let merged = match is_counted {
+                true => policy.merge_count(&manifests.iter().map(size).collect::<Vec<_>>()),
+                false => manifests.len(),
+            };
+            self.manifests.extend(manifests.split_off(merged));
             let mut entries = Vec::new();
             for manifest in &manifests {
                 table.live(manifest, |entry| entries.push(Entry { status: Status::Existing, ..entry }))?;
@@ -215,7 +200,7 @@ impl PendingSnapshot {
     }
 
     fn summarise(&mut self, parent: Option<&Snapshot>, overwrites: bool) {
-        let [added, removed] = self.counts;
+        let ([added, removed], totals) = (self.counts, parent.map(Snapshot::summary));
         let mut put = |key: &str, value: &dyn std::fmt::Display| {
             self.snapshot.summary.insert(key.to_owned(), value.to_string())
         };
@@ -236,7 +221,7 @@ impl PendingSnapshot {
                 put(&format!("{word}-{name}"), &count);
             }
             let total = format!("total-{name}");
-            let before = parent.map_or(Some(0), |parent| parent.summary.get(&total)?.parse::<i64>().ok());
+            let before = totals.as_ref().map_or(Some(0), |totals| totals.get(&total)?.parse::<i64>().ok());
             if let Some(before) = before {
                 put(&total, &before.saturating_add(added[at] - removed[at]));
             }

@@ -8,10 +8,13 @@ use arrow::array::{
 };
 use arrow::datatypes::{DataType, Field, FieldRef, Time32MillisecondType, Time64MicrosecondType, TimeUnit};
 use arrow::error::ArrowError;
-use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+use parquet::arrow::{ArrowSchemaConverter, PARQUET_FIELD_ID_META_KEY};
+use parquet::basic::{LogicalType, Type as PhysicalType};
+use parquet::errors::ParquetError;
+use parquet::schema::types::{SchemaDescriptor, Type as ParquetType, TypePtr};
 use streamkeeper_formats::parquet::held;
 
-use super::super::format::schema::{Column, Type};
+use super::super::format::schema::{Column, Schema, Type};
 
 fn wrong(why: String) -> ArrowError {
     ArrowError::InvalidArgumentError(why)
@@ -31,6 +34,37 @@ pub(super) fn field(column: &Column) -> Result<FieldRef, ArrowError> {
     };
     let id = HashMap::from([(PARQUET_FIELD_ID_META_KEY.to_owned(), column.id.to_string())]);
     Ok(Arc::new(Field::new(&column.name, data_type, !column.required).with_metadata(id)))
+}
+
+/// The Parquet schema of a file with these [`field`]s. Arrow's types do not carry the UUID annotation.
+pub(super) fn parquet_schema(
+    fields: &arrow::datatypes::Schema,
+    schema: &Schema,
+) -> Result<SchemaDescriptor, ParquetError> {
+    let converted = ArrowSchemaConverter::new().schema_root("table").convert(fields)?;
+    Ok(SchemaDescriptor::new(annotate_uuids(&converted.root_schema_ptr(), schema)?))
+}
+
+fn annotate_uuids(node: &TypePtr, schema: &Schema) -> Result<TypePtr, ParquetError> {
+    let info = node.get_basic_info();
+    let is_uuid =
+        info.has_id() && schema.find(info.id()).is_some_and(|column| column.data_type == Type::Uuid);
+    Ok(match &**node {
+        ParquetType::GroupType { fields, .. } => {
+            let fields =
+                fields.iter().map(|field| annotate_uuids(field, schema)).collect::<Result<_, _>>()?;
+            Arc::new(ParquetType::GroupType { basic_info: info.clone(), fields })
+        }
+        ParquetType::PrimitiveType { .. } if is_uuid => Arc::new(
+            ParquetType::primitive_type_builder(info.name(), PhysicalType::FIXED_LEN_BYTE_ARRAY)
+                .with_length(16)
+                .with_logical_type(Some(LogicalType::Uuid))
+                .with_repetition(info.repetition())
+                .with_id(Some(info.id()))
+                .build()?,
+        ),
+        ParquetType::PrimitiveType { .. } => node.clone(),
+    })
 }
 
 /// Values of a declared column as those of the table's, whose [`field`] this is.

@@ -341,8 +341,8 @@ impl SharedWriterState {
             return Err(table
                 .wrong(format!("for upserts the PRIMARY KEY must include the partition column `{name}`")));
         }
-        if upserts || target.changelog || target.overwrites {
-            super::snapshot::check_one_spec(&table, &target.branch)?;
+        if target.overwrites {
+            super::snapshot::check_overwritable(&table, &target.branch, metadata.spec.id)?;
         }
         let mut keys = None;
         if !key.is_empty() {

@@ -1,0 +1,87 @@
+//! OAuth 2 access tokens for a REST catalog, from the client credentials grant (RFC 6749, 4.4).
+//!
+//! Invariant: a token is replaced before the lifetime that the server stated is over.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::form;
+
+use crate::api::connector::OptionMap;
+
+/// A token is renewed after nine tenths of its lifetime, but no earlier than this long before its end.
+const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(300);
+
+pub(super) struct OAuthSession {
+    /// The token endpoint.
+    pub(super) url: String,
+    /// The body of a token request.
+    pub(super) form: String,
+    token: Mutex<Option<AccessToken>>,
+}
+
+struct AccessToken {
+    value: String,
+    requested: Instant,
+    lifetime: Duration,
+}
+
+impl OAuthSession {
+    /// `None`: the options have no client credential.
+    pub(super) fn of(options: &OptionMap, catalog_uri: &str) -> Option<Self> {
+        let get = |name: &str| options.get(name).map(String::as_str);
+        let credential = get("credential")?;
+        let (client, secret) = credential.split_once(':').map_or((None, credential), |(c, s)| (Some(c), s));
+        let fields = [
+            ("grant_type", Some("client_credentials")),
+            ("client_id", client),
+            ("client_secret", Some(secret)),
+            ("scope", get("scope").or(Some("catalog"))),
+            ("audience", get("audience")),
+            ("resource", get("resource")),
+        ];
+        let fields: Vec<String> = fields
+            .iter()
+            .filter_map(|(name, value)| Some(format!("{name}={}", form::encoded((*value)?))))
+            .collect();
+        let url =
+            get("oauth2-server-uri").map_or_else(|| format!("{catalog_uri}/v1/oauth/tokens"), str::to_owned);
+        Some(Self { url, form: fields.join("&"), token: Mutex::default() })
+    }
+
+    /// Returns a valid token other than `rejected`. `request` asks the token endpoint for a new one.
+    pub(super) fn token(
+        &self,
+        rejected: Option<&str>,
+        request: impl FnOnce() -> OperatorResult<Value>,
+    ) -> OperatorResult<String> {
+        let mut cached = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let valid = cached.as_ref().filter(|token| {
+            Some(token.value.as_str()) != rejected && token.requested.elapsed() < token.lifetime
+        });
+        if let Some(token) = valid
+            && token.requested.elapsed() < token.lifetime - MAX_RENEWAL_MARGIN.min(token.lifetime / 10)
+        {
+            return Ok(token.value.clone());
+        }
+        let requested = Instant::now();
+        let response = match (request(), valid) {
+            (Err(error), Some(token)) => {
+                tracing::warn!("cannot renew the OAuth token, which is still valid: {error}");
+                return Ok(token.value.clone());
+            }
+            (response, _) => response?,
+        };
+        let value = response["access_token"].as_str().map(str::to_owned).ok_or_else(|| {
+            OperatorError::fatal("the OAuth server's response has no access_token; check 'oauth2-server-uri'")
+        })?;
+        // Some servers send the number as a string.
+        let seconds = &response["expires_in"];
+        let seconds = seconds.as_u64().or_else(|| seconds.as_str()?.parse().ok());
+        let lifetime = seconds.map_or(Duration::MAX, Duration::from_secs);
+        *cached = Some(AccessToken { value: value.clone(), requested, lifetime });
+        Ok(value)
+    }
+}

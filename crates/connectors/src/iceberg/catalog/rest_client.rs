@@ -1,0 +1,249 @@
+//! Sends authenticated requests to a REST catalog, and turns its failures into errors.
+//!
+//! Invariant: a request that changes something is sent again only if the server rejected its token.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::blocking::{Body, Client, Method, Request, Server, Uri};
+use streamkeeper_net::client::{ClientSettings, RequestError, trusting};
+use streamkeeper_net::form;
+use streamkeeper_net::response::{BufferedResponse, ResponseClass};
+
+use super::super::format::metadata::{MAX_DOCUMENT_BYTES, texts};
+use super::super::format::raw_json::RawJson;
+use super::super::storage_options::s3_settings;
+use super::History;
+use super::oauth::OAuthSession;
+use super::sigv4::{Headers, RequestSigner};
+use crate::api::connector::OptionMap;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Delays before the retries of a read-only request.
+const RETRY_DELAYS_MS: [u64; 4] = [100, 300, 1000, 2000];
+
+pub(super) struct RestClient {
+    http: Client,
+    /// The server's URL, which contains no password.
+    pub(super) uri: String,
+    /// The user's options.
+    pub(super) given: OptionMap,
+    /// The user's options, merged with the server's configuration on first use.
+    configured: OnceLock<OptionMap>,
+    oauth: Option<OAuthSession>,
+    signer: Option<RequestSigner>,
+    /// Set when the server's unsupported storage options have been reported.
+    pub(super) has_warned: OnceLock<()>,
+}
+
+impl RestClient {
+    pub(super) fn new(options: &OptionMap) -> Result<Self, String> {
+        let get = |name: &str| options.get(name).map(|value| value.to_ascii_lowercase());
+        let signs = match get("rest.auth.type").as_deref() {
+            Some("sigv4") => true,
+            None | Some("none" | "oauth2") => get("rest.sigv4-enabled").is_some_and(|value| value == "true"),
+            Some(other) => {
+                return Err(format!(
+                    "{other} authentication is not supported: set 'token', 'credential', \
+                     'header.Authorization' or 'rest.auth.type' = 'sigv4'"
+                ));
+            }
+        };
+        let uri =
+            options.get("uri").ok_or("the option 'uri' is missing: set it to the URL of the REST catalog")?;
+        let http = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
+        if Server::new(uri, None, http.clone()).is_none_or(|server| server.url() != uri) {
+            return Err("'uri' must be http://HOST:PORT/PATH or https://…, without credentials".to_owned());
+        }
+        s3_settings(options)?;
+        let uri = uri.trim_end_matches('/').to_owned();
+        Ok(Self {
+            http,
+            given: options.clone(),
+            configured: OnceLock::new(),
+            oauth: OAuthSession::of(options, &uri),
+            signer: signs.then(|| RequestSigner::new(options)).transpose()?,
+            has_warned: OnceLock::new(),
+            uri,
+        })
+    }
+
+    /// The catalog's options. The first call asks the server for its defaults and overrides.
+    pub(super) fn configured(&self) -> OperatorResult<&OptionMap> {
+        if let Some(configured) = self.configured.get() {
+            return Ok(configured);
+        }
+        let warehouse =
+            self.given.get("warehouse").map(|name| format!("?warehouse={}", form::encode_component(name)));
+        let url = format!("{}/v1/config{}", self.uri, warehouse.unwrap_or_default());
+        let config =
+            self.document("return its configuration", &self.authenticated(&Method::GET, &url, "", None)?)?;
+        let all = texts(&config["defaults"])
+            .into_iter()
+            .chain(self.given.clone())
+            .chain(texts(&config["overrides"]));
+        Ok(self.configured.get_or_init(|| all.collect()))
+    }
+
+    /// Sends a request to a path below the catalog's prefix. `table_token` replaces the catalog's token.
+    pub(super) fn request(
+        &self,
+        method: &Method,
+        path: &str,
+        body: &Value,
+        table_token: Option<&str>,
+    ) -> OperatorResult<BufferedResponse> {
+        let prefix = self.configured()?.get("prefix").map(|prefix| prefix.trim_matches('/'));
+        let prefix = prefix.filter(|prefix| !prefix.is_empty()).map(|prefix| format!("/{prefix}"));
+        let url = format!("{}/v1{}/{path}", self.uri, prefix.unwrap_or_default());
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.authenticated(method, &url, &body, table_token)
+    }
+
+    /// Returns a table's metadata as text, and the other fields of the response; `None` if it does not exist.
+    pub(super) fn load_table(
+        &self,
+        path: &str,
+        history: History,
+    ) -> OperatorResult<Option<(RawJson, Value)>> {
+        let query = if history == History::Heads { "?snapshots=refs" } else { "" };
+        let response = self.request(&Method::GET, &format!("{path}{query}"), &Value::Null, None)?;
+        if response.status == 404 {
+            return Ok(None);
+        }
+        self.check("load the table", &response)?;
+        let invalid = |why: String| {
+            OperatorError::fatal(format!(
+                "the Iceberg catalog at {} returned an invalid table: {why}",
+                self.uri
+            ))
+        };
+        let (mut metadata, mut fields) = (None, Map::new());
+        for (name, value) in RawJson::new(response.body.into()).members().map_err(invalid)? {
+            match name.as_str() {
+                "metadata" => metadata = Some(value),
+                _ => drop(fields.insert(name, value.parse().map_err(invalid)?)),
+            }
+        }
+        Ok(Some((metadata.ok_or_else(|| invalid("it has no metadata".to_owned()))?, Value::Object(fields))))
+    }
+
+    /// Fails unless the response reports success. It does not parse the body, which may be large.
+    pub(super) fn check(&self, what: &str, response: &BufferedResponse) -> OperatorResult<()> {
+        let is_json = matches!(response.body.trim_ascii_start(), [] | [b'{', ..] | b"null");
+        if response.meaning() == ResponseClass::Done && is_json {
+            Ok(())
+        } else {
+            Err(self.failure(what, response))
+        }
+    }
+
+    /// The body of a successful response.
+    pub(super) fn document(&self, what: &str, response: &BufferedResponse) -> OperatorResult<Value> {
+        self.check(what, response)?;
+        if response.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&response.body).map_err(|_| self.failure(what, response))
+    }
+
+    fn failure(&self, what: &str, response: &BufferedResponse) -> OperatorError {
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let reason = match body["error"]["message"].as_str() {
+            Some(message) => BufferedResponse { body: message.to_owned().into(), ..response.clone() }.said(),
+            None => response.said(),
+        };
+        let text = format!("the Iceberg catalog at {} failed to {what}: {reason}", self.uri);
+        match response.meaning() {
+            ResponseClass::Again(_) => OperatorError::recoverable(text),
+            ResponseClass::Refused if self.signer.is_some() => OperatorError::fatal(format!(
+                "{text}; check the AWS credentials, 'rest.signing-name' and 'rest.signing-region'"
+            )),
+            ResponseClass::Refused => OperatorError::fatal(format!("{text}; check 'token' or 'credential'")),
+            ResponseClass::Done | ResponseClass::Wrong => OperatorError::fatal(text),
+        }
+    }
+
+    fn authenticated(
+        &self,
+        method: &Method,
+        url: &str,
+        body: &str,
+        table_token: Option<&str>,
+    ) -> OperatorResult<BufferedResponse> {
+        let send = |token: Option<&str>| self.send(method, url, token, ("application/json", body));
+        let Some(oauth) = self.oauth.as_ref().filter(|_| table_token.is_none()) else {
+            return send(table_token.or(self.given.get("token").map(String::as_str)));
+        };
+        let request_token = || {
+            let form = ("application/x-www-form-urlencoded", oauth.form.as_str());
+            self.document("issue a token", &self.send(&Method::POST, &oauth.url, None, form)?)
+        };
+        let token = oauth.token(None, request_token)?;
+        let response = send(Some(&token))?;
+        // The specification reports an expired token with 401 or 419, but gateways also use 403.
+        match response.status.as_u16() {
+            401 | 403 | 419 => send(Some(&oauth.token(Some(&token), request_token)?)),
+            _ => Ok(response),
+        }
+    }
+
+    fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        token: Option<&str>,
+        content: (&str, &str),
+    ) -> OperatorResult<BufferedResponse> {
+        let mut delays = RETRY_DELAYS_MS.iter().filter(|_| method == Method::GET);
+        loop {
+            let response = self.http.ask(self.build(method, url, token, content)?);
+            let is_transient = response
+                .as_ref()
+                .map_or_else(RequestError::is_transient, |r| matches!(r.meaning(), ResponseClass::Again(_)));
+            if let Some(delay) = delays.next().filter(|_| is_transient) {
+                std::thread::sleep(Duration::from_millis(*delay));
+                continue;
+            }
+            return response.map_err(|error| {
+                let text = format!("no response from the Iceberg catalog at {}: {}", self.uri, error.reason);
+                if is_transient { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
+            });
+        }
+    }
+
+    fn build(
+        &self,
+        method: &Method,
+        url: &str,
+        token: Option<&str>,
+        (content_type, body): (&str, &str),
+    ) -> OperatorResult<Request<Body>> {
+        let invalid = |error: &dyn std::fmt::Display| {
+            OperatorError::fatal(format!(
+                "cannot build a request to the Iceberg catalog at {}: {error}",
+                self.uri
+            ))
+        };
+        let options = self.configured.get().unwrap_or(&self.given).iter();
+        let mut headers: Headers = options
+            .filter_map(|(name, value)| {
+                Some((name.strip_prefix("header.")?.to_ascii_lowercase(), value.clone()))
+            })
+            .collect();
+        headers.insert("content-type".to_owned(), content_type.to_owned());
+        if let Some(token) = token {
+            headers.entry("authorization".to_owned()).or_insert_with(|| format!("Bearer {token}"));
+        }
+        let uri: Uri = url.parse().map_err(|error| invalid(&error))?;
+        // A separate OAuth server does not receive the AWS session token.
+        if let Some(signer) = self.signer.as_ref().filter(|_| url.starts_with(&format!("{}/v1/", self.uri))) {
+            signer.sign(method, &uri, &mut headers, body)?;
+        }
+        let request = Request::builder().method(method).uri(uri);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        request.body(Body::from(body.to_owned())).map_err(|error| invalid(&error))
+    }
+}

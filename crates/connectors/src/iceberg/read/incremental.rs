@@ -1,0 +1,110 @@
+//! Finds the snapshots that an incremental read has not read yet.
+//!
+//! Invariant: the result has every append after the read position, or is an error. A missing parent id proves
+//! nothing, because PyIceberg clears it when the parent expires.
+
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use super::super::format::metadata::{Metadata, Snapshot};
+use super::super::table::Table;
+
+/// The point in a branch's history after which a read continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ReadPosition {
+    /// The last snapshot that was read or skipped.
+    pub(super) snapshot: Option<i64>,
+    /// All unread snapshots have a higher sequence number. `None`: it is unknown.
+    pub(super) sequence: Option<i64>,
+}
+
+impl ReadPosition {
+    /// Before a table's first snapshot.
+    pub(super) const START: Self = Self { snapshot: None, sequence: Some(0) };
+
+    pub(super) fn before(snapshot: &Snapshot) -> Self {
+        Self { snapshot: snapshot.parent, sequence: Some(snapshot.sequence.saturating_sub(1)) }
+    }
+
+    pub(super) fn after(snapshot: &Snapshot) -> Self {
+        Self { snapshot: Some(snapshot.id), sequence: Some(snapshot.sequence) }
+    }
+
+    /// Fills in a sequence number that an earlier release did not store, where the table shows it.
+    fn completed(self, table: &Metadata) -> Self {
+        match self.snapshot {
+            _ if self.sequence.is_some() => self,
+            Some(id) => table.find(id).map_or(self, Self::after),
+            None => Self::START,
+        }
+    }
+
+    /// Whether the metadata shows that no snapshot has expired between this position and `oldest`.
+    fn directly_precedes(self, oldest: &Snapshot, table: &Metadata) -> bool {
+        let is_retained = self.snapshot.is_some_and(|id| table.find(id).is_some());
+        match self.sequence.filter(|_| oldest.parent.is_none() && !is_retained) {
+            Some(sequence) if oldest.sequence > 0 => !table.has_expired_between(sequence, oldest.sequence),
+            // Format version 1 has no sequence numbers, but the totals show whether the table was empty before.
+            Some(sequence) if self.snapshot.is_none() => {
+                let summary = oldest.summary();
+                let count = |name: &str| summary.get(name).map_or("0", String::as_str);
+                sequence < 0 || ["0", count("added-data-files")].contains(&count("total-data-files"))
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Whether an incremental read includes a snapshot. Warns of a skipped snapshot that changes rows.
+pub(super) fn is_append(table: &Table, snapshot: &Snapshot) -> bool {
+    let operation = snapshot.operation();
+    if !matches!(operation.as_str(), "append" | "replace") {
+        notice::warn(format_args!(
+            "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are \
+             skipped, including the rows that they add: only appends are read",
+            table.name
+        ));
+    }
+    operation == "append"
+}
+
+/// The snapshots after a position up to and including `end`, oldest first.
+pub(super) fn snapshots_after(
+    table: &Table,
+    position: ReadPosition,
+    end: Option<i64>,
+) -> OperatorResult<Vec<&Snapshot>> {
+    let (metadata, position) = (&table.metadata, position.completed(&table.metadata));
+    let mut unread: Vec<_> =
+        metadata.ancestors(end).take_while(|s| Some(s.id) != position.snapshot).collect();
+    unread.reverse();
+    let start = position.snapshot.map_or("the start of the read".to_owned(), |id| format!("snapshot {id}"));
+    let is_read = |snapshot: &Snapshot| {
+        snapshot.sequence > 0 && position.sequence.is_some_and(|sequence| snapshot.sequence <= sequence)
+    };
+    let why = match unread.first() {
+        None if end == position.snapshot => return Ok(unread),
+        Some(oldest) if oldest.parent.is_some() && oldest.parent == position.snapshot => return Ok(unread),
+        Some(oldest) if !is_read(oldest) => {
+            // The expired snapshots may belong to other branches, or only have compacted files.
+            let reaches_position = |expired: &Snapshot| match position.snapshot {
+                Some(id) if expired.id == id => Some(true),
+                _ if is_read(expired) => Some(position.snapshot.is_none()),
+                _ if is_append(table, expired) => Some(false),
+                Some(id) if expired.parent == Some(id) => Some(true),
+                _ => None,
+            };
+            if position.directly_precedes(oldest, metadata)
+                || table.search_expired(oldest, reaches_position)? == Some(true)
+            {
+                return Ok(unread);
+            }
+            format!(
+                "snapshots between {start} and snapshot {} have expired before they were read, or the table \
+                 was rolled back",
+                oldest.id
+            )
+        }
+        _ => format!("{start} is not an ancestor of the latest snapshot: the table was rolled back"),
+    };
+    Err(table.wrong(format!("{why}. Start the job without its state, at another 'start-snapshot-id'")))
+}

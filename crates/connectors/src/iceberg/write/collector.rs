@@ -1,0 +1,152 @@
+//! Collects the write rounds of all subtasks, and groups their files into the commits of a checkpoint.
+//!
+//! Invariant: the rounds before a barrier form one snapshot, except that a subtask's later round with equality
+//! deletes forms the next one, because those deletes must apply to the rows of its earlier rounds.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::{AsArray, RecordBatch};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::metrics::TaskMetrics;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::super::format::manifest::{Content, ContentFile};
+use super::super::uuid;
+use super::IcebergWriteTarget;
+use super::commit::{Commit, undecodable};
+use super::committer::IcebergCommitter;
+use super::writer::WriteRound;
+
+/// Stored in the state in place of write rounds, once the table has been overwritten.
+const OVERWRITTEN: &[u8] = b"";
+
+pub(super) struct IcebergSink(pub(super) Arc<IcebergCommitter>);
+
+struct RoundCollector {
+    committer: Arc<IcebergCommitter>,
+    sink_id: String,
+    /// Serialized, in the order of arrival.
+    rounds: Vec<Vec<u8>>,
+    is_finished: bool,
+    /// An overwrite is committed once, with all rows.
+    has_overwritten: bool,
+    metrics: Arc<TaskMetrics>,
+}
+
+fn decode(round: &[u8]) -> OperatorResult<WriteRound> {
+    postcard::from_bytes(round).map_err(undecodable)
+}
+
+impl Sink<RecordBatch> for IcebergSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        let mut rounds = restored_state(context)?;
+        let has_overwritten = rounds.iter().any(|round| round == OVERWRITTEN);
+        rounds.retain(|round| round != OVERWRITTEN);
+        Ok(Box::new(RoundCollector {
+            committer: self.0.clone(),
+            sink_id: format!("{}/{}", context.lineage, context.uid),
+            rounds,
+            is_finished: false,
+            has_overwritten,
+            metrics: context.metrics.clone(),
+        }))
+    }
+
+    fn committer(&self) -> Option<Arc<dyn Committer>> {
+        Some(self.0.clone())
+    }
+}
+
+/// The files of each snapshot, in order.
+fn snapshots(rounds: Vec<WriteRound>) -> Vec<Vec<ContentFile>> {
+    let (mut snapshots, mut last) = (Vec::<Vec<ContentFile>>::new(), HashMap::new());
+    for WriteRound { subtask, files, .. } in rounds {
+        let deletes = files.iter().any(|file| file.content == Content::EqualityDeletes);
+        let at = *last.entry(subtask).and_modify(|at| *at += usize::from(deletes)).or_insert(0);
+        snapshots.resize_with(snapshots.len().max(at + 1), Vec::new);
+        snapshots[at].extend(files);
+    }
+    snapshots
+}
+
+impl SinkWriter<RecordBatch> for RoundCollector {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        let rounds = batch.columns().first().and_then(|rounds| rounds.as_binary_opt::<i32>());
+        let rounds = rounds.ok_or_else(|| {
+            OperatorError::fatal("the Iceberg committer received data rows instead of file lists")
+        })?;
+        for round in rounds.iter().flatten() {
+            let files = decode(round)?.files;
+            let rows: i64 =
+                files.iter().filter(|file| file.content == Content::Data).map(|file| file.records).sum();
+            // The metric counts the rows written. The report itself has already counted as one.
+            self.metrics.num_records_out.add(rows.unsigned_abs().saturating_sub(1));
+            self.rounds.push(round.to_vec());
+        }
+        Ok(())
+    }
+
+    fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        let IcebergWriteTarget { overwrites, branch, place, .. } = &*self.committer.target;
+        if *overwrites && (!self.is_finished || self.has_overwritten) {
+            return Ok(Vec::new());
+        }
+        self.has_overwritten = *overwrites;
+        let rounds = self.rounds.drain(..).map(|round| decode(&round)).collect::<OperatorResult<Vec<_>>>()?;
+        let table_uuid = rounds.first().map(|round| round.table.clone()).unwrap_or_default();
+        let mut snapshots = snapshots(rounds);
+        if *overwrites && snapshots.is_empty() {
+            snapshots.push(Vec::new());
+        }
+        let commit = |files| {
+            let id = format!("{:032x}", uuid()?);
+            let commit = Commit {
+                base_sequence: Some(self.committer.prepare(&id)),
+                id,
+                sink: self.sink_id.clone(),
+                checkpoint,
+                table_name: (place.database.clone(), place.name.clone()),
+                table_uuid: table_uuid.clone(),
+                branch: branch.clone(),
+                overwrites: *overwrites,
+                files,
+            };
+            commit.encode()
+        };
+        snapshots.into_iter().map(commit).collect()
+    }
+
+    fn state(&self) -> Vec<Vec<u8>> {
+        self.rounds.iter().cloned().chain(self.has_overwritten.then(|| OVERWRITTEN.to_vec())).collect()
+    }
+
+    fn finish(&mut self) {
+        self.is_finished = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletes_of_a_later_round_come_in_a_later_snapshot() {
+        let round = |subtask, path: &str, content| WriteRound {
+            subtask,
+            table: String::new(),
+            files: vec![ContentFile { path: path.to_owned(), content, ..ContentFile::default() }],
+        };
+        let rounds = vec![
+            round(0, "a", Content::EqualityDeletes),
+            round(0, "b", Content::Data),
+            round(0, "c", Content::EqualityDeletes),
+            round(1, "d", Content::EqualityDeletes),
+            round(0, "e", Content::Data),
+        ];
+        let paths = |files: Vec<ContentFile>| files.into_iter().map(|file| file.path).collect::<String>();
+        assert_eq!(snapshots(rounds).into_iter().map(paths).collect::<Vec<_>>(), ["abd", "ce"]);
+    }
+}

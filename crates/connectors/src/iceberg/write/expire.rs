@@ -1,0 +1,178 @@
+//! Expires a table's snapshots after a commit, and deletes the files that only they referred to.
+//!
+//! A snapshot inherits its parent's manifests and files, or adds its own. So what an expired snapshot added is
+//! still in use only if a *root* has it: a retained snapshot whose parent is not retained. That keeps the work
+//! independent of the number of retained snapshots.
+//!
+//! Invariant: files are deleted only after a reload has shown that their snapshots are gone.
+
+use std::collections::{HashMap, HashSet};
+
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use super::super::catalog::{History, IcebergTableRef};
+use super::super::format::manifest::{Manifest, Status, read_list};
+use super::super::format::metadata::Snapshot;
+use super::super::format::retention::RetentionPolicy;
+use super::super::format::update::Update;
+use super::super::table::Table;
+
+pub(super) const ENABLED: &str = "flink-maintenance.expire-snapshots.enabled";
+pub(super) const MAX_AGE_SECONDS: &str = "flink-maintenance.expire-snapshots.max-snapshot-age-seconds";
+pub(super) const RETAIN_LAST: &str = "flink-maintenance.expire-snapshots.retain-last";
+
+/// An expiry is a commit of its own, so it waits for this many snapshots, or for a tenth of those retained.
+const BATCH_SNAPSHOTS: usize = 16;
+/// Maximum number of snapshots per expiry, so that a backlog does not stall checkpoints.
+const MAX_SNAPSHOTS: usize = 1_000;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+
+/// The sink's expiry options. They override the table's retention properties.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ExpiryOptions {
+    pub(super) is_enabled: Option<bool>,
+    max_age_seconds: Option<u32>,
+    retain_last: Option<u32>,
+}
+
+impl ExpiryOptions {
+    pub(super) fn of(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        Ok(Self {
+            is_enabled: options.get(ENABLED).map(|_| options.bool(ENABLED, false)).transpose()?,
+            max_age_seconds: options.number(MAX_AGE_SECONDS)?,
+            retain_last: options.number(RETAIN_LAST)?,
+        })
+    }
+
+    fn policy(&self, table: &Table) -> OperatorResult<RetentionPolicy> {
+        let mut policy = RetentionPolicy::of(&table.metadata).map_err(|why| table.wrong(why))?;
+        policy.max_snapshot_age_ms =
+            self.max_age_seconds.map_or(policy.max_snapshot_age_ms, |s| i64::from(s) * 1_000);
+        policy.min_snapshots = self.retain_last.map_or(policy.min_snapshots, i64::from);
+        Ok(policy)
+    }
+}
+
+/// Expires the snapshots that are due. After a conflict with another commit, they are left to the next call.
+pub(super) fn expire_snapshots(place: &IcebergTableRef, options: &ExpiryOptions) -> OperatorResult<()> {
+    let before = place.load(History::All)?;
+    let expiry = options.policy(&before)?.expiry(&before.metadata, SystemClock.now_ms(), MAX_SNAPSHOTS);
+    let batch = ((before.metadata.snapshots.len() - expiry.snapshots.len()) / 10).clamp(1, BATCH_SNAPSHOTS);
+    let is_due = expiry.snapshots.len() >= batch || !expiry.references.is_empty();
+    if !is_due || place.commit(&before, Update::Expire(&expiry))?.is_none() {
+        return Ok(());
+    }
+    let after = place.load(History::All)?;
+    after.check_same(&before.metadata.uuid)?;
+    check_not_copied(&after)?;
+    let gone = expiry.snapshots.iter().filter(|id| after.metadata.find(**id).is_none());
+    let expired: Vec<&Snapshot> = gone.filter_map(|id| before.metadata.find(*id)).collect();
+    let mut unused = unused_files(&after, &expired)?;
+    let statistics: HashSet<&str> = after.metadata.statistics_files().collect();
+    unused.extend(
+        before.metadata.statistics_files().filter(|file| !statistics.contains(file)).map(str::to_owned),
+    );
+    unused.extend(expired.iter().map(|snapshot| snapshot.manifest_list.clone()));
+    map_concurrently(&after, &unused, |file| after.storage.remove(file)).map(drop)
+}
+
+/// A copy of a Hadoop table's directory still names the files of the original, which must not be deleted.
+fn check_not_copied(table: &Table) -> OperatorResult<()> {
+    let is_hadoop = table.file.rsplit('/').next().is_some_and(|name| name.starts_with('v'));
+    let canonical = |location: &str| {
+        let path = table.storage.path(location.replacen("s3a://", "s3://", 1).as_str())?;
+        Ok::<_, OperatorError>(streamkeeper_files::disk::canonical(&path).unwrap_or(path))
+    };
+    if is_hadoop && !canonical(&table.file)?.starts_with(canonical(&table.metadata.location)?) {
+        return Err(table.wrong(format!(
+            "no files were deleted, because the metadata is not at the table's location {}",
+            table.metadata.location
+        )));
+    }
+    Ok(())
+}
+
+/// The manifests, data files and delete files that no retained snapshot needs.
+fn unused_files(table: &Table, expired: &[&Snapshot]) -> OperatorResult<Vec<String>> {
+    let metadata = &table.metadata;
+    let lists = map_concurrently(table, expired, |snapshot| {
+        // A concurrent expiry may have deleted it.
+        let bytes = table.storage.read_if_there(&snapshot.manifest_list)?;
+        let list = bytes.map_or(Ok(Vec::new()), |bytes| read_list(&bytes));
+        list.map_err(|why| table.wrong(format!("{} cannot be read: {why}", snapshot.manifest_list)))
+    })?;
+    let manifests = lists.into_iter().flatten().filter(|manifest| metadata.find(manifest.snapshot).is_none());
+    let mut manifests: HashMap<String, Manifest> =
+        manifests.map(|manifest| (manifest.path.clone(), manifest)).collect();
+    let mut files = removed_files(table, expired, &manifests)?;
+
+    // A file can be added again, so the heads of all branches and tags are checked too.
+    let heads: HashSet<i64> = metadata.references().iter().map(|reference| reference.snapshot).collect();
+    let is_root = |snapshot: &Snapshot| snapshot.parent.is_none_or(|parent| metadata.find(parent).is_none());
+    let mut checked = HashSet::new();
+    for snapshot in metadata.snapshots.iter().rev() {
+        let may_list_manifests =
+            is_root(snapshot) && manifests.values().any(|m| m.sequence <= snapshot.sequence);
+        let may_list_files = !files.is_empty() && (is_root(snapshot) || heads.contains(&snapshot.id));
+        if !may_list_manifests && !may_list_files {
+            continue;
+        }
+        for manifest in table.manifests(snapshot)? {
+            manifests.remove(&manifest.path);
+            if !files.is_empty() && checked.insert(manifest.path.clone()) {
+                table.live(&manifest, |entry| {
+                    files.remove(&entry.file.path);
+                })?;
+            }
+        }
+    }
+    Ok(files.into_iter().chain(manifests.into_keys()).collect())
+}
+
+/// The files that the expired snapshots removed from the table, unless a retained snapshot added them.
+fn removed_files(
+    table: &Table,
+    expired: &[&Snapshot],
+    manifests: &HashMap<String, Manifest>,
+) -> OperatorResult<HashSet<String>> {
+    let expired: HashSet<i64> = expired.iter().map(|snapshot| snapshot.id).collect();
+    let retained: HashSet<i64> = table.metadata.snapshots.iter().map(|snapshot| snapshot.sequence).collect();
+    let mut files = HashSet::new();
+    for manifest in manifests.values().filter(|m| expired.contains(&m.snapshot) && m.has_removed_files()) {
+        table.entries(manifest, |entry| {
+            if entry.status == Status::Deleted
+                && !retained.contains(&entry.file_sequence.unwrap_or(entry.sequence))
+            {
+                files.insert(entry.file.path);
+            }
+        })?;
+    }
+    Ok(files)
+}
+
+/// Applies `work` to all items. For a table in an object store it uses several threads, to hide the latency.
+fn map_concurrently<T: Sync, R: Send>(
+    table: &Table,
+    items: &[T],
+    work: impl Fn(&T) -> OperatorResult<R> + Sync,
+) -> OperatorResult<Vec<R>> {
+    let run = |items: &[T]| items.iter().map(&work).collect::<OperatorResult<Vec<R>>>();
+    if items.len() < 2 || !is_remote(&table.metadata.location) {
+        return run(items);
+    }
+    std::thread::scope(|scope| {
+        let chunks = items.chunks(items.len().div_ceil(MAX_CONCURRENT_REQUESTS));
+        let threads: Vec<_> =
+            chunks.map(|chunk| std::thread::Builder::new().spawn_scoped(scope, || run(chunk))).collect();
+        let mut results = Vec::new();
+        for thread in threads {
+            let thread = thread.map_err(|error| OperatorError::io("cannot start a thread", &error))?;
+            results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        }
+        Ok(results)
+    })
+}
