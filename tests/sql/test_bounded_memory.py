@@ -9,6 +9,7 @@ shows that memory does not grow with the state.
 """
 
 import collections
+import contextlib
 import dataclasses
 import glob
 import hashlib
@@ -24,6 +25,9 @@ from collections.abc import Callable
 import pytest
 
 from harness.checkpoints import Files, latest, log_of
+from harness.checks import until
+from harness.postgres_drivers import connect, outcome
+from server import free_port
 
 MIB = 1 << 20
 # What a process may take beside its budget: code, batches in flight, and buffers of files and checkpoints (docs/operations.md).
@@ -305,24 +309,38 @@ class EndedEarly(Failure):
     """The job has succeeded before it could be killed."""
 
 
-def run(args, directory, sql, options, kill_when=None):
-    """Runs a job to its end, or kills it once `kill_when` holds. Returns its peak resident memory in MiB."""
+@contextlib.contextmanager
+def limited_process(args, directory, arguments):
+    """The binary with the memory budget and the `ulimit`s. It is killed on exit."""
     # glibc would reserve 64 MiB of address space for each thread, until none is left.
     environment = os.environ | {"MALLOC_ARENA_MAX": "1"}
-    with open(f"{directory}/job.sql", "w") as file:
-        file.write(sql)
     limits = f'ulimit -v {ADDRESS_SPACE_MIB << 10} && ulimit -n {args.open_files} && exec "$@"'
-    command = ["bash", "-c", limits, "bash", args.binary, "sql", "-f", f"{directory}/job.sql", "--quiet", *options]
+    command = ["bash", "-c", limits, "bash", args.binary, *arguments]
     command += ["--set", f"taskmanager.memory.managed.size={args.budget}m", "--set", f"io.tmp.dirs={directory}/spill"]
     with open(f"{directory}/log", "ab") as log:
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
-    peak, deadline = 0, time.monotonic() + RUN_TIMEOUT_S
     try:
+        yield child
+    finally:
+        child.kill()
+        child.wait()
+
+
+def peak_mib(child):
+    """Peak resident memory, or 0 once the process has exited. Not ru_maxrss, which includes this script's memory from before the exec."""
+    with open(f"/proc/{child.pid}/status") as status:
+        return max((int(kib) >> 10 for kib in re.findall(r"VmHWM:\s+(\d+)", status.read())), default=0)
+
+
+def run(args, directory, sql, options, kill_when=None):
+    """Runs a job to its end, or kills it once `kill_when` holds. Returns its peak resident memory in MiB."""
+    with open(f"{directory}/job.sql", "w") as file:
+        file.write(sql)
+    peak, deadline = 0, time.monotonic() + RUN_TIMEOUT_S
+    with limited_process(args, directory, ["sql", "-f", f"{directory}/job.sql", "--quiet", *options]) as child:
         while child.poll() is None:
             is_due = kill_when and kill_when()
-            # Not ru_maxrss, which includes this script's memory from before the exec.
-            with open(f"/proc/{child.pid}/status") as status:
-                peak = max([peak, *(int(kib) >> 10 for kib in re.findall(r"VmHWM:\s+(\d+)", status.read()))])
+            peak = max(peak, peak_mib(child))
             if "Too many open files" in log_of(directory):
                 raise Failure(f"file descriptors ran out: {log_of(directory)[-1000:]}")
             if is_due:
@@ -330,9 +348,6 @@ def run(args, directory, sql, options, kill_when=None):
             if time.monotonic() > deadline:
                 raise Failure(f"no {'large checkpoint' if kill_when else 'end'} within {RUN_TIMEOUT_S} s: {log_of(directory)[-1000:]}")
             time.sleep(0.1)
-    finally:
-        child.kill()
-        child.wait()
     if child.returncode != 0:
         raise Failure(f"exit code {child.returncode} {'before the kill' if kill_when else 'after the restore'}: {log_of(directory)[-1000:]}")
     if kill_when:
@@ -444,3 +459,45 @@ def test_changelog_normalize_stays_within_its_budget(args, data, directory, kafk
     )
     produce(data.events[: data.keys])
     print(run_case(args, case, data, directory, before_restore=lambda: produce(data.events[data.keys :])))
+
+
+@pytest.mark.nightly
+def test_materialized_table_stays_within_its_budget(args, data, directory):
+    """A materialized table needs a cluster, so this case kills and restarts `standalone`, and scans the table through its PostgreSQL port."""
+    psycopg = pytest.importorskip("psycopg")
+    ports = {key: free_port() for key in ("rest.port", "jobmanager.rpc.port", "taskmanager.data.port", "sql.postgres.port")}
+    standalone = ["standalone", "--data-dir", f"{directory}/cluster", "--zookeeper-port", str(free_port())]
+    standalone += [word for key, port in ports.items() for word in ("--set", f"{key}={port}")]
+    os.mkdir(f"{directory}/events")
+
+    def query(statement):
+        try:
+            with connect(f"postgresql://reader@127.0.0.1:{ports['sql.postgres.port']}/db") as connection:
+                return outcome(connection, statement)
+        except psycopg.OperationalError:
+            return None
+
+    def ingest(name, events):
+        """Adds a file, and checks the table against all events so far."""
+        os.link(f"{data.directory}/{name}.csv", f"{directory}/events/{name}.csv")
+        expected = {event.k: (event.k, event.n, event.tag) for event in events}
+        last = events[-1]
+        until(f"the rows of {name}", lambda: query(f"SELECT n FROM pads WHERE k = {last.k}") == [(last.n,)], RUN_TIMEOUT_S)
+        assert sorted(query("SELECT k, n, right(pad, 8) FROM pads")) == sorted(expected.values())
+
+    with limited_process(args, directory, standalone) as child:
+        until("the PostgreSQL port", lambda: query("SHOW TABLES") == [])
+        source = f"""CREATE TABLE events (n BIGINT NOT NULL, k AS MOD(n * 7919, {data.keys})) WITH ('connector' = 'filesystem', 'format' = 'csv',
+          'path' = '{directory}/events', 'source.monitor-interval' = '1 s', 'source.max-rows-per-second' = '{ROWS_PER_SECOND}')"""
+        assert query(source) == "CREATE TABLE"
+        table = f"""CREATE MATERIALIZED TABLE pads (PRIMARY KEY (k) NOT ENFORCED)
+          AS SELECT k, n, REPEAT(MD5(CAST(k AS STRING)), {PAD_BYTES // 32}) AS pad FROM events"""
+        assert query(table) == "CREATE MATERIALIZED TABLE"
+        ingest("head", data.events[: data.keys])
+        running = peak_mib(child)
+    assert "state exceeds the memory limit" in log_of(directory)
+    with limited_process(args, directory, standalone) as child:
+        ingest("tail", data.events)
+        restored = peak_mib(child)
+    print(f"{data.keys} rows, peak {running} MiB before the kill and {restored} MiB after it")
+    assert max(running, restored) <= args.budget + OVERHEAD_MIB
