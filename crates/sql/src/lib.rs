@@ -18,4 +18,6 @@ mod plan;
 pub mod planning;
 pub mod session;
 pub mod udf;
+#[doc(hidden)]
+pub mod work;
 pub use streamkeeper_types::zone;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 const SQL: &[&str] = &[
     "zone",
+    "work",
     "error",
     "planning",
     "batch_size",

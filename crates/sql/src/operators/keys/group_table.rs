@@ -176,6 +176,7 @@ impl GroupTable {
     /// # Errors
     /// When the columns are not of the table's types, or there are 2^32 keys.
     pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
+        crate::work::count(rows);
         self.check(keys)?;
         if self.end as usize + rows >= NO_GROUP as usize {
             return Err(OperatorError::fatal(
