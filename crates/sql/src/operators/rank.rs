@@ -340,7 +340,8 @@ impl KeyedLogic for RankState {
     fn bytes(&self, more: usize) -> usize {
         let partitions = vector_bytes(&self.partitions, self.keys.capacity_with(more));
         let in_trees = self.held.rows.len().saturating_sub(self.keys.len());
-        self.keys.bytes(more) + partitions + self.held.bytes() + in_trees * ranked::TREE_BYTES
+        let entry = ranked::TREE_BYTES + if self.spec.input_changelog { ranked::INDEX_BYTES } else { 0 };
+        self.keys.bytes(more) + partitions + self.held.bytes() + in_trees * entry
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {

@@ -1,7 +1,7 @@
 //! The sorted rows of one Top-N partition. Most partitions have a single row, which is stored inline, without
 //! a tree or an allocation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 /// A row's position: its sort key, and a sequence number that breaks ties.
@@ -50,6 +50,7 @@ impl PartialOrd for EncodedSortKey {
 
 impl Ord for EncodedSortKey {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        crate::work::count(1);
         self[..].cmp(&other[..])
     }
 }
@@ -63,7 +64,7 @@ pub(super) struct RankEntry {
 }
 
 /// A 128-bit content hash, without the alignment of `u128`, which would enlarge each partition.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ContentHash([u64; 2]);
 
 impl From<u128> for ContentHash {
@@ -75,6 +76,61 @@ impl From<u128> for ContentHash {
 /// Approximate size of a row's tree entry.
 pub(super) const TREE_BYTES: usize = size_of::<(RankPosition, RankEntry)>() * 3 / 2;
 
+/// Approximate size of a row's entry in the index by content.
+pub(super) const INDEX_BYTES: usize = size_of::<(ContentHash, i64)>() * 3 / 2;
+
+/// A retraction scans this many rows with its sort key. If there are more, the rows are indexed by content.
+const MAX_SCANNED_TIES: usize = 16;
+
+/// Several rows, ordered by their position. Every operation takes logarithmic amortized time.
+#[derive(Debug, Default)]
+pub(super) struct RankTree {
+    rows: BTreeMap<RankPosition, RankEntry>,
+    /// The content and the sequence number of every row, once a retraction has met many ties.
+    by_content: Option<BTreeSet<(ContentHash, i64)>>,
+}
+
+impl RankTree {
+    fn insert(&mut self, place: RankPosition, entry: RankEntry) {
+        if let Some(index) = &mut self.by_content {
+            index.insert((entry.content, place.1));
+        }
+        self.rows.insert(place, entry);
+    }
+
+    /// Completes the removal of a row from `rows`.
+    fn unindex(&mut self, removed: Option<(RankPosition, RankEntry)>) -> Option<(RankPosition, RankEntry)> {
+        if let (Some(index), Some(((_, number), entry))) = (&mut self.by_content, &removed) {
+            index.remove(&(entry.content, *number));
+        }
+        removed
+    }
+
+    fn remove(&mut self, order: &[u8], content: ContentHash) -> Option<(RankPosition, RankEntry)> {
+        let number = self.first_number(order, content)?;
+        let removed = self.rows.remove_entry(&(order.into(), number));
+        self.unindex(removed)
+    }
+
+    /// The sequence number of the first row with this sort key and content.
+    fn first_number(&mut self, order: &[u8], content: ContentHash) -> Option<i64> {
+        if self.by_content.is_none() {
+            let mut ties =
+                self.rows.range((order.into(), i64::MIN)..).take_while(|(place, _)| *place.0 == *order);
+            let mut scanned = ties.by_ref().take(MAX_SCANNED_TIES).inspect(|_| crate::work::count(1));
+            if let Some((place, _)) = scanned.find(|(_, entry)| entry.content == content) {
+                return Some(place.1);
+            }
+            ties.next()?;
+            crate::work::count(self.rows.len());
+            self.by_content = Some(self.rows.iter().map(|(place, entry)| (entry.content, place.1)).collect());
+        }
+        // The content includes the sort key.
+        let equal = self.by_content.as_ref()?.range((content, i64::MIN)..).next();
+        equal.filter(|(other, _)| *other == content).map(|(_, number)| *number)
+    }
+}
+
 /// Rows ordered by their position.
 #[derive(Debug, Default)]
 pub(super) enum RankedRows {
@@ -82,7 +138,7 @@ pub(super) enum RankedRows {
     Empty,
     One(RankPosition, RankEntry),
     /// Maybe of fewer than two, after some have gone.
-    More(BTreeMap<RankPosition, RankEntry>),
+    More(RankTree),
 }
 
 impl RankedRows {
@@ -90,7 +146,7 @@ impl RankedRows {
         match self {
             RankedRows::Empty => 0,
             RankedRows::One(..) => 1,
-            RankedRows::More(rows) => rows.len(),
+            RankedRows::More(tree) => tree.rows.len(),
         }
     }
 
@@ -101,7 +157,10 @@ impl RankedRows {
     pub(super) fn insert(&mut self, place: RankPosition, kept: RankEntry) {
         *self = match std::mem::take(self) {
             RankedRows::Empty => RankedRows::One(place, kept),
-            RankedRows::One(other, its) => RankedRows::More(BTreeMap::from([(other, its), (place, kept)])),
+            RankedRows::One(other, its) => RankedRows::More(RankTree {
+                rows: BTreeMap::from([(other, its), (place, kept)]),
+                by_content: None,
+            }),
             RankedRows::More(mut rows) => {
                 rows.insert(place, kept);
                 RankedRows::More(rows)
@@ -114,20 +173,26 @@ impl RankedRows {
         match self {
             RankedRows::Empty => None,
             RankedRows::One(place, _) => Some(place),
-            RankedRows::More(rows) => rows.last_key_value().map(|(place, _)| place),
+            RankedRows::More(tree) => tree.rows.last_key_value().map(|(place, _)| place),
         }
     }
 
     pub(super) fn pop_first(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            RankedRows::More(rows) => rows.pop_first(),
+            RankedRows::More(tree) => {
+                let first = tree.rows.pop_first();
+                tree.unindex(first)
+            }
             _ => self.take_one(),
         }
     }
 
     pub(super) fn pop_last(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            RankedRows::More(rows) => rows.pop_last(),
+            RankedRows::More(tree) => {
+                let last = tree.rows.pop_last();
+                tree.unindex(last)
+            }
             _ => self.take_one(),
         }
     }
@@ -144,7 +209,7 @@ impl RankedRows {
         match self {
             RankedRows::Empty => Vec::new(),
             RankedRows::One(only, kept) => (only >= place).then_some(kept.slot).into_iter().collect(),
-            RankedRows::More(rows) => rows.range(place..).map(|(_, kept)| kept.slot).collect(),
+            RankedRows::More(tree) => tree.rows.range(place..).map(|(_, kept)| kept.slot).collect(),
         }
     }
 
@@ -159,11 +224,7 @@ impl RankedRows {
                     None
                 }
             }
-            RankedRows::More(rows) => {
-                let equal = (order.into(), i64::MIN)..=(order.into(), i64::MAX);
-                let place = rows.range(equal).find(|(_, kept)| kept.content == content)?.0.clone();
-                rows.remove_entry(&place)
-            }
+            RankedRows::More(tree) => tree.remove(order, content),
         }
     }
 
@@ -171,7 +232,7 @@ impl RankedRows {
         let (one, more) = match self {
             RankedRows::Empty => (None, None),
             RankedRows::One(_, kept) => (Some(kept), None),
-            RankedRows::More(rows) => (None, Some(rows.values())),
+            RankedRows::More(tree) => (None, Some(tree.rows.values())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
@@ -180,7 +241,7 @@ impl RankedRows {
         let (one, more) = match self {
             RankedRows::Empty => (None, None),
             RankedRows::One(place, _) => (Some(place), None),
-            RankedRows::More(rows) => (None, Some(rows.keys())),
+            RankedRows::More(tree) => (None, Some(tree.rows.keys())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
@@ -189,7 +250,7 @@ impl RankedRows {
         let (one, more) = match self {
             RankedRows::Empty => (None, None),
             RankedRows::One(_, kept) => (Some(kept), None),
-            RankedRows::More(rows) => (None, Some(rows.values_mut())),
+            RankedRows::More(tree) => (None, Some(tree.rows.values_mut())),
         };
         one.into_iter().chain(more.into_iter().flatten())
     }
@@ -211,17 +272,20 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
         /// Whatever is done, it answers like a tree.
         #[test]
-        fn it_is_a_tree(steps in prop::collection::vec((0u8..5, 0u8..4, 0usize..30), 0..40)) {
+        fn it_is_a_tree(steps in prop::collection::vec((0u8..9, 0u8..24, any::<bool>()), 0..160)) {
             let (mut ranked, mut tree) = (RankedRows::default(), BTreeMap::<(Vec<u8>, i64), (u32, u8)>::new());
             let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), kept)| ((order.to_vec(), number), kept.slot));
             let of_tree = |found: Option<Entry>| found.map(|(place, (slot, _))| (place, slot));
-            for (slot, (what, value, length)) in (0u32..).zip(steps) {
-                let order = vec![value; length];
+            for (slot, (what, value, is_long)) in (0u32..).zip(steps) {
+                // Two sort keys, one inline and one boxed, each with many ties. The content determines the key.
+                let (order, value) = if is_long { (vec![1; 30], value + 100) } else { (vec![2], value) };
                 let number = i64::from(slot);
                 match what {
-                    0 | 1 => {
+                    0 | 1 | 4..=6 => {
                         let content = ContentHash::from(u128::from(value));
                         ranked.insert((order[..].into(), number), RankEntry { slot, content });
                         tree.insert((order, number), (slot, value));
