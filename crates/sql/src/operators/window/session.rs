@@ -3,7 +3,7 @@
 //! Invariant: the open sessions of a key neither overlap nor touch. A row that overlaps or touches several
 //! sessions merges them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
@@ -34,12 +34,16 @@ pub(super) struct Session {
     pub(super) start: i64,
     pub(super) end: i64,
     pub(super) slot: u32,
+    /// When it last changed. Sessions are merged in this order, which functions such as LISTAGG reveal.
+    change: u32,
 }
 
 /// The open sessions of all keys.
 #[derive(Debug, Default)]
 pub(super) struct SessionSet {
-    by_key: Vec<Vec<Session>>,
+    /// Sorted by start, and so by end.
+    by_key: Vec<VecDeque<Session>>,
+    changes: u32,
     /// `(end, key, start)` of every open session.
     ends: BTreeSet<(i64, u32, i64)>,
     free: Vec<u32>,
@@ -64,42 +68,43 @@ impl SessionSet {
         merged: &mut Vec<(u32, u32)>,
     ) -> Option<u32> {
         if key as usize >= self.by_key.len() {
-            self.by_key.resize_with(key as usize + 1, Vec::new);
+            self.by_key.resize_with(key as usize + 1, VecDeque::new);
         }
         let sessions = &mut self.by_key[key as usize];
-        let mut all = Session { start, end, slot: u32::MAX };
-        let mut grown = false;
-        if let [only] = sessions.as_mut_slice()
-            && only.start <= start
-            && end <= only.end
-        {
-            return Some(only.slot);
+        if sessions.len() == 1 && sessions[0].start <= start && end <= sessions[0].end {
+            return Some(sessions[0].slot);
         }
-        sessions.retain(|session| {
-            let touches = session.start <= end && start <= session.end;
-            if touches {
-                self.ends.remove(&(session.end, key, session.start));
-                all.start = all.start.min(session.start);
-                all.end = all.end.max(session.end);
-                if grown {
-                    merged.push((session.slot, all.slot));
-                } else {
-                    all.slot = session.slot;
-                    grown = true;
-                }
-            }
-            !touches
+        let first = sessions.partition_point(|session| {
+            crate::work::count(1);
+            session.end < start
         });
-        if !grown {
-            if late {
-                return None;
-            }
+        let count = sessions.range(first..).take_while(|session| session.start <= end).count();
+        if count == 0 && late {
+            return None;
+        }
+        self.changes = self.changes.wrapping_add(1);
+        let mut all = Session { start, end, slot: 0, change: self.changes };
+        for session in sessions.range(first..first + count) {
+            self.ends.remove(&(session.end, key, session.start));
+            (all.start, all.end) = (all.start.min(session.start), all.end.max(session.end));
+        }
+        if count == 0 {
             all.slot = self.free.pop().unwrap_or_else(|| {
                 self.slots += 1;
                 self.slots - 1
             });
+            sessions.insert(first, all);
+        } else {
+            if count > 1 {
+                let mut touched = Vec::from_iter(sessions.range(first..first + count).copied());
+                touched.sort_by_key(|session| session.change);
+                merged.extend(touched[1..].iter().map(|session| (session.slot, touched[0].slot)));
+                sessions.drain(first + 1..first + count);
+                sessions[first].slot = touched[0].slot;
+            }
+            all.slot = sessions[first].slot;
+            sessions[first] = all;
         }
-        sessions.push(all);
         self.ends.insert((all.end, key, all.start));
         Some(all.slot)
     }
@@ -127,21 +132,27 @@ impl SessionSet {
 
     /// Takes the session that ends first, if it is due; also whether its key has no other.
     pub(super) fn pop_due(&mut self, due: impl Fn(i64) -> bool) -> Option<(u32, Session, bool)> {
-        let (end, key, start) = *self.ends.first().filter(|first| due(first.0))?;
+        let (_, key, _) = *self.ends.first().filter(|first| due(first.0))?;
         self.ends.pop_first();
         let sessions = &mut self.by_key[key as usize];
-        let at = sessions.iter().position(|s| s.start == start && s.end == end)?;
-        let session = sessions.swap_remove(at);
+        let session = sessions.pop_front()?;
         Some((key, session, sessions.is_empty()))
     }
 
-    /// The open sessions of a key.
-    pub(super) fn of_key(&self, key: u32) -> &[Session] {
-        self.by_key.get(key as usize).map_or(&[], Vec::as_slice)
+    /// The open sessions of a key, in the order in which they must be restored.
+    pub(super) fn of_key(&self, key: u32) -> Vec<Session> {
+        let mut sessions = Vec::from_iter(self.by_key.get(key as usize).into_iter().flatten().copied());
+        sessions.sort_by_key(|session| session.change);
+        sessions
+    }
+
+    /// The end of a key's first session, if it has one.
+    pub(super) fn first_end(&self, key: u32) -> Option<i64> {
+        Some(self.by_key.get(key as usize)?.front()?.end)
     }
 
     /// Forgets the sessions of a key.
-    pub(super) fn forget(&mut self, key: u32) -> Vec<Session> {
+    pub(super) fn forget(&mut self, key: u32) -> VecDeque<Session> {
         let sessions = self.by_key.get_mut(key as usize).map(std::mem::take).unwrap_or_default();
         for session in &sessions {
             self.ends.remove(&(session.end, key, session.start));
@@ -259,7 +270,7 @@ impl KeyedLogic for SessionAggregateState {
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let of_key =
-            |(owner, id): (u32, &u32)| self.open.of_key(*id).iter().map(move |session| (owner, *session));
+            |(owner, id): (u32, &u32)| self.open.of_key(*id).into_iter().map(move |session| (owner, session));
         let open: Vec<(u32, Session)> = (0..).zip(ids).flat_map(of_key).collect();
         owners.extend(open.iter().map(|(owner, _)| *owner));
         let keys: Vec<u32> = open.iter().map(|(owner, _)| ids[*owner as usize]).collect();
@@ -295,8 +306,7 @@ impl KeyedLogic for SessionAggregateState {
     }
 
     fn due(&self, id: u32) -> Timestamp {
-        let ends = self.open.of_key(id).iter().map(|session| self.clock.fires_at(session.end));
-        ends.min().unwrap_or(Timestamp::MAX)
+        self.open.first_end(id).map_or(Timestamp::MAX, |end| self.clock.fires_at(end))
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

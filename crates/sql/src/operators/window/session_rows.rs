@@ -193,8 +193,7 @@ impl KeyedLogic for SessionRows {
     }
 
     fn due(&self, id: u32) -> Timestamp {
-        let ends = self.open.of_key(id).iter().map(|session| self.columns.clock.fires_at(session.end));
-        ends.min().unwrap_or(Timestamp::MAX)
+        self.open.first_end(id).map_or(Timestamp::MAX, |end| self.columns.clock.fires_at(end))
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -223,7 +222,7 @@ impl KeyedLogic for SessionRows {
         let mut ids = self.insert(batch, (&starts, &ends), |end| clock.fires_at(end) <= watermark)?;
         used.touch(0, &ids);
         // Keys that had only late rows.
-        ids.retain(|id| self.open.of_key(*id).is_empty());
+        ids.retain(|id| self.open.first_end(*id).is_none());
         ids.sort_unstable();
         ids.dedup();
         ids.into_iter().for_each(|id| self.table.remove(id));
