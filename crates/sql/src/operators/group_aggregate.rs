@@ -20,7 +20,7 @@ use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::ROW_KIND;
 use super::aggregate::{Aggregates, Layout, RunningResults, keep_equal};
 use super::calc::changelog_schema;
-use super::group_rows::{GroupChange, GroupRows};
+use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, no_keys};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
@@ -156,7 +156,7 @@ impl GroupAggregateState {
         retract: Option<&[bool]>,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let Some(bytes) = self.aggregates.running_bytes(self.table.capacity(), ids, batch) else {
+        let Some(bytes) = self.aggregates.running_bytes(self.rows.capacity(), ids, batch) else {
             return self.process_slice(batch, ids, retract, out);
         };
         batch_size::ranges_of(&bytes).try_for_each(|rows| {
@@ -173,7 +173,6 @@ impl GroupAggregateState {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let keys = key_columns(batch, &self.spec.keys)?;
-        self.rows.grow(self.table.capacity(), 0);
         let changes = self.rows.count(ids, retract);
         if self.spec.aggregates.is_empty() {
             let picked = |(row, change): (usize, &GroupChange)| match change {
@@ -209,7 +208,7 @@ impl GroupAggregateState {
         if ids.is_empty() {
             return Ok(());
         }
-        let changed = self.aggregates.changes(self.table.capacity(), ids, batch, retract)?;
+        let changed = self.aggregates.changes(self.rows.capacity(), ids, batch, retract)?;
         let same = if self.tells_use { None } else { unchanged(&changed, ids.len())? };
         // Rows of the batch, for the keys, and for each result a place among its values.
         let most = 2 * ids.len();
@@ -274,6 +273,23 @@ fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef
 }
 
 impl GroupAggregateState {
+    /// Moves the groups that continued in a spare slot back to their own, and empties all spare slots.
+    fn release_spare_slots(&mut self, slots: &GroupSlots) -> OperatorResult<()> {
+        for (groups, moved) in
+            slots.moved_groups.chunks(OUTPUT_ROWS).zip(slots.moved_slots.chunks(OUTPUT_ROWS))
+        {
+            let state = self.aggregates.state(moved)?;
+            for (group, slot) in groups.iter().zip(moved) {
+                self.aggregates.reset(*group);
+                self.rows.set(*group, self.rows.get(*slot));
+            }
+            self.aggregates.merge(self.rows.capacity(), groups, &state)?;
+        }
+        slots.spare.clone().for_each(|slot| self.aggregates.reset(slot));
+        self.rows.grow(self.table.capacity(), 0);
+        Ok(())
+    }
+
     /// Forgets the groups without rows.
     fn forget_empty(&mut self, ids: &[u32]) {
         let mut gone = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
@@ -394,27 +410,23 @@ impl KeyedLogic for GroupAggregateState {
             self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
             used.touch(0, &ids);
             if !self.at_end {
+                self.rows.grow(self.table.capacity(), 0);
                 return self.process(&batch, &ids, None, out);
             }
             self.rows.grow(self.table.capacity(), 1);
             return self.aggregates.update(self.table.capacity(), &ids, &batch);
         }
         let retract = retractions(&batch)?;
-        let mut rest = batch.clone();
-        let mut done = 0;
-        while done < batch.num_rows() {
-            let keys = key_columns(&rest, &self.spec.keys)?;
-            self.table.intern(&keys, rest.num_rows(), &mut ids)?;
-            used.touch(0, &ids);
-            self.aggregates.grow(self.table.capacity());
-            self.rows.grow(self.table.capacity(), 0);
-            let count = self.rows.together(&ids, &retract[done..]);
-            let retract = &retract[done..done + count];
-            self.process(&rest.slice(0, count), &ids[..count], Some(retract), out)?;
-            self.forget_empty(&ids[..count]);
-            done += count;
-            rest = rest.slice(count, rest.num_rows() - count);
-        }
+        self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
+        used.touch(0, &ids);
+        let groups = self.table.capacity();
+        self.rows.grow(groups, 0);
+        let slots = self.rows.slots(&ids, &retract, groups as u32);
+        self.rows.grow(slots.spare.end as usize, 0);
+        self.aggregates.grow(slots.spare.end as usize);
+        self.process(&batch, &slots.of_rows, Some(&retract), out)?;
+        self.release_spare_slots(&slots)?;
+        self.forget_empty(&ids);
         Ok(())
     }
 

@@ -39,6 +39,14 @@ impl GroupRows {
         }
     }
 
+    /// The number of groups that there is room for.
+    pub(super) fn capacity(&self) -> usize {
+        match self {
+            Self::Any(any) => any.len(),
+            Self::Number(numbers) => numbers.len(),
+        }
+    }
+
     /// The number, or 1 for any.
     pub(super) fn get(&self, group: u32) -> i64 {
         match self {
@@ -96,24 +104,35 @@ impl GroupRows {
         groups.iter().enumerate().map(step).collect()
     }
 
-    /// How many of the next rows can be processed together: up to the row before one that brings back a group that
-    /// was deleted, whose accumulators have to be emptied in between.
-    pub(super) fn together(&self, groups: &[u32], retract: &[bool]) -> usize {
-        let mut counts: HashMap<u32, (i64, bool), foldhash::fast::RandomState> = HashMap::default();
-        for (row, (group, retract)) in groups.iter().zip(retract).enumerate() {
-            let (count, deleted) = counts.entry(*group).or_insert((self.get(*group), false));
+    /// Assigns each row of a changelog to the accumulators that it updates. A group that comes back after its
+    /// deletion needs empty ones, so it continues in a spare slot. Spare slots start at `first_spare`.
+    pub(super) fn slots(&self, groups: &[u32], retract: &[bool], first_spare: u32) -> GroupSlots {
+        let mut current: HashMap<u32, (u32, i64, bool), foldhash::fast::RandomState> = HashMap::default();
+        let mut end = first_spare;
+        let slot_of = |(group, retract): (&u32, &bool)| {
+            let (slot, count, deleted) = current.entry(*group).or_insert((*group, self.get(*group), false));
             if *deleted {
-                return row;
+                (*slot, end) = (end, end + 1);
             }
-            if *retract {
-                *deleted = *count == 1;
-                *count = (*count - 1).max(0);
-            } else {
-                *count += 1;
-            }
-        }
-        groups.len()
+            *deleted = *retract && *count == 1;
+            *count = if *retract { (*count - 1).max(0) } else { *count + 1 };
+            *slot
+        };
+        let of_rows = groups.iter().zip(retract).map(slot_of).collect();
+        let moved = current.into_iter().filter(|(group, (slot, ..))| group != slot);
+        let (moved_groups, moved_slots) = moved.map(|(group, (slot, ..))| (group, slot)).unzip();
+        GroupSlots { of_rows, spare: first_spare..end, moved_groups, moved_slots }
     }
+}
+
+/// The result of [`GroupRows::slots`].
+pub(super) struct GroupSlots {
+    pub(super) of_rows: Vec<u32>,
+    /// The spare slots that are used.
+    pub(super) spare: std::ops::Range<u32>,
+    /// The groups that end the batch in a spare slot, and those slots.
+    pub(super) moved_groups: Vec<u32>,
+    pub(super) moved_slots: Vec<u32>,
 }
 
 #[cfg(test)]
@@ -126,7 +145,9 @@ mod tests {
         let mut rows = GroupRows::new(true);
         rows.grow(2, 0);
         let retract = [false, false, true, true, true, false];
-        assert_eq!(rows.together(&[1; 6], &retract), 4, "the group comes back after its end");
+        let slots = rows.slots(&[1; 6], &retract, 2);
+        assert_eq!(slots.of_rows, [1, 1, 1, 1, 2, 2], "the group comes back after its end");
+        assert_eq!((slots.spare, slots.moved_groups, slots.moved_slots), (2..3, vec![1], vec![2]));
         let changes = rows.count(&[1; 6], Some(&retract));
         assert_eq!(changes, [Created, Updated, Updated, Deleted, Ignored, Created]);
         assert_eq!([rows.get(0), rows.get(1)], [0, 1]);
