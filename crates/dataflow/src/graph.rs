@@ -12,6 +12,7 @@ use std::sync::Arc;
 use crate::batch::{Batch, Either, Rows};
 use crate::channel::Receiver;
 use crate::checkpoint::inherit::StateSemantics;
+use crate::checkpoint::manifest::StateEntry;
 use crate::element::Element;
 use crate::error::{Error, OperatorError, OperatorResult};
 pub use crate::exchange::Exchange;
@@ -259,7 +260,12 @@ pub struct Vertex {
     pub(crate) committers: Vec<(String, Arc<dyn Committer>)>,
     pub(crate) ports: Vec<VertexPort>,
     pub(crate) inputs: Vec<Edge>,
+    /// See [`JobGraph::restore_in_all_subtasks`].
+    pub(crate) shared_state: Option<StateFilter>,
 }
+
+/// Selects parts of a checkpoint.
+pub(crate) type StateFilter = Arc<dyn Fn(&StateEntry) -> bool + Send + Sync>;
 
 impl Vertex {
     pub(crate) fn new(uid: String, name: String, parallelism: usize) -> Self {
@@ -278,6 +284,7 @@ impl Vertex {
             committers: Vec::new(),
             ports: vec![VertexPort::default()],
             inputs: Vec::new(),
+            shared_state: None,
         }
     }
 
@@ -455,6 +462,18 @@ impl JobGraph {
     fn push<O>(&mut self, vertex: Vertex) -> Port<O> {
         self.vertices.push(vertex);
         Port { vertex: self.vertices.len() - 1, port: 0, output: PhantomData }
+    }
+
+    /// Makes the parts of keyed state that `filter` selects available to every subtask of the first operator
+    /// of a vertex, in [`OperatorContext::segments`](crate::operator::OperatorContext::segments). The operator
+    /// can then redistribute state that was stored under other keys.
+    #[doc(hidden)]
+    pub fn restore_in_all_subtasks(
+        &mut self,
+        vertex: VertexId,
+        filter: impl Fn(&StateEntry) -> bool + Send + Sync + 'static,
+    ) {
+        self.vertices[vertex].shared_state = Some(Arc::new(filter));
     }
 
     /// Whether what it writes is never seen without checkpoints: it may not end, and a sink commits only with them.

@@ -5,10 +5,12 @@ use std::fmt::Write as _;
 use streamkeeper_connectors::table::needs_update_before;
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
 
+use crate::expr::ScalarExpr;
 use crate::parser::ExplainDetail;
 use crate::physical::distribution::distribution;
 use crate::plan::describe::{at, describe, names};
-use crate::plan::{Column, Plan, changelog};
+use crate::plan::join_keys::{computed_keys, is_nested_loop, nested_loop_advice};
+use crate::plan::{Plan, changelog};
 
 /// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,16 +34,20 @@ fn write_tree(plan: &Plan, beside: PlanAnnotation, own: &str, below: &str, text:
         of_inputs = PlanAnnotation::Changes { before: changelog::needs_before(plan, before) };
     }
     let exchanges = beside == PlanAnnotation::Exchanges;
+    if exchanges && is_nested_loop(plan) {
+        let _ = description.pop();
+        description.push_str(", equiJoinKeys=[none], algorithm=[NestedLoop])");
+    }
     let _ = writeln!(text, "{own}{description}");
     let inputs = plan.inputs();
     let last = inputs.len().saturating_sub(1);
-    let keys = if exchanges { distribution(plan) } else { None };
+    let keys = if exchanges { exchange_keys(plan) } else { None };
     for (i, input) in inputs.into_iter().enumerate() {
         let (branch, rest) = if i == last { ("+- ", "   ") } else { (":- ", ":  ") };
         let (own, mut below) = (format!("{below}{branch}"), format!("{below}{rest}"));
         match keys.as_ref().and_then(|keys| keys.get(i)) {
             Some(keys) => {
-                let _ = writeln!(text, "{own}{}", exchange(&input.schema, keys));
+                let _ = writeln!(text, "{own}{}", exchange(keys));
                 let own = format!("{below}+- ");
                 below.push_str("   ");
                 write_tree(input, of_inputs, &own, &below, text);
@@ -51,11 +57,31 @@ fn write_tree(plan: &Plan, beside: PlanAnnotation, own: &str, below: &str, text:
     }
 }
 
-fn exchange(schema: &[Column], keys: &[usize]) -> String {
+/// The keys by which each input of `plan` is distributed, as text.
+fn exchange_keys(plan: &Plan) -> Option<Vec<String>> {
+    let columns = distribution(plan)?;
+    let listed = |keys: &Vec<ScalarExpr>| keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    Some(match computed_keys(plan) {
+        Some(computed) => computed.keys.iter().map(listed).collect(),
+        None => {
+            plan.inputs().into_iter().zip(columns).map(|(input, keys)| at(&input.schema, &keys)).collect()
+        }
+    })
+}
+
+/// Appends a line of `EXPLAIN PLAN_ADVICE` for each nested-loop join.
+fn write_advice(plan: &Plan, lines: &mut Vec<String>) {
+    if let Some(advice) = nested_loop_advice(plan) {
+        lines.push(format!("advice[{}]: [WARNING] {advice}\n", lines.len() + 1));
+    }
+    plan.inputs().into_iter().for_each(|input| write_advice(input, lines));
+}
+
+fn exchange(keys: &str) -> String {
     if keys.is_empty() {
         return "Exchange(distribution=[single])".to_owned();
     }
-    format!("Exchange(distribution=[hash[{}]])", at(schema, keys))
+    format!("Exchange(distribution=[hash[{keys}]])")
 }
 
 /// The tasks of a job, as EXPLAIN JSON_EXECUTION_PLAN shows them.
@@ -90,11 +116,13 @@ pub(crate) fn explain(
 ) -> String {
     let shows_changes = details.contains(&ExplainDetail::ChangelogMode);
     let mut texts = [String::new(), String::new(), String::new()];
+    let mut advice = Vec::new();
     for (sink, plan) in plans {
         let head = sink
             .as_ref()
             .map(|table| format!("Sink(table=[{}], fields=[{}])\n", table.name(), names(&plan.schema)));
         let optimized = optimize(plan.clone());
+        write_advice(&optimized, &mut advice);
         let [ast, physical, execution] = &mut texts;
         let before = sink.as_ref().is_some_and(|table| needs_update_before(table.connector()));
         let changes =
@@ -116,9 +144,10 @@ pub(crate) fn explain(
     }
     let [ast, physical, execution] = texts;
     let (with, advice) = if details.contains(&ExplainDetail::PlanAdvice) {
-        (" With Advice", "No available advice...\n\n")
+        let lines = if advice.is_empty() { "No available advice...\n".to_owned() } else { advice.concat() };
+        (" With Advice", lines + "\n")
     } else {
-        ("", "")
+        ("", String::new())
     };
     format!(
         "== Abstract Syntax Tree ==\n{ast}== Optimized Physical Plan{with} ==\n{physical}{advice}== Optimized Execution Plan ==\n{}",

@@ -201,6 +201,11 @@ impl ExecutorLoop {
         let restored = self.setup.storage.open_for(graph, checkpoint, |entry| {
             let with_state = |task: &&TaskId| graph.vertices[task.vertex].operators.contains(&entry.uid);
             here.iter().filter(with_state).any(|task| {
+                let vertex = &graph.vertices[task.vertex];
+                if vertex.uid == entry.uid && vertex.shared_state.as_ref().is_some_and(|filter| filter(entry))
+                {
+                    return true;
+                }
                 let groups = self.key_groups(*task);
                 let from = kept.get(&(task.vertex, task.subtask));
                 let (have, keeps) = from.map(|from| from.kept(&groups)).unwrap_or_default();

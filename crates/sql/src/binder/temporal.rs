@@ -15,6 +15,7 @@ use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::optimizer::optimize;
 use crate::plan::join::equalities;
+use crate::plan::join_keys::{lookup_keys, narrowed_equality};
 use crate::plan::spec::JoinKind;
 use crate::plan::versions::{hides_versions, projected_table, unique_key};
 use crate::plan::{Column, Node, Plan, Schema, all_columns};
@@ -46,8 +47,11 @@ impl Binder<'_> {
         let (right, right_scope) = self.factor(&current)?;
         let event_time = self.version_time(version, relation, scope, &right_scope)?;
         let mut scope = scope.join(&right_scope);
-        let condition = self.join_condition(on, &scope)?;
+        let mut condition = self.join_condition(on, &scope)?;
         let width = left.schema.len();
+        if !left.schema[time].proctime {
+            condition.extend(narrowed_keys(&right, &condition, width));
+        }
         let (left, condition) = with_key_columns(left, condition);
         let added = left.schema.len() - width;
         let mut schema: Schema = left.schema.clone();
@@ -110,6 +114,24 @@ impl Binder<'_> {
             )),
         }
     }
+}
+
+/// Equalities on those primary key columns that the condition compares only after widening them, as in
+/// `BIGINT = INT`.
+fn narrowed_keys(right: &Plan, condition: &[ScalarExpr], width: usize) -> Vec<ScalarExpr> {
+    let is_compared = |column: usize| {
+        let is_it =
+            |arg: &ScalarExpr| matches!(arg, ScalarExpr::Column { index, .. } if *index == width + column);
+        let equalities = condition.iter().filter(|c| matches!(c, ScalarExpr::Call { function: "=", .. }));
+        equalities.flat_map(ScalarExpr::children).any(is_it)
+    };
+    let narrowed = condition.iter().filter_map(|condition| narrowed_equality(condition, width));
+    let narrowed: Vec<_> = narrowed.filter(|(column, _)| !is_compared(*column)).collect();
+    if narrowed.is_empty() {
+        return Vec::new();
+    }
+    let key = unique_key(&optimize(right.clone())).unwrap_or_default();
+    narrowed.into_iter().filter(|(column, _)| key.contains(column)).map(|(_, equality)| equality).collect()
 }
 
 /// The left with a column for each expression that is compared with a column of the right; and the condition over that.
@@ -190,7 +212,7 @@ fn check_lookup(
         },
         _ => false,
     };
-    if condition.iter().any(is_looked_up) {
+    if condition.iter().any(is_looked_up) || lookup_keys(condition.to_vec(), width).is_some() {
         return Ok(());
     }
     let message =

@@ -130,7 +130,8 @@ impl ScalarExpr {
             Self::Cast { input, data_type, try_cast } => {
                 !*try_cast
                     && input.data_type().kind != data_type.kind
-                    && !(types::is_numeric(&input.data_type().kind) && types::is_numeric(&data_type.kind))
+                    && !(types::is_numeric(&input.data_type().kind)
+                        && (types::is_numeric(&data_type.kind) || types::is_string(&data_type.kind)))
             }
             Self::Call { function, data_type, args } => match *function {
                 "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN"

@@ -9,7 +9,7 @@ use crate::plan::join::{JoinStrategy, classify, equalities};
 use crate::plan::{Node, Plan, WindowSource};
 
 /// The columns by whose hash each input of `plan` is distributed; none of them: all rows go to one subtask. `None`: the
-/// operator takes its rows where they are.
+/// operator takes its rows where they are. A join may have [computed keys](crate::plan::join_keys) as well.
 pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
     // Windows spread the rows of what has no key.
     let or_window = |keys: &[usize], window: Option<(usize, usize)>| match window {
@@ -34,11 +34,7 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
         }
         Node::Join { .. } => {
             let join = classify(plan)?;
-            let (left, right) = match join.strategy {
-                JoinStrategy::Window { left, right } => (Some(left), Some(right)),
-                _ => (None, None),
-            };
-            Some(vec![or_window(&join.left_keys, left), or_window(&join.right_keys, right)])
+            Some(join_partitioning(join.strategy, [&join.left_keys, &join.right_keys]).into())
         }
         Node::TemporalJoin { left, condition, .. } => {
             let (equal, _) = equalities(condition, left.schema.len());
@@ -56,5 +52,15 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
             RowDependency::Group(keys) => Some(vec![keys.to_vec()]),
             RowDependency::Any => Some(vec![Vec::new(); plan.inputs().len()]),
         },
+    }
+}
+
+/// The columns by whose hash the inputs of a join are distributed. Windows spread a join without keys.
+pub(super) fn join_partitioning(strategy: JoinStrategy, keys: [&[usize]; 2]) -> [Vec<usize>; 2] {
+    match strategy {
+        JoinStrategy::Window { left, right } if keys[0].is_empty() => {
+            [vec![left.0, left.1], vec![right.0, right.1]]
+        }
+        _ => keys.map(<[usize]>::to_vec),
     }
 }

@@ -9,6 +9,7 @@ mod digest;
 pub(crate) mod distribution;
 mod event_time;
 mod in_order;
+mod join_keys;
 mod match_recognize;
 mod materialized;
 mod meaning;
@@ -58,6 +59,7 @@ use crate::expr::live_config::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
+use crate::operators::join::StoredKeys;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
@@ -279,6 +281,8 @@ pub(crate) struct Builder<'a> {
     /// The table of the INSERT that is planned.
     inserts_into: String,
     merging: MergingOperators,
+    /// The keys of the joins whose vertices are not in the graph yet, by uid.
+    stored_keys: HashMap<String, Arc<StoredKeys>>,
     /// What the rows have to fulfil that are wanted of the table that is planned next.
     wanted: Vec<Filter>,
     /// Which values some of their columns may have.
@@ -310,6 +314,7 @@ impl<'a> Builder<'a> {
             taken,
             inserts_into: String::new(),
             merging: MergingOperators { idles: config.idle_timeout.is_some(), ..MergingOperators::default() },
+            stored_keys: HashMap::new(),
             wanted: Vec::new(),
             listed: Vec::new(),
             limit: None,

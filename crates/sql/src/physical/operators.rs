@@ -11,6 +11,8 @@ use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::digest::digest;
+use super::distribution::join_partitioning;
+use super::join_keys::KeyedJoin;
 use super::node::BatchNode;
 use super::stream::{ChainHead, Stream};
 use super::values::ValuesSource;
@@ -29,6 +31,7 @@ use crate::operators::window::WindowTableFunction;
 use crate::operators::window_rank::WindowRank;
 use crate::plan::describe::describe;
 use crate::plan::join::{JoinStrategy, classify};
+use crate::plan::join_keys::{computed_keys, nested_loop_advice};
 use crate::plan::spec::{
     CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowInput, WindowJoinSpec,
     WindowKind, WindowRankSpec, WindowTableFunctionSpec,
@@ -220,26 +223,44 @@ impl Builder<'_> {
         let Some(join) = classify(plan) else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a join"));
         };
-        let keys = (join.left_keys, join.right_keys);
-        let spec = self.join_spec(plan, (left, right), kind, keys, join.residual)?;
-        let (left_stream, right_stream) = (self.build(left, true)?, self.build(right, true)?);
+        if let Some(advice) = nested_loop_advice(plan) {
+            self.config.warnings.add(advice);
+        }
+        let keyed = match computed_keys(plan) {
+            Some(keys) => self.keyed_join(plan, [left, right], kind, keys)?,
+            None => {
+                let keys = (join.left_keys, join.right_keys);
+                KeyedJoin::by_columns(self.join_spec(plan, (left, right), kind, keys, join.residual)?)
+            }
+        };
+        let spec = keyed.spec.clone();
+        let partitioning = join_partitioning(join.strategy, [&spec.left_keys, &spec.right_keys]);
+        let stored = self.stored_keys(&keyed, &partitioning)?;
+        let stored = Arc::new(if join.strategy == JoinStrategy::Regular {
+            stored.without_null_keys()
+        } else {
+            stored
+        });
+        let streams = [self.join_input(&keyed, 0, left, true)?, self.join_input(&keyed, 1, right, true)?];
+        let keys = Arc::clone(&stored);
         let node = match join.strategy {
             JoinStrategy::Window { left: left_window, right: right_window } => {
                 let window = left.schema[left_window.0].window.map(|(_, w)| w);
                 let (zone, clock) = (self.window_zone(window), clock_of(window));
                 let spec = WindowJoinSpec { join: spec, left_window, right_window };
                 self.node(plan, "WindowJoin", move || {
-                    by_clock(
-                        Box::new(WindowJoin::new(spec.clone()).with_time_zone(zone.clone())),
-                        clock.as_ref(),
-                    )
+                    let join = WindowJoin::new(spec.clone()).with_time_zone(zone.clone());
+                    by_clock(Box::new(join.with_stored_keys(&keys)), clock.as_ref())
                 })
             }
             JoinStrategy::Interval { left_time, right_time, lower_ms, upper_ms } => {
                 let clock = left.schema[left_time].proctime.then(|| vec![Some(left_time), Some(right_time)]);
                 let spec = IntervalJoinSpec { join: spec, left_time, right_time, lower_ms, upper_ms };
                 self.node(plan, "IntervalJoin", move || {
-                    by_clock(Box::new(IntervalJoin::new(spec.clone())), clock.as_ref())
+                    by_clock(
+                        Box::new(IntervalJoin::new(spec.clone()).with_stored_keys(&keys)),
+                        clock.as_ref(),
+                    )
                 })
             }
             JoinStrategy::Regular => {
@@ -250,10 +271,15 @@ impl Builder<'_> {
                     output_changelog: changelog::is_changelog(plan),
                 };
                 let ttl = ttl.map(|hint| self.config.ttl(hint));
-                self.node(plan, "Join", move || Box::new(RegularJoin::new(spec.clone()).with_ttl(ttl)))
+                self.node(plan, "Join", move || {
+                    Box::new(RegularJoin::new(spec.clone()).with_ttl(ttl).with_stored_keys(&keys))
+                })
             }
         };
-        Ok(self.distribute(plan, vec![left_stream, right_stream], node))
+        self.stored_keys.insert(node.uid.clone(), stored);
+        let stream =
+            self.connect(streams.into_iter().zip(partitioning.map(HashPartitioning)).collect(), node);
+        Ok(self.join_output(&keyed, plan, stream))
     }
 
     fn union(

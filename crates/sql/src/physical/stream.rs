@@ -68,7 +68,13 @@ impl Builder<'_> {
                 self.graph.add_source(name, uid, stream.parallelism, source, watermarks, rest)
             }
             ChainHead::Operator { inputs, node } => {
-                self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest)
+                let stored_keys = self.stored_keys.remove(&node.uid);
+                let port = self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest);
+                if let Some(keys) = stored_keys {
+                    self.graph
+                        .restore_in_all_subtasks(port.vertex(), move |entry| keys.is_needed_by_all(entry));
+                }
+                port
             }
         }
     }

@@ -3,12 +3,14 @@
 use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
+use super::join_keys::KeyedJoin;
 use super::stream::{ChainHead, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::join::{LookupJoin, TemporalJoin};
 use crate::plan::describe::describe;
 use crate::plan::join::equalities;
+use crate::plan::join_keys::computed_keys;
 use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJoinSpec};
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan, changelog, fields};
@@ -67,19 +69,31 @@ impl Builder<'_> {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a lookup join"));
         };
         let (equal, residual) = equalities(condition, input.schema.len());
-        let join = self.join_spec(plan, (input, table), *kind, equal.into_iter().unzip(), residual)?;
+        let keyed = match computed_keys(plan) {
+            Some(keys) => self.keyed_join(plan, [input, table], *kind, keys)?,
+            None => {
+                let keys = equal.into_iter().unzip();
+                KeyedJoin::by_columns(self.join_spec(plan, (input, table), *kind, keys, residual)?)
+            }
+        };
+        let join = keyed.spec.clone();
         let mut calcs = Vec::new();
-        let asks_by: Option<Vec<usize>> =
-            join.right_keys.iter().map(|key| read_column(table, *key)).collect();
+        let asks_by: Option<Vec<usize>> = join
+            .right_keys
+            .iter()
+            .map(|key| read_column(table, *key).filter(|_| *key < table.schema.len()))
+            .collect();
         let source = self.looked_up(table, asks_by.as_deref(), &mut calcs)?;
+        calcs.extend(self.key_projection(&keyed, 1, table, true)?);
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
         // Only one half of an update may find a match, so the old row is always needed.
-        let stream = self.build(input, changelog::is_changelog(input))?;
+        let stream = self.join_input(&keyed, 0, input, changelog::is_changelog(input))?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
         // A task of its own: the operator says when it wants input.
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
-        Ok(self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node))
+        let stream = self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node);
+        Ok(self.join_output(&keyed, plan, stream))
     }
 
     /// The source below the projections and filters of `plan`, which go to `calcs`, the lowest first.

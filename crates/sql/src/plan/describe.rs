@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::join::{JoinStrategy, classify, equalities};
+use super::join_keys::{JoinKeys, computed_keys};
 use super::pattern::PatternElement;
 use super::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use super::versions::projected_table;
@@ -238,13 +239,18 @@ fn join_type(kind: JoinKind) -> &'static str {
 
 /// A lookup with what is read of the table, which is no input of it.
 fn lookup(plan: &Plan, input: &Plan, table: &Plan, kind: JoinKind, condition: &[ScalarExpr]) -> String {
-    let (equal, others) = equalities(condition, input.schema.len());
+    let (equal, mut others) = equalities(condition, input.schema.len());
     let by = equal.iter().map(|(l, r)| format!("{}={}", table.schema[*r].name, input.schema[*l].name));
+    let mut by: Vec<String> = by.collect();
+    if let Some(JoinKeys { keys: [left, right], residual }) = computed_keys(plan) {
+        by.extend(right.iter().zip(left).map(|(right, left)| format!("{right}={left}")));
+        others = residual;
+    }
     let mut text = format!(
         "LookupJoin(table=[{}], joinType=[{}], lookup=[{}]",
         projected_table(table).map_or(String::new(), |table| table.name()),
         join_type(kind),
-        by.collect::<Vec<_>>().join(", ")
+        by.join(", ")
     );
     if let Node::Calc { filter: Some(filter), .. } = &table.node {
         let _ = write!(text, ", where=[{filter}]");

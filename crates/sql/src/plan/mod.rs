@@ -12,6 +12,7 @@ pub(crate) mod columns;
 pub(crate) mod correlated;
 pub(crate) mod describe;
 pub(crate) mod join;
+pub(crate) mod join_keys;
 pub(crate) mod pattern;
 pub(crate) mod sink;
 pub mod spec;

@@ -19,6 +19,7 @@ use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
+use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use crate::batch_size;
@@ -47,6 +48,8 @@ struct Side {
     name: &'static str,
     columns: Vec<Field>,
     key_columns: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    fingerprint: String,
     time_column: usize,
     /// A row is of use while `watermark < time + reach`.
     reach: i64,
@@ -79,6 +82,7 @@ impl IntervalJoin {
             name,
             columns: columns.to_vec(),
             key_columns: keys.to_vec(),
+            fingerprint: fingerprint(columns, keys),
             time_column,
             reach,
             outer,
@@ -94,6 +98,15 @@ impl IntervalJoin {
         let right = side("right", &join.right, &join.right_keys, spec.right_time, spec.upper_ms, right_outer);
         let (joined, keys) = (JoinOutputBuilder::new(join, false), no_keys());
         Self::of(IntervalJoinState { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    pub(crate) fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.held.state.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
+        self
     }
 }
 
@@ -246,7 +259,7 @@ impl Side {
     fn declared(&self) -> KeyedStateDescriptor {
         KeyedStateDescriptor {
             name: self.name,
-            fingerprint: fingerprint(&self.columns, &self.key_columns),
+            fingerprint: self.fingerprint.clone(),
             keys: self.key_columns.clone(),
             schema: RowStore::stored_schema(&to_arrow_schema(&self.columns)),
             layout: None,

@@ -28,6 +28,8 @@ pub(crate) struct KeyedRows {
     pub(crate) name: &'static str,
     pub(crate) columns: Vec<Field>,
     pub(crate) keys: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    pub(super) fingerprint: String,
     /// Rows without partners are emitted with NULLs.
     pub(crate) outer: bool,
     /// The input has a row-kind column.
@@ -68,6 +70,7 @@ impl KeyedRows {
             name,
             columns: columns.to_vec(),
             keys: keys.to_vec(),
+            fingerprint: fingerprint(columns, keys),
             outer,
             changelog,
             rows: RowStore::new(&to_arrow_schema(columns)),
@@ -101,7 +104,7 @@ impl KeyedRows {
     pub(crate) fn declared(&self) -> KeyedStateDescriptor {
         KeyedStateDescriptor {
             name: self.name,
-            fingerprint: fingerprint(&self.columns, &self.keys),
+            fingerprint: self.fingerprint.clone(),
             keys: self.keys.clone(),
             schema: self.stored_schema(),
             layout: None,
@@ -240,6 +243,7 @@ impl KeyedRows {
     pub(crate) fn of_key(&self, key: u32) -> impl Iterator<Item = u32> + '_ {
         let first = self.ends[key as usize].0;
         std::iter::successors((first != NO_ROW).then_some(first), |slot| {
+            crate::work::count(1);
             let next = self.links[*slot as usize].1;
             (next != NO_ROW).then_some(next)
         })

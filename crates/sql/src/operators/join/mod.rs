@@ -9,6 +9,7 @@
 //! - [`lookup`]: joins each row with the current contents of a table
 //! - [`row_store`]: row storage for one input; [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
+//! - [`rekey`]: restores rows that were stored under other keys
 
 pub mod interval;
 pub(crate) mod keyed_rows;
@@ -16,6 +17,7 @@ pub mod lookup;
 mod lookup_cache;
 mod output;
 pub mod regular;
+mod rekey;
 pub(crate) mod row_store;
 mod rules;
 mod state;
@@ -28,6 +30,7 @@ pub use interval::IntervalJoin;
 pub use lookup::LookupJoin;
 pub(crate) use output::{key_types, no_keys};
 pub use regular::RegularJoin;
+pub(crate) use rekey::StoredKeys;
 pub(crate) use state::{EventTime, captured, fingerprint, millis, retain_rows};
 pub use temporal::TemporalJoin;
 pub use window::WindowJoin;

@@ -57,6 +57,7 @@ impl JoinOutputBuilder {
         rows: usize,
     ) -> OperatorResult<BooleanArray> {
         interrupt::check()?;
+        crate::work::count(rows);
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));
         };

@@ -4,6 +4,7 @@
 //! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`JoinChangelogRules`]
 //! determines the changes to emit.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
@@ -19,6 +20,7 @@ use streamkeeper_types::row_kind::INSERT;
 
 use super::keyed_rows::KeyedRows;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
+use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
 use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, is_retraction};
 use super::wide::WideRows;
@@ -72,6 +74,15 @@ impl RegularJoin {
     #[must_use]
     pub fn with_ttl(self, ttl: [Duration; 2]) -> Self {
         self.living(ttl)
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    pub(crate) fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.held.state.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
+        self
     }
 }
 
@@ -184,9 +195,84 @@ impl RegularJoinState {
         Ok(())
     }
 
+    /// Processes the changes of a semi or anti join without a residual condition. All left rows of a key have
+    /// the same partners, so they are visited only when the first arrives or the last is retracted.
+    fn join_by_presence(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let mut pending = PendingJoinOutput::default();
+        for row in 0..changes.keys.len() {
+            let change = changes.of(row);
+            let has_partners = |join: &Self| change.key != NO_GROUP && join.side_has_rows(1, change.key);
+            let had_partners = has_partners(self);
+            let own = &mut self.sides[changes.input];
+            self.rules.conclude(&change, own, usize::from(had_partners), &mut pending);
+            if changes.input == 0 || change.key == NO_GROUP || (had_partners && has_partners(self)) {
+                continue;
+            }
+            interrupt::check()?;
+            let (rules, left) = (&self.rules, &mut self.sides[0]);
+            if self.wide[0].wide.has(change.key) {
+                // Slots of the left side are given to other rows on the way.
+                rules.emit(changes, left, &mut pending, out)?;
+                self.wide[0].each_part(left, change.key, |left, slots| {
+                    rules.toggle_left(&change, left, &slots, &mut pending);
+                    rules.emit(changes, left, &mut pending, out)
+                })?;
+            } else if left.has_rows(change.key) {
+                let slots: Vec<u32> = left.of_key(change.key).collect();
+                rules.toggle_left(&change, left, &slots, &mut pending);
+                if pending.len() >= OUTPUT_ROWS {
+                    rules.emit(changes, left, &mut pending, out)?;
+                }
+            }
+        }
+        self.rules.emit(changes, &self.sides[1 - changes.input], &mut pending, out)
+    }
+
+    /// Joins each change with all its partners.
+    fn join_by_partners(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (input, mut pending) = (changes.input, PendingJoinOutput::default());
+        let mut row = 0;
+        while row < changes.keys.len() {
+            // A semi or anti join can visit many partners without emitting.
+            interrupt::check()?;
+            let partners = self.partners(input, changes, row)?;
+            if partners.ends.is_empty() {
+                self.join_wide(changes, row, &mut pending, out)?;
+                row += 1;
+            }
+            let [own, other] = own_and_other(&mut self.sides, input);
+            let mut start = 0;
+            for end in &partners.ends {
+                if let Some(keys) = from_here(&changes.keys, row) {
+                    own.read_ahead(keys);
+                }
+                let change = changes.of(row);
+                self.rules.meet(&change, own.outer, other, &partners.slots[start..*end], &mut pending);
+                self.rules.conclude(&change, own, *end - start, &mut pending);
+                (start, row) = (*end, row + 1);
+                if pending.len() >= OUTPUT_ROWS {
+                    self.rules.emit(changes, other, &mut pending, out)?;
+                }
+            }
+        }
+        self.rules.emit(changes, &self.sides[1 - input], &mut pending, out)
+    }
+
+    fn side_has_rows(&self, side: usize, key: u32) -> bool {
+        self.sides[side].has_rows(key) || self.wide[side].wide.has(key)
+    }
+
     /// Whether any side has rows of a key.
     fn has_rows(&self, key: u32) -> bool {
-        self.sides.iter().zip(&self.wide).any(|(side, wide)| side.has_rows(key) || wide.wide.has(key))
+        self.side_has_rows(0, key) || self.side_has_rows(1, key)
     }
 
     fn clear_key(&mut self, side: usize, key: u32) {
@@ -318,32 +404,11 @@ impl KeyedLogic for RegularJoinState {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let changes = self.take_in(input, batch, used)?;
-        let mut pending = PendingJoinOutput::default();
-        let mut row = 0;
-        while row < changes.keys.len() {
-            // A semi or anti join can visit many partners without emitting.
-            interrupt::check()?;
-            let partners = self.partners(input, &changes, row)?;
-            if partners.ends.is_empty() {
-                self.join_wide(&changes, row, &mut pending, out)?;
-                row += 1;
-            }
-            let [own, other] = own_and_other(&mut self.sides, input);
-            let mut start = 0;
-            for end in &partners.ends {
-                if let Some(keys) = from_here(&changes.keys, row) {
-                    own.read_ahead(keys);
-                }
-                let change = changes.of(row);
-                self.rules.meet(&change, own.outer, other, &partners.slots[start..*end], &mut pending);
-                self.rules.conclude(&change, own, *end - start, &mut pending);
-                (start, row) = (*end, row + 1);
-                if pending.len() >= OUTPUT_ROWS {
-                    self.rules.emit(&changes, other, &mut pending, out)?;
-                }
-            }
+        if self.rules.depends_on_presence() {
+            self.join_by_presence(&changes, out)?;
+        } else {
+            self.join_by_partners(&changes, out)?;
         }
-        self.rules.emit(&changes, &self.sides[1 - input], &mut pending, out)?;
         self.wide[1 - input].settle();
         self.forget_unused(&changes);
         Ok(())

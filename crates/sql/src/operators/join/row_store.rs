@@ -32,7 +32,7 @@ const MERGED_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
 /// Name of the extra integer column that a checkpoint stores with each row.
-const EXTRA_COLUMN: &str = "$associations";
+pub(super) const EXTRA_COLUMN: &str = "$associations";
 
 #[derive(Debug)]
 struct Chunk {
@@ -215,6 +215,7 @@ impl RowStore {
 
     /// The batches that have the rows in these slots, and where each row is in them: batch 0 is one row of NULLs, which [`NO_ROW`] stands for.
     fn locate(&self, slots: &[u32]) -> (Vec<&RecordBatch>, Vec<(usize, usize)>) {
+        crate::work::count(slots.len());
         let mut source_of = hashbrown::HashMap::<u32, usize, foldhash::fast::RandomState>::default();
         let mut sources: Vec<&RecordBatch> = Vec::new();
         let mut places = Vec::with_capacity(slots.len());

@@ -19,6 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, take_rows};
+use super::rekey::StoredKeys;
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
 use crate::operators::account::{Footprint, SqlOperator};
@@ -38,6 +39,7 @@ pub struct WindowJoin {
     room: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
+    stored_keys: Option<Arc<StoredKeys>>,
 }
 
 struct Side {
@@ -45,6 +47,8 @@ struct Side {
     columns: Vec<Field>,
     schema: SchemaRef,
     keys: Vec<usize>,
+    /// Describes the rows and their keys to checkpoints.
+    fingerprint: String,
     /// `(window_start, window_end)`.
     window: (usize, usize),
     /// Of this input alone.
@@ -68,6 +72,7 @@ impl WindowJoin {
             columns: columns.to_vec(),
             schema: to_arrow_schema(columns),
             keys: keys.to_vec(),
+            fingerprint: fingerprint(columns, &state_keys(keys, window)),
             window,
             watermark: MIN_WATERMARK,
         };
@@ -83,6 +88,7 @@ impl WindowJoin {
             room: None,
             share: KeyedShare::default(),
             metrics: Arc::default(),
+            stored_keys: None,
         }
     }
 
@@ -90,6 +96,15 @@ impl WindowJoin {
     #[must_use]
     pub fn with_time_zone(mut self, time_zone: Option<String>) -> Self {
         self.time_zone = time_zone;
+        self
+    }
+
+    /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
+    pub(crate) fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
+        for (input, side) in self.sides.iter_mut().enumerate() {
+            side.fingerprint = keys.fingerprint(input);
+        }
+        self.stored_keys = Some(Arc::clone(keys));
         self
     }
 
@@ -266,11 +281,14 @@ impl Rows {
     }
 }
 
+/// The columns by which the state is partitioned. A join without keys is spread by window.
+fn state_keys(keys: &[usize], (start, end): (usize, usize)) -> Vec<usize> {
+    if keys.is_empty() { vec![start, end] } else { keys.to_vec() }
+}
+
 impl Side {
-    /// A join without keys is spread by window.
     fn input(&self) -> Input {
-        let keys = if self.keys.is_empty() { vec![self.window.0, self.window.1] } else { self.keys.clone() };
-        let fingerprint = fingerprint(&self.columns, &keys);
+        let (keys, fingerprint) = (state_keys(&self.keys, self.window), self.fingerprint.clone());
         Input { state: self.name, fingerprint, schema: self.schema.clone(), keys }
     }
 }
@@ -319,7 +337,12 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
         let inputs = self.sides.iter().map(Side::input).collect();
         self.room = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
-        KeyedShare::open(self, context)
+        let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) else {
+            return KeyedShare::open(self, context);
+        };
+        KeyedShare::open(self, &context.without_state())?;
+        self.windows.watermark = keys.rekey(context, &mut |input, rows| self.add(input, rows).map(drop))?;
+        Ok(())
     }
 
     fn is_reassignable(&self) -> bool {

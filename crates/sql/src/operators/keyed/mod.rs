@@ -49,15 +49,15 @@ pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 pub(crate) use self::tiered::TieredState;
 use super::aggregate::{Batches, Layout};
-use super::join::captured;
 use super::join::row_store::CapturedChunk;
+use super::join::{StoredKeys, captured};
 use super::keys::{GroupTable, key_columns};
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;
 
 /// Name of the state that lists the keys deleted since the base of an incremental checkpoint.
-const DELETED_KEYS_STATE: &str = "gone-keys";
+pub(super) const DELETED_KEYS_STATE: &str = "gone-keys";
 
 /// Deleted keys are no longer tracked once their number since the last checkpoint exceeds both this limit and
 /// the number of live keys.
@@ -315,12 +315,21 @@ pub struct KeyedOperator<S> {
     has_ended: bool,
     layers: IncrementalTracker,
     unread: Option<LazyRestore>,
+    /// Set by joins, which can restore rows that were stored under other keys.
+    pub(super) stored_keys: Option<Arc<StoredKeys>>,
 }
 
 impl<S: KeyedLogic> KeyedOperator<S> {
     pub(super) fn of(state: S) -> Self {
         let (share, layers) = (KeyedShare::default(), IncrementalTracker::default());
-        Self { held: TieredState::new(state), share, has_ended: false, layers, unread: None }
+        Self {
+            held: TieredState::new(state),
+            share,
+            has_ended: false,
+            layers,
+            unread: None,
+            stored_keys: None,
+        }
     }
 
     /// Sets one TTL for all states, or one for each state. Zero disables a TTL.
@@ -486,6 +495,10 @@ fn rows_of(
 impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.held.open(context, MemoryShare::new(context.memory.clone()))?;
+        if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) {
+            KeyedShare::open(self, &context.without_state())?;
+            return self.held.restore_rekeyed(&keys, context);
+        }
         KeyedShare::open(self, context)?;
         self.build_on(&context.restored);
         Ok(())

@@ -10,11 +10,13 @@ use std::ops::{Range, RangeInclusive};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::access_times::AccessTimes;
 use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, gone_fingerprint};
+use crate::operators::join::StoredKeys;
 use crate::operators::keys::key_columns;
 
 /// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
@@ -71,24 +73,48 @@ impl<S: KeyedLogic> TieredState<S> {
 
     /// Adds the rows of a checkpoint without its layers, or those of one layer.
     fn take_in(&mut self, states: &[KeyedStateDescriptor], restored: &RestoredState) -> OperatorResult<()> {
-        let (access_times, mut ids) = (AccessTimes::read(self, restored)?, Vec::new());
+        let access_times = AccessTimes::read(self, restored)?;
         for (at, declared) in states.iter().enumerate() {
             for rows in declared.read(restored)? {
-                let rows = rows?;
-                let (keys, count) = (key_columns(&rows, &declared.keys)?, rows.num_rows());
-                self.add(at, rows)?;
-                if !self.used.has_turns() && !self.used.ttls.is_enabled() {
-                    continue;
-                }
-                self.state.table().lookup(&keys, count, &mut ids)?;
-                access_times.apply(&mut self.used.ttls, at, &keys, &ids)?;
-                if self.used.has_turns() {
-                    // Keys that have changed may have had these ids.
-                    self.used.unchanged(&ids);
-                }
+                self.add_restored(at, rows?, &access_times)?;
             }
         }
         self.state.settle()
+    }
+
+    /// Adds the rows of a join that were stored under other keys. The TTL of the new keys starts now.
+    pub(super) fn restore_rekeyed(
+        &mut self,
+        keys: &StoredKeys,
+        context: &OperatorContext,
+    ) -> OperatorResult<()> {
+        let access_times = AccessTimes::read(self, &RestoredState::default())?;
+        let restored = keys.rekey(context, &mut |at, rows| self.add_restored(at, rows, &access_times))?;
+        if let Some(watermark) = self.state.watermark() {
+            *watermark = restored;
+        }
+        self.state.settle()
+    }
+
+    fn add_restored(
+        &mut self,
+        at: usize,
+        rows: RecordBatch,
+        access_times: &AccessTimes,
+    ) -> OperatorResult<()> {
+        let (keys, count) = (key_columns(&rows, &self.states[at].keys)?, rows.num_rows());
+        self.add(at, rows)?;
+        if !self.used.has_turns() && !self.used.ttls.is_enabled() {
+            return Ok(());
+        }
+        let mut ids = Vec::new();
+        self.state.table().lookup(&keys, count, &mut ids)?;
+        access_times.apply(&mut self.used.ttls, at, &keys, &ids)?;
+        if self.used.has_turns() {
+            // Keys that have changed may have had these ids.
+            self.used.unchanged(&ids);
+        }
+        Ok(())
     }
 }
 

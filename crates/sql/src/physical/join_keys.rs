@@ -1,0 +1,139 @@
+//! Appends [computed keys](crate::plan::join_keys) to the inputs of a join, and removes them from its output.
+//!
+//! Invariant: the added operators are stateless, and change the uid of no other operator.
+
+use streamkeeper_types::schema::Field;
+
+use super::Builder;
+use super::digest::{digest, expressions};
+use super::node::BatchNode;
+use super::stream::Stream;
+use crate::error::SqlError;
+use crate::expr::{ScalarExpr, and_all};
+use crate::operators::calc::Calc;
+use crate::operators::join::StoredKeys;
+use crate::operators::project::Project;
+use crate::plan::changelog::is_changelog;
+use crate::plan::join_keys::JoinKeys;
+use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec};
+use crate::plan::{Plan, all_columns, fields};
+
+/// A join whose inputs have a column for each key.
+pub(super) struct KeyedJoin {
+    pub(super) spec: JoinSpec,
+    /// The expressions of the columns that are appended to each input.
+    computed: [Vec<ScalarExpr>; 2],
+    /// The columns of the operator's output that the plan has.
+    visible: Vec<usize>,
+}
+
+impl KeyedJoin {
+    /// A join whose keys are all columns of its inputs.
+    pub(super) fn by_columns(spec: JoinSpec) -> Self {
+        Self { visible: (0..spec.output.len()).collect(), computed: Default::default(), spec }
+    }
+}
+
+impl Builder<'_> {
+    pub(super) fn keyed_join(
+        &self,
+        plan: &Plan,
+        inputs: [&Plan; 2],
+        kind: JoinKind,
+        JoinKeys { keys, residual }: JoinKeys,
+    ) -> Result<KeyedJoin, SqlError> {
+        let mut columns = inputs.map(|input| fields(&input.schema));
+        let mut computed = [Vec::new(), Vec::new()];
+        let [left_keys, right_keys] = [0, 1].map(|side| {
+            let position = |key: &ScalarExpr| match key {
+                ScalarExpr::Column { index, .. } => *index,
+                _ => {
+                    let name = format!("$key{}", computed[side].len());
+                    columns[side].push(Field::new(name, key.data_type().clone().with_nullable(true)));
+                    computed[side].push(key.clone());
+                    columns[side].len() - 1
+                }
+            };
+            keys[side].iter().map(position).collect::<Vec<_>>()
+        });
+        let [left, right] = columns;
+        let (width, added) = (inputs[0].schema.len(), computed[0].len());
+        let shifted = |at: usize| if at < width { at } else { at + added };
+        let condition = (!residual.is_empty()).then(|| and_all(residual).remap_columns(&shifted));
+        let condition = condition.map(|condition| self.compile(&condition)).transpose()?;
+        let mut output = fields(&plan.schema);
+        output.splice(width..width, left[width..].iter().cloned());
+        if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {
+            output.extend_from_slice(&right[inputs[1].schema.len()..]);
+        }
+        let spec = JoinSpec { kind, left, right, left_keys, right_keys, condition, output };
+        Ok(KeyedJoin { spec, computed, visible: (0..plan.schema.len()).map(shifted).collect() })
+    }
+
+    /// The projection that appends the computed keys of one side, if it has any.
+    pub(super) fn key_projection(
+        &self,
+        join: &KeyedJoin,
+        side: usize,
+        input: &Plan,
+        changelog: bool,
+    ) -> Result<Option<CalcSpec>, SqlError> {
+        if join.computed[side].is_empty() {
+            return Ok(None);
+        }
+        let columns = all_columns(&input.schema);
+        let projection = columns.iter().chain(&join.computed[side]).map(|expr| self.compile(expr));
+        let projection = Some(projection.collect::<Result<_, _>>()?);
+        let output = if side == 0 { &join.spec.left } else { &join.spec.right }.clone();
+        Ok(Some(CalcSpec { live: None, filter: None, projection, output, changelog }))
+    }
+
+    /// Builds one input of a join, with its computed keys.
+    pub(super) fn join_input(
+        &mut self,
+        join: &KeyedJoin,
+        side: usize,
+        input: &Plan,
+        need_before: bool,
+    ) -> Result<Stream, SqlError> {
+        let stream = self.build(input, need_before)?;
+        let Some(spec) = self.key_projection(join, side, input, is_changelog(input))? else {
+            return Ok(stream);
+        };
+        let uid = self.uid("JoinKeys", &expressions(&join.computed[side]), &[&stream.uid]);
+        let keys: Vec<String> = join.computed[side].iter().map(ToString::to_string).collect();
+        self.graph.descriptions.insert(uid.clone(), format!("Calc(select=[*, {}])", keys.join(", ")));
+        Ok(self.chain(stream, BatchNode::new(uid, "Calc", move || Box::new(Calc::new(spec.clone())))))
+    }
+
+    /// Removes the computed keys from the output of the join `plan`.
+    pub(super) fn join_output(&mut self, join: &KeyedJoin, plan: &Plan, stream: Stream) -> Stream {
+        let (mut columns, width) = (join.visible.clone(), join.spec.output.len());
+        if columns.len() == width {
+            return stream;
+        }
+        columns.extend(is_changelog(plan).then_some(width));
+        // The uid of a sink is derived from that of its input.
+        let uid = stream.uid.clone();
+        let own = self.uid("WithoutJoinKeys", &digest(plan), &[]);
+        let node = BatchNode::new(own, "Project", move || Box::new(Project { columns: columns.clone() }));
+        Stream { uid, ..self.chain(stream, node) }
+    }
+
+    /// Describes the keys to checkpoints. `partitioning`: the columns by which each input is distributed.
+    pub(super) fn stored_keys(
+        &self,
+        join: &KeyedJoin,
+        partitioning: &[Vec<usize>; 2],
+    ) -> Result<StoredKeys, SqlError> {
+        let [left, right] = &join.computed;
+        // Both sides name all expressions, so that either both are rekeyed or neither is.
+        let definition = (!left.is_empty() || !right.is_empty())
+            .then(|| format!("{} {} {}", expressions(left), expressions(right), self.ctx.time_zone));
+        let compiled =
+            |keys: &[ScalarExpr]| keys.iter().map(|key| self.compile(key)).collect::<Result<_, _>>();
+        let computed = [compiled(left)?, compiled(right)?];
+        let definition = definition.map(|text| super::fingerprint(&text));
+        Ok(StoredKeys::new(&join.spec, partitioning, computed, definition.as_deref()))
+    }
+}
