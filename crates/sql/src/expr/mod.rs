@@ -8,7 +8,7 @@ mod cast;
 mod cast_text;
 pub(crate) mod clock;
 mod coercion;
-mod decimal;
+pub(crate) mod decimal;
 pub(crate) mod equality;
 pub(crate) mod equivalents;
 mod eval;

@@ -18,7 +18,6 @@ use arrow::datatypes::{
 };
 use streamkeeper_types::schema::TypeKind;
 
-use super::decimal::{divide, fits, multiply, rescale};
 use super::eval::{ArgColumn, Args};
 use super::functions::Kernel;
 use super::functions::lists::encoded;
@@ -160,9 +159,8 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
         TypeKind::Decimal { scale, .. } => u32::from(scale),
         _ => 0,
     };
-    let (s1, s2, s) = (scale_of(0), scale_of(1), u32::from(scale));
+    let (s1, s2) = (scale_of(0), scale_of(1));
     let (left, right) = (a.prim::<Decimal128Type>(0), a.prim::<Decimal128Type>(1));
-    let common = s1.max(s2);
     let one = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
             return Err(EvalError(format!(
@@ -170,17 +168,7 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
                 super::cast_text::decimal_text(x, s1)
             )));
         }
-        let aligned = |f: fn(i128, i128) -> Option<i128>| {
-            rescale(f(rescale(x, s1, common)?, rescale(y, s2, common)?)?, common, s)
-        };
-        Ok(match op {
-            '*' => multiply(x, y, s1 + s2, s),
-            '/' => divide((x, s1), (y, s2), s),
-            '+' => aligned(i128::checked_add),
-            '-' => aligned(i128::checked_sub),
-            _ => aligned(i128::checked_rem),
-        }
-        .filter(|v| fits(*v, precision)))
+        Ok(super::decimal::apply(op, (x, s1), (y, s2), (precision, scale)))
     };
     let rows = (0..a.rows).map(|i| match (left.get(i), right.get(i)) {
         (Some(x), Some(y)) => one(x, y),

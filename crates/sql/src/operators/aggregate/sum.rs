@@ -17,6 +17,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Accumulator;
+use crate::expr::decimal;
 
 /// `COUNT(*)` and `COUNT(x)`.
 #[derive(Debug, Default)]
@@ -330,6 +331,9 @@ pub(super) fn avg(argument: &ArrowType, result: ArrowType) -> OperatorResult<Box
 
 /// `sum * 10^shift / count`, rounded half away from zero.
 fn divide_half_up(sum: i128, count: i64, shift: u8) -> i128 {
+    if let Some(quotient) = decimal::divide((sum, 0), (count.into(), 0), shift.into()) {
+        return quotient;
+    }
     let scaled = i256::from_i128(sum).wrapping_mul(i256::from_i128(10i128.pow(u32::from(shift))));
     let count = i256::from_i128(i128::from(count));
     let quotient = scaled.wrapping_div(count);
