@@ -10,6 +10,7 @@ use arrow::datatypes::Float32Type;
 use streamkeeper_text::base64;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::json_index::{IndexedPath, Lookup};
 use super::json_path::Path;
 use super::json_text::{Json, number, utf16_order, write_text};
 use super::signature::ResultNullability::{Always, Never, OfArguments};
@@ -196,7 +197,22 @@ impl PathCache {
 fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, on_empty, empty, on_error, error] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
     let (mut paths, mut failed) = (PathCache::default(), None);
+    let indexed = IndexedPath::new(a);
     let result = texts(a, |i, out| {
+        if let Some(indexed) = &indexed {
+            let (behaviour, default) = if indexed.lax { (&on_empty, &empty) } else { (&on_error, &error) };
+            match indexed.lookup(i) {
+                Lookup::Scalar(found) => {
+                    out.push_str(found);
+                    return Some(());
+                }
+                Lookup::Missing if behaviour.get(i) != Some("ERROR") => {
+                    out.push_str(default.get(i).filter(|_| behaviour.get(i) == Some("DEFAULT"))?);
+                    return Some(());
+                }
+                Lookup::Missing | Lookup::Unknown => {}
+            }
+        }
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, default, why) = match found {
             PathResult::Value(Json::Array(_) | Json::Object(_)) if lax => {
@@ -229,7 +245,15 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `JSON_EXISTS(text, path, on error)`.
 fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, path, on_error, mut paths) = (a.str(0), a.str(1), a.str(2), PathCache::default());
+    let indexed = IndexedPath::new(a);
     let rows = (0..a.rows).map(|i| {
+        match indexed.as_ref().map(|indexed| (indexed.lookup(i), indexed.lax)) {
+            Some((Lookup::Scalar(_), _)) => return Ok(Some(true)),
+            Some((Lookup::Missing, lax)) if lax || on_error.get(i) == Some("FALSE") => {
+                return Ok(Some(false));
+            }
+            _ => {}
+        }
         let (Some(text), Some(path)) = (text.get(i), path.get(i)) else { return Ok(None) };
         Ok(match (paths.find(text, path).0, on_error.get(i)) {
             (PathResult::Value(_), _) => Some(true),
@@ -455,10 +479,11 @@ fn json_string(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `(ABSENT or NULL, per value R when it is JSON already, else V, values …)`, of `width` arguments an entry.
 fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
     let (on_null, raw, mut failed) = (a.str(0), a.str(1), None);
+    let mut entries: Vec<(&str, usize)> = Vec::new();
     let result = texts(a, |row, out| {
         let (absent, raw) = (on_null.get(row)? == "ABSENT", raw.get(row)?.as_bytes());
         // Of equal keys the last counts.
-        let mut entries: Vec<(&str, usize)> = Vec::new();
+        entries.clear();
         for (n, at) in (2..a.len()).step_by(width).enumerate() {
             let key = if width == 2 { a.str(at).get(row).unwrap_or("") } else { "" };
             match entries.iter_mut().find(|(known, _)| width == 2 && *known == key) {
@@ -471,7 +496,7 @@ fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef
         }
         out.push(brackets[0]);
         let mut first = true;
-        for (key, n) in entries {
+        for &(key, n) in &entries {
             let at = 2 + n * width + width - 1;
             if absent && a.any(at).index(row).is_none() {
                 continue;

@@ -86,8 +86,18 @@ pub(crate) fn utf16_order(a: &str, b: &str) -> Ordering {
     a.encode_utf16().cmp(b.encode_utf16())
 }
 
+/// Whether [`number`] leaves a valid JSON number as it is. False negatives are rare.
+pub(super) fn is_canonical_number(text: &str) -> bool {
+    let is_plain =
+        matches!(text.trim_start_matches('-').as_bytes(), [b'1'..=b'9', ..] | [b'0', b'.', b'1'..=b'9', ..]);
+    text == "0" || (is_plain && !text.bytes().any(|byte| matches!(byte, b'e' | b'E')))
+}
+
 /// A number as Java's `BigDecimal.toString` writes it: `1e10` is `1E+10`, `0.0000001` is `1E-7`, `1.50` stays.
 pub(crate) fn number(text: &str) -> String {
+    if is_canonical_number(text) {
+        return text.to_owned();
+    }
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let Ok(exponent) = exponent.parse::<i64>() else { return text.to_owned() };
     let (sign, mantissa) = mantissa.strip_prefix('-').map_or(("", mantissa), |rest| ("-", rest));
@@ -114,8 +124,10 @@ pub(crate) fn number(text: &str) -> String {
 
 /// Appends a text in quotes.
 pub(crate) fn write_text(text: &str, out: &mut String) {
+    let plain = text.bytes().position(|byte| matches!(byte, b'"' | b'\\' | 0..0x20)).unwrap_or(text.len());
     out.push('"');
-    for c in text.chars() {
+    out.push_str(&text[..plain]);
+    for c in text[plain..].chars() {
         match c {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),

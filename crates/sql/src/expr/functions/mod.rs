@@ -11,6 +11,7 @@ mod group_window;
 mod hash;
 mod hash_code;
 mod json;
+mod json_index;
 
 mod json_path;
 mod json_text;

@@ -47,6 +47,12 @@ enum Step {
     Function(Function, Vec<Operand>),
 }
 
+/// A step that selects one field by its name, or one element counted from the start.
+pub(super) enum SimpleStep {
+    Field(String),
+    Element(usize),
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Function {
     Length,
@@ -77,6 +83,16 @@ impl Path {
         let mut reader = PathParser { rest: &from_root[1..], depth: 0 };
         let steps = reader.steps(false)?;
         reader.rest.is_empty().then_some(Self { lax, steps })
+    }
+
+    /// Its steps, if all are simple.
+    pub(super) fn simple_steps(&self) -> Option<Vec<SimpleStep>> {
+        let simple = |step: &Step| match step {
+            Step::Fields(names) if names.len() == 1 => Some(SimpleStep::Field(names[0].clone())),
+            Step::Elements(at) if at.len() == 1 => usize::try_from(at[0]).ok().map(SimpleStep::Element),
+            _ => None,
+        };
+        self.steps.0.iter().map(simple).collect()
     }
 
     /// What it leads to.

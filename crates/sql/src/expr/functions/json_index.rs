@@ -1,0 +1,368 @@
+//! Answers simple JSON paths, such as `$.a.b[0]`, from an index of the positions of a column's values.
+//!
+//! The index is built in one pass without allocating per row. Each thread caches that of the latest column,
+//! so several calls on one column parse each row once.
+//!
+//! Invariant: whatever is not plainly valid is left to [`Json`](super::json_text::Json), so both agree.
+
+use std::cell::RefCell;
+use std::sync::{Arc, Weak};
+
+use arrow::array::{Array, ArrayRef, AsArray, StringArray};
+
+use super::json_path::{Path, SimpleStep};
+use crate::batch_size::array_bytes;
+use crate::expr::ColumnarValue;
+use crate::expr::eval::Args;
+
+/// Deeper documents are not indexed.
+const MAX_DEPTH: usize = 64;
+
+/// Larger columns are not indexed. An index takes at most six times the bytes of its column.
+const MAX_COLUMN_BYTES: usize = 16 << 20;
+
+/// An index with more entries is not retained for the next call.
+const MAX_CACHED_ENTRIES: usize = 1 << 20;
+
+/// Marks a row that is not indexed.
+const NO_ROOT: u32 = u32::MAX;
+
+thread_local! {
+    static LATEST: RefCell<ColumnIndex> = RefCell::default();
+}
+
+/// A value or a field name. The entries of a container's contents follow its own.
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    /// The bytes in the row's text.
+    start: u32,
+    end: u32,
+    /// The entry after its contents.
+    next: u32,
+}
+
+#[derive(Default)]
+struct ColumnIndex {
+    /// The indexed column. The weak reference keeps its address from being reused.
+    column: Option<Weak<dyn Array>>,
+    /// The first entry of each row.
+    roots: Vec<u32>,
+    entries: Vec<Entry>,
+}
+
+/// What a path leads to in one row.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Lookup<'a> {
+    /// A string, number or boolean, as JSON_VALUE returns it.
+    Scalar(&'a str),
+    /// Nothing, or null.
+    Missing,
+    /// The general implementation must decide.
+    Unknown,
+}
+
+/// Evaluates a constant, simple path on a column.
+pub(super) struct IndexedPath<'a> {
+    pub(super) lax: bool,
+    steps: Vec<SimpleStep>,
+    texts: &'a StringArray,
+    index: ColumnIndex,
+}
+
+impl<'a> IndexedPath<'a> {
+    /// For a call whose first arguments are the text and the path. `None`: they are not suitable.
+    pub(super) fn new(args: &Args<'a>) -> Option<Self> {
+        let [ColumnarValue::Array(column), ColumnarValue::Scalar(_), ..] = args.values else { return None };
+        Self::of(column, &Path::parse(args.str(1).get(0)?)?)
+    }
+
+    fn of(column: &'a ArrayRef, path: &Path) -> Option<Self> {
+        let steps = path.simple_steps().filter(|_| array_bytes(column) <= MAX_COLUMN_BYTES)?;
+        let (texts, mut index) = (column.as_string::<i32>(), LATEST.take());
+        let identity = Arc::downgrade(column);
+        if !index.column.as_ref().is_some_and(|known| known.ptr_eq(&identity)) {
+            index.build(texts);
+            index.column = Some(identity);
+        }
+        Some(Self { lax: path.lax, steps, texts, index })
+    }
+
+    pub(super) fn lookup(&self, row: usize) -> Lookup<'a> {
+        let (text, entries) = (self.texts.value(row), &self.index.entries);
+        let mut at = self.index.roots[row];
+        if at == NO_ROOT {
+            return Lookup::Unknown;
+        }
+        let source = |at: u32| &text[entries[at as usize].start as usize..entries[at as usize].end as usize];
+        for step in &self.steps {
+            let end = entries[at as usize].next;
+            let inside = |next: u32| (next < end).then_some(next);
+            let mut contents = std::iter::successors(inside(at + 1), |at| inside(entries[*at as usize].next));
+            let found = match (step, source(at).as_bytes()[0]) {
+                (SimpleStep::Field(name), b'{') => {
+                    let is_named = |key: &u32| source(*key).get(1..source(*key).len() - 1) == Some(name);
+                    // Of equal names the last counts.
+                    contents.step_by(2).filter(is_named).last().map(|key| key + 1)
+                }
+                (SimpleStep::Element(position), b'[') => contents.nth(*position),
+                _ => None,
+            };
+            let Some(found) = found else { return Lookup::Missing };
+            at = found;
+        }
+        scalar(source(at))
+    }
+}
+
+impl Drop for IndexedPath<'_> {
+    fn drop(&mut self) {
+        if self.index.entries.len() <= MAX_CACHED_ENTRIES {
+            LATEST.set(std::mem::take(&mut self.index));
+        }
+    }
+}
+
+/// The result for the source text of a value, if that needs no conversion.
+fn scalar(source: &str) -> Lookup<'_> {
+    match source.as_bytes() {
+        [b'n', ..] => Lookup::Missing,
+        [b'{' | b'[', ..] => Lookup::Unknown,
+        [b'"', inner @ .., b'"'] if !inner.contains(&b'\\') => Lookup::Scalar(&source[1..source.len() - 1]),
+        [b't' | b'f', ..] => Lookup::Scalar(source),
+        [b'"', ..] => Lookup::Unknown,
+        _ if super::json_text::is_canonical_number(source) => Lookup::Scalar(source),
+        _ => Lookup::Unknown,
+    }
+}
+
+impl ColumnIndex {
+    fn build(&mut self, texts: &StringArray) {
+        crate::work::count(texts.len());
+        self.roots.clear();
+        self.entries.clear();
+        for text in texts {
+            let root = self.entries.len();
+            let mut scanner =
+                Scanner { text: text.unwrap_or("").as_bytes(), at: 0, entries: &mut self.entries };
+            let is_indexed = matches!(scanner.peek(), Some(b'{' | b'[')) && scanner.value(0).is_some();
+            if !is_indexed {
+                self.entries.truncate(root);
+            }
+            self.roots.push(if is_indexed { root as u32 } else { NO_ROOT });
+        }
+    }
+}
+
+/// Validates one document and appends its entries. Its methods return `None` to give up.
+struct Scanner<'a> {
+    text: &'a [u8],
+    at: usize,
+    entries: &'a mut Vec<Entry>,
+}
+
+impl Scanner<'_> {
+    /// The next byte that is not white space.
+    fn peek(&mut self) -> Option<u8> {
+        loop {
+            match *self.text.get(self.at)? {
+                b' ' | b'\t' | b'\n' | b'\r' => self.at += 1,
+                byte => return Some(byte),
+            }
+        }
+    }
+
+    fn take(&mut self) -> Option<u8> {
+        let byte = self.peek()?;
+        self.at += 1;
+        Some(byte)
+    }
+
+    fn value(&mut self, depth: usize) -> Option<()> {
+        let (first, entry) = (self.take()?, self.entries.len());
+        self.entries.push(Entry { start: self.at as u32 - 1, end: 0, next: 0 });
+        match first {
+            b'"' => self.string()?,
+            b'{' | b'[' if depth < MAX_DEPTH => self.contents(first, depth + 1)?,
+            b't' => self.word(b"rue")?,
+            b'f' => self.word(b"alse")?,
+            b'n' => self.word(b"ull")?,
+            _ => self.number()?,
+        }
+        (self.entries[entry].end, self.entries[entry].next) = (self.at as u32, self.entries.len() as u32);
+        Some(())
+    }
+
+    fn contents(&mut self, opening: u8, depth: usize) -> Option<()> {
+        let closing = if opening == b'{' { b'}' } else { b']' };
+        if self.peek()? == closing {
+            self.at += 1;
+            return Some(());
+        }
+        loop {
+            if opening == b'{' {
+                self.name()?;
+            }
+            self.value(depth)?;
+            match self.take()? {
+                b',' => {}
+                byte => return (byte == closing).then_some(()),
+            }
+        }
+    }
+
+    /// A field name without escapes, and its colon.
+    fn name(&mut self) -> Option<()> {
+        self.take().filter(|byte| *byte == b'"')?;
+        let start = self.at as u32 - 1;
+        self.plain_text().filter(|byte| *byte == b'"')?;
+        self.entries.push(Entry { start, end: self.at as u32, next: self.entries.len() as u32 + 1 });
+        (self.take()? == b':').then_some(())
+    }
+
+    /// Skips past the next quote, backslash or control character, and returns it.
+    fn plain_text(&mut self) -> Option<u8> {
+        let rest = self.text.get(self.at..)?;
+        let length = rest.iter().position(|byte| matches!(byte, b'"' | b'\\' | 0..0x20))?;
+        self.at += length + 1;
+        Some(rest[length])
+    }
+
+    fn string(&mut self) -> Option<()> {
+        loop {
+            self.at += match (self.plain_text()?, &self.text[self.at..]) {
+                (b'"', _) => return Some(()),
+                (b'\\', [b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', ..]) => 1,
+                // Surrogates start with a D.
+                (b'\\', [b'u', digits @ ..])
+                    if digits.get(..4)?.iter().all(u8::is_ascii_hexdigit)
+                        && !matches!(digits[0], b'd' | b'D') =>
+                {
+                    5
+                }
+                _ => return None,
+            };
+        }
+    }
+
+    fn word(&mut self, rest: &[u8]) -> Option<()> {
+        self.text[self.at..].starts_with(rest).then(|| self.at += rest.len())
+    }
+
+    /// A number whose first byte has been taken.
+    fn number(&mut self) -> Option<()> {
+        self.at -= 1;
+        self.skip(|byte| byte == b'-');
+        if !self.skip(|byte| byte == b'0') {
+            self.digits()?;
+        }
+        if self.skip(|byte| byte == b'.') {
+            self.digits()?;
+        }
+        if self.skip(|byte| matches!(byte, b'e' | b'E')) {
+            self.skip(|byte| matches!(byte, b'+' | b'-'));
+            self.digits()?;
+        }
+        Some(())
+    }
+
+    fn digits(&mut self) -> Option<()> {
+        let count = self.text[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        self.at += count;
+        (count > 0).then_some(())
+    }
+
+    fn skip(&mut self, accepts: impl Fn(u8) -> bool) -> bool {
+        let is_accepted = self.text.get(self.at).is_some_and(|byte| accepts(*byte));
+        self.at += usize::from(is_accepted);
+        is_accepted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::json_text::Json;
+    use super::*;
+
+    const SCALARS: &[&str] = &[
+        "0",
+        "-0",
+        "7",
+        "-12.50",
+        "0.5",
+        "0.0000001",
+        "-0.0",
+        "1e3",
+        "1E+400",
+        "01",
+        "1.",
+        "-",
+        "true",
+        "false",
+        "null",
+        "nullx",
+        r#""""#,
+        r#""é b""#,
+        r#""\n\"""#,
+        r#""\u00e9""#,
+        r#""\ud83d""#,
+        r#""\x""#,
+        "\"\t\"",
+    ];
+
+    fn document() -> impl Strategy<Value = String> {
+        let name = || prop::sample::select(vec![r#""a""#, r#""a""#, r#""b""#, r#" "b" "#, r#""\u0061""#]);
+        prop::sample::select(SCALARS).prop_map(str::to_owned).prop_recursive(3, 12, 3, move |value| {
+            let field = (name(), value.clone()).prop_map(|(name, value)| format!("{name}:{value}"));
+            prop_oneof![
+                prop::collection::vec(value, 0..3).prop_map(|items| format!("[{}]", items.join(", "))),
+                prop::collection::vec(field, 0..3).prop_map(|fields| format!("{{{}}}", fields.join(","))),
+            ]
+        })
+    }
+
+    fn lookups(texts: Vec<String>, path: &Path) -> Vec<Option<Option<String>>> {
+        let column: ArrayRef = Arc::new(StringArray::from(texts));
+        let indexed = IndexedPath::of(&column, path).unwrap();
+        let known = |row| match indexed.lookup(row) {
+            Lookup::Scalar(text) => Some(Some(text.to_owned())),
+            Lookup::Missing => Some(None),
+            Lookup::Unknown => None,
+        };
+        (0..column.len()).map(known).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_index_agrees_with_the_tree(whole in document(), cut in any::<prop::sample::Index>()) {
+            let without_one = whole.chars().enumerate().filter(|(at, _)| *at != cut.index(whole.len()));
+            let texts = vec![without_one.map(|(_, c)| c).collect(), format!(" {whole} x"), whole];
+            for path in ["$", "$.a", "lax $.b", "$[0]", "$[1]", "$.a.b", "$.a[0]", "lax $[0].a", "$[0][1]"] {
+                let path = Path::parse(path).unwrap();
+                for (text, found) in texts.iter().zip(lookups(texts.clone(), &path)) {
+                    let Some(found) = found else { continue };
+                    let json = Json::parse(text);
+                    prop_assert!(json.is_some(), "{}", text);
+                    let expected = json.and_then(|json| path.find(&json)).and_then(|value| match value {
+                        Json::Null => None,
+                        Json::Text(text) => Some(text),
+                        other => {
+                            let mut text = String::new();
+                            other.write(&mut text);
+                            Some(text)
+                        }
+                    });
+                    prop_assert_eq!(found, expected, "{}", text);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_documents_need_no_tree() {
+        let text = r#"{"s":"\"\u00e9","user": {"id":1, "id":[0.5, 12]}}"#.to_owned();
+        let found = lookups(vec![text], &Path::parse("$.user.id[1]").unwrap());
+        assert_eq!(found, [Some(Some("12".to_owned()))]);
+    }
+}
