@@ -6,6 +6,7 @@ use super::Builder;
 use super::operators::refuse_changes;
 use super::stream::Stream;
 use crate::error::SqlError;
+use crate::operators::match_recognize::row_condition::RowCondition;
 use crate::operators::match_recognize::values::MatchExpr;
 use crate::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
 use crate::plan::pattern::{Condition as PlannedCondition, Expression, Pattern};
@@ -60,8 +61,17 @@ impl Builder<'_> {
             measures: pattern.measures.iter().map(compiled).collect::<Result<_, _>>()?,
             output: fields(&plan.schema),
         };
+        let row_condition = |condition: &Option<PlannedCondition>| match condition {
+            Some(PlannedCondition::Of(expression)) => {
+                RowCondition::compile(&expression.expr, &expression.reads)
+            }
+            _ => None,
+        };
+        let row_conditions: Vec<_> = pattern.conditions.iter().map(row_condition).collect();
         let stream = self.build(input, false)?;
-        let node = self.node(plan, "Match", move || Box::new(MatchRecognize::new(spec.clone())));
+        let node = self.node(plan, "Match", move || {
+            Box::new(MatchRecognize::new(spec.clone()).with_row_conditions(row_conditions.clone()))
+        });
         Ok(self.distribute(plan, vec![stream], node))
     }
 }

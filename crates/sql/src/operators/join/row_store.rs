@@ -277,6 +277,12 @@ impl RowStore {
         Ok(columns)
     }
 
+    /// The array and the position of one value of a live row; `None` for [`NO_ROW`].
+    pub(crate) fn cell(&self, slot: u32, column: usize) -> Option<(&ArrayRef, usize)> {
+        let (chunk, row) = *self.places.get(slot as usize)?;
+        Some((self.chunks[chunk as usize].as_ref()?.batch.column(column), row as usize))
+    }
+
     /// One column of the rows in these slots.
     pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
         let _reservation = self.reserve(column..column + 1, slots)?;

@@ -59,6 +59,11 @@ impl PartialMatchQueue {
         }
     }
 
+    /// Removes all entries, and returns them in the order of [`PartialMatchQueue::iter`].
+    pub(super) fn take(&mut self) -> Vec<PartialMatch> {
+        std::mem::take(&mut self.0)
+    }
+
     /// All entries.
     pub fn iter(&self) -> std::slice::Iter<'_, PartialMatch> {
         self.0.iter()

@@ -1,7 +1,8 @@
 //! The MATCH_RECOGNIZE operator: finds patterns in the time-ordered rows of each partition.
 //!
 //! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
-//! - [`values`]: evaluates conditions and measures on a match; [`stored`]: the checkpoint format
+//! - [`values`]: evaluates conditions and measures on a match; [`row_condition`]: common conditions, faster
+//! - [`stored`]: the checkpoint format
 //!
 //! Invariants: rows are buffered until the watermark reaches them, and are matched in time order. A row that
 //! arrives after the watermark has passed it is late. A row is retained while it can still be part of a
@@ -9,6 +10,7 @@
 
 pub mod attempts;
 pub mod pattern;
+pub(crate) mod row_condition;
 mod stored;
 pub mod values;
 
@@ -28,6 +30,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use self::pattern::{Nfa, NfaState, PartialMatch};
+use self::row_condition::RowCondition;
 use self::stored::damaged;
 use self::values::{MatchExpr, MatchView};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
@@ -136,6 +139,8 @@ pub struct MatchRecognizeState {
     metrics: Arc<TaskMetrics>,
     most_attempts: usize,
     spec: MatchSpec,
+    /// By variable: a faster form of its [`Condition::Computed`], if there is one.
+    row_conditions: Vec<Option<RowCondition>>,
     graph: Nfa,
     keys: GroupTable,
     rows: RowStore,
@@ -162,6 +167,7 @@ impl MatchRecognize {
             clock: None,
             metrics: Arc::default(),
             most_attempts: MAX_ATTEMPTS,
+            row_conditions: Vec::new(),
             graph: Nfa::new(&spec.elements),
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
@@ -181,6 +187,12 @@ impl MatchRecognize {
     #[must_use]
     pub fn with_most_attempts(mut self, most: usize) -> Self {
         self.held.state.most_attempts = most;
+        self
+    }
+
+    /// Sets the faster forms of the conditions, by variable.
+    pub(crate) fn with_row_conditions(mut self, conditions: Vec<Option<RowCondition>>) -> Self {
+        self.held.state.row_conditions = conditions;
         self
     }
 }
@@ -228,14 +240,18 @@ impl MatchRecognizeState {
     fn search(&mut self, key: u32, event: Event) -> OperatorResult<()> {
         streamkeeper_dataflow::interrupt::check()?;
         self.give_up(key, event.time);
-        let (spec, rows) = (&self.spec, &self.rows);
+        let (spec, rows, row_conditions) = (&self.spec, &self.rows, &self.row_conditions);
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
         let number = events.first + events.rows.len() as u64;
         events.rows.push_back(event);
         let events = &*events;
         let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
-                condition.is_true(MatchView { events, rows: attempt, time: event.time }, rows)
+                let found = MatchView { events, rows: attempt, time: event.time };
+                match row_conditions.get(variable) {
+                    Some(Some(condition)) => Ok(condition.is_true(&found, rows)),
+                    _ => condition.is_true(found, rows),
+                }
             }
             _ => Ok(event.accepted & (1 << variable) != 0),
         };
@@ -320,8 +336,8 @@ impl MatchRecognizeState {
     }
 
     /// Searches the rows that are due; the answer is the partitions in which something may have changed.
-    fn advance(&mut self, now: Timestamp) -> OperatorResult<BTreeSet<u32>> {
-        let mut touched = BTreeSet::new();
+    fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
+        let mut touched = Vec::new();
         while let Some((_, mut events)) = self.pending.pop_due(now) {
             if let Some(converter) = self.converter.as_ref().filter(|_| events.len() > 1) {
                 let slots: Vec<u32> = events.iter().map(|(_, event)| event.slot).collect();
@@ -333,16 +349,18 @@ impl MatchRecognizeState {
             }
             for (key, event) in events {
                 self.search(key, event)?;
-                touched.insert(key);
+                touched.push(key);
             }
         }
         while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
             self.deadlines.pop_first();
             // What has no rows any more has ended before, and its number may be free.
             if !self.partitions[key as usize].events.rows.is_empty() {
-                touched.insert(key);
+                touched.push(key);
             }
         }
+        touched.sort_unstable();
+        touched.dedup();
         touched.iter().for_each(|key| self.give_up(*key, now));
         Ok(touched)
     }
@@ -568,7 +586,7 @@ impl KeyedLogic for MatchRecognizeState {
         if self.spec.time.is_some() {
             let touched = self.advance(watermark)?;
             self.emit(out)?;
-            used.touch(0, &Vec::from_iter(touched.iter().copied()));
+            used.touch(0, &touched);
             touched.into_iter().for_each(|key| self.tidy(key));
             self.watermark = self.watermark.max(watermark);
         }

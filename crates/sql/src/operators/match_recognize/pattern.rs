@@ -126,24 +126,26 @@ impl Nfa {
     /// What an attempt becomes with the next row. `accepts` says whether a variable takes it, as the last row of the given attempt.
     fn next<E>(
         &self,
-        partial: &PartialMatch,
+        partial: &mut PartialMatch,
         accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
-        into: &mut Vec<PartialMatch>,
+        mut emit: impl FnMut(PartialMatch),
     ) -> Result<(), E> {
-        let mut open = vec![partial.state];
-        while let Some(state) = open.pop() {
+        // A state has at most one edge that takes no row.
+        let mut open = Some(partial.state);
+        while let Some(state) = open.take() {
             for edge in &self.states[state] {
                 if !holds(edge, partial, accepts)? {
                     continue;
                 }
                 let Some(variable) = edge.takes else {
-                    open.push(edge.to);
+                    open = Some(edge.to);
                     continue;
                 };
-                let next = partial.with_row(variable, edge.to);
                 let ends = edge.to != FINAL && self.ends(edge.to, partial, accepts)?;
-                into.push(next.clone());
-                into.extend(ends.then_some(PartialMatch { state: FINAL, ..next }));
+                emit(partial.with_row(variable, edge.to));
+                if ends {
+                    emit(partial.with_row(variable, FINAL));
+                }
             }
         }
         Ok(())
@@ -152,32 +154,32 @@ impl Nfa {
     /// Whether nothing more is needed from this state on.
     fn ends<E>(
         &self,
-        state: usize,
-        partial: &PartialMatch,
+        mut state: usize,
+        partial: &mut PartialMatch,
         accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
     ) -> Result<bool, E> {
-        let mut open = vec![state];
-        while let Some(state) = open.pop() {
-            for edge in self.states[state].iter().filter(|edge| edge.takes.is_none()) {
-                if holds(edge, partial, accepts)? {
-                    if edge.to == FINAL {
-                        return Ok(true);
-                    }
-                    open.push(edge.to);
-                }
+        while state != FINAL {
+            match self.states[state].iter().find(|edge| edge.takes.is_none()) {
+                Some(edge) if holds(edge, partial, accepts)? => state = edge.to,
+                _ => return Ok(false),
             }
         }
-        Ok(false)
+        Ok(true)
     }
 }
 
+/// Whether the next row satisfies the conditions of an edge. `partial` is changed only temporarily.
 fn holds<E>(
     edge: &Edge,
-    partial: &PartialMatch,
+    partial: &mut PartialMatch,
     accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
 ) -> Result<bool, E> {
     for (variable, expected) in &edge.needs {
-        if accepts(&partial.with_row(*variable, partial.state), *variable)? != *expected {
+        crate::work::count(1);
+        partial.rows[*variable] += 1;
+        let accepted = accepts(partial, *variable);
+        partial.rows[*variable] -= 1;
+        if accepted? != *expected {
             return Ok(false);
         }
     }
@@ -242,22 +244,20 @@ impl NfaState {
         number: u64,
         mut accepts: impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
     ) -> Result<Vec<PartialMatch>, E> {
-        let (mut partial, mut complete, mut next) =
-            (PartialMatchQueue::default(), PartialMatchQueue::default(), Vec::new());
-        for attempt in self.partial.iter() {
+        let mut complete = PartialMatchQueue::default();
+        for mut attempt in self.partial.take() {
             let is_fresh = attempt.start == NO_ROW;
-            let begun =
-                PartialMatch { start: if is_fresh { number } else { attempt.start }, ..attempt.clone() };
-            graph.next(&begun, &mut accepts, &mut next)?;
-            for next in next.drain(..) {
-                if next.state == FINAL { &mut complete } else { &mut partial }.push(next);
-            }
             if is_fresh {
-                partial.push(attempt.clone());
+                attempt.start = number;
+            }
+            graph.next(&mut attempt, &mut accepts, |next| {
+                if next.state == FINAL { &mut complete } else { &mut self.partial }.push(next);
+            })?;
+            if is_fresh {
+                self.partial.push(PartialMatch { start: NO_ROW, ..attempt });
             }
         }
-        self.partial = partial;
-        complete.iter().for_each(|complete| self.complete.push(complete.clone()));
+        complete.take().into_iter().for_each(|complete| self.complete.push(complete));
         Ok(self.take_found(skip))
     }
 

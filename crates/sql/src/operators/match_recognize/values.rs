@@ -32,6 +32,19 @@ pub(super) struct MatchView<'a> {
     pub(super) time: Timestamp,
 }
 
+impl MatchView<'_> {
+    /// The slot of the row that FIRST or LAST refers to, or [`NO_ROW`].
+    pub(super) fn slot(&self, reference: &MatchReference) -> u32 {
+        let rows = self.rows.rows_of(reference.variable);
+        let row = match reference.what {
+            MatchValue::First { offset, .. } => rows.start.checked_add(offset),
+            MatchValue::Last { offset, .. } => rows.end.checked_sub(offset + 1),
+            MatchValue::Aggregate(_) | MatchValue::Time(_) => None,
+        };
+        row.filter(|row| rows.contains(row)).map_or(NO_ROW, |row| self.events.slot(row))
+    }
+}
+
 impl MatchExpr {
     /// The value for each match.
     pub(super) fn eval(&self, found: &[MatchView<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
@@ -62,20 +75,8 @@ impl MatchExpr {
 fn read(reference: &MatchReference, found: &[MatchView<'_>], store: &RowStore) -> OperatorResult<ArrayRef> {
     let range = |found: &MatchView<'_>| found.rows.rows_of(reference.variable);
     match &reference.what {
-        MatchValue::First { column, offset } => {
-            let row =
-                |found: &MatchView<'_>| Some(range(found).start + offset).filter(|at| *at < range(found).end);
-            let slots: Vec<u32> =
-                found.iter().map(|found| row(found).map_or(NO_ROW, |at| found.events.slot(at))).collect();
-            store.column(*column, &slots)
-        }
-        MatchValue::Last { column, offset } => {
-            let row = |found: &MatchView<'_>| {
-                range(found).end.checked_sub(offset + 1).filter(|at| *at >= range(found).start)
-            };
-            let slots: Vec<u32> =
-                found.iter().map(|found| row(found).map_or(NO_ROW, |at| found.events.slot(at))).collect();
-            store.column(*column, &slots)
+        MatchValue::First { column, .. } | MatchValue::Last { column, .. } => {
+            store.column(*column, &Vec::from_iter(found.iter().map(|found| found.slot(reference))))
         }
         MatchValue::Aggregate(call) => {
             let (mut groups, mut slots) = (Vec::new(), Vec::new());
