@@ -4,6 +4,7 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::DataType;
 
+use super::sliding_min_max::SlidingMinMax;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
 };
@@ -86,6 +87,15 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(new.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(new),
     }
+}
+
+/// A faster accumulator, if there is one, for rows that are retracted in the order in which they were added.
+pub(super) fn for_frames(call: &AggregateCall) -> Option<Box<dyn Accumulator>> {
+    // DISTINCT retracts a value with its last occurrence.
+    if call.of_user.is_some() || call.distinct || !matches!(call.function, F::Min | F::Max) {
+        return None;
+    }
+    Some(Box::new(SlidingMinMax::new(&call.arg_types.first()?.to_arrow(), call.function == F::Max)?))
 }
 
 /// Where rows are numbered as they come, each number is a count: see [`crate::operators::over`].

@@ -9,12 +9,13 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::rows::{RowCodec, list, list_type, unlist};
+use super::rows::{list, list_type, unlist};
+use super::values::{ResultBuffer, ValueCodec};
 use super::{Accumulator, BOX_OVERHEAD_BYTES};
 
 /// The last `offset + 1` values of each group, oldest first.
 pub(super) struct LagAccumulator {
-    codec: RowCodec,
+    codec: ValueCodec,
     groups: Vec<LagGroup>,
     /// Bytes that the values have on the heap.
     heap: usize,
@@ -41,13 +42,57 @@ fn heap_of(value: &[u8]) -> usize {
 
 impl LagAccumulator {
     pub(super) fn new(argument: &ArrowType) -> OperatorResult<Self> {
-        Ok(Self { codec: RowCodec::new(argument)?, groups: Vec::new(), heap: 0, offset: 1 })
+        Ok(Self { codec: ValueCodec::new(argument)?, groups: Vec::new(), heap: 0, offset: 1 })
     }
 
     fn set_default(&mut self, group: u32, value: &[u8]) {
-        let replaced = self.groups[group as usize].default.replace(value.into());
+        let default = &mut self.groups[group as usize].default;
+        if default.as_deref() != Some(value) {
+            self.heap += heap_of(value);
+            self.heap -= default.replace(value.into()).map_or(0, |value| heap_of(&value));
+        }
+    }
+
+    fn push(&mut self, group: u32, value: &[u8]) {
+        let (values, mut oldest) = (&mut self.groups[group as usize].values, None);
+        while values.len() > self.offset {
+            oldest = values.pop_front();
+            self.heap -= oldest.as_deref().map_or(0, heap_of);
+        }
         self.heap += heap_of(value);
-        self.heap -= replaced.map_or(0, |value| heap_of(&value));
+        values.push_back(match oldest.filter(|oldest| oldest.len() == value.len()) {
+            Some(mut reused) => {
+                reused.copy_from_slice(value);
+                reused
+            }
+            None => value.into(),
+        });
+    }
+
+    /// Adds the rows that `is_added` selects, and calls `after` with the group of each row.
+    fn add(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        is_added: impl Fn(usize) -> bool,
+        mut after: impl FnMut(&Self, u32) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.learn_offset(args.get(1))?;
+        let values = self.codec.encode(&args[0])?;
+        let defaults = args.get(2).map(|defaults| self.codec.encode(defaults)).transpose()?;
+        for (row, group) in groups.iter().enumerate() {
+            if is_added(row) {
+                self.push(*group, values.get(row));
+                defaults.iter().for_each(|defaults| self.set_default(*group, defaults.get(row)));
+            }
+            after(self, *group)?;
+        }
+        Ok(())
+    }
+
+    fn result(&self, group: u32) -> Option<&[u8]> {
+        let LagGroup { values, default } = &self.groups[group as usize];
+        if values.len() > self.offset { values.front() } else { default.as_ref() }.map(AsRef::as_ref)
     }
 
     fn learn_offset(&mut self, offsets: Option<&ArrayRef>) -> OperatorResult<()> {
@@ -70,21 +115,7 @@ impl Accumulator for LagAccumulator {
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.learn_offset(args.get(1))?;
-        let rows = self.codec.encode(&args[0])?;
-        let defaults = args.get(2).map(|defaults| self.codec.encode(defaults)).transpose()?;
-        for (row, group) in groups.iter().enumerate() {
-            let values = &mut self.groups[*group as usize].values;
-            values.push_back(rows.row(row).data().into());
-            self.heap += heap_of(rows.row(row).data());
-            while values.len() > self.offset + 1 {
-                self.heap -= values.pop_front().map_or(0, |value| heap_of(&value));
-            }
-            if let Some(defaults) = &defaults {
-                self.set_default(*group, defaults.row(row).data());
-            }
-        }
-        Ok(())
+        self.add(groups, args, |_| true, |_, _| Ok(()))
     }
 
     /// The rows that leave a frame are the oldest, and no more than those are kept anyway.
@@ -107,11 +138,7 @@ impl Accumulator for LagAccumulator {
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        let value = |group: &u32| {
-            let held = &self.groups[*group as usize];
-            if held.values.len() > self.offset { held.values.front() } else { held.default.as_ref() }
-        };
-        self.codec.decode(groups.iter().map(|group| value(group).map(AsRef::as_ref)))
+        self.codec.decode(groups.iter().map(|group| self.result(*group)))
     }
 
     fn state_types(&self) -> Vec<ArrowType> {
@@ -135,9 +162,24 @@ impl Accumulator for LagAccumulator {
         let defaults = self.codec.encode(&state[2])?;
         for (row, group) in groups.iter().enumerate() {
             if state[2].is_valid(row) {
-                self.set_default(*group, defaults.row(row).data());
+                self.set_default(*group, defaults.get(row));
             }
         }
         Ok(())
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        if steps.is_some_and(|steps| steps.contains(&-1)) {
+            self.retract(groups, args)?;
+        }
+        let mut results = ResultBuffer::default();
+        let is_added = |row: usize| steps.is_none_or(|steps| steps[row] != 0);
+        self.add(groups, args, is_added, |lag, group| results.push(lag.result(group)))?;
+        self.codec.finish(results)
     }
 }

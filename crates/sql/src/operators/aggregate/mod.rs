@@ -9,6 +9,8 @@
 //!   [`wide`]: spills the values of large groups
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
 //!   that pass a call's FILTER
+//! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
+//! - [`rows`], [`values`]: encode and store values of any type
 //! - [`result_size`]: estimates the size of results
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
@@ -28,9 +30,12 @@ mod percentile;
 mod result_size;
 mod rows;
 mod selection;
+mod sliding;
+mod sliding_min_max;
 mod sum;
 mod user_defined;
 mod value_counts;
+mod values;
 mod variance;
 mod wide;
 
@@ -50,6 +55,7 @@ pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 pub(crate) use self::selection::ResultIndices;
 use self::selection::{Selection, different};
+pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::array_bytes;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
 
@@ -225,6 +231,17 @@ impl Aggregates {
         Ok(all)
     }
 
+    /// The same for frames, whose rows are retracted in the order in which they were added.
+    pub(crate) fn of_frames(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
+        let mut all = Self::new(calls, retract)?;
+        for (built, call) in all.calls.iter_mut().zip(calls).filter(|_| retract) {
+            if let Some(accumulator) = factory::for_frames(call) {
+                built.accumulator = accumulator;
+            }
+        }
+        Ok(all)
+    }
+
     /// Which of the filters is the call's: each has been noted.
     fn filter_of(&self, call: &AggregateCall) -> usize {
         self.filters.iter().position(|filter| *filter == call.filter).unwrap_or(0)
@@ -288,6 +305,7 @@ impl Aggregates {
     ) -> OperatorResult<()> {
         // Windows and OVER frames can aggregate the same rows many times without emitting.
         interrupt::check()?;
+        crate::work::count(groups.len());
         self.grow(capacity);
         let selections = self.select(groups, batch, None);
         self.take_in(&selections, batch)?;
@@ -438,6 +456,7 @@ impl Aggregates {
         state: &[ArrayRef],
     ) -> OperatorResult<()> {
         interrupt::check()?;
+        crate::work::count(groups.len());
         self.grow(capacity);
         let mut at = 0;
         for call in &mut self.calls {

@@ -1,16 +1,16 @@
 //! Aggregates that depend on arrival order: FIRST_VALUE, LAST_VALUE, LISTAGG, ARRAY_AGG, JSON_ARRAYAGG,
 //! JSON_OBJECTAGG and SINGLE_VALUE. NULLs are ignored, except by SINGLE_VALUE and ARRAY_AGG.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use arrow::datatypes::DataType as ArrowType;
-use std::sync::Arc;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
-use super::rows::{RowCodec, list, list_or_null, list_type, unlist};
+use super::rows::{list, list_or_null, list_type, unlist};
+use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS, ResultSize};
 use crate::batch_size;
 
@@ -35,7 +35,7 @@ pub(super) enum OrderedResult {
 
 /// FIRST_VALUE and LAST_VALUE for insert-only input, which store one value per group.
 pub(super) struct FirstLastAccumulator {
-    codec: RowCodec,
+    codec: ValueCodec,
     values: Vec<Option<Box<[u8]>>>,
     /// Bytes that the values have on the heap.
     heap: usize,
@@ -48,7 +48,18 @@ fn heap_of(value: &[u8]) -> usize {
 
 impl FirstLastAccumulator {
     pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
-        Ok(Self { codec: RowCodec::new(argument)?, values: Vec::new(), heap: 0, pick })
+        Ok(Self { codec: ValueCodec::new(argument)?, values: Vec::new(), heap: 0, pick })
+    }
+
+    fn add(&mut self, group: u32, value: &[u8]) {
+        match &mut self.values[group as usize] {
+            Some(_) if self.pick == OrderedResult::First => {}
+            Some(held) if held.len() == value.len() => held.copy_from_slice(value),
+            held => {
+                self.heap += heap_of(value);
+                self.heap -= held.replace(value.into()).map_or(0, |held| heap_of(&held));
+            }
+        }
     }
 }
 
@@ -60,14 +71,9 @@ impl Accumulator for FirstLastAccumulator {
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        let rows = self.codec.encode(&args[0])?;
-        for (row, group) in groups.iter().enumerate() {
-            let held = &mut self.values[*group as usize];
-            if args[0].is_valid(row) && (self.pick == OrderedResult::Last || held.is_none()) {
-                let value: Box<[u8]> = rows.row(row).data().into();
-                self.heap += heap_of(&value);
-                self.heap -= held.replace(value).map_or(0, |held| heap_of(&held));
-            }
+        let values = self.codec.encode(&args[0])?;
+        for (row, group) in groups.iter().enumerate().filter(|(row, _)| args[0].is_valid(*row)) {
+            self.add(*group, values.get(row));
         }
         Ok(())
     }
@@ -117,37 +123,119 @@ impl Accumulator for FirstLastAccumulator {
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         self.update(groups, state)
     }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        if steps.is_some_and(|steps| steps.contains(&-1)) {
+            self.retract(groups, args)?;
+        }
+        let (values, mut results) = (self.codec.encode(&args[0])?, ResultBuffer::default());
+        for (row, group) in groups.iter().enumerate() {
+            if args[0].is_valid(row) && steps.is_none_or(|steps| steps[row] != 0) {
+                self.add(*group, values.get(row));
+            }
+            results.push(self.values[*group as usize].as_deref())?;
+        }
+        self.codec.finish(results)
+    }
 }
 
 /// All values of each group, in arrival order. A retraction removes the earliest equal value.
 pub(super) struct OrderedAccumulator {
-    codec: RowCodec,
-    groups: Vec<VecDeque<Box<[u8]>>>,
+    codec: ValueCodec,
+    groups: Vec<ValueList>,
     /// Bytes that the values have on the heap.
     heap: usize,
     pick: OrderedResult,
     separator: String,
 }
 
+/// The results of an [`OrderedAccumulator`] for a sequence of groups.
+#[derive(Default)]
+struct OrderedResults {
+    /// The results, or the elements of all lists.
+    values: ResultBuffer,
+    /// The length of each list.
+    lengths: Vec<usize>,
+}
+
 impl OrderedAccumulator {
     pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
-        let codec = RowCodec::new(argument)?;
+        let codec = ValueCodec::new(argument)?;
         Ok(Self { codec, groups: Vec::new(), heap: 0, pick, separator: ",".into() })
     }
 
-    fn counts(&self, values: &ArrayRef, row: usize) -> bool {
-        matches!(self.pick, OrderedResult::Only | OrderedResult::All) || values.is_valid(row)
+    /// Adds (step 1) or retracts (step -1) each row, and calls `after` with its group.
+    fn apply(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        step: impl Fn(usize) -> i8,
+        mut after: impl FnMut(&Self, u32) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.learn_separator(args);
+        let values = self.codec.encode(&args[0])?;
+        let counts_nulls = matches!(self.pick, OrderedResult::Only | OrderedResult::All);
+        for (row, group) in groups.iter().enumerate() {
+            let list = &mut self.groups[*group as usize];
+            self.heap -= list.heap();
+            match step(row) {
+                _ if !counts_nulls && args[0].is_null(row) => {}
+                1 => list.push(values.get(row)),
+                -1 => list.remove(values.get(row)),
+                _ => {}
+            }
+            self.heap += list.heap();
+            if self.pick == OrderedResult::Only && list.len() > 1 {
+                return Err(OperatorError::fatal("a scalar subquery returned more than one row"));
+            }
+            after(self, *group)?;
+        }
+        Ok(())
     }
 
     /// The result of a group, unless the result is made of all values.
     fn picked(&self, group: u32) -> Option<&[u8]> {
-        let held = &self.groups[group as usize];
-        if self.pick == OrderedResult::Last { held.back() } else { held.front() }.map(AsRef::as_ref)
+        let mut values = self.groups[group as usize].iter();
+        if self.pick == OrderedResult::Last { values.next_back() } else { values.next() }
     }
 
     /// The approximate size of all values of a group with separators between them.
     fn joined_bytes(&self, group: u32) -> usize {
-        self.groups[group as usize].iter().map(|value| value.len() + self.separator.len()).sum()
+        let list = &self.groups[group as usize];
+        list.value_bytes() + list.len() * self.separator.len()
+    }
+
+    /// Appends the current result of a group.
+    fn write(&self, group: u32, results: &mut OrderedResults) -> OperatorResult<()> {
+        if self.result_size() != ResultSize::AllValues {
+            return results.values.push(self.picked(group));
+        }
+        interrupt::check()?;
+        let (list, bytes, out) =
+            (&self.groups[group as usize], self.joined_bytes(group), &mut results.values);
+        match self.pick {
+            OrderedResult::All => {
+                results.lengths.push(list.len());
+                list.iter().try_for_each(|value| out.push(Some(value)))
+            }
+            OrderedResult::JsonArray => out.push_with(bytes, |out| join(list.iter(), ["[", ",", "]"], out)),
+            OrderedResult::JsonObject => {
+                let entries = in_order_of_keys(list.iter())?;
+                out.push_with(bytes, |out| join(entries.into_iter(), ["{", ",", "}"], out))
+            }
+            _ if list.len() == 0 => out.push(None),
+            _ => out.push_with(bytes, |out| join(list.iter(), ["", &self.separator, ""], out)),
+        }
+    }
+
+    fn finish(&self, OrderedResults { values, lengths }: OrderedResults) -> OperatorResult<ArrayRef> {
+        let values = self.codec.finish(values)?;
+        if self.pick == OrderedResult::All { list_or_null(values, lengths.into_iter()) } else { Ok(values) }
     }
 
     fn learn_separator(&mut self, args: &[ArrayRef]) {
@@ -162,48 +250,37 @@ impl OrderedAccumulator {
 impl Accumulator for OrderedAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
-            self.groups.resize_with(groups, VecDeque::new);
+            self.groups.resize_with(groups, ValueList::default);
         }
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.learn_separator(args);
-        let rows = self.codec.encode(&args[0])?;
-        for (row, group) in groups.iter().enumerate() {
-            if self.counts(&args[0], row) {
-                let held = &mut self.groups[*group as usize];
-                held.push_back(rows.row(row).data().into());
-                self.heap += heap_of(rows.row(row).data()) + BOX_OVERHEAD_BYTES;
-                if self.pick == OrderedResult::Only && held.len() > 1 {
-                    return Err(OperatorError::fatal("a scalar subquery returned more than one row"));
-                }
-            }
-        }
-        Ok(())
+        self.apply(groups, args, |_| 1, |_, _| Ok(()))
     }
 
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        let rows = self.codec.encode(&args[0])?;
-        for (row, group) in groups.iter().enumerate() {
-            if self.counts(&args[0], row) {
-                let held = &mut self.groups[*group as usize];
-                if let Some(found) = held.iter().position(|value| value.as_ref() == rows.row(row).data()) {
-                    held.remove(found);
-                    self.heap -= heap_of(rows.row(row).data()) + BOX_OVERHEAD_BYTES;
-                }
-            }
-        }
-        Ok(())
+        self.apply(groups, args, |_| -1, |_, _| Ok(()))
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        let mut results = OrderedResults::default();
+        let step = |row: usize| steps.map_or(1, |steps| steps[row]);
+        self.apply(groups, args, step, |accumulator, group| accumulator.write(group, &mut results))?;
+        self.finish(results)
     }
 
     fn reset(&mut self, group: u32) {
-        let gone = std::mem::take(&mut self.groups[group as usize]);
-        self.heap -= gone.iter().map(|value| heap_of(value) + BOX_OVERHEAD_BYTES).sum::<usize>();
+        self.heap -= std::mem::take(&mut self.groups[group as usize]).heap();
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.groups);
-        self.heap = self.groups.iter().flatten().map(|value| heap_of(value) + BOX_OVERHEAD_BYTES).sum();
+        self.heap = self.groups.iter().map(ValueList::heap).sum();
         Ok(())
     }
 
@@ -212,31 +289,9 @@ impl Accumulator for OrderedAccumulator {
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        if self.result_size() != ResultSize::AllValues {
-            return self.codec.decode(groups.iter().map(|group| self.picked(*group)));
-        }
-        let bytes = groups.iter().map(|group| self.joined_bytes(*group)).sum();
-        let _reservation = batch_size::reserve(bytes, RESULTS)?;
-        let values = self.codec.decode(
-            groups.iter().flat_map(|group| &self.groups[*group as usize]).map(|value| Some(value.as_ref())),
-        )?;
-        let lengths = groups.iter().map(|group| self.groups[*group as usize].len());
-        if self.pick == OrderedResult::All {
-            return list_or_null(values, lengths);
-        }
-        let mut values = values.as_string::<i32>().iter().flatten();
-        let joined = lengths.map(|count| {
-            let mut texts = values.by_ref().take(count).collect::<Vec<_>>();
-            Ok(match self.pick {
-                OrderedResult::JsonArray => Some(format!("[{}]", texts.join(","))),
-                OrderedResult::JsonObject => {
-                    in_order_of_keys(&mut texts)?;
-                    Some(format!("{{{}}}", texts.join(",")))
-                }
-                _ => (count > 0).then(|| texts.join(&self.separator)),
-            })
-        });
-        Ok(Arc::new(joined.collect::<OperatorResult<StringArray>>()?))
+        let mut results = OrderedResults::default();
+        groups.iter().try_for_each(|group| self.write(*group, &mut results))?;
+        self.finish(results)
     }
 
     fn result_size(&self) -> ResultSize {
@@ -266,8 +321,8 @@ impl Accumulator for OrderedAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let values = groups.iter().flat_map(|group| &self.groups[*group as usize]);
-        let values = self.codec.decode(values.map(|value| Some(value.as_ref())))?;
+        let values = groups.iter().flat_map(|group| self.groups[*group as usize].iter());
+        let values = self.codec.decode(values.map(Some))?;
         let lists = list(values, groups.iter().map(|group| self.groups[*group as usize].len()))?;
         let _reservation = batch_size::reserve(groups.len() * self.separator.len(), RESULTS)?;
         let separators = StringArray::from_iter_values(groups.iter().map(|_| &self.separator));
@@ -280,13 +335,29 @@ impl Accumulator for OrderedAccumulator {
     }
 }
 
+/// Appends texts with a prefix, separators and a suffix.
+fn join<'a>(
+    texts: impl Iterator<Item = &'a [u8]>,
+    [prefix, separator, suffix]: [&str; 3],
+    out: &mut Vec<u8>,
+) {
+    out.extend_from_slice(prefix.as_bytes());
+    for (at, text) in texts.enumerate() {
+        if at > 0 {
+            out.extend_from_slice(separator.as_bytes());
+        }
+        out.extend_from_slice(text);
+    }
+    out.extend_from_slice(suffix.as_bytes());
+}
+
 /// Orders texts `"key":value` by their keys, of which none may come twice.
-fn in_order_of_keys(entries: &mut [&str]) -> OperatorResult<()> {
-    let key = |entry: &str| serde_json::Deserializer::from_str(entry).into_iter::<String>().next();
-    let mut keys = Vec::with_capacity(entries.len());
-    for entry in entries.iter() {
+fn in_order_of_keys<'a>(entries: impl Iterator<Item = &'a [u8]>) -> OperatorResult<Vec<&'a [u8]>> {
+    let key = |entry: &[u8]| serde_json::Deserializer::from_slice(entry).into_iter::<String>().next();
+    let mut keys = Vec::new();
+    for entry in entries {
         match key(entry) {
-            Some(Ok(key)) => keys.push((key, *entry)),
+            Some(Ok(key)) => keys.push((key, entry)),
             _ => return Err(OperatorError::fatal("an entry of JSON_OBJECTAGG has no key")),
         }
     }
@@ -297,6 +368,5 @@ fn in_order_of_keys(entries: &mut [&str]) -> OperatorResult<()> {
             twice[0].0
         )));
     }
-    entries.iter_mut().zip(keys).for_each(|(entry, (_, sorted))| *entry = sorted);
-    Ok(())
+    Ok(keys.into_iter().map(|(_, entry)| entry).collect())
 }

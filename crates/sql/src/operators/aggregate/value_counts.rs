@@ -20,8 +20,9 @@ use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_pa
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_type, unlist};
+use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
-use super::{Accumulator, BOX_OVERHEAD_BYTES, GrowthGuard, ResultSize, TREE_ENTRY_BYTES, row_by_row};
+use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES, row_by_row};
 use crate::expr::equality::in_order;
 
 /// The result to compute from the value counts.
@@ -326,17 +327,15 @@ impl Accumulator for ValueCountAccumulator {
         };
         let values = &args[0];
         let rows = self.prepare(groups, values)?;
-        let (mut results, mut growth) = (Vec::with_capacity(groups.len()), GrowthGuard::default());
+        let mut results = ResultBuffer::default();
         for (row, group) in groups.iter().enumerate() {
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {
                 self.step(*group, rows.row(row).data(), i64::from(step));
                 self.refill(*group)?;
             }
-            let result = extreme(self, *group);
-            growth.add(result.map_or(0, <[u8]>::len))?;
-            results.push(result.map(Box::<[u8]>::from));
+            results.push(extreme(self, *group))?;
         }
-        self.codec.decode(results.iter().map(Option::as_deref))
+        self.codec.decode(results.iter())
     }
 }

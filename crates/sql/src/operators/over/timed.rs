@@ -370,7 +370,7 @@ impl KeyedLogic for TimedOverState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
-        self.aggregates = Aggregates::new(&self.spec.aggregates, self.slides())?;
+        self.aggregates = Aggregates::of_frames(&self.spec.aggregates, self.slides())?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
         self.expiring.clear();
         (self.pending, self.frames) = (PendingRows::new(), Vec::new());

@@ -1,7 +1,7 @@
 //! Event-time window operators.
 //!
 //! - [`assign`]: assigns timestamps to slices and windows
-//! - [`pane`]: the groups of one slice or window
+//! - [`pane`]: the groups of one slice or window; [`sliding`]: those of a HOP window, maintained incrementally
 //! - [`WindowAggregate`]: `GROUP BY` keys and a window, using slices ([`sliced`]) or sessions ([`session`])
 //! - [`firing`]: the same with early and late firing
 //! - [`LocalWindowAggregate`]: the local phase of two-phase aggregation, before the shuffle
@@ -14,6 +14,7 @@ mod pane;
 mod session;
 mod session_rows;
 mod sliced;
+mod sliding;
 mod table_function;
 mod two_phase;
 mod window_columns;

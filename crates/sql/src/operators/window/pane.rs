@@ -14,7 +14,7 @@ use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
 use crate::integer_columns::narrow;
-use crate::operators::aggregate::{Aggregates, Layout};
+use crate::operators::aggregate::{Aggregates, Layout, SliceState, SlidingAggregates};
 use crate::operators::join::no_keys;
 use crate::operators::keyed::{KeyedLogic, KeyedStateDescriptor, LastAccess, PaneId};
 use crate::operators::keys::{GroupTable, key_columns};
@@ -89,6 +89,11 @@ impl PaneConfig {
     /// Empty accumulators.
     pub(crate) fn aggregates(&self) -> OperatorResult<Aggregates> {
         Aggregates::new(&self.calls, self.kinds.is_some())
+    }
+
+    /// Empty accumulators for a window that slices enter and leave.
+    pub(super) fn sliding_aggregates(&self) -> OperatorResult<SlidingAggregates> {
+        SlidingAggregates::new(&self.calls, self.kinds.is_some())
     }
 
     /// Adds rows of the needed columns to groups below `capacity`, or takes them back.
@@ -190,6 +195,13 @@ impl Pane {
             out.emit(self.kind.rows(keys, self.aggregates.evaluate(ids)?, &starts, &ends, clock)?)?;
         }
         Ok(())
+    }
+
+    /// The state of all groups, with the ids that their keys get in `window`.
+    pub(super) fn slice_state(&self, window: &mut GroupTable) -> OperatorResult<SliceState> {
+        let (ids, mut groups) = (self.table.ids(), Vec::new());
+        window.intern(&self.table.key_columns(&ids)?, ids.len(), &mut groups)?;
+        Ok(SliceState { groups, columns: self.aggregates.state(&ids)? })
     }
 
     /// What the state has of some groups before their aggregates: the name of the pane, and the keys.

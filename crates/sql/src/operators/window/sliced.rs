@@ -24,6 +24,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices, with_time};
 use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE};
+use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::integer_columns::widen;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::join::captured;
@@ -49,6 +50,10 @@ pub(super) struct SlicedAggregate {
     /// By a kind and two times: slices by their start; the groups of a CUMULATE so far by the window's start and the end that fired last; attached windows by
     /// end and start.
     panes: Panes<Pane>,
+    /// The HOP window that fired last, if the next one can be derived from it.
+    sliding: Option<SlidingWindow>,
+    /// The end of the HOP window that fired last.
+    fired: i64,
     watermark: Timestamp,
     /// Counts rows that are late; `None`: whether they are is for others to say.
     metrics: Option<Arc<TaskMetrics>>,
@@ -73,6 +78,8 @@ impl SlicedAggregate {
             kind: Arc::new(PaneConfig::new(spec, &time)?),
             assigner,
             panes: Panes::default(),
+            sliding: None,
+            fired: i64::MIN,
             watermark: MIN_WATERMARK,
             metrics: None,
             of_groups,
@@ -130,6 +137,9 @@ impl SlicedAggregate {
         if let Some(metrics) = metrics.filter(|_| self.fires_at(self.last_end(name)) <= self.watermark) {
             metrics.num_late_records_dropped.add(rows.num_rows() as u64);
             return Ok(());
+        }
+        if let Some(sliding) = &mut self.sliding {
+            sliding.invalidate(name[1]);
         }
         // A pane gives no rows by itself.
         self.panes.update(
@@ -286,19 +296,26 @@ impl SlicedAggregate {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut fired = i64::MIN;
         while let Some(name) = self.first(SLICE) {
             let first = name[1];
-            let mut end = slices.first_end(first).max(fired.saturating_add(slices.step_ms));
+            let mut end = slices.first_end(first).max(self.fired.saturating_add(slices.step_ms));
             while clock.fires_at(end) <= self.watermark {
                 end += slices.step_ms;
             }
             if clock.fires_at(end) > watermark {
                 break;
             }
-            fired = end;
+            self.fired = end;
             let start = slices.window_start(end);
             let is_last = slices.last_end(first) <= end;
+            if slices.size_ms / slices.step_ms >= MIN_SLIDING_SLICES
+                && self.slide((start, end), clock, out)?
+            {
+                if is_last {
+                    self.panes.all.remove(&name);
+                }
+                continue;
+            }
             // The first slice is in no later window: the others go into it.
             let first = if is_last { self.panes.all.remove(&name) } else { None };
             let mut merged = match first {
@@ -310,7 +327,45 @@ impl SlicedAggregate {
             }
             self.give(&merged, (start, end), clock, out)?;
         }
+        if self.panes.all.is_empty() {
+            self.sliding = None;
+        }
         Ok(())
+    }
+
+    /// Emits a HOP window incrementally. False: its slices are spilled, or memory has no room for that.
+    fn slide(
+        &mut self,
+        (start, end): (i64, i64),
+        clock: LocalClock,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<bool> {
+        let slices_from = |time: i64| self.panes.all.range([SLICE, time, i64::MIN]..[SLICE, end, i64::MIN]);
+        let window = match (self.sliding.take().filter(SlidingWindow::fits), self.panes.share()) {
+            (None, Some(share)) => SlidingWindow::new(
+                &self.kind,
+                share,
+                slices_from(start).map(|(_, pane)| pane.state.bytes(0)).sum(),
+            )?,
+            (window, _) => window,
+        };
+        let Some(mut window) = window else { return Ok(false) };
+        let (changed, first_new) = window.begin(start)?;
+        let changed = changed.into_iter().filter_map(|time| self.panes.all.get_key_value(&[SLICE, time, 0]));
+        let entering: Vec<_> = changed.chain(slices_from(first_new)).collect();
+        if !entering.iter().all(|(_, pane)| is_cacheable(pane)) {
+            return Ok(false);
+        }
+        entering.into_iter().try_for_each(|(name, pane)| window.put(name[1], &pane.state))?;
+        window.emit((start, end), clock, out)?;
+        self.sliding = Some(window);
+        Ok(true)
+    }
+
+    /// Frees memory if there is too little, first that of the sliding window.
+    fn make_room(&mut self) -> OperatorResult<()> {
+        self.sliding.take_if(|window| !window.fits());
+        self.panes.make_room()
     }
 
     fn fire_cumulate(
@@ -385,6 +440,7 @@ impl KeyedStore for SlicedAggregate {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        (self.sliding, self.fired) = (None, i64::MIN);
         let kind = self.kind.clone();
         let is_layered = restored.layers().next().is_some();
         let watermarks = if is_layered { watermarks(restored)? } else { BTreeMap::new() };
@@ -407,7 +463,7 @@ impl KeyedStore for SlicedAggregate {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        self.panes.make_room()?;
+        self.make_room()?;
         let since = self.panes.since();
         let mut rows = Vec::new();
         for pane in self.panes.all.values() {
@@ -456,7 +512,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         } else {
             self.add(&batch)?;
         }
-        self.panes.make_room()
+        self.make_room()
     }
 
     fn on_watermark(
@@ -479,7 +535,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
             }
         }
         self.watermark = watermark;
-        self.panes.make_room()?;
+        self.make_room()?;
         Ok(watermark)
     }
 

@@ -1,0 +1,269 @@
+//! MIN and MAX over a sliding frame, with a monotonic queue: constant amortized time per row.
+//!
+//! Invariants: the values of a group are retracted in the order in which they were added. The state has the
+//! layout of [`ValueCountAccumulator`](super::value_counts::ValueCountAccumulator), which does not record that
+//! order. Restored values therefore stay in a tree until they are retracted.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Decimal128Array, Float64Array, Int64Array};
+use arrow::buffer::NullBuffer;
+use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::rows::{list, list_type, unlist};
+use super::{Accumulator, TREE_ENTRY_BYTES};
+use crate::integer_columns::{is_integer_like, narrow, widen};
+
+/// Values are held as integers, of which the greatest is the result.
+type Rank = i128;
+
+pub(super) struct SlidingMinMax {
+    data_type: ArrowType,
+    greatest: bool,
+    groups: Vec<Frame>,
+    /// The sum of [`Frame::heap`].
+    heap: usize,
+}
+
+#[derive(Default)]
+struct Frame {
+    /// The oldest values, with their counts.
+    restored: BTreeMap<Rank, i64>,
+    /// The others, oldest first.
+    values: VecDeque<Rank>,
+    /// Those of `values` that no later one exceeds. They are in descending order.
+    candidates: VecDeque<Rank>,
+}
+
+impl Frame {
+    fn push(&mut self, value: Rank) {
+        while self.candidates.back().is_some_and(|last| *last < value) {
+            self.candidates.pop_back();
+        }
+        self.candidates.push_back(value);
+        self.values.push_back(value);
+    }
+
+    /// Removes the oldest value, which is `value`.
+    fn pop(&mut self, value: Rank) {
+        if let Some(count) = self.restored.get_mut(&value) {
+            *count -= 1;
+            if *count == 0 {
+                self.restored.remove(&value);
+            }
+        } else if self.values.pop_front() == self.candidates.front().copied() {
+            self.candidates.pop_front();
+        }
+    }
+
+    fn result(&self) -> Option<Rank> {
+        self.restored.last_key_value().map(|(value, _)| value).max(self.candidates.front()).copied()
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (Rank, i64)> {
+        let restored = self.restored.iter().map(|(value, count)| (*value, *count));
+        restored.chain(self.values.iter().map(|value| (*value, 1)))
+    }
+
+    fn heap(&self) -> usize {
+        (self.values.capacity() + self.candidates.capacity()) * size_of::<Rank>()
+            + self.restored.len() * TREE_ENTRY_BYTES
+    }
+}
+
+/// Maps the bits of a double to an integer that compares as `f64::total_cmp` does, and back.
+fn total_order(bits: i64) -> i64 {
+    bits ^ ((bits >> 63).cast_unsigned() >> 1).cast_signed()
+}
+
+impl SlidingMinMax {
+    /// `None` if the type is not supported.
+    pub(super) fn new(data_type: &ArrowType, greatest: bool) -> Option<Self> {
+        (is_integer_like(data_type) || matches!(data_type, ArrowType::Decimal128(..) | ArrowType::Float64))
+            .then(|| Self { data_type: data_type.clone(), greatest, groups: Vec::new(), heap: 0 })
+    }
+
+    /// Reverses the order for MIN. It is its own inverse.
+    fn oriented(&self, value: Rank) -> Rank {
+        if self.greatest { value } else { !value }
+    }
+
+    fn ranks(&self, values: &ArrayRef) -> Vec<Rank> {
+        let rank = |value: i64| self.oriented(value.into());
+        match widen(values) {
+            Some(integers) => integers.iter().copied().map(rank).collect(),
+            None if self.data_type == ArrowType::Float64 => {
+                let doubles = values.as_primitive::<Float64Type>().values().iter();
+                doubles.map(|value| rank(total_order(value.to_bits().cast_signed()))).collect()
+            }
+            None => {
+                values.as_primitive::<Decimal128Type>().values().iter().map(|v| self.oriented(*v)).collect()
+            }
+        }
+    }
+
+    fn array(&self, ranks: &[Option<Rank>]) -> ArrayRef {
+        let nulls =
+            Some(ranks.iter().map(Option::is_some).collect::<NullBuffer>()).filter(|n| n.null_count() > 0);
+        let values = ranks.iter().map(|rank| rank.map_or(0, |rank| self.oriented(rank)));
+        match self.data_type {
+            ArrowType::Decimal128(..) => {
+                Arc::new(Decimal128Array::new(values.collect(), nulls).with_data_type(self.data_type.clone()))
+            }
+            ArrowType::Float64 => {
+                let doubles = values.map(|value| f64::from_bits(total_order(value as i64).cast_unsigned()));
+                Arc::new(Float64Array::new(doubles.collect(), nulls))
+            }
+            _ => narrow(values.map(|value| value as i64).collect(), nulls, &self.data_type),
+        }
+    }
+
+    /// Adds (step 1) or retracts (step -1) each row, and shows `after` the frame that results.
+    fn apply(
+        &mut self,
+        groups: &[u32],
+        values: &ArrayRef,
+        step: impl Fn(usize) -> i8,
+        mut after: impl FnMut(&Frame),
+    ) {
+        let nulls = values.nulls();
+        for (row, (group, value)) in groups.iter().zip(self.ranks(values)).enumerate() {
+            let frame = &mut self.groups[*group as usize];
+            self.heap -= frame.heap();
+            match step(row) {
+                _ if nulls.is_some_and(|nulls| nulls.is_null(row)) => {}
+                1 => frame.push(value),
+                -1 => frame.pop(value),
+                _ => {}
+            }
+            self.heap += frame.heap();
+            after(frame);
+        }
+    }
+}
+
+impl Accumulator for SlidingMinMax {
+    fn grow(&mut self, groups: usize) {
+        self.groups.resize_with(groups.max(self.groups.len()), Frame::default);
+    }
+
+    fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.apply(groups, &args[0], |_| 1, |_| ());
+        Ok(())
+    }
+
+    fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        self.apply(groups, &args[0], |_| -1, |_| ());
+        Ok(())
+    }
+
+    fn reset(&mut self, group: u32) {
+        self.heap -= std::mem::take(&mut self.groups[group as usize]).heap();
+    }
+
+    fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        groups.apply(&mut self.groups);
+        self.heap = self.groups.iter().map(Frame::heap).sum();
+        Ok(())
+    }
+
+    fn bytes(&self, groups: usize) -> usize {
+        vector_bytes(&self.groups, groups) + self.heap
+    }
+
+    fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
+        Ok(self.array(&Vec::from_iter(groups.iter().map(|group| self.groups[*group as usize].result()))))
+    }
+
+    fn state_types(&self) -> Vec<ArrowType> {
+        vec![list_type(&self.data_type), list_type(&ArrowType::Int64)]
+    }
+
+    fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let frames = || groups.iter().map(|group| &self.groups[*group as usize]);
+        let lengths = || frames().map(|frame| frame.restored.len() + frame.values.len());
+        let entries = frames().flat_map(Frame::entries).map(|(value, count)| (Some(value), count));
+        let (values, counts): (Vec<_>, Vec<_>) = entries.unzip();
+        Ok(vec![list(self.array(&values), lengths())?, list(Arc::new(Int64Array::from(counts)), lengths())?])
+    }
+
+    /// Only into groups without other values than restored ones.
+    fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
+        let ((values, owners), (counts, _)) = (unlist(&state[0], groups)?, unlist(&state[1], groups)?);
+        if counts.len() != owners.len() {
+            return Err(OperatorError::fatal(
+                "corrupt aggregate state: the numbers of values and counts differ",
+            ));
+        }
+        let counts = counts.as_primitive::<Int64Type>().values();
+        for ((group, value), count) in owners.iter().zip(self.ranks(&values)).zip(counts) {
+            let frame = &mut self.groups[*group as usize];
+            self.heap -= frame.heap();
+            *frame.restored.entry(value).or_default() += count;
+            self.heap += frame.heap();
+        }
+        Ok(())
+    }
+
+    fn running(
+        &mut self,
+        groups: &[u32],
+        args: &[ArrayRef],
+        steps: Option<&[i8]>,
+    ) -> OperatorResult<ArrayRef> {
+        let mut results = Vec::with_capacity(groups.len());
+        let step = |row: usize| steps.map_or(1, |steps| steps[row]);
+        self.apply(groups, &args[0], step, |frame| results.push(frame.result()));
+        Ok(self.array(&results))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::compute::cast;
+    use proptest::prelude::*;
+
+    use super::super::value_counts::{ValueCountAccumulator, ValueCountResult};
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
+        /// Each accumulator regularly continues from the state of the other.
+        #[test]
+        fn results_and_state_are_those_of_counted_values(
+            steps in prop::collection::vec((0u8..12, prop::option::of(-5i64..5)), 0..80),
+            greatest in any::<bool>(),
+            data_type in prop::sample::select(vec![ArrowType::Int32, ArrowType::Float64, ArrowType::Decimal128(9, 2)]),
+        ) {
+            let new = || -> [Box<dyn Accumulator>; 2] {
+                let result = if greatest { ValueCountResult::Max } else { ValueCountResult::Min };
+                let mut both: [Box<dyn Accumulator>; 2] = [
+                    Box::new(SlidingMinMax::new(&data_type, greatest).unwrap()),
+                    Box::new(ValueCountAccumulator::new(&data_type, result).unwrap()),
+                ];
+                both.iter_mut().for_each(|accumulator| accumulator.grow(1));
+                both
+            };
+            let (mut both, mut frame) = (new(), VecDeque::new());
+            for (action, value) in steps {
+                if action == 0 {
+                    let states = both.each_ref().map(|accumulator| accumulator.state(&[0]).unwrap());
+                    both = new();
+                    both[0].merge(&[0], &states[1]).unwrap();
+                    both[1].merge(&[0], &states[0]).unwrap();
+                }
+                let oldest = if action > 6 { frame.pop_front() } else { None };
+                frame.extend(oldest.is_none().then_some(value));
+                let args = [cast(&Int64Array::from(vec![oldest.unwrap_or(value)]), &data_type).unwrap()];
+                let step = [if oldest.is_some() { -1 } else { 1 }];
+                let [found, expected] = both.each_mut().map(|one| one.running(&[0], &args, Some(&step)).unwrap());
+                prop_assert_eq!(&found, &expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Storage for accumulators that hold values of any type without comparing their order.
+//!
+//! Invariant: two values are equal exactly if their encodings are.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, StringArray};
+use arrow::buffer::{NullBuffer, OffsetBuffer};
+use arrow::datatypes::DataType as ArrowType;
+use arrow::row::Rows;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::hash_bytes;
+
+use super::rows::RowCodec;
+use super::{BOX_OVERHEAD_BYTES, GrowthGuard, RESULTS};
+use crate::{batch_size, work};
+
+/// Encodes a NULL string. It is not valid UTF-8.
+const NULL_TEXT: &[u8] = &[0xff];
+
+/// A retraction scans this many values. If it does not find its own among them, the list is indexed.
+const MAX_SCANNED_VALUES: usize = 32;
+
+/// Approximate size of a value's entry in the index, with the gap that its removal may leave.
+const INDEX_ENTRY_BYTES: usize = 48;
+
+/// Encodes strings as their own bytes, and other values in Arrow's row format.
+pub(super) struct ValueCodec {
+    pub(super) data_type: ArrowType,
+    /// `None` for strings.
+    rows: Option<RowCodec>,
+}
+
+/// An encoded column.
+pub(super) enum EncodedValues<'a> {
+    Text(&'a StringArray),
+    Rows(Rows),
+}
+
+impl EncodedValues<'_> {
+    #[inline]
+    pub(super) fn get(&self, row: usize) -> &[u8] {
+        match self {
+            Self::Text(texts) if texts.is_null(row) => NULL_TEXT,
+            Self::Text(texts) => texts.value(row).as_bytes(),
+            Self::Rows(rows) => rows.row(row).data(),
+        }
+    }
+}
+
+impl ValueCodec {
+    pub(super) fn new(data_type: &ArrowType) -> OperatorResult<Self> {
+        let rows = (*data_type != ArrowType::Utf8).then(|| RowCodec::new(data_type)).transpose()?;
+        Ok(Self { data_type: data_type.clone(), rows })
+    }
+
+    pub(super) fn encode<'a>(&self, values: &'a ArrayRef) -> OperatorResult<EncodedValues<'a>> {
+        Ok(match &self.rows {
+            Some(codec) => EncodedValues::Rows(codec.encode(values)?),
+            None => EncodedValues::Text(values.as_string()),
+        })
+    }
+
+    /// `None` becomes NULL.
+    pub(super) fn decode<'a>(
+        &'a self,
+        values: impl Iterator<Item = Option<&'a [u8]>>,
+    ) -> OperatorResult<ArrayRef> {
+        if let Some(codec) = &self.rows {
+            return codec.decode(values);
+        }
+        let mut texts = ResultBuffer::default();
+        for value in values {
+            texts.push(value)?;
+        }
+        texts.into_strings()
+    }
+
+    pub(super) fn finish(&self, results: ResultBuffer) -> OperatorResult<ArrayRef> {
+        match &self.rows {
+            Some(codec) => codec.decode(results.iter()),
+            None => results.into_strings(),
+        }
+    }
+}
+
+/// Collects encoded results in one buffer, and checks that memory has room for them.
+#[derive(Default)]
+pub(super) struct ResultBuffer {
+    bytes: Vec<u8>,
+    lengths: Vec<usize>,
+    valid: Vec<bool>,
+    growth: GrowthGuard,
+}
+
+impl ResultBuffer {
+    #[inline]
+    pub(super) fn push(&mut self, value: Option<&[u8]>) -> OperatorResult<()> {
+        match value {
+            Some(value) => self.push_with(value.len(), |bytes| bytes.extend_from_slice(value)),
+            None => {
+                self.lengths.push(0);
+                self.valid.push(false);
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds the result that `write` appends, which takes about `bytes`.
+    #[inline]
+    pub(super) fn push_with(&mut self, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) -> OperatorResult<()> {
+        self.growth.add(bytes)?;
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        self.lengths.push(self.bytes.len() - start);
+        self.valid.push(true);
+        Ok(())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        let mut end = 0;
+        self.lengths.iter().zip(&self.valid).map(move |(length, valid)| {
+            end += length;
+            valid.then(|| &self.bytes[end - length..end])
+        })
+    }
+
+    fn into_strings(mut self) -> OperatorResult<ArrayRef> {
+        let _reservation = batch_size::reserve(self.bytes.len(), RESULTS)?;
+        if self.bytes.contains(&NULL_TEXT[0]) {
+            let mut end = 0;
+            for (length, valid) in self.lengths.iter_mut().zip(&mut self.valid) {
+                end += *length;
+                if self.bytes[end - *length..end] == *NULL_TEXT {
+                    (*length, *valid) = (0, false);
+                }
+            }
+            self.bytes.retain(|byte| *byte != NULL_TEXT[0]);
+        }
+        let nulls = Some(NullBuffer::from(self.valid)).filter(|nulls| nulls.null_count() > 0);
+        Ok(Arc::new(StringArray::try_new(
+            OffsetBuffer::from_lengths(self.lengths),
+            self.bytes.into(),
+            nulls,
+        )?))
+    }
+}
+
+/// The values of one group in arrival order. Removing one by value takes logarithmic amortized time.
+#[derive(Default)]
+pub(super) struct ValueList {
+    /// `None` is the gap of a removed value. There are gaps only with an index, and never at either end.
+    values: VecDeque<Option<Box<[u8]>>>,
+    index: Option<Box<ValueIndex>>,
+    /// The total length of the values.
+    bytes: usize,
+}
+
+struct ValueIndex {
+    /// The number of the first value. The others are numbered consecutively, gaps included.
+    first: usize,
+    /// The hash and the number of each value.
+    entries: BTreeSet<(u64, usize)>,
+}
+
+impl ValueList {
+    pub(super) fn len(&self) -> usize {
+        self.index.as_ref().map_or(self.values.len(), |index| index.entries.len())
+    }
+
+    /// The total length of the values.
+    pub(super) fn value_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Approximate memory on the heap.
+    pub(super) fn heap(&self) -> usize {
+        let indexed = if self.index.is_some() { INDEX_ENTRY_BYTES } else { 0 };
+        self.bytes + self.len() * (2 * BOX_OVERHEAD_BYTES + indexed)
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.values.iter().flatten().map(AsRef::as_ref)
+    }
+
+    pub(super) fn push(&mut self, value: &[u8]) {
+        if let Some(index) = &mut self.index {
+            index.entries.insert((hash_bytes(value), index.first + self.values.len()));
+        }
+        self.bytes += value.len();
+        self.values.push_back(Some(value.into()));
+    }
+
+    /// Removes the earliest equal value, if there is one.
+    pub(super) fn remove(&mut self, value: &[u8]) {
+        let is_it = |other: &Option<Box<[u8]>>| {
+            work::count(1);
+            other.as_deref() == Some(value)
+        };
+        if self.index.is_none() {
+            if let Some(at) = self.values.iter().take(MAX_SCANNED_VALUES).position(is_it) {
+                self.values.remove(at);
+                self.bytes -= value.len();
+                return;
+            }
+            if self.values.len() <= MAX_SCANNED_VALUES {
+                return;
+            }
+        }
+        let values = &mut self.values;
+        let index = self.index.get_or_insert_with(|| {
+            work::count(values.len());
+            let entries = values.iter().flatten().map(|value| hash_bytes(value)).zip(0..).collect();
+            Box::new(ValueIndex { first: 0, entries })
+        });
+        let hash = hash_bytes(value);
+        let mut candidates = index.entries.range((hash, 0)..=(hash, usize::MAX));
+        let Some(&entry) = candidates.find(|(_, number)| is_it(&values[number - index.first])) else {
+            return;
+        };
+        index.entries.remove(&entry);
+        values[entry.1 - index.first] = None;
+        self.bytes -= value.len();
+        while values.back().is_some_and(Option::is_none) {
+            values.pop_back();
+        }
+        while values.front().is_some_and(Option::is_none) {
+            values.pop_front();
+            index.first += 1;
+        }
+        if values.len() >= 2 * index.entries.len() {
+            values.retain(Option::is_some);
+            self.index = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn a_value_list_behaves_like_a_vector(
+            first in prop::collection::vec(0u8..60, 0..150),
+            steps in prop::collection::vec((0u8..3, 0u8..60), 0..400),
+        ) {
+            let (mut list, mut model) = (ValueList::default(), Vec::<Vec<u8>>::new());
+            for (action, value) in first.into_iter().map(|value| (0, value)).chain(steps) {
+                let value = vec![value; usize::from(value % 3)];
+                if action == 0 {
+                    list.push(&value);
+                    model.push(value);
+                } else {
+                    list.remove(&value);
+                    if let Some(at) = model.iter().position(|other| *other == value) {
+                        model.remove(at);
+                    }
+                }
+                prop_assert!(list.iter().eq(model.iter().map(Vec::as_slice)));
+                prop_assert_eq!((list.len(), list.value_bytes()), (model.len(), model.iter().map(Vec::len).sum()));
+            }
+        }
+    }
+
+    #[test]
+    fn strings_and_nulls_survive_their_encoding() {
+        let texts: ArrayRef = Arc::new(StringArray::from(vec![Some("ÿ"), None, Some(""), None, Some("b")]));
+        let codec = ValueCodec::new(&ArrowType::Utf8).unwrap();
+        let encoded = codec.encode(&texts).unwrap();
+        let values = (0..5).map(|row| (row != 3).then(|| encoded.get(row)));
+        assert_eq!(&codec.decode(values).unwrap(), &texts);
+    }
+}
