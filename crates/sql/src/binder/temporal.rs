@@ -49,7 +49,7 @@ impl Binder<'_> {
         let mut scope = scope.join(&right_scope);
         let mut condition = self.join_condition(on, &scope)?;
         let width = left.schema.len();
-        if !left.schema[time].proctime {
+        if event_time.is_some() {
             condition.extend(narrowed_keys(&right, &condition, width));
         }
         let (left, condition) = with_key_columns(left, condition);

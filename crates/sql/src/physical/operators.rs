@@ -14,7 +14,7 @@ use super::digest::digest;
 use super::distribution::join_partitioning;
 use super::join_keys::KeyedJoin;
 use super::node::BatchNode;
-use super::stream::{ChainHead, Stream};
+use super::stream::{ChainHead, HashPartitioning, Stream};
 use super::values::ValuesSource;
 use super::{Builder, meaning, pushdown};
 use crate::error::{ErrorKind, SqlError};

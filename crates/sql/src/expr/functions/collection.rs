@@ -91,7 +91,7 @@ pub(crate) const TABLE: &[Function] = &[
         lists::repeated,
     )
     .form("(EXCEPT ALL, INTERSECT ALL)"),
-    inferred("ROW", "a row of the values", "A*", row, maps::row),
+    inferred("ROW", "a row of the values", "A*", row, maps::row).total(),
 ];
 
 type InferenceResult = Result<TypedCall, FunctionError>;

@@ -210,7 +210,9 @@ fn negated(column: &ArrayRef) -> OperatorResult<ArrayRef> {
             )?)
         }
         other => {
-            return Err(OperatorError::fatal(format!("aggregate state of type {other} cannot be subtracted")));
+            return Err(OperatorError::fatal(format!(
+                "aggregate state of type {other} cannot be subtracted"
+            )));
         }
     })
 }

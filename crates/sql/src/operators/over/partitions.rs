@@ -240,7 +240,7 @@ impl<'a> SortedPartitions<'a> {
         let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(groups.len()));
         let batch = RecordBatch::try_new_with_options(schema, args, &options)?;
         let call = AggregateCall { args: (0..call.args.len()).collect(), ..call.clone() };
-        let mut aggregates = Aggregates::new(&[call], retract)?;
+        let mut aggregates = Aggregates::of_frames(&[call], retract)?;
         let capacity = self.partitions.len() + 1;
         aggregates.grow(capacity);
         let empty = aggregates.evaluate(&[capacity as u32 - 1])?;
