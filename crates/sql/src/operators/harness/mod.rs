@@ -280,7 +280,8 @@ fn context(
     let detached = OperatorContext::detached("operator", subtask, parallelism);
     let mine = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
     let restored = RestoredState::share(segments, subtask, parallelism, mine)?;
-    Ok(OperatorContext { metrics: Arc::new(TaskMetrics::default()), restored, kept, ..detached })
+    let segments = Arc::new(segments.to_vec());
+    Ok(OperatorContext { metrics: Arc::new(TaskMetrics::default()), restored, kept, segments, ..detached })
 }
 
 /// The rows of batches as text: `+I[1, a]`, NULL as `null`.

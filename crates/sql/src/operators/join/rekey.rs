@@ -213,3 +213,74 @@ impl KeySet {
         Ok(filter_record_batch(&rows, &is_new)?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, subtask_of};
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
+    use super::*;
+    use crate::expr::{EvalContext, ScalarExpr, call, compile};
+    use crate::operators::harness::{Harness, batch};
+    use crate::operators::join::RegularJoin;
+    use crate::plan::spec::{JoinKind, RegularJoinSpec};
+
+    fn columns() -> Vec<Field> {
+        ["a", "b"].map(|name| Field::new(name, TypeKind::BigInt.into())).to_vec()
+    }
+
+    /// A full join on both columns, of which only the first is a key unless `by_both`.
+    fn join(by_both: bool) -> RegularJoin {
+        let data_type = DataType::from(TypeKind::BigInt);
+        let column = |index| ScalarExpr::Column { index, name: String::new(), data_type: data_type.clone() };
+        let equal =
+            compile(&call("=", vec![column(1), column(3)]).unwrap(), &EvalContext::default()).unwrap();
+        let keys = if by_both { vec![0, 1] } else { vec![0] };
+        let join = JoinSpec {
+            kind: JoinKind::Full,
+            left: columns(),
+            right: columns(),
+            left_keys: keys.clone(),
+            right_keys: keys.clone(),
+            condition: (!by_both).then_some(equal),
+            output: [columns(), columns()].concat(),
+        };
+        let stored =
+            StoredKeys::new(&join, &[keys.clone(), keys], Default::default(), None).without_null_keys();
+        let spec =
+            RegularJoinSpec { join, left_changelog: true, right_changelog: true, output_changelog: true };
+        RegularJoin::new(spec).with_stored_keys(&Arc::new(stored))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(12))]
+
+        /// A change retracts its row if that is present, and inserts it otherwise.
+        #[test]
+        fn layers_and_deleted_keys_are_rekeyed(changes in prop::collection::vec((0usize..2, 0u8..8, 0usize..3), 60)) {
+            let mut present = std::collections::HashSet::new();
+            let mut changes = changes.into_iter().map(|change @ (input, a, b)| {
+                let kind = if present.remove(&change) { "-D" } else { "+I" };
+                present.extend((kind == "+I").then_some(change));
+                (input, batch(&columns(), true, &[&format!("{kind}|{a}|{}", ["1", "2", "null"][b])]).unwrap())
+            });
+            let (mut old, mut state) = (Harness::open(join(false)).unwrap(), Vec::new());
+            for count in [25, 5, 5] {
+                changes.by_ref().take(count).for_each(|(input, row)| old.push(input, row).unwrap());
+                state = old.checkpoint(true).unwrap();
+            }
+            prop_assert!(state.iter().any(|segment| segment.layer > 0));
+            old.take_batches();
+            let mut new = [0, 1].map(|subtask| Harness::restore(join(true), &state, subtask, 2).unwrap());
+            for (input, row) in changes {
+                let mut hashes = Vec::new();
+                hash_columns(&row.columns()[..2], 1, &mut hashes).unwrap();
+                let owner = subtask_of(key_group(hashes[0], DEFAULT_MAX_PARALLELISM), 2, DEFAULT_MAX_PARALLELISM);
+                old.push(input, row.clone()).unwrap();
+                new[owner].push(input, row).unwrap();
+                prop_assert_eq!(new[owner].take(), old.take());
+            }
+        }
+    }
+}

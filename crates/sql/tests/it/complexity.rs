@@ -1,0 +1,105 @@
+//! Detects quadratic behaviour by counting the operators' [steps](streamkeeper_sql::work), not time.
+//!
+//! The counter belongs to the process, so the test runs itself again in a process of its own.
+#![cfg(debug_assertions)]
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+
+use streamkeeper_sql::work::steps;
+
+use crate::join_support::{Random, at};
+use crate::session::run;
+
+const CHILD: &str = "STREAMKEEPER_COUNTS_STEPS";
+const ROWS: u64 = 300;
+const FACTOR: u64 = 4;
+
+/// Each query emits a bounded number of rows per input row. `{size}` is a window that grows with the input.
+const QUERIES: &[&str] = &[
+    "SELECT a.id FROM t a JOIN t b ON a.k = b.id",
+    "SELECT a.id FROM t a LEFT JOIN t b ON a.id = b.id + 1",
+    "SELECT a.id FROM t a JOIN t b ON a.few = b.few AND a.s = LOWER(b.s)",
+    "SELECT a.id FROM t a JOIN t b ON a.s IS NOT DISTINCT FROM b.s",
+    "SELECT a.id FROM t a JOIN t b ON a.id = CAST(b.s AS INT)",
+    "SELECT a.id FROM t a JOIN t b ON a.k = b.id AND a.ts BETWEEN b.ts AND b.ts + {size}",
+    "SELECT a.id FROM t a JOIN t FOR SYSTEM_TIME AS OF a.p b ON b.few = 1 AND a.id = b.id + 1",
+    "SELECT id FROM t WHERE k IN (SELECT id FROM t)",
+    "SELECT id FROM t WHERE few IN (SELECT few FROM updates)",
+    "SELECT id FROM t a WHERE NOT EXISTS (SELECT 1 FROM t b WHERE b.few = a.few)",
+    "SELECT k FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY n DESC) r FROM counts) WHERE r <= 10",
+    "SELECT k FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY few) r FROM updates) WHERE r <= 3",
+    "SELECT MAX(n) m FROM counts GROUP BY k",
+    "SELECT LAST_VALUE(s) l, FIRST_VALUE(id) f, MIN(id) m, COUNT(DISTINCT s) d FROM updates GROUP BY few",
+    "SELECT MAX(id) OVER w m, FIRST_VALUE(s) OVER w f FROM t WINDOW w AS (ORDER BY ts RANGE {size} PRECEDING)",
+    "SELECT SUM(id) a, MAX(id) b, COUNT(DISTINCT s) c, LAST_VALUE(s) d \
+     FROM TABLE(HOP(TABLE t, DESCRIPTOR(ts), INTERVAL '10' SECOND, {size})) GROUP BY few, window_start, window_end",
+    "SELECT COUNT(DISTINCT s) c \
+     FROM TABLE(CUMULATE(TABLE t, DESCRIPTOR(ts), INTERVAL '10' SECOND, {size})) GROUP BY window_start, window_end",
+    "SELECT COUNT(*) c FROM TABLE(SESSION(TABLE t PARTITION BY few, DESCRIPTOR(ts), INTERVAL '0.5' SECOND)) \
+     GROUP BY few, window_start, window_end",
+    "SELECT a FROM t MATCH_RECOGNIZE (PARTITION BY few ORDER BY ts MEASURES A.id AS a \
+     PATTERN (A B) DEFINE B AS B.k > A.k)",
+];
+
+/// One row per second.
+fn write_table(path: &Path, rows: u64) {
+    let (mut random, mut text) = (Random(7), String::new());
+    for id in 0..rows {
+        let (k, few, ts) = (random.below(rows / 2), random.below(2), at(id as i64 * 1000).replace('T', " "));
+        writeln!(text, "{id},{k},{few},{id},{ts}").unwrap();
+    }
+    std::fs::write(path, text).unwrap();
+}
+
+fn steps_of(path: &Path, rows: u64, query: &str) -> u64 {
+    let script = format!(
+        "CREATE TABLE t (id BIGINT, k INT, few INT, s STRING, ts TIMESTAMP(3), p AS PROCTIME(), \
+           WATERMARK FOR ts AS ts - INTERVAL '1' DAY) \
+           WITH ('connector' = 'filesystem', 'path' = '{}', 'format' = 'csv');
+         CREATE VIEW counts AS SELECT k, COUNT(*) n FROM t GROUP BY k;
+         CREATE VIEW updates AS SELECT id, k, few, s \
+           FROM (SELECT id, k, few, s, ROW_NUMBER() OVER (PARTITION BY k ORDER BY id DESC) r FROM t) WHERE r = 1;
+         CREATE TABLE results WITH ('connector' = 'blackhole') AS {}",
+        path.display(),
+        query.replace("{size}", &format!("INTERVAL '{}' MINUTE", rows / 60)),
+    );
+    let before = steps();
+    run(&script, 1);
+    steps() - before
+}
+
+fn check_all() {
+    let directory = tempfile::tempdir().unwrap();
+    let tables = [ROWS, FACTOR * ROWS].map(|rows| (directory.path().join(format!("{rows}.csv")), rows));
+    tables.iter().for_each(|(path, rows)| write_table(path, *rows));
+    let mut superlinear = String::new();
+    for query in QUERIES {
+        let [small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
+        assert!(small >= ROWS / 2, "only {small} steps were counted in {query}");
+        // A logarithmic factor passes.
+        if 2 * large > 3 * FACTOR * small {
+            writeln!(superlinear, "{small} steps, and {large} for {FACTOR} times the rows: {query}").unwrap();
+        }
+    }
+    assert!(superlinear.is_empty(), "{superlinear}");
+
+    let (path, rows) = &tables[0];
+    let three = "SELECT JSON_VALUE(s, '$.a') a, JSON_VALUE(s, '$.b') b, JSON_EXISTS(s, '$[0]') c FROM t";
+    assert_eq!(steps_of(path, *rows, three), *rows, "each row is parsed once");
+}
+
+#[test]
+fn steps_grow_linearly_with_the_rows() {
+    if std::env::var_os(CHILD).is_some() {
+        return check_all();
+    }
+    let child = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "complexity::steps_grow_linearly_with_the_rows"])
+        .env(CHILD, "1")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success() && report.contains("1 passed"), "{report}");
+}
