@@ -29,7 +29,7 @@ def check_catalog(database, options, shown, refused):
 
 
 def test_postgres_catalog(postgres):
-    postgres.ask("CREATE SCHEMA sales; CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE odd (a INT[]); "
+    postgres.ask("CREATE SCHEMA sales; CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE odd (a POINT); "
                  "CREATE TABLE orders (id BIGINT PRIMARY KEY, note VARCHAR(9), n NUMERIC(5, 2), at TIMESTAMP(3), m mood, j JSONB, ok BOOLEAN, c CHAR(2)); "
                  "INSERT INTO orders VALUES (1, 'one', 1.5, '2024-02-29 10:00', 'ok', '[1]', true, 'ab'); "
                  'CREATE VIEW sales."Few" AS SELECT id, now() AS tz, 1.5::numeric AS n FROM orders')
@@ -37,7 +37,7 @@ def test_postgres_catalog(postgres):
     shown = {"SHOW DATABASES": ["postgres"], "SHOW TABLES": ["public.odd", "public.orders", "sales.Few"],
              "SELECT * FROM orders": ["1,one,1.5,2024-02-29 10:00:00,ok,[1],true,ab"],
              "SELECT id FROM c.postgres.`sales.Few` WHERE tz > TO_TIMESTAMP_LTZ(0, 3) AND n = 1.5": ["1"]}
-    check_catalog(postgres, options, shown, {"SELECT * FROM odd": "of type integer[]"})
+    check_catalog(postgres, options, shown, {"SELECT * FROM odd": "of type point"})
 
 
 def test_mariadb_catalog(mariadb):

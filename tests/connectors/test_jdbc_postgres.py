@@ -76,6 +76,26 @@ def test_values_are_escaped(runner):
     runner.stored(runner.table("parted", "id INT") + "INSERT INTO parted VALUES (1), (2);", "SELECT COUNT(*) FROM part", ["2"])
 
 
+def test_arrays(runner: JdbcRunner) -> None:
+    """Arrays of each element type are read and written back unchanged, including NULL and empty ones."""
+    columns = {"i int": "INT", "t text": "STRING", "b boolean": "BOOLEAN", "y bytea": "BYTES", "n numeric(5, 2)": "DECIMAL(5, 2)",
+               "z timestamptz(3)": "TIMESTAMP_LTZ(3)", "d date": "DATE"}
+    stored = ", ".join(f"{column}[]" for column in columns)
+    runner.database.ask(
+        f"CREATE TABLE arrays (id int PRIMARY KEY, {stored}); CREATE TABLE appended (LIKE arrays); CREATE TABLE upserted (LIKE arrays INCLUDING ALL); "
+        "INSERT INTO arrays VALUES (1, '{4,NULL,-5}', ARRAY['a, b', '', NULL, 'NULL', E'\"{\\\\}\\n\\t'], '{t,f}', ARRAY['\\x00ff'::bytea], '{1.25}', "
+        "'{2026-01-01 10:00:00.5+02}', '{2024-02-29}'), (2, '{}', '{}', '{}', '{}', '{}', '{}', '{}'); INSERT INTO arrays (id) VALUES (3)")
+    declared = "id INT, " + ", ".join(f"{column[0]} ARRAY<{kind}>" for column, kind in columns.items())
+    source = runner.table("arrays", declared)
+    for sink, key in [("appended", ""), ("upserted", ", PRIMARY KEY (id) NOT ENFORCED")]:
+        runner.stored(source + runner.table(sink, declared + key) + f"INSERT INTO {sink} SELECT * FROM arrays;",
+                      f"SELECT COUNT(*) FROM (TABLE arrays INTERSECT TABLE {sink}) AS same", ["3"])
+    runner.database.ask("CREATE TABLE found (k int, n int)")
+    lookup = "INSERT INTO found SELECT k, CARDINALITY(a.t) FROM (SELECT k, PROCTIME() AS p FROM (VALUES (1), (2)) AS v (k)) AS v " \
+        "JOIN arrays FOR SYSTEM_TIME AS OF v.p AS a ON a.id = v.k;"
+    runner.stored(source + runner.table("found", "k INT, n INT") + lookup, "SELECT * FROM found ORDER BY k", ["1,5", "2,0"])
+
+
 def test_keys_that_compare_equal(runner):
     """Keys that the column holds equal: the later row counts, whether they come in one batch or not."""
     ask = runner.database.ask

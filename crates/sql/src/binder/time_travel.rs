@@ -54,7 +54,7 @@ impl Binder<'_> {
         let (current, path) = self.named(name, &hints, None)?;
         if named_table(&current, &path).is_none_or(|table| table.connector() != CONNECTOR) {
             let message = format!(
-                "Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables, and {name} is none"
+                "Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables; {name} is not one"
             );
             return Err(SqlError::validation(message, name.span()));
         }

@@ -1,6 +1,7 @@
 //! The parts of the crate from outside: operators one at a time without a runtime, statements, functions.
 
 mod aggregate;
+mod batch_frames;
 mod calc;
 mod calc_sink_kinds;
 mod calc_unnest;
@@ -33,9 +34,13 @@ mod plan_temporal;
 mod rank;
 mod reassign;
 mod restore_memory;
+mod script_support;
 mod session;
+mod settings;
 mod sort;
 mod spilling;
+mod statements;
+mod time_queries;
 mod ttl;
 mod upgrade;
 mod wide_keys;

@@ -281,7 +281,6 @@ fn refusals_name_the_construct_and_its_place() {
     for query in [
         "INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction",
         "SELECT COUNT(*) FROM TABLE(TUMBLE((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end",
-        "SELECT COUNT(*) FROM TABLE(HOP(TABLE bid, DESCRIPTOR(`dateTime`), INTERVAL '3' SECOND, INTERVAL '10' SECOND)) GROUP BY window_start, window_end",
         "SELECT *, ROW_NUMBER() OVER (PARTITION BY auction ORDER BY `dateTime`) AS rn FROM bid",
         "SELECT id FROM clicks ORDER BY id",
     ] {
@@ -404,11 +403,6 @@ fn refusals_name_the_construct_and_its_place() {
            |
          1 | SELECT COUNT(*) FROM TABLE(TUMBLE((SELECT a.`dateTime` AS ts FROM clicks AS a JOIN clicks AS p ON a.id = p.id), DESCRIPTOR(ts), INTERVAL '1' SECOND)) GROUP BY window_start, window_end
            | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-
-        1:1: HOP table function based aggregate requires size must be an integral multiple of slide, but got size 10000 ms and slide 3000 ms
-           |
-         1 | SELECT COUNT(*) FROM TABLE(HOP(TABLE bid, DESCRIPTOR(`dateTime`), INTERVAL '3' SECOND, INTERVAL '10' SECOND)) GROUP BY window_start, window_end
-           | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
         1:1: cannot read bid: No such file or directory (os error 2)
            |

@@ -168,13 +168,6 @@ fn refusals_name_what_is_missing_and_its_place() {
         text.push_str(&text_of);
         text.push_str("\n\n");
     }
-    let query = "SELECT * FROM (SELECT currency, COUNT(*) AS n, PROCTIME() AS p FROM history GROUP BY currency) AS o JOIN rates FOR \
-                 SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency";
-    match session().execute(&parse_script(query).expect("SQL")[0].node) {
-        Ok(other) => panic!("{other:?}"),
-        Err(error) => text.push_str(&error.render(query, None)),
-    }
-    text.push_str("\n\n");
     expect_test::expect![[r#"
         1:40: Temporal Table Join requires primary key in versioned table, but no primary key can be found; declare PRIMARY KEY (…) NOT ENFORCED on it, or keep the last row of each key by ROW_NUMBER() OVER (PARTITION BY key ORDER BY rowtime DESC) = 1
            |
@@ -221,7 +214,7 @@ fn refusals_name_what_is_missing_and_its_place() {
          1 | EXPLAIN SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.amount AS r ON o.currency = r.currency
            |                                                                    ^^^^^^^^
 
-        1:23: Temporal table can only be used in temporal join and only supports 'FOR SYSTEM_TIME AS OF' left table's time attribute field: SELECT … FROM a JOIN b FOR SYSTEM_TIME AS OF a.time ON …
+        1:23: Time travel (FOR SYSTEM_TIME AS OF a constant) is supported only for Iceberg tables; rates is not one
            |
          1 | EXPLAIN SELECT * FROM rates FOR SYSTEM_TIME AS OF TIMESTAMP '2024-01-01 00:00:00'
            |                       ^^^^^
@@ -264,11 +257,6 @@ fn refusals_name_what_is_missing_and_its_place() {
            +- Exchange(distribution=[hash[id]])
               +- Calc(select=[id, currency, amount, ts, PROCTIME() AS p])
                  +- TableSourceScan(table=[[default_catalog, default_database, orders, watermark=[(ts - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[id, currency, amount, ts])
-
-        1:1: LookupJoin(table=[default_catalog.default_database.rates], joinType=[InnerJoin], lookup=[currency=currency], select=[currency, n, currency, rate, active, mtime]) doesn't support consuming update changes which is produced by node GroupAggregate(groupBy=[currency], select=[currency, COUNT(*) AS EXPR$0])
-           |
-         1 | SELECT * FROM (SELECT currency, COUNT(*) AS n, PROCTIME() AS p FROM history GROUP BY currency) AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency
-           | ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
     "#]].assert_eq(&text);
 }

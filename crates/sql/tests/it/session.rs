@@ -21,6 +21,11 @@ pub(crate) fn run_job(job: PlannedJob) {
 
 /// Runs a job to its end, with its checkpoints in `storage`.
 pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) {
+    try_job_on(job, storage, lineage).expect("the job runs");
+}
+
+/// The same for a job that may fail.
+pub(crate) fn try_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) -> Result<(), String> {
     let config = JobConfig {
         name: job.name,
         lineage,
@@ -40,7 +45,8 @@ pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: S
         cancellation: Default::default(),
     };
     let handle = start(job.graph, config, storage, None).expect("the job starts");
-    assert_eq!(handle.wait().expect("the job runs"), JobStatus::Finished);
+    assert_eq!(handle.wait().map_err(|error| error.to_string())?, JobStatus::Finished);
+    Ok(())
 }
 
 /// Runs a script.

@@ -55,6 +55,26 @@ impl Lake {
 }
 
 #[test]
+fn time_travel_reads_the_snapshot_of_a_time_in_the_session_zone() {
+    let lake = Lake::new("CREATE TABLE t (id INT); INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)");
+    lake.change("t", |metadata| {
+        // 2026-01-01 at 10:00 and at 11:00 UTC.
+        for (at, time_ms) in [1_767_261_600_000_i64, 1_767_265_200_000].into_iter().enumerate() {
+            metadata["snapshot-log"][at]["timestamp-ms"] = time_ms.into();
+        }
+    });
+    let past = "t FOR SYSTEM_TIME AS OF TIMESTAMP '2026-01-01 11:30:00'";
+    assert_eq!(lake.rows(&format!("SELECT id FROM {past}")), ["1", "2"]);
+    assert_eq!(
+        lake.rows(&format!("SET 'table.local-time-zone' = 'Europe/Berlin'; SELECT id FROM {past}")),
+        ["1"]
+    );
+    let joined =
+        format!("SELECT a.id, b.id FROM t AS a JOIN {past} - INTERVAL '1' HOUR AS b ON a.id >= b.id");
+    assert_eq!(lake.rows(&joined), ["1,1", "2,1"]);
+}
+
+#[test]
 fn rows_are_appended_overwritten_and_read_as_they_were() {
     let lake = Lake::new(
         "CREATE TABLE t (id INT, r ROW<a STRING, b ARRAY<INT>>, p STRING) PARTITIONED BY (p)

@@ -552,3 +552,6 @@ impl KeyedLogic for FiringState {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

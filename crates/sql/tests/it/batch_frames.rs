@@ -1,0 +1,125 @@
+//! RANGE frames, LAG and LEAD in batch mode, against their definitions on random rows.
+
+use crate::script_support::Scripts;
+use crate::window::Random;
+
+const ROWS: usize = 30;
+
+/// A session with `t (id, k, back)`, and the values of `k` in quarters and of `back`. Some are NULL.
+fn table(seed: u64) -> (Scripts, Vec<Option<i64>>, Vec<Option<i64>>) {
+    let mut random = Random(seed);
+    let mut column = |count: u64, least: i64| -> Vec<Option<i64>> {
+        (0..ROWS).map(|_| (random.below(5) > 0).then(|| random.below(count) as i64 + least)).collect()
+    };
+    let (keys, backs) = (column(40, -10), column(7, -2));
+    let json = |value: Option<f64>| value.map_or("null".to_owned(), |value| value.to_string());
+    let line = |id: usize| {
+        let (k, back) = (json(keys[id].map(|k| k as f64 / 4.0)), json(backs[id].map(|back| back as f64)));
+        format!("{{\"id\":{id},\"k\":{k},\"back\":{back}}}\n")
+    };
+    let mut scripts = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
+    scripts.table("t", "id INT, k DECIMAL(6, 2), back INT", "json", &(0..ROWS).map(line).collect::<String>());
+    (scripts, keys, backs)
+}
+
+fn sorted(rows: impl Iterator<Item = String>) -> Vec<String> {
+    let mut rows: Vec<String> = rows.collect();
+    rows.sort();
+    rows
+}
+
+/// The SQL for a bound that is so many quarters away; `None`: unbounded.
+fn bound(quarters: Option<i64>, unbounded: &str, distance: fn(i64) -> String) -> String {
+    match quarters {
+        None => format!("UNBOUNDED {unbounded}"),
+        Some(0) => "CURRENT ROW".to_owned(),
+        Some(quarters) => {
+            format!("{} {}", distance(quarters.abs()), if quarters < 0 { "PRECEDING" } else { "FOLLOWING" })
+        }
+    }
+}
+
+#[test]
+fn a_range_frame_holds_the_rows_within_its_offsets_and_null_is_near_only_itself() {
+    const FRAMES: [(Option<i64>, Option<i64>); 6] = [
+        (Some(-6), Some(0)),
+        (Some(-4), Some(9)),
+        (Some(3), None),
+        (None, Some(-5)),
+        (Some(2), Some(7)),
+        (Some(-9), Some(-1)),
+    ];
+    type Distance = fn(i64) -> String;
+    let types: [(&str, Distance); 4] = [
+        ("k", |quarters| (quarters as f64 / 4.0).to_string()),
+        ("CAST(k AS DOUBLE)", |quarters| (quarters as f64 / 4.0).to_string()),
+        ("CAST(k * 4 AS INT)", |quarters| format!("{quarters}.0")),
+        ("TIMESTAMPADD(SECOND, CAST(k * 4 AS INT), TIMESTAMP '2026-01-01 00:00:00.000001')", |quarters| {
+            format!("INTERVAL '{quarters}' SECOND")
+        }),
+    ];
+    for (seed, (key, distance)) in (1..).zip(types) {
+        let (mut scripts, keys, _) = table(seed);
+        for (direction, sign) in [("ASC", 1), ("DESC", -1)] {
+            for (nulls, null_position) in [("FIRST", -1_000), ("LAST", 1_000)] {
+                let call = |(start, end)| {
+                    let (start, end) =
+                        (bound(start, "PRECEDING", distance), bound(end, "FOLLOWING", distance));
+                    format!(
+                        "COUNT(*) OVER (ORDER BY v {direction} NULLS {nulls} RANGE BETWEEN {start} AND {end})"
+                    )
+                };
+                let position = |key: &Option<i64>| key.map_or(null_position, |key| key * sign);
+                let count = |own: &Option<i64>, (start, end): (Option<i64>, Option<i64>)| {
+                    let edge = |offset: i64| position(own) + if own.is_some() { offset } else { 0 };
+                    let is_inside = |at: &i64| {
+                        start.is_none_or(|start| *at >= edge(start)) && end.is_none_or(|end| *at <= edge(end))
+                    };
+                    keys.iter().map(position).filter(is_inside).count().to_string()
+                };
+                let row = |(id, own)| format!("{id}, {}", FRAMES.map(|frame| count(own, frame)).join(", "));
+                let query =
+                    format!("SELECT id, {} FROM (SELECT id, {key} AS v FROM t)", FRAMES.map(call).join(", "));
+                assert_eq!(scripts.rows(&query), sorted(keys.iter().enumerate().map(row)), "{query}");
+            }
+        }
+    }
+}
+
+#[test]
+fn lag_and_lead_use_the_offset_of_each_row() {
+    let (mut scripts, _, backs) = table(9);
+    let shifted = |id: usize, direction: i64| match backs[id].map(|back| id as i64 + back * direction) {
+        None => "null".to_owned(),
+        Some(at) => (if (0..ROWS as i64).contains(&at) { at } else { -1 }).to_string(),
+    };
+    assert_eq!(
+        scripts.rows(
+            "SELECT id, LAG(id, back, -1) OVER w, LEAD(id, back, -1) OVER w FROM t WINDOW w AS (ORDER BY id)"
+        ),
+        sorted((0..ROWS).map(|id| format!("{id}, {}, {}", shifted(id, -1), shifted(id, 1))))
+    );
+}
+
+#[test]
+fn a_fraction_is_an_offset_only_in_a_range_of_numbers() {
+    let (mut scripts, ..) = table(1);
+    scripts.fails("SELECT COUNT(*) OVER (ORDER BY k ROWS 1.5 PRECEDING) FROM t", "needs a number of rows");
+    let plan = scripts.changes(
+        "EXPLAIN SELECT COUNT(*) OVER (ORDER BY k RANGE BETWEEN 0.05 PRECEDING AND 2 FOLLOWING) FROM t",
+    );
+    assert!(plan[0].contains("RANGE BETWEEN 0.05 PRECEDING AND 2.00 FOLLOWING"), "{plan:?}");
+}
+
+#[test]
+fn a_streaming_top_n_whose_n_is_a_column_ends_with_the_rows_of_batch_mode() {
+    let (mut scripts, ..) = table(3);
+    for (order, bound) in [("id DESC", "n <= back"), ("k, id", "back > n"), ("k DESC, id", "n = back")] {
+        let query = format!(
+            "SELECT id, n FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY MOD(id, 7) ORDER BY {order}) AS n FROM t) WHERE {bound}"
+        );
+        let expected = scripts.rows(&format!("SET 'execution.runtime-mode' = 'batch'; {query}"));
+        assert!(!expected.is_empty(), "{query}");
+        assert_eq!(scripts.rows(&format!("SET 'execution.runtime-mode' = 'streaming'; {query}")), expected);
+    }
+}

@@ -1,0 +1,108 @@
+//! Runs scripts over files in a temporary directory, and returns the rows of their queries.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::job::new_lineage;
+use streamkeeper_sql::config;
+use streamkeeper_sql::operators::harness::rows;
+use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::session::{Session, StatementResult};
+
+use crate::session::try_job_on;
+
+#[derive(Default)]
+struct Changes(Mutex<Vec<String>>);
+
+impl RowConsumer for Changes {
+    fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
+        self.0.lock().unwrap().extend(rows(&[batch]));
+        Ok(())
+    }
+}
+
+/// A session whose relative paths are in a temporary directory.
+pub(crate) struct Scripts {
+    pub(crate) directory: tempfile::TempDir,
+    pub(crate) session: Session,
+}
+
+impl Scripts {
+    pub(crate) fn new(setup: &str) -> Self {
+        let (directory, mut session) = (tempfile::tempdir().unwrap(), Session::new(config::new()));
+        session.set_base_directory(directory.path().to_owned());
+        let mut scripts = Self { directory, session };
+        scripts.changes(&format!("SET 'parallelism.default' = '1'; {setup}"));
+        scripts
+    }
+
+    /// Declares a table over a file with this content.
+    pub(crate) fn table(&mut self, name: &str, columns: &str, format: &str, content: &str) {
+        std::fs::write(self.directory.path().join(name), content).unwrap();
+        let options = format!("'connector' = 'filesystem', 'path' = '{name}', 'format' = '{format}'");
+        self.changes(&format!("CREATE TABLE {name} ({columns}) WITH ({options})"));
+    }
+
+    /// The output of the last statement: the changes of a query, rows with `|` between values, or a text.
+    fn run(&mut self, script: &str) -> Result<Vec<String>, String> {
+        let mut output = Vec::new();
+        for statement in parse_script(script).map_err(|error| error.message)? {
+            let changes = Arc::new(Changes::default());
+            self.session.collect_into(Some(changes.clone()));
+            output = match self.session.execute(&statement.node).map_err(|error| error.message)? {
+                StatementResult::Job(job) => {
+                    let lineage = new_lineage();
+                    try_job_on(*job, CheckpointStorage::in_memory(&lineage).unwrap(), lineage)?;
+                    std::mem::take(&mut *changes.0.lock().unwrap())
+                }
+                StatementResult::Table { rows, .. } => rows.iter().map(|row| row.join("|")).collect(),
+                StatementResult::Text(text) => vec![text],
+                StatementResult::Ok(_) => Vec::new(),
+            };
+        }
+        Ok(output)
+    }
+
+    #[track_caller]
+    pub(crate) fn changes(&mut self, script: &str) -> Vec<String> {
+        self.run(script).unwrap_or_else(|error| panic!("{script}: {error}"))
+    }
+
+    /// The rows that the changes of the last query add up to, sorted, as `1, a`.
+    #[track_caller]
+    pub(crate) fn rows(&mut self, script: &str) -> Vec<String> {
+        let mut counts: BTreeMap<String, isize> = BTreeMap::new();
+        for change in self.changes(script) {
+            let count = counts.entry(change[3..change.len() - 1].to_owned()).or_default();
+            *count += if change.starts_with('+') { 1 } else { -1 };
+            assert!(*count >= 0, "{script}: {change} retracts a row that is not there");
+        }
+        counts.into_iter().flat_map(|(row, count)| vec![row; count.unsigned_abs()]).collect()
+    }
+
+    #[track_caller]
+    pub(crate) fn fails(&mut self, script: &str, expected: &str) {
+        let error = self.run(script).expect_err(script);
+        assert!(error.contains(expected), "{script}: {error}");
+    }
+}
+
+/// Debezium events for rows `(id, n)`, each as the row before and the row after.
+pub(crate) fn debezium(events: &[[Option<(i32, i32)>; 2]]) -> String {
+    let row = |row: Option<(i32, i32)>| {
+        row.map_or("null".to_owned(), |(id, n)| format!(r#"{{"id":{id},"n":{n}}}"#))
+    };
+    let event = |[before, after]: &[Option<(i32, i32)>; 2]| {
+        let op = match (before, after) {
+            (None, _) => "c",
+            (_, None) => "d",
+            _ => "u",
+        };
+        format!("{{\"op\":\"{op}\",\"before\":{},\"after\":{}}}\n", row(*before), row(*after))
+    };
+    events.iter().map(event).collect()
+}

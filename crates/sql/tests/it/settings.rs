@@ -1,0 +1,131 @@
+//! The `table.*` keys that change results.
+
+use crate::script_support::{Scripts, debezium};
+use crate::session::lines;
+
+#[test]
+fn duplicate_change_events_count_once() {
+    let mut scripts = Scripts::new("SET 'table.exec.source.cdc-events-duplicate' = 'true'");
+    let (create, update, delete) = ([None, Some((1, 3))], [Some((1, 3)), Some((1, 5))], [Some((2, 4)), None]);
+    let rekey = [Some((1, 5)), Some((9, 5))];
+    let events =
+        debezium(&[create, create, [None, Some((2, 4))], update, update, delete, delete, rekey, rekey]);
+    scripts.table("fares", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", "debezium-json", &events);
+    assert_eq!(
+        scripts.changes("SELECT * FROM fares"),
+        ["+I[1, 3]", "+I[2, 4]", "-U[1, 3]", "+U[1, 5]", "-D[2, 4]", "-D[1, 5]", "+I[9, 5]"]
+    );
+    assert_eq!(scripts.rows("SET 'parallelism.default' = '3'; SELECT COUNT(*), SUM(n) FROM fares"), ["1, 5"]);
+    scripts.table("keyless", "id INT, n INT", "debezium-json", &events);
+    scripts.fails("SELECT * FROM keyless", "requires the changelog sources to define a PRIMARY KEY");
+}
+
+/// Copies JSON rows of type `from` into a column of type `to`, with these `table.exec.sink.…` settings.
+fn copy(from: &str, to: &str, values: &[&str], settings: &[(&str, &str)]) -> (Scripts, &'static str) {
+    let set = |(key, value): &(&str, &str)| format!("SET 'table.exec.sink.{key}-enforcer' = '{value}';");
+    let mut scripts = Scripts::new(&format!(
+        "{} CREATE TABLE out (c {to}) WITH ('connector' = 'filesystem', 'path' = 'out', 'format' = 'json')",
+        settings.iter().map(set).collect::<String>()
+    ));
+    let rows: String = values.iter().map(|value| format!("{{\"c\":{value}}}\n")).collect();
+    scripts.table("input", &format!("c {from}"), "json", &rows);
+    (scripts, "INSERT INTO out SELECT * FROM input")
+}
+
+fn written((mut scripts, insert): (Scripts, &str)) -> Vec<String> {
+    scripts.changes(insert);
+    let values = lines(&scripts.directory.path().join("out"));
+    values.iter().map(|line| line["{\"c\":".len()..line.len() - 1].to_owned()).collect()
+}
+
+#[test]
+fn not_null_is_enforced_as_deep_as_requested() {
+    let (from, to) = ("ROW<a INT, b ARRAY<ROW<x INT>>>", "ROW<a INT NOT NULL, b ARRAY<ROW<x INT NOT NULL>>>");
+    let rows = [
+        "null",
+        r#"{"a":1,"b":[null,{"x":1}]}"#,
+        r#"{"a":2,"b":[{"x":1},{"x":null}]}"#,
+        r#"{"a":null,"b":null}"#,
+    ];
+    for (depth, kept) in [("IGNORE", 4), ("rows", 3), ("ROWS_AND_COLLECTIONS", 2)] {
+        let settings = [("nested-constraint", depth), ("not-null", "drop")];
+        assert_eq!(written(copy(from, to, &rows, &settings)), rows[..kept], "{depth}");
+    }
+    for (depth, column) in [("ROWS", "c.a"), ("ROWS_AND_COLLECTIONS", "c.b[1].x")] {
+        let (mut scripts, insert) = copy(from, to, &rows, &[("nested-constraint", depth)]);
+        scripts.fails(insert, &format!("Column '{column}' is NOT NULL"));
+    }
+    let settings = [("nested-constraint", "ROWS_AND_COLLECTIONS")];
+    let (mut scripts, insert) =
+        copy("MAP<STRING, INT>", "MAP<STRING, INT NOT NULL>", &[r#"{"k":null}"#], &settings);
+    scripts.fails(insert, "Column 'c[value]' is NOT NULL");
+}
+
+#[test]
+fn lengths_are_enforced_on_request() {
+    let (row, rows) = ("ROW<f CHAR(3), v VARCHAR(2)>", [r#"{"f":"é","v":"abc"}"#, "null"]);
+    let trim = [("type-length", "TRIM_PAD"), ("nested-constraint", "ROWS")];
+    assert_eq!(written(copy(row, row, &rows, &trim)), ["null", r#"{"f":"é  ","v":"ab"}"#]);
+    assert_eq!(written(copy(row, row, &rows, &trim[..1])), ["null", rows[0]]);
+    assert_eq!(written(copy("VARCHAR(2)", "VARCHAR(2)", &["\"abc\""], &trim[..1])), ["\"ab\""]);
+    let (array, deep) = ("ARRAY<VARCHAR(2)>", ("nested-constraint", "ROWS_AND_COLLECTIONS"));
+    let (mut scripts, insert) = copy(array, array, &[r#"["a","abc"]"#], &[("type-length", "ERROR"), deep]);
+    scripts.fails(insert, "Column 'c[1]' is VARCHAR(2), however, a string of length 3");
+    let (mut scripts, insert) = copy(array, array, &[], &[trim[0], deep]);
+    scripts.fails(insert, "Trimming and/or padding is not supported");
+}
+
+#[test]
+fn an_upsert_sink_with_another_key_is_materialized_or_rejected_on_request() {
+    let mut scripts = Scripts::new(
+        "CREATE TABLE out (n INT, id INT, PRIMARY KEY (n) NOT ENFORCED)
+         WITH ('connector' = 'jdbc', 'url' = 'jdbc:postgresql://127.0.0.1/unused', 'table-name' = 'out')",
+    );
+    scripts.table("input", "id INT, n INT, PRIMARY KEY (id) NOT ENFORCED", "debezium-json", "");
+    let explain =
+        |columns| format!("EXPLAIN JSON_EXECUTION_PLAN INSERT INTO out SELECT {columns} FROM input");
+    for (mode, expected) in [("NONE", [false, false]), ("AUTO", [true, false]), ("FORCE", [true, true])] {
+        scripts.changes(&format!("SET 'table.exec.sink.upsert-materialize' = '{mode}'"));
+        let has_materializer = |columns| scripts.changes(&explain(columns))[0].contains("SinkMaterializer");
+        assert_eq!(["n, id", "id, n"].map(has_materializer), expected, "{mode}");
+    }
+    scripts.changes(&format!("SET 'table.exec.sink.require-on-conflict' = 'true'; {}", explain("id, n")));
+    scripts.fails(&explain("n, id"), "upsert key that differs from the primary key");
+    scripts.changes(&format!("{} ON CONFLICT DO DEDUPLICATE", explain("n, id")));
+}
+
+#[test]
+fn a_sort_has_the_default_limit_in_batch_mode() {
+    let mut scripts = Scripts::new("SET 'table.exec.sort.default-limit' = '2'");
+    let query = "SELECT n FROM (VALUES (3), (1), (2), (4)) AS t (n) ORDER BY n";
+    assert_eq!(scripts.rows(query).len(), 4);
+    assert_eq!(scripts.rows(&format!("SET 'execution.runtime-mode' = 'batch'; {query}")), ["1", "2"]);
+    assert_eq!(scripts.rows(&format!("{query} LIMIT 3")), ["1", "2", "3"]);
+}
+
+#[test]
+fn a_legacy_cast_neither_fails_nor_trims() {
+    let mut scripts = Scripts::new("");
+    scripts.table("t", "s STRING", "csv", "12\nwxyz\n");
+    let query = "SELECT CAST(s AS INT), CAST(s AS CHAR(3)) FROM t";
+    scripts.fails(query, "wxyz");
+    let legacy = format!("SET 'table.exec.legacy-cast-behaviour' = 'enabled'; {query}");
+    assert_eq!(scripts.rows(&legacy), ["12, 12", "null, wxyz"]);
+}
+
+#[test]
+fn a_star_omits_virtual_metadata_on_request() {
+    let mut scripts = Scripts::new("");
+    let columns = "n INT, `file.size` BIGINT METADATA VIRTUAL, name STRING METADATA FROM 'file.name' VIRTUAL";
+    scripts.table("t", columns, "csv", "7\n");
+    let [default, aliased] =
+        ["DEFAULT", "ALIASED"].map(|kind| format!("EXCLUDE_{kind}_VIRTUAL_METADATA_COLUMNS"));
+    for (strategy, expected) in
+        [(default.clone(), "7, t"), (aliased.clone(), "7, 2"), (format!("{default};{aliased}"), "7")]
+    {
+        let query = format!("SET 'table.column-expansion-strategy' = '{strategy}'; SELECT * FROM t");
+        assert_eq!(scripts.rows(&query), [expected]);
+    }
+    assert_eq!(scripts.rows("SELECT * FROM (SELECT b.*, b.name FROM t AS a, t AS b)"), ["7, t"]);
+    scripts.fails("SET 'table.column-expansion-strategy' = 'NONE'", "but found NONE");
+}
