@@ -46,6 +46,7 @@ const EARLY_FIRE_DELAY: &str = "table.exec.emit.early-fire.delay";
 const LATE_FIRE_ENABLED: &str = "table.exec.emit.late-fire.enabled";
 const LATE_FIRE_DELAY: &str = "table.exec.emit.late-fire.delay";
 const ALLOW_LATENESS: &str = "table.exec.emit.allow-lateness";
+const NON_DETERMINISTIC_UPDATES: &str = "table.optimizer.non-deterministic-update.strategy";
 const SORT_DEFAULT_LIMIT: &str = "table.exec.sort.default-limit";
 const LEGACY_CAST: &str = "table.exec.legacy-cast-behaviour";
 const COLUMN_EXPANSION: &str = "table.column-expansion-strategy";
@@ -158,6 +159,12 @@ pub const SETTINGS: &[Setting] = &[
     setting(LATE_FIRE_DELAY, Kind::Duration, "", "delay of a late result; 0: one for every row"),
     setting(ALLOW_LATENESS, Kind::Duration, "", "how long a closed window accepts rows, with late firing")
         .otherwise("the state TTL"),
+    setting(
+        NON_DETERMINISTIC_UPDATES,
+        Kind::OneOf(&["IGNORE", "TRY_RESOLVE"]),
+        "IGNORE",
+        "whether a [lookup join](sql.md#joins) of updating input stores its results, to retract them exactly",
+    ),
     setting(
         SORT_DEFAULT_LIMIT,
         Kind::Integer(-1, i32::MAX as i64),
@@ -435,6 +442,7 @@ pub(crate) fn query_settings(config: &Config) -> QuerySettings {
             allowed_lateness: duration(ALLOW_LATENESS).unwrap_or_else(|| state_ttl(config)),
         },
         legacy_casts: is(config, LEGACY_CAST, "ENABLED"),
+        resolves_updates: is(config, NON_DETERMINISTIC_UPDATES, "TRY_RESOLVE") && !is_batch(config),
         excludes_default_metadata: excludes(EXCLUDE_DEFAULT_METADATA),
         excludes_aliased_metadata: excludes(EXCLUDE_ALIASED_METADATA),
     }

@@ -105,6 +105,9 @@ impl Binder<'_> {
         let mut codes = Vec::new();
         for entry in texts.chunks_exact(2) {
             for key in entry[0].split(',').map(str::trim) {
+                if !reads && codes.iter().any(|(_, known)| kind(key) == Ok(*known)) {
+                    return Err(wrong(&format!("Duplicate change operation: '{key}' in op_mapping")));
+                }
                 codes.push(if reads {
                     (key.to_owned(), kind(&entry[1])?)
                 } else {

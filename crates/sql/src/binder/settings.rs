@@ -21,6 +21,8 @@ pub(crate) struct QuerySettings {
     pub(crate) emit: EmitStrategy,
     /// `table.exec.legacy-cast-behaviour`.
     pub(crate) legacy_casts: bool,
+    /// `table.optimizer.non-deterministic-update.strategy` is `TRY_RESOLVE`.
+    pub(crate) resolves_updates: bool,
     /// `*` omits virtual metadata columns that are named after their keys.
     pub(crate) excludes_default_metadata: bool,
     /// `*` omits the other virtual metadata columns.

@@ -14,10 +14,11 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::optimizer::optimize;
+use crate::plan::changelog::is_changelog;
 use crate::plan::join::equalities;
 use crate::plan::join_keys::{lookup_keys, narrowed_equality};
 use crate::plan::spec::JoinKind;
-use crate::plan::versions::{hides_versions, projected_table, unique_key};
+use crate::plan::versions::{hides_versions, projected_table, row_key, unique_key};
 use crate::plan::{Column, Node, Plan, Schema, all_columns};
 
 impl Binder<'_> {
@@ -65,7 +66,10 @@ impl Binder<'_> {
             versioned(left, right, kind, condition, time, place)?
         } else {
             check_lookup(&right, &condition, left.schema.len(), place)?;
-            Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition }
+            let stores_results = self.names.settings().resolves_updates && is_changelog(&left);
+            let stored_by =
+                if stores_results { result_key(&left, &right, &condition, place.0)? } else { Vec::new() };
+            Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition, stored_by }
         };
         let mut plan = Plan { node, schema };
         if added > 0 {
@@ -218,6 +222,23 @@ fn check_lookup(
     let message =
         format!("Temporal table join requires an equality condition on fields of table [{}]", table.name());
     Err(SqlError::validation(message, place.1))
+}
+
+/// The left columns that identify a row of a lookup join.
+fn result_key(
+    left: &Plan,
+    right: &Plan,
+    condition: &[ScalarExpr],
+    span: Span,
+) -> Result<Vec<usize>, SqlError> {
+    let (equal, _) = equalities(condition, left.schema.len());
+    let is_looked_up = |column: &usize| equal.iter().any(|(_, right)| right == column);
+    let has_one_match = unique_key(&optimize(right.clone())).is_some_and(|key| key.iter().all(is_looked_up));
+    row_key(&optimize(left.clone())).filter(|key| has_one_match && !key.is_empty()).ok_or_else(|| {
+        let message = "'table.optimizer.non-deterministic-update.strategy' = 'TRY_RESOLVE' requires that the updating \
+             input of a lookup join has a key, and that the table is looked up by its PRIMARY KEY";
+        SqlError::validation(message, span)
+    })
 }
 
 /// A join with the versions of the right.

@@ -73,7 +73,7 @@ impl Normalize {
         .living([ttl])
     }
 
-    /// For a full changelog with duplicate events. With a state TTL, unchanged rows must not be skipped: they
+    /// For a full changelog whose events may be repeated, or whose old rows are unreliable. With a state TTL, unchanged rows must not be skipped: they
     /// renew the state of downstream operators.
     #[must_use]
     pub(crate) fn deduplicating(mut self, skips_unchanged: bool) -> Self {

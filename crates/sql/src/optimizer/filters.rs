@@ -57,13 +57,16 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let node = Node::TemporalJoin { left, right, kind, condition: on, left_time, right_time, key };
             filtered(Plan { node, schema }, stay)
         }
-        Node::LookupJoin { input, table, kind, condition } => {
+        Node::LookupJoin { input, table, kind, condition, stored_by } => {
             let width = input.schema.len();
             let JoinPredicates { on, left_down, right_down, stay } =
                 JoinPredicates::new(kind, condition, conditions, width);
             let input = Box::new(push_down(*input, left_down));
             let table = Box::new(push_down(*table, right_down));
-            filtered(Plan { node: Node::LookupJoin { input, table, kind, condition: on }, schema }, stay)
+            filtered(
+                Plan { node: Node::LookupJoin { input, table, kind, condition: on, stored_by }, schema },
+                stay,
+            )
         }
         // What may go below a rank has gone there when it became one.
         node @ (Node::Rank { .. } | Node::WindowRank { .. }) => {

@@ -77,8 +77,10 @@ fn own(node: &Node) -> String {
             let (kind, condition) = (kind_name(*kind), expressions(condition));
             format!("TemporalJoin {kind} {condition} {left_time} {right_time} {}", columns(key))
         }
-        Node::LookupJoin { table, kind, condition, .. } => {
-            format!("LookupJoin {} {} {}", kind_name(*kind), expressions(condition), digest(table))
+        Node::LookupJoin { table, kind, condition, stored_by, .. } => {
+            let stored =
+                if stored_by.is_empty() { String::new() } else { format!(" by {}", columns(stored_by)) };
+            format!("LookupJoin {} {} {}{stored}", kind_name(*kind), expressions(condition), digest(table))
         }
         Node::Deduplicate { keys, time, first, .. } => {
             format!("Deduplicate {} {time}{}", columns(keys), if *first { " first" } else { "" })

@@ -4,16 +4,18 @@ use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
 use super::join_keys::KeyedJoin;
-use super::stream::{ChainHead, Stream};
+use super::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::{ScalarExpr, and_all};
+use crate::expr::{ScalarExpr, and_all, call};
+use crate::operators::calc::Calc;
 use crate::operators::join::{LookupJoin, TemporalJoin};
+use crate::operators::normalize::Normalize;
 use crate::plan::describe::describe;
 use crate::plan::join::equalities;
 use crate::plan::join_keys::computed_keys;
 use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJoinSpec};
 use crate::plan::versions::rows_of_versions;
-use crate::plan::{Node, Plan, changelog, fields};
+use crate::plan::{Column, Node, Plan, changelog, fields};
 
 /// Which of the columns read of a table a column is, if it is one as it was read.
 fn read_column(plan: &Plan, column: usize) -> Option<usize> {
@@ -65,7 +67,7 @@ impl Builder<'_> {
     }
 
     pub(super) fn lookup_join(&mut self, plan: &Plan) -> Result<Stream, SqlError> {
-        let Node::LookupJoin { input, table, kind, condition } = &plan.node else {
+        let Node::LookupJoin { input, table, kind, condition, stored_by } = &plan.node else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a lookup join"));
         };
         let (equal, residual) = equalities(condition, input.schema.len());
@@ -76,7 +78,13 @@ impl Builder<'_> {
                 KeyedJoin::by_columns(self.join_spec(plan, (input, table), *kind, keys, residual)?)
             }
         };
-        let join = keyed.spec.clone();
+        let mut join = keyed.spec.clone();
+        // A retraction must reach the stored result even if it finds no match any more.
+        let match_marker =
+            join.right_keys.first().filter(|_| *kind == JoinKind::Inner).map(|key| input.schema.len() + key);
+        if !stored_by.is_empty() {
+            join.kind = JoinKind::Left;
+        }
         let mut calcs = Vec::new();
         let asks_by: Option<Vec<usize>> = join
             .right_keys
@@ -93,7 +101,36 @@ impl Builder<'_> {
         let (parallelism, uid) = (stream.parallelism, stream.uid.clone());
         let port = self.close(stream);
         let stream = self.chain(Stream { head: ChainHead::Port(port), rest: vec![], parallelism, uid }, node);
+        if !stored_by.is_empty() {
+            return self.store_results(plan, stream, stored_by, match_marker);
+        }
         Ok(self.join_output(&keyed, plan, stream))
+    }
+
+    /// Replaces each retraction of a left lookup join with the result that was emitted for its key. For an inner
+    /// join, it then drops the rows whose column `match_marker` is NULL.
+    fn store_results(
+        &mut self,
+        plan: &Plan,
+        stream: Stream,
+        key: &[usize],
+        match_marker: Option<usize>,
+    ) -> Result<Stream, SqlError> {
+        let (columns, keys, ttl) = (fields(&plan.schema), key.to_vec(), self.config.ttl(None));
+        let node = self.node(plan, "ChangelogNormalize", move || {
+            Box::new(Normalize::new(columns.clone(), keys.clone(), ttl).deduplicating(false))
+        });
+        let stream = self.connect(vec![(stream, HashPartitioning(key.to_vec()))], node);
+        let Some(index) = match_marker else { return Ok(stream) };
+        let Column { name, data_type, .. } = plan.schema[index].clone();
+        let marker = ScalarExpr::Column { index, name, data_type: data_type.with_nullable(true) };
+        let has_match = call("IS NOT NULL", vec![marker])
+            .map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
+        let filter = Some(self.compile(&has_match)?);
+        let spec =
+            CalcSpec { live: None, filter, projection: None, output: fields(&plan.schema), changelog: true };
+        let node = self.node(plan, "Calc", move || Box::new(Calc::new(spec.clone())));
+        Ok(self.chain(stream, node))
     }
 
     /// The source below the projections and filters of `plan`, which go to `calcs`, the lowest first.

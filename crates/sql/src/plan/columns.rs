@@ -166,8 +166,9 @@ impl Node {
             Self::Match { partition, order, pattern, .. } => {
                 columns(partition.iter_mut().chain(sorted(order)).chain(pattern.columns_mut()))
             }
-            Self::Join { condition, .. } | Self::LookupJoin { condition, .. } => {
-                condition.iter_mut().map(ColumnUse::Expression).collect()
+            Self::Join { condition, .. } => condition.iter_mut().map(ColumnUse::Expression).collect(),
+            Self::LookupJoin { condition, stored_by, .. } => {
+                condition.iter_mut().map(ColumnUse::Expression).chain(columns(stored_by.iter_mut())).collect()
             }
             Self::TemporalJoin { condition, left_time, right_time, key, .. } => {
                 let of_right = key.iter_mut().chain([right_time]).map(|column| ColumnUse::Column(1, column));

@@ -168,7 +168,9 @@ pub(crate) fn describe(plan: &Plan) -> String {
                 names(&plan.schema)
             )
         }
-        Node::LookupJoin { input, table, kind, condition } => lookup(plan, input, table, *kind, condition),
+        Node::LookupJoin { input, table, kind, condition, .. } => {
+            lookup(plan, input, table, *kind, condition)
+        }
         Node::Deduplicate { keys, time, first, .. } => format!(
             "Deduplicate(keep=[{}Row], key=[{}], order=[ROWTIME {}])",
             if *first { "First" } else { "Last" },

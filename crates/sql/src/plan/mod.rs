@@ -222,7 +222,15 @@ pub(crate) enum Node {
         key: Vec<usize>,
     },
     /// Rows with those of a table as it is at the moment. The table is a scan below projections and filters; it is no input.
-    LookupJoin { input: Box<Plan>, table: Box<Plan>, kind: JoinKind, condition: Vec<ScalarExpr> },
+    LookupJoin {
+        input: Box<Plan>,
+        table: Box<Plan>,
+        kind: JoinKind,
+        condition: Vec<ScalarExpr>,
+        /// The input's key, by which results are stored so that they are retracted as they were emitted. Empty:
+        /// a retraction is looked up like any row.
+        stored_by: Vec<usize>,
+    },
     /// Patterns in the rows of each partition. Output: the partition columns, then the measures.
     Match { input: Box<Plan>, partition: Vec<usize>, order: Vec<SortKey>, pattern: Box<Pattern> },
     /// One row of each key: the last by event time, or the `first`, which is given when no earlier one can come.

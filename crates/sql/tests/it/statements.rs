@@ -105,6 +105,10 @@ fn unsupported_features_are_named() {
             "SELECT * FROM recent FOR SYSTEM_TIME AS OF TIMESTAMP '2026-01-01 00:00:00'",
             "only for Iceberg tables",
         ),
+        (
+            "SELECT * FROM TO_CHANGELOG(TABLE sales, op_mapping => MAP['INSERT', 'a', 'INSERT', 'b'])",
+            "Duplicate change",
+        ),
     ] {
         scripts.fails(statement, expected);
     }

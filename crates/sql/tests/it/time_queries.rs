@@ -55,6 +55,29 @@ fn a_lookup_join_takes_changelogs_on_both_sides() {
 }
 
 #[test]
+fn a_lookup_join_retracts_its_stored_results_on_request() {
+    let mut scripts = Scripts::new("SET 'table.optimizer.non-deterministic-update.strategy' = 'TRY_RESOLVE'");
+    // The old rows look up something else than the rows that they retract, as if the table had changed.
+    let orders =
+        [[None, Some((7, 1))], [None, Some((8, 1))], [Some((7, 2)), Some((7, 2))], [Some((8, 9)), None]];
+    let keyed = "id INT, n INT, p AS PROCTIME(), PRIMARY KEY (id) NOT ENFORCED";
+    scripts.table("orders", keyed, "debezium-json", &debezium(&orders));
+    scripts.table("stock", keyed, "csv", "1,5\n2,60\n");
+    let query = |select: &str, by: &str| {
+        format!("SELECT {select} FROM orders o JOIN stock FOR SYSTEM_TIME AS OF o.p AS s ON s.{by} = o.n")
+    };
+    assert_eq!(
+        scripts.changes(&query("o.id, s.n", "id")),
+        ["+I[7, 5]", "+I[8, 5]", "-U[7, 5]", "+U[7, 60]", "-D[8, 5]"]
+    );
+    assert_eq!(
+        scripts.rows(&format!("SET 'parallelism.default' = '3'; {}", query("SUM(s.n)", "id"))),
+        ["60"]
+    );
+    scripts.fails(&query("o.id", "n"), "looked up by its PRIMARY KEY");
+}
+
+#[test]
 fn a_hop_of_any_size_counts_the_rows_in_each_window() {
     let seconds = [0, 1, 4, 5, 6, 11, 12, 13, 19, 30, 31, 47];
     let mut scripts = Scripts::new("");
