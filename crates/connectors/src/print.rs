@@ -13,7 +13,7 @@ use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::declared::{OptionSpec, flag, ignored, text};
 use streamkeeper_formats::options::Options;
-use streamkeeper_formats::print::{print_batch, spelled};
+use streamkeeper_formats::print::{print_batch, spelled_recursively};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::TypeKind;
 
@@ -86,7 +86,7 @@ fn prefix(identifier: &str, subtask: usize, parallelism: usize) -> Vec<u8> {
 impl SinkWriter<RecordBatch> for PrintWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         self.buffer.clear();
-        let batch = spelled(batch, &self.columns)?;
+        let batch = spelled_recursively(batch, &self.columns)?;
         print_batch(&batch, self.columns.len(), &self.prefix, &mut self.buffer)?;
         let written = if self.standard_error {
             std::io::stderr().lock().write_all(&self.buffer)

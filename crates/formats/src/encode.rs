@@ -17,7 +17,7 @@ use crate::csv::{self, CsvEncoder, CsvOptions, FormulaPolicy};
 use crate::ipc::{IpcEncoder, IpcForm};
 use crate::json::{self, JsonEncoder, JsonOptions, MapNullKey};
 use crate::parquet::{ParquetEncoder, ParquetOptions, sql_type};
-use crate::print::{cell_texts, print_batch, spelled};
+use crate::print::{cell_texts, print_batch, spelled, spelled_recursively};
 #[cfg(feature = "xlsx")]
 use crate::workbook::WorkbookEncoder;
 
@@ -186,7 +186,10 @@ impl RowEncoder {
         if let RowEncoderKind::Arrow(stream) = &mut self.rows {
             return stream.encode(batch, out);
         }
-        let mut batch = spelled(batch.clone(), &self.kinds)?;
+        let mut batch = match self.rows {
+            RowEncoderKind::Changes => spelled_recursively(batch.clone(), &self.kinds)?,
+            _ => spelled(batch.clone(), &self.kinds)?,
+        };
         if self.is_for_excel {
             batch = with_commas(&batch)?;
         }

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, MapArray, RecordBatch, StringArray};
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int32Type, Int64Type, Schema};
+use arrow::array::{Array, ArrayRef, AsArray, ListArray, MapArray, RecordBatch, StringArray, StructArray};
+use arrow::datatypes::{Field as ArrowField, Int8Type, Int32Type, Int64Type, Schema};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::bitmap::bitmap_text;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
@@ -15,27 +15,88 @@ use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
 
 use crate::cells::{Column, TypedArray};
 
-/// Arrow has intervals as numbers and bitmaps as bytes: here they become texts.
+/// Converts interval and bitmap columns, which Arrow holds as numbers and bytes, to strings.
 pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
-    let is_spelled = |kind: &TypeKind| {
-        matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap)
-    };
-    if !columns.iter().any(is_spelled) {
+    spell_columns(batch, columns, is_spelled)
+}
+
+/// Like [`spelled`], but also converts the intervals and bitmaps inside arrays, maps and rows.
+#[doc(hidden)]
+pub fn spelled_recursively(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
+    spell_columns(batch, columns, contains_spelled)
+}
+
+fn is_spelled(kind: &TypeKind) -> bool {
+    matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap)
+}
+
+fn contains_spelled(kind: &TypeKind) -> bool {
+    match kind {
+        TypeKind::Array(item) | TypeKind::Multiset(item) => contains_spelled(&item.kind),
+        TypeKind::Map(key, value) => contains_spelled(&key.kind) || contains_spelled(&value.kind),
+        TypeKind::Row(fields) => fields.iter().any(|field| contains_spelled(&field.data_type.kind)),
+        other => is_spelled(other),
+    }
+}
+
+fn spell_columns(
+    batch: RecordBatch,
+    columns: &[TypeKind],
+    is_converted: fn(&TypeKind) -> bool,
+) -> OperatorResult<RecordBatch> {
+    if !columns.iter().any(is_converted) {
         return Ok(batch);
     }
     let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
-    for (i, kind) in columns.iter().enumerate().filter(|(_, kind)| is_spelled(kind)) {
-        let texts: StringArray = match kind {
-            TypeKind::IntervalYearMonth => {
-                arrays[i].as_primitive::<Int32Type>().iter().map(|v| v.map(interval::period)).collect()
-            }
-            TypeKind::Bitmap => arrays[i].as_binary::<i32>().iter().map(|v| v.map(bitmap_text)).collect(),
-            _ => arrays[i].as_primitive::<Int64Type>().iter().map(|v| v.map(interval::duration)).collect(),
-        };
-        fields[i] = Arc::new(ArrowField::new(fields[i].name(), ArrowType::Utf8, true));
-        arrays[i] = Arc::new(texts);
+    for (i, kind) in columns.iter().enumerate().filter(|(_, kind)| is_converted(kind)) {
+        arrays[i] = spell(&arrays[i], kind)?;
+        fields[i] = field_for(&fields[i], &arrays[i]);
     }
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)?)
+}
+
+fn spell(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
+    let strings = |strings: StringArray| Arc::new(strings) as ArrayRef;
+    let map = |kinds: [&TypeKind; 2]| -> OperatorResult<ArrayRef> {
+        let (field, offsets, entries, nulls, sorted) = array.as_map().clone().into_parts();
+        let entries = spell_fields(&entries, kinds)?;
+        Ok(Arc::new(MapArray::try_new(field_for(&field, &entries), offsets, entries, nulls, sorted)?))
+    };
+    Ok(match kind {
+        TypeKind::IntervalYearMonth => {
+            strings(array.as_primitive::<Int32Type>().iter().map(|v| v.map(interval::period)).collect())
+        }
+        TypeKind::IntervalDayTime => {
+            strings(array.as_primitive::<Int64Type>().iter().map(|v| v.map(interval::duration)).collect())
+        }
+        TypeKind::Bitmap => strings(array.as_binary::<i32>().iter().map(|v| v.map(bitmap_text)).collect()),
+        TypeKind::Array(item) => {
+            let (field, offsets, values, nulls) = array.as_list::<i32>().clone().into_parts();
+            let values = spell(&values, &item.kind)?;
+            Arc::new(ListArray::try_new(field_for(&field, &values), offsets, values, nulls)?)
+        }
+        TypeKind::Map(key, value) => map([&key.kind, &value.kind])?,
+        TypeKind::Multiset(item) => map([&item.kind, &TypeKind::Int])?,
+        TypeKind::Row(fields) => {
+            Arc::new(spell_fields(array.as_struct(), fields.iter().map(|field| &field.data_type.kind))?)
+        }
+        _ => Arc::clone(array),
+    })
+}
+
+fn spell_fields<'a>(
+    rows: &StructArray,
+    kinds: impl IntoIterator<Item = &'a TypeKind>,
+) -> OperatorResult<StructArray> {
+    let columns = rows.columns().iter().zip(kinds).map(|(column, kind)| spell(column, kind));
+    let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+    let fields = rows.fields().iter().zip(&columns).map(|(field, column)| field_for(field, column));
+    Ok(StructArray::try_new(fields.collect(), columns, rows.nulls().cloned())?)
+}
+
+/// The field with the type of `array`.
+fn field_for(field: &ArrowField, array: &dyn Array) -> Arc<ArrowField> {
+    Arc::new(field.clone().with_data_type(array.data_type().clone()))
 }
 
 /// Appends a line per row.
