@@ -38,21 +38,21 @@ pub(crate) enum OnError {
     Saturate,
 }
 
-/// Whether Flink has such a cast and it is built here.
+/// Whether the cast is supported. As in Flink, NOT NULL of elements and fields is not enforced.
 pub(crate) fn can_cast(from: &TypeKind, to: &TypeKind) -> bool {
     use TypeKind::{Boolean, Char, Date, Null, Time, Timestamp, TimestampLtz, Varchar};
     let stamp = |k: &TypeKind| matches!(k, Date | Timestamp(_) | TimestampLtz(_));
     let number = |k: &TypeKind| types::is_numeric(k) || *k == Boolean;
     let nested = match (from, to) {
         (TypeKind::Array(from), TypeKind::Array(to)) | (TypeKind::Multiset(from), TypeKind::Multiset(to)) => {
-            can_cast_element(from, to)
+            can_cast(&from.kind, &to.kind)
         }
         (TypeKind::Map(key, value), TypeKind::Map(to_key, to_value)) => {
-            can_cast_element(key, to_key) && can_cast_element(value, to_value)
+            can_cast(&key.kind, &to_key.kind) && can_cast(&value.kind, &to_value.kind)
         }
         (TypeKind::Row(from), TypeKind::Row(to)) => {
             let mut pairs = from.iter().zip(to);
-            from.len() == to.len() && pairs.all(|(a, b)| can_cast_element(&a.data_type, &b.data_type))
+            from.len() == to.len() && pairs.all(|(a, b)| can_cast(&a.data_type.kind, &b.data_type.kind))
         }
         _ => false,
     };
@@ -66,15 +66,11 @@ pub(crate) fn can_cast(from: &TypeKind, to: &TypeKind) -> bool {
         || (number(from) && number(to))
         || (types::is_string(from) && (number(to) || stamp(to)))
         || (types::is_binary(to) && (types::is_string(from) || types::is_binary(from)))
+        || (*from == TypeKind::Bitmap && *to == TypeKind::Varbinary(MAX_LENGTH))
         || (stamp(from) && stamp(to))
         || (matches!(to, Time(_))
             && matches!(from, Char(_) | Varchar(_) | Time(_) | Timestamp(_) | TimestampLtz(_)))
         || (matches!(from, Time(_)) && matches!(to, Timestamp(_) | TimestampLtz(_)))
-}
-
-/// A NULL has no place in elements that are NOT NULL.
-fn can_cast_element(from: &DataType, to: &DataType) -> bool {
-    (to.nullable || !from.nullable) && can_cast(&from.kind, &to.kind)
 }
 
 /// Casts every value of `array`.
@@ -446,9 +442,15 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
         });
     }
     match (&from.kind, &to.kind) {
-        (TypeKind::Decimal { scale, .. }, TypeKind::Float | TypeKind::Double) => {
+        (TypeKind::Decimal { precision, scale }, TypeKind::Float | TypeKind::Double) => {
             let divisor = pow10(u32::from(*scale)) as f64;
-            let values = array.as_primitive::<Decimal128Type>().iter().map(|v| v.map(|v| v as f64 / divisor));
+            // Flink divides up to a precision of 18, and rounds correctly above it. The division also rounds
+            // correctly if both operands are exact.
+            let convert = |v: i128| match *precision <= 18 || (v.unsigned_abs() <= 1 << 53 && *scale <= 22) {
+                true => Some(v as f64 / divisor),
+                false => format!("{v}e-{scale}").parse().ok(),
+            };
+            let values = array.as_primitive::<Decimal128Type>().iter().map(|v| v.and_then(convert));
             Ok(arrow_cast(&values.collect::<Float64Array>(), &to.to_arrow())?)
         }
         (TypeKind::Decimal { .. }, TypeKind::Boolean) => {

@@ -269,7 +269,8 @@ fn same(args: Vec<ScalarExpr>) -> InferenceResult {
 }
 
 fn an_element(args: Vec<ScalarExpr>) -> InferenceResult {
-    match item_of(&args[0]) {
+    // Maps have no order.
+    match item_of(&args[0]).filter(|item| !matches!(item.kind, TypeKind::Map(..) | TypeKind::Multiset(_))) {
         Some(item) => typed(args, item.kind, true),
         None => Ok(None),
     }

@@ -50,7 +50,7 @@ fn object_of(args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     if string_literal(&args[0]).is_none() {
         return Err(FunctionError::invalid("OBJECT_OF", "the class name must be a string literal"));
     }
-    let data_type = DataType::from(TypeKind::Row(named_fields("OBJECT_OF", &args)?)).not_null();
+    let data_type = DataType::from(TypeKind::Row(named_fields("OBJECT_OF", &args)?));
     Ok(built("ROW", args.into_iter().skip(2).step_by(2).collect(), data_type))
 }
 

@@ -190,10 +190,9 @@ pub(super) fn timestamp_diff_type(args: Vec<ScalarExpr>) -> Result<TypedCall, Fu
     let of = |test: fn(&TypeKind) -> bool| {
         args[1..].iter().map(|a| &a.data_type().kind).all(|k| test(k) || *k == TypeKind::Null)
     };
-    // An instant has a difference to an instant only, and so has a time of day.
-    let same = of(|k| matches!(k, TypeKind::Time(_)))
-        || of(|k| matches!(k, TypeKind::TimestampLtz(_)))
-        || of(|k| matches!(k, TypeKind::Date | TypeKind::Timestamp(_)));
+    // An instant can only be compared with an instant. A time of day is on 1970-01-01.
+    let same = of(|k| matches!(k, TypeKind::TimestampLtz(_)))
+        || of(|k| matches!(k, TypeKind::Date | TypeKind::Time(_) | TypeKind::Timestamp(_)));
     if !known || !same {
         return Ok(None);
     }
