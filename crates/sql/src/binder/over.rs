@@ -251,7 +251,8 @@ impl Binder<'_> {
             let factor = 10i128.checked_pow(scale.checked_sub(own_scale)?.into())?;
             i64::try_from(value.checked_mul(factor)?).ok()
         });
-        distance.filter(|distance| *distance >= 0).ok_or_else(|| {
+        // `RANGE -1 FOLLOWING` is `1 PRECEDING`.
+        distance.filter(|distance| *distance >= if rows { 0 } else { -i64::MAX }).ok_or_else(|| {
             let expected =
                 if rows { "a number of rows" } else { "a constant INTERVAL, or a number of up to 18 digits" };
             SqlError::validation(

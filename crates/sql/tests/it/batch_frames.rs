@@ -71,7 +71,7 @@ fn a_range_frame_holds_the_rows_within_its_offsets_and_null_is_near_only_itself(
                 };
                 let position = |key: &Option<i64>| key.map_or(null_position, |key| key * sign);
                 let count = |own: &Option<i64>, (start, end): (Option<i64>, Option<i64>)| {
-                    let edge = |offset: i64| position(own) + if own.is_some() { offset } else { 0 };
+                    let edge = |offset: i64| position(own) + offset;
                     let is_inside = |at: &i64| {
                         start.is_none_or(|start| *at >= edge(start)) && end.is_none_or(|end| *at <= edge(end))
                     };
@@ -104,6 +104,10 @@ fn lag_and_lead_use_the_offset_of_each_row() {
 #[test]
 fn a_fraction_is_an_offset_only_in_a_range_of_numbers() {
     let (mut scripts, ..) = table(1);
+    let count = |start: &str| {
+        format!("SELECT id, COUNT(*) OVER (ORDER BY k RANGE BETWEEN {start} AND 1 FOLLOWING) FROM t")
+    };
+    assert_eq!(scripts.rows(&count("-0.5 FOLLOWING")), scripts.rows(&count("0.5 PRECEDING")));
     scripts.fails("SELECT COUNT(*) OVER (ORDER BY k ROWS 1.5 PRECEDING) FROM t", "needs a number of rows");
     let plan = scripts.changes(
         "EXPLAIN SELECT COUNT(*) OVER (ORDER BY k RANGE BETWEEN 0.05 PRECEDING AND 2 FOLLOWING) FROM t",

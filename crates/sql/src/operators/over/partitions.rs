@@ -80,6 +80,8 @@ impl<'a> SortedPartitions<'a> {
                 let start = match (frame.start, keys) {
                     (Bound::Unbounded, _) => partition.start,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset),
+                    // As in Flink, a NULL is at distance 0 from other NULLs.
+                    (Bound::Offset(1..), None) => self.equals[row].end,
                     (Bound::Offset(0), _) | (_, None) => self.equals[row].start,
                     (Bound::Offset(offset), Some(keys)) => {
                         while first < measurable.end && keys.compare(row, first, offset).is_lt() {
@@ -91,6 +93,7 @@ impl<'a> SortedPartitions<'a> {
                 let end = match (frame.end, keys) {
                     (Bound::Unbounded, _) => partition.end,
                     (Bound::Offset(offset), _) if frame.rows => moved(offset.saturating_add(1)),
+                    (Bound::Offset(..0), None) => self.equals[row].start,
                     (Bound::Offset(0), _) | (_, None) => self.equals[row].end,
                     (Bound::Offset(offset), Some(keys)) => {
                         while last < measurable.end && keys.compare(row, last, offset).is_le() {
