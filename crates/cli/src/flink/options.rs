@@ -58,11 +58,14 @@ pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory:
              remove this option"
                 .into(),
         ),
-        "csv.ignore-first-line" => OptionTranslation::Dropped,
+        "csv.ignore-first-line" | "csv.skip-footer" | "source.inference.scan-size" => {
+            OptionTranslation::Dropped
+        }
         "csv.columns-by-name"
         | "csv.decimal-separator"
         | "csv.decimal-separator.except"
         | "csv.date-order"
+        | "csv.missing-values"
         | "csv.charset"
         | "csv.sheet"
         | "json.multi-line" => OptionTranslation::Refused(format!(
