@@ -123,8 +123,8 @@ impl StrayWords {
         if self.words.iter().all(|known| known != value) {
             self.words.push(value.to_vec());
         }
-        // Ids and postal codes have digits.
-        self.is_text = self.words.len() > MAX_STRAY_WORDS || value.iter().any(u8::is_ascii_digit);
+        // Digits that are not a number are an id or a postal code, which should be a string.
+        self.is_text = self.words.len() > MAX_STRAY_WORDS || value.iter().all(u8::is_ascii_digit);
         !self.is_text
     }
 
