@@ -179,6 +179,13 @@ def node_postgres() -> None:
         run("npm", "install", "--silent", "--prefix", FOREIGN / "postgres", "pg@8.23.1")
 
 
+def azurite() -> None:
+    debian("npm", "nodejs", "npm")
+    # Later versions send telemetry by default, or need a newer Node.js than Debian's.
+    if not (FOREIGN / "azurite/node_modules/.bin/azurite-blob").exists():
+        run("npm", "install", "--silent", "--ignore-scripts", "--prefix", FOREIGN / "azurite", "azurite@3.33.0")
+
+
 def mariadb() -> None:
     debian("mariadb-install-db", "mariadb-server-core")
     debian("mariadb", "mariadb-client-core")
@@ -190,6 +197,7 @@ def netns() -> None:
 
 
 COMPONENTS: dict[str, Callable[[], None]] = {
+    "azurite": azurite,
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
     "flink": flink,
