@@ -87,12 +87,12 @@ def build_wheel(wheel_directory: str, config_settings: object = None, metadata_d
     files[f"{about}/RECORD"] = (f"{record}{about}/RECORD,,\n".encode(), False)
     wheel = f"{name}-{tag}.whl"
     level = int(os.environ.get("STREAMKEEPER_COMPRESSION", "6"))
-    with zipfile.ZipFile(Path(wheel_directory, wheel), "w", zipfile.ZIP_DEFLATED, compresslevel=level) as archive:
+    with zipfile.ZipFile(Path(wheel_directory, wheel), "w", zipfile.ZIP_DEFLATED) as archive:
         for path, (content, is_program) in files.items():
             # The same files make the same wheel.
             entry = zipfile.ZipInfo(path, (2020, 1, 1, 0, 0, 0))
             entry.external_attr, entry.compress_type = MODE[is_program] << 16, zipfile.ZIP_DEFLATED
-            archive.writestr(entry, content)
+            archive.writestr(entry, content, compresslevel=level)
     return wheel
 
 
