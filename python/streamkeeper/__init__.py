@@ -2,7 +2,7 @@
 
     import streamkeeper as sk
 
-    sk.sql("SELECT carrier, AVG(delay) AS d FROM 'flights.csv' GROUP BY carrier").df()
+    sk.sql("SELECT carrier, AVG(CAST(delay AS DOUBLE)) AS d FROM 'flights.csv' GROUP BY carrier").df()
 
 Queries run in a process of their own, the `streamkeeper` command that this package brings. Rows come and go as Arrow record batches.
 """
@@ -12,9 +12,10 @@ from __future__ import annotations
 from importlib.metadata import PackageNotFoundError, version
 
 from ._cluster import Cluster, Job, connect
-from ._errors import Error, JobError, SqlError
+from ._errors import Error, JobError, QueryWarning, SqlError
 from ._functions import Function, udf
-from ._result import Result, Row
+from ._result import Result
+from ._row import Row
 from ._session import Session, sql
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "Function",
     "Job",
     "JobError",
+    "QueryWarning",
     "Result",
     "Row",
     "Session",

@@ -10,6 +10,7 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING
 
 from ._frames import Tables
+from ._parameters import Parameters, Params, take_keyword
 from ._process import Process, run
 from ._result import Result
 
@@ -53,14 +54,16 @@ class Cluster:
         """What a command of `streamkeeper` prints for this cluster: `c.command("info", job.id)`."""
         return run([name, *arguments, "-m", self.address, *self._settings], self._environment)
 
-    def sql(self, text: str, /, **tables: object) -> Result:
+    def sql(self, text: str, params: Params | None = None, /, **tables: object) -> Result:
         """Runs statements on the cluster, and gives the rows of a query: iterate over it to follow one that never ends.
 
-        Tables are named by keywords, as in `sk.sql`. The cluster's hosts have to find their files: see `directory` of `connect`.
+        Parameters and tables are passed as in `sk.sql`. The cluster's hosts must be able to read the tables' files:
+        see `directory` of `connect`.
         """
-        frames = Tables(tables, self._directory)
+        parameters = Parameters(take_keyword(text, params, tables))
+        frames = Tables(tables, text, self._directory)
         arguments = ["sql", "-m", self.address, "--format", "arrow", "--end-with-stdin", *self._settings]
-        return Result(Process([*arguments, *frames.arguments, "--execute", text], self._environment), frames)
+        return Result(Process([*arguments, *frames.arguments, *parameters.arguments, "--execute", text], self._environment), frames, parameters)
 
     def run(self, script: str | os.PathLike[str]) -> list[Job]:
         """Submits the jobs of a script, which go on without this interpreter: a file, or statements."""

@@ -1,6 +1,10 @@
-"""What can go wrong in a query."""
+"""The package's exceptions and warnings."""
 
 from __future__ import annotations
+
+import inspect
+import warnings
+from types import FrameType
 
 
 class Error(Exception):
@@ -19,3 +23,20 @@ class SqlError(Error):
 
 class JobError(Error):
     """The query, or the job, has failed while it ran."""
+
+
+class QueryWarning(UserWarning):
+    """The query ran, but its result may not be what was meant."""
+
+
+def caller() -> tuple[FrameType | None, int]:
+    """The innermost frame outside this package, and its stack level as seen from the calling function."""
+    frame, level = inspect.currentframe(), 0
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame, level = frame.f_back, level + 1
+    return frame, level
+
+
+def warn(message: str) -> None:
+    """Issues a `QueryWarning` at the line that called this package."""
+    warnings.warn(message, QueryWarning, stacklevel=caller()[1])

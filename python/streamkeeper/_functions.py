@@ -1,11 +1,14 @@
-"""Functions of Python, as functions of SQL."""
+"""Python functions as SQL UDFs."""
 
 from __future__ import annotations
 
 import collections.abc
 import datetime
 import decimal
+import dis
 import functools
+import hashlib
+import inspect
 import itertools
 import os
 import shlex
@@ -100,8 +103,53 @@ class _Interpreter:
 
 INTERPRETER = _Interpreter()
 MODULES = _Modules()
-# By name, the statements that declare them.
-DECLARED: dict[str, str] = {}
+# A UDF's module. The function is not called with None for the parameters at the positions `required`.
+_MODULE = """\
+import pickle
+from pyflink.table.udf import udf
+_function, _required = pickle.loads({pickled!r}), {required!r}
+def _unless_null(*values):
+    return None if any(values[at] is None for at in _required) else _function(*values)
+function = udf(_unless_null if _required else _function, input_types={arguments!r}, result_type={result!r})
+"""
+
+
+class _Declaration:
+    """The SQL statements that declare a UDF, and the module that they name."""
+
+    def __init__(self, name: str, function: Callable[..., Any], arguments: list[str] | None, result: str, required: list[int]) -> None:
+        self._name, self._function = name, function
+        self._signature = {"arguments": arguments, "result": result, "required": required}
+        self._digest = b""
+        self.statements = ""
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Captures the current values of the variables that the function uses."""
+        pickled = cloudpickle.dumps(self._function)
+        digest = hashlib.sha256(pickled).digest()
+        if digest != self._digest:
+            target = MODULES.add("function", _MODULE.format(pickled=pickled, **self._signature))
+            self._digest = digest
+            self.statements = (
+                f"DROP TEMPORARY FUNCTION IF EXISTS `{self._name}`;\nCREATE TEMPORARY FUNCTION `{self._name}` AS '{target}' LANGUAGE PYTHON;\n"
+            )
+
+
+DECLARED: dict[str, _Declaration] = {}
+
+
+def _accepts_none(function: Callable[..., Any], name: str, annotation: object) -> bool:
+    """Whether a parameter is optional, defaults to None, or is tested by the function, as in `x is None` or `x or 0`."""
+    if type(None) in get_args(annotation) or inspect.signature(function).parameters[name].default is None:
+        return True
+    for load, test in itertools.pairwise(dis.get_instructions(function)):
+        # An instruction may load two variables; the last one is tested.
+        variable = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
+        is_test = "_IF_" in test.opname or test.opname in ("TO_BOOL", "UNARY_NOT", "COPY") or (test.opname == "LOAD_CONST" and test.argval is None)
+        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and variable == name and is_test:
+            return True
+    return False
 
 
 class Function:
@@ -121,19 +169,13 @@ class Function:
             raise TypeError(message)
         hints.pop("return", None)
         names = function.__code__.co_varnames[: function.__code__.co_argcount] if hasattr(function, "__code__") else ()
+        required = []
         if arguments is None and names and all(each in hints for each in names):
             arguments = [hints[each] for each in names]
+            required = [at for at, each in enumerate(names) if not _accepts_none(function, each, hints[each])]
         INTERPRETER.start()
         types_ = None if arguments is None else [sql_type(each) for each in arguments]
-        target = MODULES.add(
-            self.name,
-            "import pickle\nfrom pyflink.table.udf import udf\n"
-            f"{self.name} = udf(pickle.loads({cloudpickle.dumps(function)!r}), input_types={types_!r}, result_type={sql_type(result)!r})\n",
-        )
-        DECLARED[self.name] = (
-            f"DROP TEMPORARY FUNCTION IF EXISTS `{self.name}`;\n"
-            f"CREATE TEMPORARY FUNCTION `{self.name}` AS '{target}' LANGUAGE PYTHON;\n"
-        )
+        DECLARED[self.name] = _Declaration(self.name, function, types_, sql_type(result), required)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._function(*args, **kwargs)
@@ -159,6 +201,9 @@ def udf(
 
     Its annotations are its types: `int`, `float`, `str`, `bool`, `bytes`, dates and times, `Decimal`, and `list` and `dict` of them. `result` and
     `arguments` say others, also as SQL writes them: `@sk.udf(result="DECIMAL(10, 2)")`.
+
+    NULL for a parameter annotated `int` gives NULL without a call; annotate it `int | None` to receive None. Each query sees the current values
+    of the variables that the function uses.
     """
     if function is None:
         return lambda function: Function(function, name, result, arguments)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections import deque
 
@@ -14,6 +15,8 @@ ENVIRONMENT = {"STREAMKEEPER_MESSAGES": "json", "NO_COLOR": "1"}
 _MAX_LINES = 2000
 # The exit code for invalid SQL or options.
 _EXIT_USAGE = 2
+# The summary of an inferred file: `'PATH' is FORMAT: COLUMNS`.
+_NOTE = re.compile(r"'.*?' is .*?: ")
 
 
 class Messages:
@@ -22,6 +25,8 @@ class Messages:
     def __init__(self) -> None:
         self.progress = ""
         self.warnings: deque[str] = deque(maxlen=_MAX_LINES)
+        self.notes: deque[str] = deque(maxlen=_MAX_LINES)
+        self.is_unbounded = False
         self._error: Error | None = None
         # Kept for the error report: a crash, a UDF's own output, logged errors.
         self._output: deque[str] = deque(maxlen=_MAX_LINES)
@@ -45,6 +50,10 @@ class Messages:
                 self.progress = message
             case {"type": "warning", "message": str(message)}:
                 self.warnings.append(message)
+            case {"type": "unbounded"}:
+                self.is_unbounded = True
+            case {"type": "log", "level": "INFO", "message": str(message)} if _NOTE.match(message):
+                self.notes.append(message)
             case {"type": "log", "level": "ERROR", "message": str(message)}:
                 self._output.append(message)
             case {"type": "error", "kind": "sql" | "usage", "message": str(message), "rendered": str(rendered)}:

@@ -1,17 +1,23 @@
-"""The rows of a query, in the form that somebody wants."""
+"""The result of a query: fetches its rows on demand, and retains them for later calls.
+
+Invariant: a call that returns all rows never returns fewer without an error or a warning.
+"""
 
 from __future__ import annotations
 
-import html
 import time
 import weakref
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from . import _display, _export
+from ._errors import Error, warn
 from ._progress import Waiting
+from ._row import Row
 
 if TYPE_CHECKING:
+    import os
     from collections.abc import Iterator
     from typing import Self
 
@@ -20,57 +26,33 @@ if TYPE_CHECKING:
 
     from ._process import Process
 
-# So many rows are drawn, and so many are fetched for that: a result with fewer is counted.
-_SHOWN = 20
-_FETCHED = 10_000
-# Rows that never end are shown as far as they are there this long after the first.
-_FIRST_S = 2.0
-_CELL = 60
-# In the metadata of a stream: the column that has the kinds of rows.
+_SHOWN_ROWS = 20
+# A displayed result with fewer rows than this is counted exactly.
+_PREVIEW_ROWS = 10_000
+# How long a display waits for more rows after the first.
+_PREVIEW_TIMEOUT_S = 2.0
+# A loop retains the rows that it has passed up to this size, and then streams them in constant memory.
+_MAX_RETAINED_BYTES = 256 << 20
+# The schema metadata key that marks a changelog, whose first column holds the row kinds.
 _CHANGES = b"streamkeeper.changes"
 
 
-class Row(tuple):
-    """A row: `row[0]`, `row["name"]` or `row.name`.
-
-    `kind` is `+I`. Of a query that takes rows back and never ends, it is `+I`, `-U`, `+U` or `-D`, as in Flink.
-    """
-
-    names: tuple[str, ...]
-    kind: str
-
-    def __new__(cls, names: tuple[str, ...], values: tuple[Any, ...], kind: str = "+I") -> Self:
-        row = super().__new__(cls, values)
-        row.names, row.kind = names, kind
-        return row
-
-    def __getitem__(self, key: Any) -> Any:
-        return super().__getitem__(self.names.index(key) if isinstance(key, str) else key)
-
-    def __getattr__(self, name: str) -> Any:
-        if name != "names" and name in self.names:
-            return self[name]
-        raise AttributeError(name)
-
-    def as_dict(self) -> dict[str, Any]:
-        """The values by their names."""
-        return dict(zip(self.names, self, strict=True))
-
-    def __repr__(self) -> str:
-        cells = ", ".join(f"{name}={value!r}" for name, value in zip(self.names, self, strict=True))
-        return f"Row({cells})" if self.kind == "+I" else f"Row({self.kind} {cells})"
-
-
 class Result:
-    """The rows of a query. They are fetched when they are wanted, and kept, unless they are iterated over."""
+    """The rows of a query. They are fetched when needed, and can be read repeatedly."""
 
     def __init__(self, process: Process, *keep: object) -> None:
         self._process = process
-        # What the query reads: it stays as long as the result.
+        # The query's input files, which exist as long as these objects.
         self._keep = keep
         self._batches: list[pa.RecordBatch] = []
+        # The number of batches before `_batches`, including those of earlier results of the script.
+        self._dropped = 0
+        self._is_streamed = False
         self._received = 0
-        self._is_whole = False
+        self._received_bytes = 0
+        self._has_ended = False
+        self._is_cancelled = False
+        self._failure: Error | None = None
         self._finalizer = weakref.finalize(self, process.stop)
         with Waiting(lambda: process.progress):
             self._reader = process.next_stream()
@@ -79,20 +61,26 @@ class Result:
         self.schema: pa.Schema = self._reader.schema if self._reader else pa.schema([])
 
     def _end(self) -> None:
-        self._is_whole = True
+        self._has_ended = True
         self._finalizer.detach()
         self._keep = ()
 
     @property
     def columns(self) -> list[str]:
-        """The names of the columns."""
+        """The column names."""
         return self.schema.names
 
+    @property
+    def notes(self) -> list[str]:
+        """The format and the column types that were inferred for each file of the query."""
+        return self._process.notes
+
     def close(self) -> None:
-        """Ends the query if it still runs."""
+        """Cancels the query if it is still running."""
+        self._is_cancelled |= not self._has_ended
         self._finalizer()
-        self._is_whole = True
-        self._keep = ()
+        self._end()
+        self._process.issue_warnings()
 
     def __enter__(self) -> Self:
         return self
@@ -100,124 +88,171 @@ class Result:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _fetch(self) -> pa.RecordBatch | None:
-        """The next batch; None at the end."""
-        if self._is_whole or self._reader is None:
-            return None
-        try:
-            batch = self._reader.read_next_batch()
-        except StopIteration:
-            # A script may have several results: the last one counts, as in other notebooks.
-            following = self._process.next_stream()
-            if following is None:
+    def _fetch(self) -> bool:
+        """Appends the next batch; returns false at the end."""
+        if self._failure:
+            raise self._failure
+        while not self._has_ended and self._reader is not None:
+            try:
+                batch = self._read(self._reader)
+            except Error as error:
+                self._failure = error
                 self._end()
-                return None
-            self._reader, self.schema, self._batches, self._received = following, following.schema, [], 0
-            return self._fetch()
+                raise
+            except BaseException:
+                self.close()
+                raise
+            if batch is not None:
+                self._batches.append(batch)
+                self._received += batch.num_rows
+                self._received_bytes += batch.nbytes
+                self._process.issue_warnings()
+                return True
+        return False
+
+    def _read(self, reader: pa.RecordBatchStreamReader) -> pa.RecordBatch | None:
+        """The next batch; `None` at the end of a stream."""
+        try:
+            return reader.read_next_batch()
+        except StopIteration:
+            pass
         except (pa.ArrowInvalid, OSError):
-            self._is_whole = True
-            self._finalizer.detach()
             self._process.fail()
-        except BaseException:
-            self.close()
-            raise
-        self._received += batch.num_rows
-        return batch
+        if following := self._process.next_stream():
+            # Of a script with several results, the last one counts, as in other notebooks.
+            self._drop_batches()
+            self._reader, self.schema, self._received, self._received_bytes, self._is_streamed = following, following.schema, 0, 0, False
+        else:
+            self._end()
+        return None
+
+    def _drop_batches(self) -> None:
+        self._dropped += len(self._batches)
+        self._batches = []
 
     def _waiting(self) -> Waiting:
         return Waiting(lambda: f"{self._received:,} rows  {self._process.progress}")
 
+    def _check_retained(self) -> None:
+        if self._is_streamed and not self._process.is_unbounded:
+            message = (
+                f"the result is larger than {_MAX_RETAINED_BYTES >> 20} MiB, so the loop over it did not retain its rows: "
+                "run the query again, or call .arrow() before the loop"
+            )
+            raise Error(message)
+
+    def _check_bounded(self, call: str) -> None:
+        if self._process.is_unbounded and not self._has_ended:
+            message = f"{call} needs all rows, but the query is unbounded: iterate over it, or add a LIMIT"
+            raise TypeError(message)
+
+    def _fetch_all(self) -> None:
+        with self._waiting():
+            while self._fetch():
+                pass
+        if self._is_cancelled:
+            warn("the query was cancelled before its end, so rows may be missing")
+
     def arrow(self) -> pa.Table:
         """All rows as an Arrow table."""
-        with self._waiting():
-            while (batch := self._fetch()) is not None:
-                self._batches.append(batch)
+        self._check_retained()
+        self._fetch_all()
         return pa.Table.from_batches(self._batches, schema=self.schema)
 
     def df(self) -> pandas.DataFrame:
-        """All rows as a DataFrame of pandas."""
-        # A DATE is a column that can be computed with and drawn.
-        return self.arrow().to_pandas(date_as_object=False)
+        """All rows as a pandas DataFrame. An integer column with NULLs has a nullable dtype, such as `Int64`."""
+        return _export.to_pandas(self.arrow())
 
     def pl(self) -> polars.DataFrame:
-        """All rows as a DataFrame of Polars."""
-        import polars
+        """All rows as a Polars DataFrame."""
+        return _export.require("polars", ".pl()").from_arrow(self.arrow())
 
-        return polars.from_arrow(self.arrow())
+    def fetchall(self) -> list[Row]:
+        """All rows as a list of tuples."""
+        self._check_bounded("fetchall()")
+        return [row for batch in self.arrow().to_batches() for row in _rows(batch)]
+
+    def write_parquet(self, path: str | os.PathLike[str]) -> None:
+        """Writes all rows to a Parquet file. An existing file is replaced only if the query succeeds."""
+        self._check_bounded("write_parquet()")
+        _export.write_parquet(self.arrow(), path)
+
+    def write_csv(self, path: str | os.PathLike[str]) -> None:
+        """Writes all rows to a CSV file with a header. An existing file is replaced only if the query succeeds."""
+        self._check_bounded("write_csv()")
+        _export.write_csv(self.arrow(), path)
+
+    def __len__(self) -> int:
+        """The number of rows. Raises `TypeError` for an unbounded query, as other objects without a length do."""
+        self._check_bounded("len()")
+        self._fetch_all()
+        return self._received
+
+    def __bool__(self) -> bool:
+        """Always true, so that testing a result does not run its query to the end."""
+        return True
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        """For libraries that take Arrow's data from any other."""
+        """The Arrow PyCapsule stream protocol, through which DuckDB, Polars and others read the result."""
         return self.arrow().__arrow_c_stream__(requested_schema)
 
     def __iter__(self) -> Iterator[Row]:
-        """Row after row, as they come: also of a query that never ends."""
-        yield from _rows(self._batches)
-        while (batch := self._fetch()) is not None:
-            yield from _rows([batch])
+        """The rows as they arrive. A loop starts at the first row; over an unbounded query, after the rows that earlier loops fetched."""
+        self._check_retained()
+        position = 0
+        while True:
+            if position < self._dropped:
+                self._check_retained()
+                position = self._dropped
+            if position - self._dropped < len(self._batches):
+                batch = self._batches[position - self._dropped]
+                position += 1
+                yield from _rows(batch)
+            elif not self._fetch():
+                return
+            elif self._process.is_unbounded or self._received_bytes > _MAX_RETAINED_BYTES:
+                batch = self._batches[-1]
+                self._drop_batches()
+                self._is_streamed, position = True, self._dropped
+                yield from _rows(batch)
 
-    def _first(self) -> pa.Table:
-        """Enough rows to show."""
-        until = None
+    def _preview(self, rows: int) -> tuple[pa.Table, str]:
+        """The first rows, and a footer with the row count."""
+        deadline = None
         with self._waiting():
-            while self._received < _FETCHED and not self._is_whole:
-                if until and not self._process.has_output(until - time.monotonic()):
+            while self._received < max(_PREVIEW_ROWS, rows) and not self._has_ended:
+                if deadline and not self._process.has_output(deadline - time.monotonic()):
                     break
-                if (batch := self._fetch()) is not None:
-                    self._batches.append(batch)
-                    until = until or (time.monotonic() + _FIRST_S if batch.num_rows else None)
-        return pa.Table.from_batches(self._batches, schema=self.schema)
+                if self._fetch() and self._batches[-1].num_rows:
+                    deadline = deadline or time.monotonic() + _PREVIEW_TIMEOUT_S
+        if self._failure:
+            raise self._failure
+        table = pa.Table.from_batches(self._batches, schema=self.schema).slice(0, rows)
+        count = f"{self._received:,} rows"
+        if not self._has_ended:
+            return table, f"the first {table.num_rows} of more than {count}"
+        footer = count if table.num_rows == self._received else f"the first {table.num_rows} of {count}"
+        return table, f"{footer} before the query was cancelled" if self._is_cancelled else footer
 
-    def show(self, rows: int = _SHOWN) -> None:
+    def show(self, rows: int = _SHOWN_ROWS) -> None:
         """Prints the first rows."""
         print(self._text(rows))
 
-    def _count(self, drawn: int) -> str:
-        count = f"{self._received:,}"
-        if not self._is_whole:
-            return f"the first {drawn} of more than {count} rows"
-        return f"{count} rows" if drawn == self._received else f"the first {drawn} of {count} rows"
-
-    def _text(self, rows: int = _SHOWN) -> str:
-        if not self.columns:
-            return "Done"
-        names, lines = self.columns, _cells(self._first().slice(0, rows))
-        widths = [max(map(len, column)) for column in zip(names, *lines, strict=True)]
-        drawn = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in [names, ["-" * w for w in widths], *lines]]
-        return "\n".join([*drawn, f"({self._count(len(lines))})"])
+    def _text(self, rows: int = _SHOWN_ROWS) -> str:
+        return _display.as_text(*self._preview(rows)) if self.columns else "Done"
 
     __repr__ = _text
 
     def _repr_html_(self) -> str | None:
-        if not self.columns:
-            return None
-        lines = _cells(self._first().slice(0, _SHOWN))
-        head = "".join(f"<th>{html.escape(name)}</th>" for name in self.columns)
-        body = "".join("<tr>" + "".join(f"<td>{html.escape(cell)}</td>" for cell in line) + "</tr>" for line in lines)
-        return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table><p>{self._count(len(lines))}</p>"
+        return _display.as_html(*self._preview(_SHOWN_ROWS)) if self.columns else None
 
 
-def _rows(batches: list[pa.RecordBatch]) -> Iterator[Row]:
-    for batch in batches:
-        names = tuple(batch.schema.names)
-        columns = [column.to_pylist() for column in batch.columns]
-        if _CHANGES in (batch.schema.metadata or {}):
-            for kind, *values in zip(*columns, strict=True):
-                yield Row(names[1:], tuple(values), kind)
-        else:
-            for row in zip(*columns, strict=True):
-                yield Row(names, row)
-
-
-def _cells(table: pa.Table) -> list[list[str]]:
-    """Rows as texts of one line; long ones are cut."""
-    return [[_cell(value) for value in row.values()] for row in _distinct(table).to_pylist()]
-
-
-def _distinct(table: pa.Table) -> pa.Table:
-    """Columns of a query may have the same name."""
-    return table.rename_columns([str(at) for at in range(table.num_columns)])
-
-
-def _cell(value: object) -> str:
-    text = "NULL" if value is None else " ".join(str(value).split()) if isinstance(value, str) else str(value)
-    return text if len(text) <= _CELL else text[: _CELL - 1] + "…"
+def _rows(batch: pa.RecordBatch) -> Iterator[Row]:
+    names = tuple(batch.schema.names)
+    columns = [_export.python_values(name, column) for name, column in zip(names, batch.columns, strict=True)]
+    if _CHANGES in (batch.schema.metadata or {}):
+        for kind, *values in zip(*columns, strict=True):
+            yield Row(names[1:], tuple(values), kind)
+    else:
+        for row in zip(*columns, strict=True):
+            yield Row(names, row)

@@ -1,52 +1,79 @@
-"""Queries in this machine: each runs in a process of its own, and they share tables, views, functions and settings."""
+"""Local queries. Each runs in its own process, and a session file carries tables, views, functions and settings between them."""
 
 from __future__ import annotations
 
+import re
 import tempfile
 from pathlib import Path
 
+from ._columns import library_of
+from ._errors import SqlError, caller
 from ._frames import Tables
 from ._functions import DECLARED, INTERPRETER, MODULES
+from ._parameters import Parameters, Params, take_keyword
 from ._process import Process
 from ._result import Result
 
 
 class Session:
-    """What SQL has made and set. `sk.sql` has one for the whole interpreter."""
+    """The tables, views, functions and settings that SQL statements have created. `sk.sql` uses one for the whole interpreter."""
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="streamkeeper-session-")
         self._file = Path(self._directory.name, "session.sql")
         self._functions: dict[str, str] = {}
 
-    def _declare(self) -> None:
-        """Adds functions that are new since the last query."""
-        new = {name: text for name, text in DECLARED.items() if self._functions.get(name) != text}
-        if new:
-            with self._file.open("a") as file:
-                file.write("".join(new.values()))
-            self._functions.update(new)
+    def _declare(self, text: str) -> None:
+        """Adds the functions that are new, or whose variables have changed, since the last query."""
+        if not DECLARED:
+            return
+        saved = self._file.read_text(encoding="utf-8").splitlines() if self._file.exists() else []
+        # Saved views and computed columns may call a function too.
+        callers = "\n".join([text, *(line for line in saved if " TEMPORARY FUNCTION " not in line)]).lower()
+        for name, declaration in list(DECLARED.items()):
+            if name.lower() in callers:
+                declaration.refresh()
+            if self._functions.get(name) != declaration.statements:
+                with self._file.open("a", encoding="utf-8") as file:
+                    file.write(declaration.statements)
+                self._functions[name] = declaration.statements
 
-    def sql(self, text: str, /, **tables: object) -> Result:
-        """Runs statements, and gives the rows of a query.
+    def sql(self, text: str, params: Params | None = None, /, **tables: object) -> Result:
+        """Runs statements, and returns the result of the last query.
 
-        Tables are named by keywords: DataFrames of pandas or Polars, Arrow tables, lists of dicts, results of other queries, or paths of files.
-        Raises `SqlError` with the place in the text, and `JobError` when a job fails.
+        The second argument, or `params=`, holds the parameters: a sequence for `?` and `$1`, or a dict for `$name`. Each other keyword argument
+        is a table: a pandas or Polars DataFrame, an Arrow table, a list of dicts, another query's result, or a path.
+
+        Raises `SqlError` for invalid SQL, and `JobError` if the job fails.
         """
-        self._declare()
-        frames = Tables(tables)
+        parameters = Parameters(take_keyword(text, params, tables))
+        self._declare(text)
+        frames = Tables(tables, text, self._directory.name, self._file)
         settings = {"python.executable": INTERPRETER.path(), "python.files": MODULES.path()}
         arguments = ["sql", "--format", "arrow", "--end-with-stdin", "--session", str(self._file)]
         for key, value in settings.items():
             arguments += ["--set", f"{key}={value}"]
-        return Result(Process([*arguments, *frames.arguments, "--execute", text]), frames, self)
+        try:
+            return Result(Process([*arguments, *frames.arguments, *parameters.arguments, "--execute", text]), frames, parameters, self)
+        except SqlError as error:
+            _suggest_keyword(error)
+            raise
+
+
+def _suggest_keyword(error: SqlError) -> None:
+    """Extends the error for a missing table if the caller has a DataFrame or a result of that name."""
+    missing, (frame, _) = re.match(r"table or view `.*\.(\w+)` does not exist", error.message), caller()
+    if missing and frame:
+        name = missing[1]
+        if library_of(frame.f_locals.get(name, frame.f_globals.get(name))) in ("pandas", "polars", "pyarrow", __package__):
+            error.args = (f"{error}\nTo query the variable {name}, pass it by keyword: sk.sql(…, {name}={name})",)
 
 
 _DEFAULT: list[Session] = []
 
 
-def sql(text: str, /, **tables: object) -> Result:
-    """Runs statements in the session of this interpreter, and gives the rows of a query. See `Session.sql`."""
+def sql(text: str, params: Params | None = None, /, **tables: object) -> Result:
+    """Runs statements in the interpreter's default session. See `Session.sql`."""
     if not _DEFAULT:
         _DEFAULT.append(Session())
-    return _DEFAULT[0].sql(text, **tables)
+    return _DEFAULT[0].sql(text, params, **tables)

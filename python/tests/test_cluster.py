@@ -58,6 +58,8 @@ def test_a_week_of_work(address, tmp_path):
     changes.close()
     orders = pandas.DataFrame({"n": [1, 2, 3], "price": [1.0, 2.0, 4.0]})
     assert c.sql("SELECT SUM(price) AS s FROM orders WHERE n > 1", orders=orders).df().s.tolist() == [6.0]
+    waits = pandas.DataFrame({"name": ["it's; --", "b"], "wait": pandas.to_timedelta([90, 1], unit="min")})
+    assert c.sql("SELECT wait FROM waits WHERE name = ?", ["it's; --"], waits=waits).fetchall() == [(pandas.Timedelta(minutes=90),)]
     with pytest.raises(sk.SqlError) as caught:
         c.sql("SELECT nothing FROM ticks")
     assert (caught.value.line, caught.value.column) == (1, 8)

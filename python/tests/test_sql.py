@@ -30,7 +30,7 @@ def test_a_file_becomes_a_dataframe(tmp_path):
     names = ["sched", "actual", "carrier", "flight", "tailnum", "origin", "dest", "delay", "arrival", "air", "distance"]
     flights = pandas.read_csv(FLIGHTS / "flights/flights-2013-01.csv.gz", names=names)
     flights.to_csv(tmp_path / "flights.csv", index=False)
-    result = sk.sql(f"SELECT origin, COUNT(*) AS n, AVG(delay) AS d FROM '{tmp_path}/flights.csv' GROUP BY origin").df()
+    result = sk.sql(f"SELECT origin, COUNT(*) AS n, AVG(CAST(delay AS DOUBLE)) AS d FROM '{tmp_path}/flights.csv' GROUP BY origin").df()
     assert result.set_index("origin").n.to_dict() == flights.groupby("origin").size().to_dict()
 
 
