@@ -10,6 +10,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.TreeMap;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.apache.flink.table.annotation.DataTypeHint;
 import org.apache.flink.table.annotation.FunctionHint;
 import org.apache.flink.table.annotation.InputGroup;
@@ -17,6 +20,7 @@ import org.apache.flink.table.api.DataTypes;
 import org.apache.flink.table.api.dataview.MapView;
 import org.apache.flink.table.catalog.DataTypeFactory;
 import org.apache.flink.table.functions.AggregateFunction;
+import org.apache.flink.table.functions.AsyncScalarFunction;
 import org.apache.flink.table.functions.FunctionContext;
 import org.apache.flink.table.functions.ScalarFunction;
 import org.apache.flink.table.functions.TableAggregateFunction;
@@ -223,6 +227,32 @@ public class Shop {
         public void accumulate(Sums sums, Long value) {}
 
         public void emitValue(Sums sums, Collector<Long> out) {}
+    }
+
+    /** After a delay, returns twice the number and the peak number of calls in flight. The first attempts for each number fail. */
+    public static class Remote extends AsyncScalarFunction {
+        private final Map<Long, Integer> attempts = new TreeMap<>();
+        private final AtomicInteger inFlight = new AtomicInteger(), peak = new AtomicInteger();
+
+        public void eval(CompletableFuture<String> result, Long n, int failures, int delayMillis) {
+            if (n == null) {
+                result.complete(null);
+                return;
+            }
+            int attempt = attempts.merge(n, 1, Integer::sum);
+            if (attempt <= failures && n % 2 == 0) {
+                throw new IllegalStateException("attempt " + attempt + " failed");
+            }
+            peak.accumulateAndGet(inFlight.incrementAndGet(), Math::max);
+            CompletableFuture.delayedExecutor(delayMillis, TimeUnit.MILLISECONDS).execute(() -> {
+                inFlight.decrementAndGet();
+                if (attempt <= failures) {
+                    result.completeExceptionally(new IllegalStateException("attempt " + attempt + " failed"));
+                } else {
+                    result.complete(2 * n + ":" + peak.get());
+                }
+            });
+        }
     }
 
     public static class Fails extends ScalarFunction {

@@ -197,6 +197,26 @@ def test_results_match_flink(binary, directory, monkeypatch):
           f"accumulators are restored; {len(FAILURES) + 1} failures are told")
 
 
+@pytest.mark.nightly
+@pytest.mark.needs("flink")
+def test_asynchronous_functions(binary: str, directory: str) -> None:
+    """Calls overlap up to the limit, results keep their order although later calls finish first, and failures are retried."""
+    rows, key = 150, "table.exec.async-scalar"
+    Path(directory, "numbers.csv").write_text("".join(f"{n}\n" for n in range(rows)), encoding="utf-8")
+    table = f"CREATE TABLE numbers (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '{directory}/numbers.csv', 'format' = 'csv')"
+    setup = [*compile_udfs(directory, "com.acme", f"{FLINK_HOME}/lib"), table, f"SET '{key}.retry-delay' = '5 ms'"]
+    query = "SELECT n, remote(NULLIF(n, 7), CAST(IF(n > 140, 3, 0) AS INT), CAST(IF(n < 4, 900 - 100 * n, 8 - MOD(n, 8)) AS INT)) FROM numbers"
+    done = run(binary, [*setup, f"SET '{key}.max-concurrent-operations' = '4'", query], "-p", "1")
+    check(done.returncode == 0, done.stderr)
+    check(done.stdout.splitlines() == [f"+I[{n}, {'null' if n == 7 else f'{2 * n}:4'}]" for n in range(rows)], done.stdout)
+    failures = [
+        ("SELECT remote(n, 4, 0) FROM numbers WHERE n = 1", ["IllegalStateException: attempt 4 failed"]),
+        (f"SET '{key}.retry-strategy' = 'NO_RETRY'; SELECT remote(n, 1, 0) FROM numbers", ["attempt 1 failed"]),
+        (f"SET '{key}.timeout' = '200 ms'; SELECT remote(n, 0, 60000) FROM numbers", [f"timed out after 200 ms ('{key}.timeout')"]),
+    ]
+    check_failures(binary, setup, failures)
+
+
 def cpu_seconds(pid):
     """That a process and its children have used."""
     ticks = 0
