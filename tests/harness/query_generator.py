@@ -1,15 +1,26 @@
 """Generates random queries over small tables from a seed.
 
 A query is a tree of relations, each a SELECT over others. Results depend only on the input rows: every ORDER BY is total,
-no row is late, and all arithmetic is exact.
+no row is late, and all arithmetic is exact. A seed's query can be written in several `STYLES`, which all have the same rows.
 """
 
 import datetime
 import random
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 MINUTE = 60
 KEYS = ["ada", "bob", "cy", "dee", ""]
+ZONES = ["UTC", "Europe/Berlin", "America/St_Johns", "Asia/Kathmandu"]
+STYLES = ["unqualified columns", "qualified tables", "quoted aliases", "subqueries", "views", "wider types"]
+# The nested columns of the views `nested_a` and `nested_b`, and the accesses that yield their plain values.
+NESTED = (
+    "ARRAY[id, n] AS ns, MAP['k', k, 'u', UPPER(k)] AS ks, CAST(ROW(k, ROW(p)) AS ROW<k STRING, inside ROW<p DECIMAL(6, 2)>>) AS r, "
+    "ARRAY[CAST(ROW(n, ARRAY[id]) AS ROW<_n INT, ids ARRAY<INT>>)] AS rs"
+)
+ACCESSES = [("ns[1]", "int"), ("ns[2]", "int"), ("ns[3]", "int"), ("ks['k']", "text"), ("ks['u']", "text"), ("r.k", "text"), ("r['k']", "text")]
+ACCESSES += [("r.inside.p", "decimal"), ("rs[1]._n", "int"), ("rs[1].ids[1]", "int")]
 
 
 @dataclass
@@ -20,9 +31,14 @@ class Relation:
     columns: list
     append: bool = True
     rowtime: str = ""
+    accesses: Sequence[tuple[str, str]] = ()
+
+    def values(self):
+        """The columns, and the elements and fields of nested columns, with their types."""
+        return [*self.columns, *self.accesses]
 
     def of(self, *types):
-        return [name for name, kind in self.columns if kind in types]
+        return [name for name, kind in self.values() if kind in types]
 
 
 def rows(seed, table):
@@ -50,47 +66,73 @@ def many_rows(seed, table, count):
         yield ",".join([*fields, at.isoformat(" ", "milliseconds")])
 
 
-def tables(directory):
-    """The statements that declare the tables `a` and `b`."""
-    columns = "id INT, k STRING, n INT, p DECIMAL(6, 2), ts TIMESTAMP(3), WATERMARK FOR ts AS ts - INTERVAL '1' HOUR"
+def tables(directory, style=""):
+    """The statements that declare the tables `a` and `b`, and `local_a`, which has the rows of `a` with a TIMESTAMP_LTZ."""
+    columns = "id INT, k STRING, n INT, p DECIMAL(6, 2), ts TIMESTAMP(3)"
+    of_a = columns.replace("INT", "BIGINT").replace("(6, 2)", "(12, 2)") if style == "wider types" else columns
+    watermark = "WATERMARK FOR ts AS ts - INTERVAL '1' HOUR"
+    local = f"{of_a.replace('ts TIMESTAMP', 'wall TIMESTAMP')}, ts AS CAST(wall AS TIMESTAMP_LTZ(3))"
     options = "'connector' = 'filesystem', 'format' = 'csv', 'csv.null-literal' = ''"
-    return [f"CREATE TABLE {name} ({columns}) WITH ({options}, 'path' = '{directory}/{name}')" for name in "ab"]
+    declared = [("a", of_a, "a"), ("b", columns, "b"), ("local_a", local, "a")]
+    return [f"CREATE TABLE {name} ({of}, {watermark}) WITH ({options}, 'path' = '{directory}/{files}')" for name, of, files in declared]
 
 
 class Generator:
     """`flink`: without what Flink 2.3.0 gets wrong in streaming mode: INTERSECT ALL and EXCEPT ALL, Top-1 below others, and what a subquery
     without rows says as a value, for which it gives no rows at all."""
 
-    def __init__(self, seed, flink=False):
-        self.random, self.names, self.flink = random.Random(seed), 0, flink
+    def __init__(self, seed, flink=False, style=""):
+        self.random, self.names, self.flink, self.style = random.Random(seed), 0, flink, style
+        self.views, self.last_alias = [], ""
         # Windows over rows that change have those that were there when the window ended: a batch knows of no such moment.
         self.same_in_batch = True
 
     def name(self, letter="c"):
         self.names += 1
-        return f"{letter}{self.names}"
+        return f"`from {letter}.{self.names}`" if self.style == "quoted aliases" else f"{letter}{self.names}"
 
     def one(self, *choices):
         return self.random.choice(choices)
 
-    def query(self):
-        return self.relation(self.random.randint(1, 3)).sql
+    def statements(self, directory):
+        """The settings, the declarations and the query."""
+        zone, query = self.one(*ZONES), self.relation(self.random.randint(1, 3)).sql
+        nested = [f"CREATE VIEW nested_{name} AS SELECT *, {NESTED} FROM {name}" for name in "ab"]
+        return [f"SET 'table.local-time-zone' = '{zone}'", *tables(directory, self.style), *nested, *self.views, query]
 
-    def table(self):
+    def view(self, query):
+        self.views.append(f"CREATE VIEW v{len(self.views)} AS {query}")
+        return f"v{len(self.views) - 1}"
+
+    def table(self, nested=False):
         columns = [("id", "int"), ("k", "text"), ("n", "int"), ("p", "decimal"), ("ts", "time")]
-        return Relation(self.one("a", "b"), columns, rowtime="ts")
+        nested = nested or self.random.random() < 0.4
+        name = "default_catalog.default_database." * (self.style == "qualified tables") + "nested_" * nested + self.one("a", "b")
+        return Relation(name, columns, rowtime="ts", accesses=ACCESSES if nested else ())
 
     def relation(self, depth):
         if depth == 0:
             return self.table()
         kinds = [self.projection, self.aggregation, self.join, self.set_operation, self.top, self.member, self.distinct]
         kinds += [self.window, self.changing_window, self.over, self.grouping_sets, self.scalar_subquery, self.qualify, self.told]
-        return self.random.choice(kinds)(depth - 1)
+        kinds += [self.nested_grouping, self.unnest, self.having_subquery, self.correlated, self.lookup_join, self.temporal_join]
+        kinds += [self.interval_join, self.window_join, self.using_join, self.local_window, self.pattern, self.limit]
+        kind = self.random.choice(kinds)
+        relation = kind(depth - 1)
+        has_one_source = kind in (self.projection, self.aggregation, self.distinct, self.grouping_sets, self.qualify, self.nested_grouping)
+        if self.style == "unqualified columns" and has_one_source:
+            relation.sql = re.sub(rf"\b{self.last_alias}\.", "", relation.sql)
+        return relation
 
     def source(self, relation, alias=None):
         """A relation in FROM."""
         alias = alias or self.name("t")
         text = relation.sql if " " not in relation.sql else f"({relation.sql})"
+        if self.style == "subqueries":
+            text = f"(SELECT * FROM {text})"
+        if self.style == "views":
+            text = self.view(f"SELECT * FROM {text}")
+        self.last_alias = alias
         return f"{text} AS {alias}", alias
 
     # Expressions
@@ -216,7 +258,7 @@ class Generator:
 
     def join(self, depth):
         left, right = self.relation(depth), self.relation(self.random.randint(0, depth))
-        pairs = [(a, b) for a, kind in left.columns for b, other in right.columns if kind == other and kind in ("int", "text")]
+        pairs = [(a, b) for a, kind in left.values() for b, other in right.values() if kind == other and kind in ("int", "text")]
         if not pairs:
             return self.projection(depth)
         (a, b), (l, x), (r, y) = self.random.choice(pairs), self.source(left), self.source(right)
@@ -248,7 +290,7 @@ class Generator:
     def top(self, depth):
         inner = self.relation(depth)
         source, alias = self.source(inner)
-        partition = self.random.choice(inner.columns)[0]
+        partition = self.random.choice(inner.values())[0]
         order = ", ".join(f"{alias}.{name}{self.one('', ' DESC')}" for name, _ in self.random.sample(inner.columns, len(inner.columns)))
         number, outer = self.name("r"), self.name("t")
         by = f"PARTITION BY {alias}.{partition} " if self.random.random() < 0.8 else ""
@@ -260,7 +302,7 @@ class Generator:
     def qualify(self, depth):
         inner = self.relation(depth)
         source, alias = self.source(inner)
-        partition = self.random.choice(inner.columns)[0]
+        partition = self.random.choice(inner.values())[0]
         order = ", ".join(f"{alias}.{name}{self.one('', ' DESC')}" for name, _ in self.random.sample(inner.columns, len(inner.columns)))
         number = f"ROW_NUMBER() OVER (PARTITION BY {alias}.{partition} ORDER BY {order})"
         return Relation(f"SELECT {alias}.* FROM {source} QUALIFY {number} <= {self.random.randint(2 if self.flink else 1, 3)}", inner.columns, False)
@@ -281,7 +323,7 @@ class Generator:
 
     def member(self, depth):
         inner, other = self.relation(depth), self.relation(self.random.randint(0, depth))
-        pairs = [(a, b) for a, kind in inner.columns for b, of in other.columns if kind == of and kind in ("int", "text")]
+        pairs = [(a, b) for a, kind in inner.values() for b, of in other.values() if kind == of and kind in ("int", "text")]
         if not pairs:
             return self.projection(depth)
         (a, b), (source, x), (others, y) = self.random.choice(pairs), self.source(inner), self.source(other)
@@ -351,3 +393,127 @@ class Generator:
         by = self.one("PARTITION BY k ", "PARTITION BY id ", "")
         items = f"{alias}.id, {alias}.k, {call} OVER ({by}ORDER BY ts {frame}) AS {name}"
         return Relation(f"SELECT {items} FROM {table.sql} AS {alias}", [("id", "int"), ("k", "text"), (name, kind)])
+
+    def nested_grouping(self, depth):
+        """Groups by a nested value, and selects parts of it."""
+        table = self.table(nested=True)
+        source, alias = self.source(table)
+        key, part, kind = self.one(("r", "r.inside.p", "decimal"), ("ns", "ns[2]", "int"), ("rs[1]", "rs[1]._n", "int"), ("ks['u']", "ks['u']", "text"))
+        (call, of_call), names = self.aggregate(table, alias), [self.name(), self.name()]
+        having = self.one("", f" HAVING {alias}.{part} IS NOT NULL")
+        items = f"{alias}.{part} AS {names[0]}, {call} AS {names[1]}"
+        return Relation(f"SELECT {items} FROM {source} GROUP BY {alias}.{key}{having}", [(names[0], kind), (names[1], of_call)], False)
+
+    def unnest(self, depth):
+        table = self.table(nested=True)
+        (source, x), y, name = self.source(table), self.name("t"), self.name()
+        join = self.one("CROSS JOIN UNNEST({}) AS {} ({})", "LEFT JOIN UNNEST({}) AS {} ({}) ON TRUE")
+        join = join.format(f"{x}.{self.one('ns', 'rs[1].ids', 'rs[2].ids')}", y, name)
+        return Relation(f"SELECT {x}.k, {y}.{name} FROM {source} {join}", [("k", "text"), (name, "int")])
+
+    def having_subquery(self, depth):
+        inner, other = self.relation(depth), self.table()
+        (source, x), (others, y), (key, kind) = self.source(inner), self.source(other), self.one(*inner.values())
+        if kind == "time":
+            return self.projection(depth)
+        names, column = [self.name(), self.name()], self.one(*other.of(kind))
+        having = self.one(
+            f"{x}.{key} IN (SELECT {y}.{column} FROM {others})",
+            f"{x}.{key} NOT IN (SELECT {y}.{column} FROM {others} WHERE {y}.{column} IS NOT NULL)",
+            f"COUNT(*) IN (SELECT {y}.id FROM {others})",
+            f"COUNT(*) >= (SELECT MIN({y}.id) FROM {others})",
+        )
+        items = f"{x}.{key} AS {names[0]}, COUNT(*) AS {names[1]}"
+        return Relation(f"SELECT {items} FROM {source} GROUP BY {x}.{key} HAVING {having}", [(names[0], kind), (names[1], "int")], False)
+
+    def correlated(self, depth):
+        inner, other = self.relation(depth), self.table()
+        pairs = [(a, b) for a, kind in inner.values() for b, of in other.values() if kind == of != "time"]
+        if not pairs:
+            return self.projection(depth)
+        (source, x), (others, y), lateral, name = self.source(inner), self.source(other), self.name("t"), self.name()
+        (a, b), (c, d), (call, kind) = self.one(*pairs), self.one(*pairs), self.aggregate(other, y)
+        rest = self.one("", f" AND {y}.{d} {self.one('<', '<>')} {x}.{c}", f" AND {self.condition(other, y, 0)}")
+        rows = f"FROM {others} WHERE {y}.{b} = {x}.{a}{rest}"
+        top = f"SELECT {y}.n AS {name} {rows} ORDER BY {y}.n DESC LIMIT 2"
+        return self.one(
+            Relation(f"SELECT {x}.*, (SELECT {call} {rows}) AS {name} FROM {source}", [*inner.columns, (name, kind)], False),
+            Relation(f"SELECT {x}.* FROM {source} WHERE {self.one('', 'NOT ')}EXISTS (SELECT 1 {rows} GROUP BY {y}.k)", inner.columns, False),
+            Relation(f"SELECT {x}.*, {lateral}.* FROM {source}, LATERAL ({top}) AS {lateral}", [*inner.columns, (name, "int")], False),
+        )
+
+    def joined(self, sides, text, append):
+        """A join of these relations and aliases, with some of their values."""
+        items, columns = [], []
+        for inner, alias in sides:
+            values = [value for value in inner.values() if value[1] != "time"]
+            for value, kind in self.random.sample(values, min(2, len(values))):
+                columns.append((self.name(), kind))
+                items.append(f"{alias}.{value} AS {columns[-1][0]}")
+        return Relation(f"SELECT {', '.join(items)} FROM {text}", columns, append)
+
+    def lookup_join(self, depth):
+        inner, other = self.relation(depth), self.table()
+        # Flink's files are no lookup tables.
+        if self.flink or not inner.of("int"):
+            return self.projection(depth)
+        (source, timed), x, y, clock = self.source(inner), self.name("t"), self.name("t"), self.name()
+        on = f"{x}.{self.one(*inner.of('int'))} = {y}.id" + self.one("", f" AND {self.condition(other, y, 0)}")
+        left = f"(SELECT {timed}.*, PROCTIME() AS {clock} FROM {source}) AS {x}"
+        text = f"{left} {self.one('', 'LEFT ')}JOIN {other.sql} FOR SYSTEM_TIME AS OF {x}.{clock} AS {y} ON {on}"
+        return self.joined([(inner, x), (other, y)], text, inner.append)
+
+    def temporal_join(self, depth):
+        self.same_in_batch = False
+        left, right = self.table(), self.table()
+        (source, x), y, number = self.source(left), self.name("t"), self.name("r")
+        numbered = f"SELECT *, ROW_NUMBER() OVER (PARTITION BY id ORDER BY ts {self.one('DESC', 'DESC', 'ASC')}) AS {number} FROM {right.sql}"
+        versions = self.view(f"SELECT * FROM ({numbered}) WHERE {number} = 1")
+        on = f"{x}.{self.one(*left.of('int'))} = {y}.id"
+        text = f"{source} {self.one('', 'LEFT ')}JOIN {versions} FOR SYSTEM_TIME AS OF {x}.ts AS {y} ON {on}"
+        return self.joined([(left, x), (right, y)], text, True)
+
+    def interval_join(self, depth):
+        left, right = self.table(), self.table()
+        (l, x), (r, y), kind = self.source(left), self.source(right), self.one("int", "text")
+        bounds = f"{y}.ts - INTERVAL '{self.random.randint(0, 30)}' MINUTE AND {y}.ts + INTERVAL '{self.random.randint(1, 30)}' MINUTE"
+        on = f"{x}.{self.one(*left.of(kind))} = {y}.{self.one(*right.of(kind))} AND {x}.ts BETWEEN {bounds}"
+        return self.joined([(left, x), (right, y)], f"{l} {self.one('', 'LEFT ', 'RIGHT ', 'FULL ')}JOIN {r} ON {on}", True)
+
+    def window_join(self, depth):
+        left, right, x, y = self.table(), self.table(), self.name("t"), self.name("t")
+        l, r = (f"(SELECT * FROM TABLE(TUMBLE(TABLE {table.sql}, DESCRIPTOR(ts), INTERVAL '20' MINUTE)))" for table in (left, right))
+        on = f"{x}.k = {y}.{self.one(*right.of('text'))} AND {x}.window_start = {y}.window_start AND {x}.window_end = {y}.window_end"
+        return self.joined([(left, x), (right, y)], f"{l} AS {x} {self.one('', 'LEFT ', 'FULL ')}JOIN {r} AS {y} ON {on}", True)
+
+    def using_join(self, depth):
+        (l, x), (r, y), names = self.source(self.table()), self.source(self.table()), [self.name(), self.name()]
+        text = f"SELECT k, {x}.n AS {names[0]}, {y}.p AS {names[1]} FROM {l} {self.one('', 'LEFT ', 'RIGHT ', 'FULL ')}JOIN {r} USING (k, id)"
+        return Relation(text, [("k", "text"), (names[0], "int"), (names[1], "decimal")], False)
+
+    def local_window(self, depth):
+        """Windows of a TIMESTAMP_LTZ in the session's time zone, possibly aggregated again."""
+        names = [self.name(), self.name()]
+        function = self.one("TUMBLE({}, INTERVAL '1' HOUR)", "TUMBLE({}, INTERVAL '1' DAY)", "CUMULATE({}, INTERVAL '30' MINUTE, INTERVAL '2' HOUR)")
+        source = f"TABLE({function.format('TABLE local_a, DESCRIPTOR(ts)')})"
+        if self.random.random() < 0.5:
+            source = f"(SELECT window_start, window_end, k, SUM(n) AS n FROM {source} GROUP BY window_start, window_end, k)"
+        text = f"SELECT window_end AS {names[0]}, SUM(n) AS {names[1]} FROM {source} GROUP BY window_start, window_end"
+        return Relation(text, [(names[0], "time"), (names[1], "int")])
+
+    def pattern(self, depth):
+        table, alias, names = self.table(), self.name("t"), [self.name(), self.name()]
+        value = self.one(*table.of("int"))
+        measures = f"MEASURES LOW.{value} AS {names[0]}, COUNT(RISE.{value}) AS {names[1]}"
+        define = f"DEFINE RISE AS RISE.{value} >= LOW.{value}, FALL AS FALL.{value} < LOW.{value}"
+        clauses = f"PARTITION BY k ORDER BY ts {measures} AFTER MATCH SKIP PAST LAST ROW PATTERN (LOW RISE+ FALL) {define}"
+        columns = [("k", "text"), (names[0], "int"), (names[1], "int")]
+        return Relation(f"SELECT {alias}.* FROM {table.sql} MATCH_RECOGNIZE ({clauses}) AS {alias}", columns)
+
+    def limit(self, depth):
+        inner, common = self.relation(depth), self.name("w")
+        (source, x), y = self.source(inner), self.name("t")
+        items = ", ".join(f"{x}.{name}" for name, _ in inner.columns)
+        order = ", ".join(f"{y}.{name}{self.one('', ' DESC')}" for name, _ in self.random.sample(inner.columns, len(inner.columns)))
+        rows = f"SELECT * FROM {common} AS {y} ORDER BY {order} LIMIT {self.random.randint(2, 9)}"
+        return Relation(f"WITH {common} AS (SELECT {items} FROM {source}) {rows}", inner.columns, False)

@@ -36,6 +36,12 @@ public class Answers {
         TableEnvironment tables =
                 TableEnvironment.create(EnvironmentSettings.newInstance().inStreamingMode().withConfiguration(remote).build());
         for (String statement : Files.readAllLines(Path.of(args[0]))) {
+            if (statement.startsWith("SET ")) {
+                // Only the SQL client executes SET 'key' = 'value'.
+                String[] parts = statement.split("'");
+                tables.getConfig().set(parts[1], parts[3]);
+                continue;
+            }
             try {
                 TableResult result = tables.executeSql(statement);
                 if (result.getResultKind() != ResultKind.SUCCESS_WITH_CONTENT) {

@@ -72,10 +72,10 @@ def prepare(directory, seed, flink, wide):
         with open(f"{place}/{table}/1.csv", "w") as file:
             file.writelines(line + "\n" for line in lines)
     generator = query_generator.Generator(seed, flink)
-    query = generator.query()
+    statements = generator.statements(place)
     if not generator.same_in_batch:
         STREAMING_ONLY.add(seed)
-    return [*query_generator.tables(place), query]
+    return statements
 
 
 def of_flink(library, scripts, directory):
@@ -146,7 +146,7 @@ def show(answer, other):
     return answer if isinstance(answer, str) else f"{sorted((answer - other).elements())[:5]} of {answer.total()} rows"
 
 
-def compare(args, directory, *, flink_jars=None, kills=False, wide=False):
+def compare(args, directory, *, flink_jars=None, kills=False, wide=False, styles=False):
     STREAMING_ONLY.clear()
     first, last = map(int, args.seeds.split(".."))
     counts = collections.Counter()
@@ -159,6 +159,9 @@ def compare(args, directory, *, flink_jars=None, kills=False, wide=False):
                 ways = {"one task": 0, "killed and restored": 2}
                 return {way: killed(args.binary, seed, scripts[seed], f"{directory}/{seed}", count) for way, count in ways.items()}
             script = ";\n".join(scripts[seed])
+            if styles:
+                styled = {style: query_generator.Generator(seed, style=style).statements(f"{directory}/{seed}") for style in query_generator.STYLES}
+                return {style: ours(args.binary, ";\n".join(text), []) for style, text in {"one task": scripts[seed], **styled}.items()}
             if wide and not is_affordable(args.binary, script):
                 return None
             modes = WIDE_MODES if wide else {mode: options for mode, options in MODES.items() if mode != "batch mode" or seed not in STREAMING_ONLY}
@@ -185,11 +188,17 @@ def compare(args, directory, *, flink_jars=None, kills=False, wide=False):
                 print(f"{scripts[seed][-1]}\n")
     print(f"{last - first} queries: " + ", ".join(f"{count} {what}" for what, count in counts.items()))
     assert not counts["different"], "results differ; the output has the seeds"
+    assert flink or not counts["refused"], "valid queries were rejected; the output has the seeds"
     assert counts["equal"] >= (last - first) / (4 if wide else 2), "too few queries were compared"
 
 
 def test_parallelism_and_batch_mode(parameters, directory):
     compare(parameters(seeds=("0..120", "0..5000")), directory)
+
+
+def test_qualifying_aliasing_wrapping_and_widening(parameters, directory):
+    """Metamorphic checks: the way in which a query is written does not change its rows."""
+    compare(parameters(seeds=("0..12", "0..1000")), directory, styles=True)
 
 
 def test_many_batches_at_high_parallelism(parameters, directory):

@@ -1,0 +1,55 @@
+"""Short forms of queries, element accesses, sampling, and subqueries in clauses that the random queries do not cover."""
+
+import pytest
+
+from harness.runner import SqlRunner
+
+TABLES = """
+SET 'execution.runtime-mode' = 'batch';
+CREATE VIEW t (k, n) AS VALUES (1, 10), (1, 20), (2, 30), (3, CAST(NULL AS INT));
+CREATE VIEW u (k) AS VALUES 1, 2, 2;
+CREATE VIEW nested AS SELECT k, ARRAY[CAST(ROW(n, k) AS ROW<_n INT, `a b` INT>)] AS items, MAP['k', k] AS tags FROM t WHERE n = 30;
+CREATE TABLE numbers (n INT) WITH ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '2000');
+"""
+
+RESULTS = [
+    ("VALUES -1, (1 + 2) * 2, (7), CAST('4' AS INT)", ["-1", "6", "7", "4"]),
+    ("SELECT * FROM (VALUES 1 UNION ALL VALUES 2, 3 ORDER BY 1 LIMIT 2)", ["1", "2"]),
+    ("SELECT values - 1, (values + 1) AS table FROM (SELECT 5 AS values)", ["4,6"]),
+    ("TABLE u EXCEPT ALL (TABLE default_database.u LIMIT 0)", ["1", "2", "2"]),
+    ("SELECT n FROM (TABLE t) AS x WHERE x.k IN (TABLE u) AND n > 10", ["20", "30"]),
+    ("SELECT x.items[1]._n, x.items[1].`a b`, items[1]['_n'], items[1][2], x.tags['k'] FROM nested x", ["30,2,30,2,2"]),
+    ("SELECT items[1]._n AS _n FROM nested GROUP BY items[1] ORDER BY items[1]._n", ["30"]),
+    ("SELECT (SELECT MAX(n) FROM t WHERE t.k = x.tags['k']) FROM nested x", ["30"]),
+    ("SELECT CARDINALITY(ARRAY_AGG(n IGNORE NULLS)), CARDINALITY(ARRAY_AGG(n RESPECT NULLS)) FROM t", ["3,4"]),
+    ("SELECT /*+ STATE_TTL(t = '1d', `u` = '2d') */ COUNT(*) FROM t JOIN u ON t.k = u.k", ["4"]),
+    ("SELECT COUNT(*) BETWEEN 400 AND 600 FROM numbers TABLESAMPLE BERNOULLI (25) REPEATABLE (7)", ["true"]),
+    ("SELECT COUNT(*) FROM (TABLE t) AS x TABLESAMPLE SYSTEM (0)", ["0"]),
+    ("SELECT k IN (TABLE u), COUNT(*) FROM t GROUP BY k IN (TABLE u)", ["true,3", "false,1"]),
+    ("SELECT k FROM t ORDER BY (SELECT COUNT(*) FROM u WHERE u.k = t.k) DESC LIMIT 1", ["2"]),
+    ("SELECT k FROM t WHERE ROW(k, n) IN (SELECT k, 30 FROM u)", ["2"]),
+    ("SELECT l.* FROM t, LATERAL (SELECT 7 FROM u WHERE u.k = t.k) AS l WHERE n = 10", ["7"]),
+    ("SELECT k FROM t WHERE EXISTS (WITH w AS (SELECT * FROM u WHERE u.k > t.k) SELECT 1 FROM u WHERE u.k IN (TABLE w))", ["1", "1"]),
+    # The domain must have the values of the same random rows.
+    ("SELECT MIN((SELECT COUNT(*) FROM u WHERE u.k > r.x)) FROM (SELECT RAND() AS x FROM numbers LIMIT 50) AS r", ["3"]),
+]
+
+ERRORS = [
+    ("SELECT items[1]['m'] FROM nested", "Unknown field 'm'"),
+    ("SELECT items[1]._n,\n  items[1]._n + nope FROM nested", "8:17: Column 'nope' not found"),
+    ("SELECT * FROM t TABLESAMPLE BERNOULLI (101)", "between 0 and 100"),
+    ("RESET 'execution.runtime-mode'; SELECT * FROM (SELECT COUNT(*) FROM t) AS x TABLESAMPLE BERNOULLI (5)", "insert-only input"),
+    ("SELECT (SELECT SUM(t.n) FROM u) FROM t", "only columns of an enclosing query"),
+    ("SELECT * FROM t FULL JOIN u ON t.k IN (TABLE u)", "ON condition of a FULL JOIN"),
+    ("SELECT k FROM t GROUP BY k HAVING n IN (TABLE u)", "'n' is not being grouped"),
+]
+
+
+@pytest.mark.parametrize(("query", "expected"), RESULTS)
+def test_rows(binary: str, query: str, expected: list[str]) -> None:
+    SqlRunner(binary, TABLES).rows(query, expected)
+
+
+@pytest.mark.parametrize(("query", "message"), ERRORS)
+def test_errors(binary: str, query: str, message: str) -> None:
+    SqlRunner(binary, TABLES).fails(query, message)

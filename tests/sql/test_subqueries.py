@@ -1,0 +1,67 @@
+"""Decorrelation against an independent oracle: a random query with subqueries has the same rows as in SQLite.
+
+A mismatch is printed with its seed. `--param seeds=17..18` reproduces the query and the rows of seed 17.
+"""
+
+import collections
+import contextlib
+import json
+import sqlite3
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+from harness.subquery_generator import TABLES, Row, SubqueryGenerator, rows
+
+BATCH = ["--set", "execution.runtime-mode=batch"]
+
+
+def expected_rows(seed: int) -> collections.Counter[Row]:
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        # Some of SQLite's own optimizations have had bugs with RIGHT JOIN. Its automatic indexes are not needed here.
+        database.execute("PRAGMA automatic_index = OFF")
+        for table in TABLES:
+            database.execute(f"CREATE TABLE {table} (x INT, y INT)")
+            database.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows(seed, table))
+        return collections.Counter(database.execute(SubqueryGenerator(seed, sqlite=True).query()))
+
+
+def declared_tables(seed: int, directory: Path) -> str:
+    statements = []
+    for table in TABLES:
+        path = directory / f"{seed}-{table}.json"
+        path.write_text("".join(json.dumps({"x": x, "y": y}) + "\n" for x, y in rows(seed, table)))
+        statements.append(f"CREATE TABLE {table} (x INT, y INT) WITH ('connector' = 'filesystem', 'format' = 'json', 'path' = '{path}');")
+    return "\n".join(statements)
+
+
+def final_rows(binary: str, script: str, options: list[str]) -> collections.Counter[Row] | str:
+    """The rows after all changes, or the error."""
+    command = [binary, "sql", "--quiet", "-f", "-", *options]
+    done = subprocess.run(command, check=False, input=script, capture_output=True, text=True, timeout=120)
+    if done.returncode != 0:
+        return done.stderr[:500]
+    counts: collections.Counter[Row] = collections.Counter()
+    for line in filter(None, done.stdout.splitlines()):
+        change = line.rpartition("> ")[2]
+        counts[tuple(json.loads(change[2:]))] += 1 if change[0] == "+" else -1
+    return collections.Counter({row: count for row, count in counts.items() if count})
+
+
+def test_random_subqueries_agree_with_sqlite(parameters: Callable[..., SimpleNamespace], directory: str) -> None:
+    args = parameters(seeds=("0..40", "0..5000"))
+    first, last = map(int, args.seeds.split(".."))
+    different, with_rows = [], 0
+    for seed in range(first, last):
+        generator = SubqueryGenerator(seed, sqlite=False)
+        query, expected = generator.query(), expected_rows(seed)
+        options = [*([] if generator.same_in_streaming and seed % 3 else BATCH), "-p", str(1 + seed % 2)]
+        actual = final_rows(args.binary, declared_tables(seed, Path(directory)) + query, options)
+        with_rows += bool(expected)
+        if actual != expected:
+            different.append(seed)
+            print(f"seed {seed} with {' '.join(options)}:\n{query}\n    ours:   {actual}\n    SQLite: {expected}\n")
+    print(f"{last - first} queries, {with_rows} with rows, {len(different)} different")
+    assert not different
+    assert with_rows >= (last - first) // 2, "too few queries have rows"
