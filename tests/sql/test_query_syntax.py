@@ -30,6 +30,12 @@ RESULTS = [
     ("SELECT k FROM t WHERE ROW(k, n) IN (SELECT k, 30 FROM u)", ["2"]),
     ("SELECT l.* FROM t, LATERAL (SELECT 7 FROM u WHERE u.k = t.k) AS l WHERE n = 10", ["7"]),
     ("SELECT k FROM t WHERE EXISTS (WITH w AS (SELECT * FROM u WHERE u.k > t.k) SELECT 1 FROM u WHERE u.k IN (TABLE w))", ["1", "1"]),
+    ("SELECT k FROM t GROUP BY k HAVING EXISTS (SELECT 1 FROM u WHERE u.k = t.k AND u.k * 15 = SUM(t.n))", ["2"]),
+    ("SELECT (SELECT MAX(t.n) + COUNT(u.k) FROM u), (SELECT MAX(t.k) FROM u AS t) FROM t", ["33,2"]),
+    ("SELECT k0, n FROM (SELECT * FROM t, u WHERE t.k < u.k AND n = 10)", ["2,10", "2,10"]),
+    ("SELECT k, n FROM t NATURAL JOIN UNNEST(ARRAY[n, 20]) AS e (n) WHERE k = 1", ["1,10", "1,20", "1,20"]),
+    ("SELECT k FROM t JOIN LATERAL (SELECT k FROM u WHERE u.k * 15 = t.n) AS l USING (k)", ["2", "2"]),
+    ("SELECT r.city, (SELECT COUNT(*) FROM u WHERE k = city) FROM (SELECT CAST(ROW(ROW(2)) AS ROW<home ROW<city INT>>) AS r)", ["2,2"]),
     # The domain must have the values of the same random rows.
     ("SELECT MIN((SELECT COUNT(*) FROM u WHERE u.k > r.x)) FROM (SELECT RAND() AS x FROM numbers LIMIT 50) AS r", ["3"]),
 ]
@@ -39,7 +45,7 @@ ERRORS = [
     ("SELECT items[1]._n,\n  items[1]._n + nope FROM nested", "8:17: Column 'nope' not found"),
     ("SELECT * FROM t TABLESAMPLE BERNOULLI (101)", "between 0 and 100"),
     ("RESET 'execution.runtime-mode'; SELECT * FROM (SELECT COUNT(*) FROM t) AS x TABLESAMPLE BERNOULLI (5)", "insert-only input"),
-    ("SELECT (SELECT SUM(t.n) FROM u) FROM t", "only columns of an enclosing query"),
+    ("SELECT (SELECT SUM(n) FROM u) FROM t", "only columns of an enclosing query"),
     ("SELECT * FROM t FULL JOIN u ON t.k IN (TABLE u)", "ON condition of a FULL JOIN"),
     ("SELECT k FROM t GROUP BY k HAVING n IN (TABLE u)", "'n' is not being grouped"),
 ]
@@ -53,3 +59,12 @@ def test_rows(binary: str, query: str, expected: list[str]) -> None:
 @pytest.mark.parametrize(("query", "message"), ERRORS)
 def test_errors(binary: str, query: str, message: str) -> None:
     SqlRunner(binary, TABLES).fails(query, message)
+
+
+def test_the_time_of_a_processing_time_window_is_one_key(binary: str) -> None:
+    script = """
+    CREATE TABLE ticks (n INT, p AS PROCTIME()) WITH ('connector' = 'datagen');
+    EXPLAIN SELECT COUNT(*) FROM TABLE(TUMBLE(TABLE ticks, DESCRIPTOR(p), INTERVAL '1' HOUR)) GROUP BY window_start, window_end, window_time
+    """
+    plan = SqlRunner(binary).succeeds(script).stdout.partition("== Optimized Execution Plan ==")[2]
+    assert "WindowAggregate(" in plan and "groupBy" not in plan, plan

@@ -306,10 +306,19 @@ pub(crate) struct AggregationPlan {
 
 /// Aggregates `input` by `keys`.
 pub(crate) fn aggregate_plan(
-    input: Plan,
+    mut input: Plan,
     keys: &[ScalarExpr],
     aggregates: &[BoundAggregate],
 ) -> AggregationPlan {
+    // The time of a processing-time window is a property of the window. As a key it must not be read from the
+    // clock again, which would split the window into several groups.
+    for key in keys {
+        if let ScalarExpr::Column { index, .. } = key
+            && input.schema[*index].has_role(WindowProperty::Time)
+        {
+            input.schema[*index].proctime = false;
+        }
+    }
     let mut exprs: Vec<ScalarExpr> = keys.to_vec();
     for aggregate in aggregates {
         exprs.extend(aggregate.reads().cloned());

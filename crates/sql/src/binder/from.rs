@@ -74,7 +74,7 @@ impl Binder<'_> {
         self.join(left.0, left.1, &join.relation, kind, condition)
     }
 
-    fn join(
+    pub(super) fn join(
         &mut self,
         left: Plan,
         scope: Scope,
@@ -101,9 +101,8 @@ impl Binder<'_> {
             return self.join_with_subqueries((left, scope), right, kind, condition);
         }
         let scope = scope.join(&right.1);
-        let on = condition;
-        let condition = self.join_condition(on, &scope)?;
-        joined(left, right.0, scope, kind, condition, on.map_or(Span::empty(), Spanned::span))
+        let condition = self.join_condition(condition, &scope)?;
+        Ok(joined(left, right.0, scope, kind, condition))
     }
 
     /// The conditions of ON.
@@ -332,16 +331,9 @@ pub(super) fn joined(
     scope: Scope,
     kind: JoinKind,
     condition: Vec<ScalarExpr>,
-    span: Span,
-) -> Result<(Plan, Scope), SqlError> {
+) -> (Plan, Scope) {
     let mut schema = scope.schema.clone();
     let left_len = left.schema.len();
-    let compares_proctime = |c: &ScalarExpr| {
-        let (left, right): (Vec<usize>, Vec<usize>) =
-            c.columns().into_iter().filter(|i| schema[*i].proctime).partition(|i| *i < left_len);
-        !left.is_empty() && !right.is_empty()
-    };
-    let compares_clocks = condition.iter().any(compares_proctime);
     for (i, column) in schema.iter_mut().enumerate() {
         let outer = match kind {
             JoinKind::Left => i >= left_len,
@@ -358,16 +350,11 @@ pub(super) fn joined(
     let (left, right) = (Box::new(left), Box::new(right));
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
     let mut plan = Plan { node, schema };
-    if compares_clocks && !is_append_join(&plan) {
-        let message = "The processing-time attributes of two join inputs can only be compared in an interval \
-         condition: a.time BETWEEN b.time - INTERVAL … AND b.time + INTERVAL …";
-        return Err(SqlError::validation(message, span));
-    }
     if !is_append_join(&plan) {
         plan.schema.iter_mut().for_each(|column| column.proctime = false);
     }
     let scope = Scope { schema: plan.schema.clone(), ..scope };
-    Ok((plan, scope))
+    (plan, scope)
 }
 
 /// The text that stands in single quotes where a name is expected.

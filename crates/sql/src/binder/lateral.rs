@@ -59,7 +59,7 @@ impl Binder<'_> {
         let mut conditions: Vec<ScalarExpr> =
             right.on.iter().map(|condition| attached(condition, left.schema.len())).collect();
         conditions.extend(self.join_condition(condition, &all)?);
-        joined(left, right.plan, all, kind, conditions, span)
+        Ok(joined(left, right.plan, all, kind, conditions))
     }
 
     /// Joins an aggregation, and returns its values, which are those of `group` for an unmatched left row.
@@ -107,15 +107,14 @@ impl Binder<'_> {
         condition: &ast::Expr,
     ) -> Result<(Plan, Scope), SqlError> {
         let span = condition.span();
-        let product =
-            |kind| joined(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new(), span);
+        let product = |kind| joined(left.0.clone(), right.0.clone(), left.1.join(&right.1), kind, Vec::new());
         // For an outer join, this only validates the names, which must be unambiguous in both inputs.
-        let (inner, scope) = product(JoinKind::Inner)?;
+        let (inner, scope) = product(JoinKind::Inner);
         let inner = self.filter(inner, &scope, condition, "ON")?;
         if kind == JoinKind::Inner {
             return Ok((inner, scope));
         }
-        let (_, scope) = product(kind)?;
+        let (_, scope) = product(kind);
         let ((mut preserved, outer), (other, names)) = match kind {
             JoinKind::Left => (left, right),
             JoinKind::Right => (right, left),

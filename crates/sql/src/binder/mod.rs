@@ -8,7 +8,7 @@
 //! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
 //! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
 //!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
-//! - `extraction`, `subquery`: subqueries in expressions; `lateral`: in FROM and ON; `sample`: TABLESAMPLE
+//! - `extraction`, `subquery`, `outer_aggregates`: subqueries in expressions; `lateral`: in FROM and ON; `sample`: TABLESAMPLE
 //! - `user_functions`: user-defined table and aggregate functions
 //! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
@@ -22,6 +22,7 @@ pub(crate) mod insert;
 mod lateral;
 mod match_recognize;
 mod order;
+mod outer_aggregates;
 mod over;
 mod predict;
 mod qualify;
@@ -252,20 +253,36 @@ struct NestedScope<'a> {
     outer: &'a [Scope],
 }
 
+impl NestedScope<'_> {
+    /// The result of `resolve` in the innermost enclosing query where it has one.
+    fn in_enclosing(
+        &self,
+        resolve: impl Fn(&Scope) -> Option<(ScalarExpr, usize)>,
+    ) -> Option<(ScalarExpr, usize)> {
+        (1..).zip(self.outer.iter().rev()).find_map(|(level, scope)| {
+            let (expr, taken) = resolve(scope)?;
+            let outer = expr.rewrite(&|expr| match expr {
+                ScalarExpr::Column { index, name, data_type } => {
+                    ScalarExpr::Outer { level, index, name, data_type }
+                }
+                other => other,
+            });
+            Some((outer, taken))
+        })
+    }
+}
+
 impl crate::expr::bind::Scope for NestedScope<'_> {
     fn resolve(&self, parts: &[ast::Ident]) -> Result<(ScalarExpr, usize), SqlError> {
         let error = match self.scope.resolve(parts) {
             Ok(found) => return Ok(found),
             Err(error) => error,
         };
-        let around = (1..).zip(self.outer.iter().rev());
-        let mut found = around.filter_map(|(level, scope)| match scope.resolve(parts).ok()? {
-            (ScalarExpr::Column { index, name, data_type }, taken) => {
-                Some((ScalarExpr::Outer { level, index, name, data_type }, taken))
-            }
-            _ => None,
-        });
-        found.next().map(Ok).or_else(|| self.scope.resolve_field(parts)).unwrap_or(Err(error))
+        self.in_enclosing(|scope| scope.resolve(parts).ok())
+            .map(Ok)
+            .or_else(|| self.scope.resolve_field(parts))
+            .or_else(|| self.in_enclosing(|scope| scope.resolve_field(parts)?.ok()).map(Ok))
+            .unwrap_or(Err(error))
     }
 
     /// Only here it is known which columns a watermark speaks of.

@@ -3,6 +3,7 @@
 //! Aggregates and grouping expressions are matched by their bound form, not by their text. In the select list
 //! and in HAVING they are replaced by internal names that users cannot write.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned};
@@ -18,7 +19,7 @@ use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
 use super::user_functions::unknown_function;
-use super::{Binder, qualify};
+use super::{Binder, outer_aggregates, qualify};
 use crate::error::SqlError;
 use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};
@@ -62,15 +63,17 @@ impl Binder<'_> {
         (plan, scope) = self.group_window(plan, scope, &mut group_by, told)?;
         let mut subqueries = extract(texts(&mut items).chain(having.as_mut()));
         having.iter().for_each(|having| mark_required(having, &mut subqueries));
+        let mut lifted = outer_aggregates::lift(&mut subqueries, &scope);
         let operands = subqueries.iter_mut().filter_map(ExtractedSubquery::operand);
-        let others: Vec<&mut Expr> = having.iter_mut().chain(operands).collect();
+        let others: Vec<&mut Expr> = having.iter_mut().chain(operands).chain(&mut lifted).collect();
         let aggregated = !group_by.is_empty()
             || select.having.is_some()
             || others.iter().any(|expr| has_aggregate(expr))
             || items.iter().any(|i| matches!(&i.expr, SelectListExpr::Text(e) if has_aggregate(e)));
         if aggregated {
-            let visible;
+            let mut visible;
             (plan, scope, visible) = self.grouped(plan, &scope, &group_by, &mut items, others)?;
+            outer_aggregates::expose(&lifted, &scope, &mut visible);
             ttl.aggregation(&mut plan)?;
             (plan, scope) = self.join_subqueries(plan, scope, &visible, subqueries)?;
             if let Some(having) = &having {
@@ -158,6 +161,9 @@ impl Binder<'_> {
                 }
                 other => return Err(SqlError::unsupported(format!("`{other}`"), other.span())),
             }
+        }
+        if self.depth > 1 {
+            number_duplicates(&mut items);
         }
         Ok(items)
     }
@@ -276,8 +282,8 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                 if bound.reads().any(ScalarExpr::reads_outer)
                     && bound.reads().all(|arg| arg.columns().is_empty())
                 {
-                    let construct =
-                        "An aggregate function in a subquery that reads only columns of an enclosing query";
+                    let construct = "An aggregate function that reads only columns of an enclosing query, unless they are qualified and \
+                         the subquery is in that query's select list or HAVING clause,";
                     return ControlFlow::Break(SqlError::unsupported(construct, span));
                 }
                 let at = self.aggregates.iter().position(|a| *a == bound).unwrap_or_else(|| {
@@ -327,6 +333,19 @@ impl ast::VisitorMut for Substitution<'_, '_> {
     fn post_visit_expr(&mut self, node: &mut Expr) -> ControlFlow<SqlError> {
         self.unknown.take_if(|name| matches!(node, Expr::Function(function) if function.name == *name));
         ControlFlow::Continue(())
+    }
+}
+
+/// Renames the columns of `*` whose name is taken, as Flink does: `id`, `id0`, `id1`. An enclosing query can then
+/// refer to each of them.
+fn number_duplicates(items: &mut [SelectListItem]) {
+    let mut taken: HashSet<String> = items.iter().map(|item| item.name.clone()).collect();
+    let mut seen = HashSet::new();
+    for item in items {
+        if !seen.insert(item.name.clone()) && matches!(item.expr, SelectListExpr::Bound(..)) {
+            let mut numbered = (0..=taken.len()).map(|number| format!("{}{number}", item.name));
+            item.name = numbered.find(|name| taken.insert(name.clone())).unwrap_or_default();
+        }
     }
 }
 

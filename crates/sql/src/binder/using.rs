@@ -24,22 +24,37 @@ impl Binder<'_> {
         names: Option<Vec<String>>,
         span: Span,
     ) -> Result<(Plan, Scope), SqlError> {
-        let is_table =
-            matches!(relation, TableFactor::Table { version: None, .. } | TableFactor::Derived { .. });
-        if !is_table {
-            let message = "USING and NATURAL in a temporal join or a join with UNNEST (write ON a.x = b.x)";
-            return Err(SqlError::unsupported(message, span));
+        if matches!(relation, TableFactor::Table { version: Some(_), .. }) {
+            return Err(SqlError::unsupported(
+                "USING and NATURAL in a temporal join (write ON a.x = b.x)",
+                span,
+            ));
         }
-        let (right, right_scope) = self.factor(relation)?;
+        // A relation that may read the left row is joined first, and filtered afterwards.
+        let is_lateral = matches!(
+            relation,
+            TableFactor::UNNEST { .. }
+                | TableFactor::Function { lateral: true, .. }
+                | TableFactor::Derived { lateral: true, .. }
+        );
+        let (left, right, mut all) = if is_lateral {
+            let (plan, all) = self.join(left, scope.clone(), relation, kind, None)?;
+            (plan, None, all)
+        } else {
+            let (right, right_scope) = self.factor(relation)?;
+            (left, Some(right), scope.join(&right_scope))
+        };
+        let mut right_scope = all.clone();
+        right_scope.relations.drain(..scope.relations.len());
         let names = names.unwrap_or_else(|| {
-            let is_shared = |at: &usize| right_scope.schema.iter().any(|c| c.name == scope.schema[*at].name);
+            let of_right = &all.schema[scope.schema.len()..];
+            let is_shared = |at: &usize| of_right.iter().any(|c| c.name == scope.schema[*at].name);
             scope.star().filter(is_shared).map(|at| scope.schema[at].name.clone()).collect()
         });
-        let mut all = scope.join(&right_scope);
         let (mut condition, mut merged, mut either) = (Vec::new(), Vec::new(), Vec::new());
         for name in names {
             let left = scope.only(&name, span)?;
-            let right = scope.schema.len() + right_scope.only(&name, span)?;
+            let right = right_scope.only(&name, span)?;
             let sides = vec![column(&all.schema, left), column(&all.schema, right)];
             let equal =
                 call("=", sides).map_err(|e| SqlError::validation(format!("USING ({name}): {e}"), span))?;
@@ -57,7 +72,15 @@ impl Binder<'_> {
         all.first.retain(|at| !all.hidden.contains(at) && !merged.contains(at));
         merged.append(&mut all.first);
         all.first = merged;
-        let (plan, mut scope) = joined(left, right, all, kind, condition, span)?;
+        let (plan, mut scope) = match right {
+            Some(right) => joined(left, right, all, kind, condition),
+            None if kind == JoinKind::Inner || condition.is_empty() => (left.filter(condition), all),
+            None => {
+                let construct =
+                    "USING and NATURAL in an outer join with UNNEST or LATERAL (write ON a.x = b.x)";
+                return Err(SqlError::unsupported(construct, span));
+            }
+        };
         if either.is_empty() {
             return Ok((plan, scope));
         }

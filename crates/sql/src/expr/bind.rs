@@ -219,7 +219,11 @@ impl Binder<'_> {
             },
         };
         for field in &parts[taken..] {
-            expr = build("FIELD", vec![expr, literal_string(&field.value)], span)?;
+            for name in
+                path_to_field(expr.data_type(), &field.value).unwrap_or_else(|| vec![field.value.clone()])
+            {
+                expr = build("FIELD", vec![expr, literal_string(&name)], span)?;
+            }
         }
         Ok(expr)
     }
@@ -458,6 +462,28 @@ impl Binder<'_> {
         }
         build(&name, args, span)
     }
+}
+
+/// The names that lead to the least deeply nested field `name` of a ROW, if only one field is that deep. As in
+/// Flink, `r.city` is short for `r.address.city`.
+fn path_to_field(row: &streamkeeper_types::schema::DataType, name: &str) -> Option<Vec<String>> {
+    let mut level = vec![(Vec::new(), row)];
+    while !level.is_empty() {
+        let mut fields = Vec::new();
+        for (path, data_type) in level {
+            let TypeKind::Row(inner) = &data_type.kind else { continue };
+            for field in inner {
+                fields
+                    .push(([path.as_slice(), std::slice::from_ref(&field.name)].concat(), &field.data_type));
+            }
+        }
+        let mut found = fields.iter().filter(|(path, _)| path.last().is_some_and(|last| last == name));
+        if let Some((path, _)) = found.next() {
+            return found.next().is_none().then(|| path.clone());
+        }
+        level = fields;
+    }
+    None
 }
 
 /// The name of the field that `row['name']` or `row[position]` selects; `None` if `row` is not a ROW.

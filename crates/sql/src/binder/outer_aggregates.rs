@@ -1,0 +1,104 @@
+//! Aggregate functions in a subquery that belong to the enclosing query, as `SUM(o.amount)` does in
+//! `… FROM orders o GROUP BY … HAVING EXISTS (SELECT * FROM limits l WHERE l.amount < SUM(o.amount))`.
+//!
+//! As in the SQL standard, these are the calls that read only columns of the enclosing query. They are
+//! recognized by their qualified names, computed by its aggregation, and read as correlated columns.
+
+use std::ops::ControlFlow;
+
+use sqlparser::ast::{self, Expr, Ident, Query, Spanned, TableFactor, Visit, Visitor};
+
+use super::aggregate::is_aggregate;
+use super::extraction::{ExtractedSubquery, Subquery, has_subquery};
+use super::scope::{Relation, Scope};
+use crate::expr::ScalarExpr;
+
+fn column_name(number: usize) -> String {
+    format!("$enclosing{number}")
+}
+
+/// Replaces the calls that belong to the query of `scope` with internal column names, and returns them.
+pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope) -> Vec<Expr> {
+    let mut calls = Vec::new();
+    for extracted in subqueries {
+        let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) =
+            &mut extracted.subquery;
+        let inner = relation_names(query);
+        let _: ControlFlow<()> = ast::visit_expressions_mut(query, |expr| {
+            if matches!(expr, Expr::Function(function) if is_aggregate(function))
+                && reads_only(expr, scope, &inner)
+            {
+                let name = Expr::Identifier(Ident::with_span(expr.span(), column_name(calls.len())));
+                calls.push(std::mem::replace(expr, name));
+            }
+            ControlFlow::Continue(())
+        });
+    }
+    calls
+}
+
+/// Shows the results of the lifted calls to subqueries. Each call has been rewritten to a column of `groups`.
+pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
+    for (number, call) in calls.iter().enumerate() {
+        if let Expr::Identifier(name) = call
+            && let Ok((ScalarExpr::Column { index, .. }, _)) = groups.resolve(std::slice::from_ref(name))
+        {
+            visible.former.push((index, column_name(number)));
+            visible.relations.push(Relation { name: Vec::new(), start: index, len: 1 });
+        }
+    }
+}
+
+/// Whether an expression reads columns, all of which are qualified by a relation of `scope` that is not hidden
+/// by one of the `inner` names.
+fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
+    let mut reads_any = false;
+    let other = ast::visit_expressions(expr, |part| match part {
+        Expr::Identifier(_) => ControlFlow::Break(()),
+        Expr::CompoundIdentifier(parts) => {
+            let is_qualified = scope.resolve(parts).is_ok_and(|(_, taken)| taken > 1);
+            reads_any = true;
+            match is_qualified && !parts.iter().rev().skip(1).any(|part| inner.contains(&part.value)) {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        }
+        _ => ControlFlow::Continue(()),
+    });
+    reads_any && other.is_continue() && !has_subquery(expr)
+}
+
+/// The names of the relations in a query and in its subqueries.
+fn relation_names(query: &Query) -> Vec<String> {
+    struct Names(Vec<String>);
+    impl Visitor for Names {
+        type Break = ();
+
+        fn pre_visit_table_factor(&mut self, factor: &TableFactor) -> ControlFlow<()> {
+            match factor {
+                TableFactor::Table { name, alias: None, .. } => {
+                    let last = name.0.last().and_then(|part| part.as_ident());
+                    self.0.extend(last.iter().flat_map(|last| {
+                        [last.value.as_str(), super::file_stem(&last.value)].map(str::to_owned)
+                    }));
+                }
+                TableFactor::Table { alias, .. }
+                | TableFactor::Derived { alias, .. }
+                | TableFactor::TableFunction { alias, .. }
+                | TableFactor::Function { alias, .. }
+                | TableFactor::UNNEST { alias, .. } => {
+                    self.0.extend(alias.iter().map(|alias| alias.name.value.clone()));
+                }
+                TableFactor::MatchRecognize { alias, symbols, .. } => {
+                    self.0.extend(alias.iter().map(|alias| alias.name.value.clone()));
+                    self.0.extend(symbols.iter().map(|symbol| symbol.symbol.value.clone()));
+                }
+                _ => {}
+            }
+            ControlFlow::Continue(())
+        }
+    }
+    let mut names = Names(Vec::new());
+    let _ = query.visit(&mut names);
+    names.0
+}
