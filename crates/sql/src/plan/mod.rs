@@ -274,13 +274,21 @@ impl Plan {
             }
             _ => expr,
         };
+        // The copy of a `window_time` still names its window, so grouping by it does not split the window.
+        let window = |expr: &ScalarExpr| match expr {
+            ScalarExpr::Column { index, .. } => self.schema[*index].window,
+            _ => None,
+        };
+        let windows: Vec<_> = projection.iter().map(window).collect();
         let projection: Vec<ScalarExpr> = projection.into_iter().map(copy).collect();
         let schema = projection
             .iter()
             .zip(names)
-            .map(|(expr, name)| match expr {
+            .zip(windows)
+            .map(|((expr, name), window)| match expr {
                 ScalarExpr::Column { index, .. } => Column { name, ..self.schema[*index].clone() },
                 other => Column {
+                    window,
                     proctime: matches!(other, ScalarExpr::Call { function: "PROCTIME", .. }),
                     ..Column::new(name, other.data_type().clone())
                 },

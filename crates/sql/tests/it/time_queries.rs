@@ -165,3 +165,17 @@ fn group_windows_fire_early_and_late() {
     assert_eq!(scripts.changes(once), ["+I[3]", "+I[20]"]);
     assert!(scripts.session.take_warnings()[0].contains("applies only to GROUP BY TUMBLE"));
 }
+
+#[test]
+fn window_time_of_processing_time_is_no_grouping_key_and_can_be_windowed_again() {
+    let mut scripts = Scripts::new("");
+    scripts.table("t", "a INT, p AS PROCTIME()", "csv", "1\n");
+    let plan = scripts.changes(
+        "CREATE VIEW v AS SELECT window_time AS wt, SUM(a) AS s
+         FROM TUMBLE(TABLE t, DESCRIPTOR(p), INTERVAL '1' SECOND) GROUP BY window_start, window_end, window_time;
+         EXPLAIN SELECT SUM(s) FROM TUMBLE(TABLE v, DESCRIPTOR(wt), INTERVAL '2' SECOND)
+         GROUP BY window_start, window_end",
+    );
+    let plan = plan.concat();
+    assert!(plan.contains("time_col=[wt]") && !plan.contains("groupBy=[window_time]"), "{plan}");
+}
