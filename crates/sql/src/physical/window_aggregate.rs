@@ -4,16 +4,21 @@ use super::operators::{by_clock, window_clock};
 use super::stream::{HashPartitioning, Stream};
 use super::{Builder, meaning};
 use crate::error::{ErrorKind, SqlError};
+use crate::expr::call;
+use crate::operators::calc::Calc;
 use crate::operators::window::{FiringSpec, FiringWindowAggregate, LocalWindowAggregate, WindowAggregate};
-use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind};
-use crate::plan::{Node, Plan, WindowSource, changelog, count_call, fields};
+use crate::plan::spec::{CalcSpec, WindowAggregateSpec, WindowInput, WindowKind};
+use crate::plan::{Node, Plan, WindowSource, changelog, column, count_call, fields};
 
 impl Builder<'_> {
     pub(super) fn window_aggregate(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
         let Node::WindowAggregate { input, keys, calls, source, window, properties } = &plan.node else {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a window aggregation"));
         };
-        let stream = self.build(input, true)?;
+        let mut stream = self.build(input, true)?;
+        if let (true, WindowSource::Time { column }) = (self.config.batch, *source) {
+            stream = self.without_null_times(plan, input, column, stream)?;
+        }
         let (time_zone, clock) = (self.window_zone(Some(*window)), window_clock(source, *window));
         let mut spec = WindowAggregateSpec {
             input: fields(&input.schema),
@@ -62,6 +67,31 @@ impl Builder<'_> {
             by_clock(Box::new(aggregate), clock.as_ref())
         });
         Ok(self.distribute(plan, vec![stream], node))
+    }
+
+    /// Drops the rows of `input` whose time is NULL. In batch mode they are in no window; in a stream they
+    /// fail the job.
+    fn without_null_times(
+        &mut self,
+        plan: &Plan,
+        input: &Plan,
+        time: usize,
+        stream: Stream,
+    ) -> Result<Stream, SqlError> {
+        if !input.schema[time].data_type.nullable {
+            return Ok(stream);
+        }
+        let has_time = call("IS NOT NULL", vec![column(&input.schema, time)])
+            .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?;
+        let spec = CalcSpec {
+            live: None,
+            filter: Some(self.compile(&has_time)?),
+            projection: None,
+            output: fields(&input.schema),
+            changelog: changelog::is_changelog(input),
+        };
+        let node = self.node(plan, "Calc", move || Box::new(Calc::new(spec.clone())));
+        Ok(self.chain(stream, node))
     }
 
     /// Pre-aggregates before the exchange. The global phase has the uid and the state of the one-phase

@@ -3,8 +3,7 @@
 //! Invariant: a window consists of a whole number of slices, and times before 1970 are assigned like any
 //! other. Times are local milliseconds; [`LocalClock`] converts to and from event time.
 
-use arrow::array::{Array, ArrayRef, RecordBatch};
-use arrow::compute::{filter_record_batch, is_not_null};
+use arrow::array::{Array, ArrayRef};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -83,12 +82,6 @@ impl Slices {
     }
 }
 
-/// The rows whose column `time` is not NULL. As in Flink, the others are in no window.
-pub(super) fn with_time(batch: RecordBatch, time: usize) -> OperatorResult<RecordBatch> {
-    let time = batch.column(time);
-    if time.null_count() == 0 { Ok(batch) } else { Ok(filter_record_batch(&batch, &is_not_null(time)?)?) }
-}
-
 /// Converts between event time and the local time in which windows are computed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LocalClock {
@@ -108,6 +101,11 @@ impl LocalClock {
 
     /// The local times of an event-time column.
     pub(crate) fn local_times(&self, column: &ArrayRef, name: &str) -> OperatorResult<Vec<i64>> {
+        if column.null_count() > 0 {
+            return Err(OperatorError::fatal(format!(
+                "the event-time column `{name}` is NULL in a row; filter such rows out, or give them a time"
+            )));
+        }
         let times = millis(column, &format!("the event-time column `{name}`"))?;
         let Some(zone) = self.zone else { return Ok(times) };
         let offset = zone.offsets();

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::assign::{LocalClock, with_time};
+use super::assign::LocalClock;
 use super::pane::{OUTPUT_ROWS, PaneConfig};
 use crate::operators::aggregate::Aggregates;
 use crate::operators::join::no_keys;
@@ -328,7 +328,7 @@ impl KeyedLogic for SessionAggregateState {
         used: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut batch = with_time(batch.project(&self.kind.needed)?, 0)?;
+        let mut batch = batch.project(&self.kind.needed)?;
         let times = self.clock.local_times(batch.column(0), &self.time_name)?;
         let mut ids = Vec::new();
         self.table.intern(&key_columns(&batch, &self.kind.keys)?, batch.num_rows(), &mut ids)?;

@@ -22,7 +22,7 @@ use streamkeeper_dataflow::store::{CapturedState, KeyedShare, KeyedStore, waterm
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::assign::{LocalClock, Slices, with_time};
+use super::assign::{LocalClock, Slices};
 use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneConfig, ROWS, STATE};
 use super::sliding::{MIN_SLIDING_SLICES, SlidingWindow, is_cacheable};
 use crate::integer_columns::widen;
@@ -189,10 +189,10 @@ impl SlicedAggregate {
     }
 
     pub(super) fn add(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
-        let batch = with_time(batch.project(&self.kind.needed)?, 0)?;
         if batch.num_rows() == 0 {
             return Ok(());
         }
+        let batch = batch.project(&self.kind.needed)?;
         let names = match &self.assigner {
             Assigner::Time { slices, clock, name } => {
                 let mut times = clock.local_times(batch.column(0), name)?;

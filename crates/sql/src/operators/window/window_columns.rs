@@ -1,12 +1,13 @@
 //! Column handling that all window table functions share: reads the time column, and appends the three window
 //! columns.
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::{Array, ArrayRef, RecordBatch};
+use arrow::compute::{filter_record_batch, is_not_null};
 use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::schema::Field;
 
-use super::assign::{LocalClock, with_time};
+use super::assign::LocalClock;
 use super::pane::property_column;
 use crate::operators::calc::changelog_schema;
 use crate::plan::spec::{WindowProperty, WindowTableFunctionSpec};
@@ -29,7 +30,9 @@ impl WindowColumns {
 
     /// The rows that have a time, and their local times. Flink leaves the others out of every window.
     pub(super) fn timed_rows(&self, batch: RecordBatch) -> OperatorResult<(RecordBatch, Vec<i64>)> {
-        let batch = with_time(batch, self.time_column)?;
+        let time = batch.column(self.time_column);
+        let batch =
+            if time.null_count() > 0 { filter_record_batch(&batch, &is_not_null(time)?)? } else { batch };
         let times =
             self.clock.local_times(batch.column(self.time_column), &self.output[self.time_column].name)?;
         Ok((batch, times))
