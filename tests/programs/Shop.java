@@ -234,7 +234,7 @@ public class Shop {
         private final Map<Long, Integer> attempts = new TreeMap<>();
         private final AtomicInteger inFlight = new AtomicInteger(), peak = new AtomicInteger();
 
-        public void eval(CompletableFuture<String> result, Long n, int failures, int delayMillis) {
+        public void eval(CompletableFuture<String> result, Long n, Integer failures, Integer delayMillis) {
             if (n == null) {
                 result.complete(null);
                 return;
