@@ -318,7 +318,7 @@ mod tests {
     }
 
     /// After 100,000 commits, a table has as many files. A few large commits reach that state quickly, and
-    /// `merge` tests the cost of the merges on the way. `STREAMKEEPER_SEEDS` makes every commit a real one.
+    /// `merge` tests the cost of the merges on the way. `STREAMKEEPER_ALL_COMMITS=1` makes all the commits.
     #[test]
     fn with_expiry_commit_100_000_costs_at_most_twice_commit_100() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -371,7 +371,7 @@ mod tests {
         };
         cost(80, 1);
         let early = cost(40, 1);
-        match std::env::var_os("STREAMKEEPER_SEEDS") {
+        match std::env::var_os("STREAMKEEPER_ALL_COMMITS") {
             Some(_) => cost(99_840, 1),
             None => cost(3, 33_280),
         };
