@@ -45,4 +45,6 @@ jobs:
           path: |
             target/ci/*.log
             target/ci/results.tsv
+            target/fuzz/*.log
+            target/fuzz/failures
             /tmp/streamkeeper-test-*/**/*.log

@@ -1,6 +1,6 @@
 //! Bytes that no honest client, file or configuration holds: a short, seeded run of the fuzz targets' functions.
 
-#[path = "../../fuzz/entries.rs"]
+#[path = "../../../fuzz/src/keeper.rs"]
 mod entries;
 
 use std::io::Read as _;
@@ -65,7 +65,7 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
 
 /// The corpus that the fuzzer has found.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
     let mut paths: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty());

@@ -9,6 +9,7 @@ mod faker;
 mod features;
 mod files;
 mod find;
+mod fuzz;
 mod gc;
 mod help;
 mod iceberg;

@@ -1,0 +1,205 @@
+//! Fuzz targets for the CSV, JSON, Avro and protobuf decoders. An input's first byte selects the options.
+//!
+//! Besides not panicking, a file must decode to the same rows however its bytes arrive, and a malformed
+//! message must leave no trace in the rows of the others.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_formats::avro::container;
+use streamkeeper_formats::codec::projected_schema;
+use streamkeeper_formats::documents::DocumentDecoder;
+use streamkeeper_formats::format::Format;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::schema::{Field, TypeKind};
+
+use crate::columns::{self, BYTES, STRING, array, fields, map, pair};
+use crate::{assert_valid, messages};
+
+/// A format with its options and columns.
+struct Table {
+    format: Format,
+    columns: Vec<Field>,
+}
+
+impl Table {
+    fn new(name: &str, options: &[(&str, &str)], columns: Vec<Field>) -> Self {
+        let options = options.iter().map(|(key, value)| (format!("{name}.{key}"), (*value).to_owned()));
+        let given: BTreeMap<_, _> = options.chain([("format".to_owned(), name.to_owned())]).collect();
+        let format = Format::from_options(&Options::new("t", "kafka", &given)).expect("valid options");
+        format.check(&columns).expect("supported columns");
+        Self { format, columns }
+    }
+
+    /// The same table as if its types had been inferred.
+    fn exact(self) -> Self {
+        Self { format: self.format.exact(true), ..self }
+    }
+
+    /// Decodes a file that arrives `step` bytes at a time. Returns `None` if it is malformed.
+    fn read_file(&self, projection: &[usize], file: &[u8], step: usize) -> Option<RecordBatch> {
+        let mut decoder = self.format.decoder(&self.columns, projection);
+        decoder.start_file();
+        let (mut start, mut end) = (0, 0);
+        while end < file.len() {
+            end = file.len().min(end + step);
+            start += decoder.decode(&file[start..end], end == file.len(), end - start, usize::MAX).ok()?;
+            assert!(start <= end);
+        }
+        let rows = decoder.rows();
+        let batch = decoder.finish().ok()?;
+        assert_valid(batch.columns(), rows);
+        Some(batch)
+    }
+
+    /// Decodes messages, and removes those that are malformed from the list.
+    fn read_messages(&self, projection: &[usize], messages: &mut Vec<&[u8]>) -> Vec<ArrayRef> {
+        let mut decoder = DocumentDecoder::new(&self.format, &self.columns, projection).checked();
+        messages.retain(|message| decoder.push(message).is_ok());
+        let rows = decoder.rows();
+        let columns = decoder.finish().expect("every message was accepted");
+        assert_valid(&columns, rows);
+        columns
+    }
+
+    /// Encodes decoded rows. An error is acceptable, because not every value has a representation.
+    fn write(&self, projection: &[usize], columns: &[ArrayRef]) {
+        // A changelog has an additional column of row kinds.
+        let is_whole = projection.len() == self.columns.len() && columns.len() == projection.len();
+        if is_whole && self.format.check_written().is_ok() {
+            let batch = RecordBatch::try_new(projected_schema(&self.columns, projection), columns.to_vec());
+            let batch = batch.expect("columns of the declared types");
+            let _ = self.format.encoder(&self.columns).encode(&batch, &mut Vec::new());
+        }
+    }
+}
+
+/// The table that the low bits of a selector choose. With the high bit, every other column is projected.
+fn select(tables: &[Table], selector: u8) -> (&Table, Vec<usize>) {
+    let table = &tables[usize::from(selector & 0x7f) % tables.len()];
+    (table, (0..table.columns.len()).step_by(1 + usize::from(selector >> 7)).collect())
+}
+
+/// The second byte is the size of the pieces in which the file arrives.
+fn check_file(tables: &[Table], data: &[u8]) {
+    let [selector, step, file @ ..] = data else { return };
+    let (table, projection) = select(tables, *selector);
+    let whole = table.read_file(&projection, file, file.len());
+    // Each piece makes the decoder rescan the incomplete record, so their number is limited.
+    let step = usize::from(*step).max(file.len() / 16 + 1);
+    assert_eq!(table.read_file(&projection, file, step), whole, "in pieces of {step} bytes");
+    if let Some(batch) = whole {
+        table.write(&projection, batch.columns());
+    }
+}
+
+fn check_messages(tables: &[Table], data: &[u8]) {
+    let [selector, data @ ..] = data else { return };
+    let (table, projection) = select(tables, *selector);
+    let mut messages = messages(data);
+    let columns = table.read_messages(&projection, &mut messages);
+    assert_eq!(table.read_messages(&projection, &mut messages), columns, "without the malformed messages");
+    table.write(&projection, &columns);
+}
+
+const IGNORE_ERRORS: (&str, &str) = ("ignore-parse-errors", "true");
+
+pub(crate) fn csv(data: &[u8]) {
+    static TABLES: LazyLock<[Table; 8]> = LazyLock::new(|| {
+        let table = |options: &[(&str, &str)]| Table::new("csv", options, columns::flat());
+        let strings = |options| Table::new("csv", options, fields([("s", STRING), ("u", STRING)]));
+        [
+            table(&[]),
+            table(&[IGNORE_ERRORS, ("allow-comments", "true"), ("null-literal", "N")]),
+            table(&[]).exact(),
+            table(&[("columns-by-name", "true"), ("trim-blanks", "true")]),
+            table(&[("field-delimiter", "|"), ("decimal-separator", ","), ("date-order", "DMY")]),
+            strings(&[]),
+            strings(&[("escape-character", "\\"), ("ignore-first-line", "true"), IGNORE_ERRORS]),
+            strings(&[("disable-quote-character", "true"), ("field-delimiter", "\t")]),
+        ]
+    });
+    check_file(&*TABLES, data);
+}
+
+pub(crate) fn json(data: &[u8]) {
+    static TABLES: LazyLock<[Table; 5]> = LazyLock::new(|| {
+        let table = |options: &[(&str, &str)]| Table::new("json", options, columns::all());
+        [
+            table(&[]),
+            table(&[IGNORE_ERRORS, ("timestamp-format.standard", "ISO-8601")]),
+            table(&[]).exact(),
+            table(&[("multi-line", "true")]),
+            table(&[("fail-on-missing-field", "true")]),
+        ]
+    });
+    check_file(&*TABLES, data);
+}
+
+pub(crate) fn json_changelog(data: &[u8]) {
+    static TABLES: LazyLock<[Table; 6]> = LazyLock::new(|| {
+        let table = |name, options: &[(&str, &str)]| {
+            Table::new(name, options, fields([("i", TypeKind::Int), ("s", STRING), ("r", pair())]))
+        };
+        [
+            table("debezium-json", &[]),
+            table("debezium-json", &[("schema-include", "true"), IGNORE_ERRORS]),
+            table("canal-json", &[]),
+            table("canal-json", &[IGNORE_ERRORS]),
+            table("maxwell-json", &[]),
+            table("ogg-json", &[]),
+        ]
+    });
+    check_messages(&*TABLES, data);
+}
+
+pub(crate) fn avro(data: &[u8]) {
+    static TABLES: LazyLock<[Table; 1]> = LazyLock::new(|| [Table::new("avro", &[], columns::nested())]);
+    check_messages(&*TABLES, data);
+}
+
+/// An object container file, which brings its own schema.
+pub(crate) fn avro_file(data: &[u8]) {
+    let _ = container::read(data, |_| Ok(()));
+}
+
+pub(crate) fn protobuf(data: &[u8]) {
+    static TABLES: LazyLock<[Table; 3]> = LazyLock::new(|| {
+        let table = |syntax: &str, label: &str, option| {
+            let schema = format!(
+                "syntax = \"{syntax}\";
+                message M {{
+                    message Pair {{ {label} int32 a = 1; {label} string b = 2; }}
+                    enum Color {{ RED = 0; GREEN = 1; }}
+                    {label} string s = 1; {label} sint64 l = 2; {label} fixed32 u = 3; {label} double f = 4;
+                    {label} bool b = 5; {label} bytes y = 6; {label} Color e = 7; {label} Pair r = 8;
+                    repeated int32 a = 9; repeated Pair rs = 10; map<string, Pair> m = 11;
+                    oneof choice {{ float g = 12; Pair o = 13; }}
+                }}"
+            );
+            let columns = fields([
+                ("s", STRING),
+                ("l", TypeKind::BigInt),
+                ("u", TypeKind::Int),
+                ("f", TypeKind::Double),
+                ("b", TypeKind::Boolean),
+                ("y", BYTES),
+                ("e", STRING),
+                ("r", pair()),
+                ("a", array(TypeKind::Int)),
+                ("rs", array(pair())),
+                ("m", map(pair())),
+                ("g", TypeKind::Float),
+                ("o", pair()),
+            ]);
+            Table::new("protobuf", &[("schema", &schema), ("message-class-name", "M"), option], columns)
+        };
+        [
+            table("proto3", "", ("read-default-values", "false")),
+            table("proto3", "", IGNORE_ERRORS),
+            table("proto2", "optional", ("read-default-values", "true")),
+        ]
+    });
+    check_messages(&*TABLES, data);
+}
