@@ -131,6 +131,8 @@ fn body_of(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
                 Some(&body.take(length + 1)?[..length])
             };
             let (database, table) = (name()?, name()?);
+            // A row without columns would have no bytes, so a rows event would never end.
+            Reader(body.0).length().filter(|columns| *columns > 0)?;
             Body::Table(TableMap { id, database, table, whole, columns: body })
         }
         23..=25 => Body::Rows(rows(body, code - 23, false)?),

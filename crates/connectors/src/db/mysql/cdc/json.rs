@@ -10,22 +10,25 @@ use crate::db::mysql::client::Reader;
 
 /// The server's limit on nesting depth.
 const MAX_DEPTH: usize = 101;
-/// Maximum output size. The parts of a corrupt document may refer to each other.
-const MAX_BYTES: usize = 1 << 30;
+/// Maximum bytes of text per byte of a document. The parts of a corrupt document may refer to each other, which
+/// would make its text exponentially large.
+const MAX_EXPANSION: usize = 16;
 
 /// Appends a document. `None`: it is malformed.
 pub(super) fn write(document: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let limit = out.len() + (document.len() + 1) * MAX_EXPANSION;
     match document.split_first() {
-        Some((kind, bytes)) => value(*kind, bytes, 0, out),
+        Some((kind, bytes)) => value(*kind, bytes, 0, limit, out),
         // What a column has that is NOT NULL and was given nothing.
-        None => value(4, &[0], 0, out),
+        None => value(4, &[0], 0, limit, out),
     }
 }
 
-fn value(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
+fn value(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
     let mut rest = Reader(bytes);
     match kind {
-        0..=3 if depth < MAX_DEPTH && out.len() < MAX_BYTES => container(kind, bytes, depth, out)?,
+        _ if out.len() > limit => return None,
+        0..=3 if depth < MAX_DEPTH => container(kind, bytes, depth, limit, out)?,
         4 => out.extend_from_slice(["null", "true", "false"].get(rest.number(1)? as usize)?.as_bytes()),
         5 => write_i64((rest.number(2)? as i16).into(), out),
         6 => write_i64(rest.number(2)? as i64, out),
@@ -42,7 +45,7 @@ fn value(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> 
 }
 
 /// An object or an array, small or large: its keys and values are where entries at its beginning say.
-fn container(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
+fn container(kind: u8, bytes: &[u8], depth: usize, limit: usize, out: &mut Vec<u8>) -> Option<()> {
     let (is_object, width) = (kind < 2, if kind & 1 == 1 { 4 } else { 2 });
     let mut values = Reader(bytes);
     let count = values.number(width)? as usize;
@@ -61,7 +64,7 @@ fn container(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<
         let (kind, entry) = (values.number(1)? as u8, values.take(width)?);
         let is_within = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
         let bytes = if is_within { entry } else { bytes.get(Reader(entry).number(width)? as usize..)? };
-        value(kind, bytes, depth + 1, out)?;
+        value(kind, bytes, depth + 1, limit, out)?;
     }
     out.push(if is_object { b'}' } else { b']' });
     Some(())
