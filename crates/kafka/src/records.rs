@@ -334,7 +334,8 @@ impl Builder {
         let record = &mut self.record;
         record.clear();
         record.push(0);
-        put_varint(record, timestamp - self.base_timestamp);
+        // The delta wraps, as it does when it is read.
+        put_varint(record, timestamp.wrapping_sub(self.base_timestamp));
         put_varint(record, i64::from(self.count));
         put_bytes(record, key);
         put_bytes(record, value);
