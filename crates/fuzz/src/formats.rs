@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_formats::avro::container;
+use streamkeeper_formats::avro::{AvroRows, container};
 use streamkeeper_formats::codec::projected_schema;
 use streamkeeper_formats::documents::DocumentDecoder;
 use streamkeeper_formats::format::Format;
@@ -15,7 +15,7 @@ use streamkeeper_formats::options::Options;
 use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::columns::{self, BYTES, STRING, array, fields, map, pair};
-use crate::{assert_valid, messages};
+use crate::{assert_valid, messages, temporary_file};
 
 /// A format with its options and columns.
 struct Table {
@@ -159,9 +159,15 @@ pub(crate) fn avro(data: &[u8]) {
     check_messages(&*TABLES, data);
 }
 
-/// An object container file, which brings its own schema.
+/// An object container file, which brings its own schema: as an Iceberg manifest, and as a table.
 pub(crate) fn avro_file(data: &[u8]) {
     let _ = container::read(data, |_| Ok(()));
+    let file = temporary_file(data);
+    let Ok(header) = AvroRows::open(file.path(), &[], 0) else { return };
+    let Ok(mut rows) = AvroRows::open(file.path(), &header.stored_columns(), 0) else { return };
+    if let Ok(Some(batch)) = rows.next(100) {
+        assert_valid(batch.columns(), batch.num_rows());
+    }
 }
 
 pub(crate) fn protobuf(data: &[u8]) {

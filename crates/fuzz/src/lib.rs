@@ -57,6 +57,13 @@ fn messages(mut data: &[u8]) -> Vec<&[u8]> {
     messages
 }
 
+/// Stores an input for a parser that takes a path.
+fn temporary_file(data: &[u8]) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, data).expect("a writable file");
+    file
+}
+
 /// Panics unless each column has `rows` rows and satisfies Arrow's invariants, such as valid UTF-8.
 fn assert_valid(columns: &[arrow::array::ArrayRef], rows: usize) {
     for column in columns {

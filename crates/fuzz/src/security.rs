@@ -8,7 +8,7 @@ use streamkeeper_net::scram::{Client, Mechanism, Verifier, saslprep};
 use streamkeeper_tls::subject::subject_name;
 use streamkeeper_tls::{Secret, SettingNames, Settings, Store};
 
-use crate::messages;
+use crate::{messages, temporary_file};
 
 /// A client's two messages, and a server's challenge. No proof for another password may be accepted.
 pub(crate) fn scram(data: &[u8]) {
@@ -47,8 +47,7 @@ pub(crate) fn key_store(data: &[u8]) {
         client_auth: "",
         any_host: "",
     };
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&file, data).expect("a writable file");
+    let file = temporary_file(data);
     // A JKS file is verified only with a password. The PKCS #12 seeds mostly have no MAC.
     let secret = Some(Secret("secret".to_owned()));
     let password = secret.clone().filter(|_| !data.starts_with(b"\xfe\xed"));
