@@ -9,12 +9,14 @@
 //! - [`lookup`]: joins each row with the current contents of a table
 //! - [`row_store`]: row storage for one input; [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
+//! - [`match_counts`]: hot keys in semi and anti joins
 //! - [`rekey`]: restores rows that were stored under other keys
 
 pub mod interval;
 pub(crate) mod keyed_rows;
 pub mod lookup;
 mod lookup_cache;
+mod match_counts;
 mod output;
 pub mod regular;
 mod rekey;

@@ -7,18 +7,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
-use arrow::datatypes::Int8Type;
+use arrow::datatypes::{Int8Type, Int32Type};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
 use streamkeeper_dataflow::store::ChunkReader;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
 
 use super::keyed_rows::KeyedRows;
+use super::match_counts::MatchCounts;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
@@ -41,6 +43,8 @@ pub struct RegularJoinState {
     keys: GroupTable,
     sides: [KeyedRows; 2],
     wide: [WideRows; 2],
+    /// By key; empty unless the join [only counts matches](JoinChangelogRules::only_counts_matches).
+    counts: Vec<MatchCounts>,
 }
 
 impl RegularJoin {
@@ -67,6 +71,7 @@ impl RegularJoin {
                 ),
             ],
             wide: Default::default(),
+            counts: Vec::new(),
         })
     }
 
@@ -106,6 +111,9 @@ impl RegularJoinState {
         }
         for side in &mut self.sides {
             side.reserve_keys(self.keys.capacity());
+        }
+        if self.rules.only_counts_matches() {
+            self.counts.resize(self.keys.capacity().max(self.counts.len()), MatchCounts::default());
         }
         Ok(keys)
     }
@@ -195,41 +203,77 @@ impl RegularJoinState {
         Ok(())
     }
 
-    /// Processes the changes of a semi or anti join without a residual condition. All left rows of a key have
-    /// the same partners, so they are visited only when the first arrives or the last is retracted.
-    fn join_by_presence(
+    /// Processes left changes by the [number of right rows](super::match_counts) of their keys.
+    fn count_left(
         &mut self,
         changes: &InputChanges,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut pending = PendingJoinOutput::default();
-        for row in 0..changes.keys.len() {
+        let ([left, right], mut pending) = (&mut self.sides, PendingJoinOutput::default());
+        for (row, slot) in changes.slots.iter().enumerate() {
             let change = changes.of(row);
-            let has_partners = |join: &Self| change.key != NO_GROUP && join.side_has_rows(1, change.key);
-            let had_partners = has_partners(self);
-            let own = &mut self.sides[changes.input];
-            self.rules.conclude(&change, own, usize::from(had_partners), &mut pending);
-            if changes.input == 0 || change.key == NO_GROUP || (had_partners && has_partners(self)) {
+            let Some(counts) = self.counts.get_mut(change.key as usize) else {
+                self.rules.conclude(&change, left, 0, &mut pending);
                 continue;
-            }
-            interrupt::check()?;
-            let (rules, left) = (&self.rules, &mut self.sides[0]);
-            if self.wide[0].wide.has(change.key) {
-                // Slots of the left side are given to other rows on the way.
-                rules.emit(changes, left, &mut pending, out)?;
-                self.wide[0].each_part(left, change.key, |left, slots| {
-                    rules.toggle_left(&change, left, &slots, &mut pending);
-                    rules.emit(changes, left, &mut pending, out)
-                })?;
-            } else if left.has_rows(change.key) {
-                let slots: Vec<u32> = left.of_key(change.key).collect();
-                rules.toggle_left(&change, left, &slots, &mut pending);
-                if pending.len() >= OUTPUT_ROWS {
-                    rules.emit(changes, left, &mut pending, out)?;
-                }
+            };
+            let count = || (right.of_key(change.key).count() + self.wide[1].wide.count(change.key)) as u32;
+            let partners = *counts.right_rows.get_or_insert_with(count);
+            self.rules.conclude(&change, left, partners as usize, &mut pending);
+            if *slot != NO_ROW {
+                counts.add_left(left, *slot);
             }
         }
-        self.rules.emit(changes, &self.sides[1 - changes.input], &mut pending, out)
+        self.rules.emit(changes, right, &mut pending, out)
+    }
+
+    /// Processes right changes, and visits the left rows only if the output may change.
+    fn count_right(
+        &mut self,
+        changes: &InputChanges,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        // Left rows that were reloaded may be spilled again at any time in this batch.
+        let (mut pending, mut has_reloaded) = (PendingJoinOutput::default(), false);
+        for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
+            let (change, stored) = (changes.of(row), self.sides[1].rows.len());
+            let (key, retracts) = (change.key, is_retraction(change.kind));
+            if self.wide[0].wide.has(key) {
+                has_reloaded = true;
+                self.join_wide(changes, row, &mut pending, out)?;
+            } else {
+                let ([left, right], counts) = (&mut self.sides, &mut self.counts[key as usize]);
+                if !counts.defer(retracts) {
+                    interrupt::check()?;
+                    counts.flush(left, key);
+                    let slots: Vec<u32> = left.of_key(key).collect();
+                    self.rules.meet(&change, false, left, &slots, &mut pending);
+                    if !has_reloaded {
+                        counts.floor =
+                            slots.iter().map(|slot| left.associations(*slot)).min().unwrap_or(i32::MAX);
+                    }
+                }
+                self.rules.conclude(&change, right, 0, &mut pending);
+            }
+            if let Some(count) = &mut self.counts[key as usize].right_rows {
+                // A retraction may not find its row.
+                *count =
+                    if retracts { *count - u32::from(self.sides[1].rows.len() < stored) } else { *count + 1 };
+            }
+            if pending.len() >= OUTPUT_ROWS {
+                self.rules.emit(changes, &self.sides[0], &mut pending, out)?;
+            }
+        }
+        self.rules.emit(changes, &self.sides[0], &mut pending, out)
+    }
+
+    /// Prepares the counts of some keys for rows that are spilled or restored.
+    fn reset_counts(&mut self, keys: &[u32]) {
+        for key in keys {
+            if let Some(counts) = self.counts.get_mut(*key as usize) {
+                counts.flush(&mut self.sides[0], *key);
+                counts.right_rows = None;
+            }
+        }
     }
 
     /// Joins each change with all its partners.
@@ -266,18 +310,15 @@ impl RegularJoinState {
         self.rules.emit(changes, &self.sides[1 - input], &mut pending, out)
     }
 
-    fn side_has_rows(&self, side: usize, key: u32) -> bool {
-        self.sides[side].has_rows(key) || self.wide[side].wide.has(key)
-    }
-
     /// Whether any side has rows of a key.
     fn has_rows(&self, key: u32) -> bool {
-        self.side_has_rows(0, key) || self.side_has_rows(1, key)
+        self.sides.iter().zip(&self.wide).any(|(side, wide)| side.has_rows(key) || wide.wide.has(key))
     }
 
     fn clear_key(&mut self, side: usize, key: u32) {
         self.sides[side].clear_key(key);
         self.wide[side].wide.forget(key);
+        self.reset_counts(&[key]);
     }
 
     /// Forgets keys that no row is left of.
@@ -307,7 +348,7 @@ impl KeyedLogic for RegularJoinState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.sides[0].columns, &self.sides[0].keys))?;
-        self.wide = Default::default();
+        (self.wide, self.counts) = Default::default();
         self.sides.iter_mut().try_for_each(KeyedRows::clear)
     }
 
@@ -329,15 +370,31 @@ impl KeyedLogic for RegularJoinState {
 
     fn bytes(&self, more: usize) -> usize {
         let of_wide: usize = self.wide.iter().map(|wide| wide.wide.bytes()).sum();
-        self.keys.bytes(more) + self.sides.iter().map(KeyedRows::bytes).sum::<usize>() + of_wide
+        let counts = vector_bytes(&self.counts, self.counts.len());
+        self.keys.bytes(more) + counts + self.sides.iter().map(KeyedRows::bytes).sum::<usize>() + of_wide
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        self.sides[state].rows_of(ids, owners)
+        let mut columns = self.sides[state].rows_of(ids, owners)?;
+        if let Some(stored) = columns.last_mut().filter(|_| state == 0 && !self.counts.is_empty()) {
+            let deferred = owners.iter().map(|owner| self.counts[ids[*owner as usize] as usize].deferred);
+            let counts = stored.as_primitive::<Int32Type>().values().iter().zip(deferred).map(|(a, b)| a + b);
+            *stored = Arc::new(Int32Array::from_iter_values(counts));
+        }
+        Ok(columns)
     }
 
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.sides[state].captured(None))
+        let side = &self.sides[state];
+        if state == 1 || self.counts.is_empty() {
+            return Some(side.captured(None));
+        }
+        let mut numbers = vec![0; side.rows.capacity()];
+        for (key, counts) in (0u32..).zip(&self.counts) {
+            side.of_key(key)
+                .for_each(|slot| numbers[slot as usize] = side.associations(slot) + counts.deferred);
+        }
+        Some(side.captured(Some(&numbers)))
     }
 
     fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
@@ -347,6 +404,7 @@ impl KeyedLogic for RegularJoinState {
         if !is_good_part(found[0].1 + found[1].1, self.rows_kept()) {
             return Ok(false);
         }
+        self.reset_counts(&found[0].0);
         for ((wide, side), (keys, _)) in self.wide.iter_mut().zip(&mut self.sides).zip(found) {
             wide.wide.prepare(&room);
             wide.put(side, &keys)?;
@@ -364,6 +422,7 @@ impl KeyedLogic for RegularJoinState {
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let keys = self.keys_of(state, &rows)?;
+        self.reset_counts(&keys);
         self.sides[state].restore(rows, |row| keys[row]).map(drop)
     }
 
@@ -392,6 +451,7 @@ impl KeyedLogic for RegularJoinState {
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.counts);
         self.wide.iter_mut().for_each(|wide| wide.wide.renumber(keys));
         self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
     }
@@ -404,10 +464,10 @@ impl KeyedLogic for RegularJoinState {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let changes = self.take_in(input, batch, used)?;
-        if self.rules.depends_on_presence() {
-            self.join_by_presence(&changes, out)?;
-        } else {
-            self.join_by_partners(&changes, out)?;
+        match (self.rules.only_counts_matches(), input) {
+            (true, 0) => self.count_left(&changes, out)?,
+            (true, _) => self.count_right(&changes, out)?,
+            (false, _) => self.join_by_partners(&changes, out)?,
         }
         self.wide[1 - input].settle();
         self.forget_unused(&changes);

@@ -38,7 +38,7 @@ pub(super) struct InputChanges {
 /// One change in an input batch.
 pub(super) struct InputChange {
     input: usize,
-    kind: i8,
+    pub(super) kind: i8,
     row: u32,
     pub(super) key: u32,
     /// [`NO_ROW`] when it is not kept.
@@ -89,37 +89,9 @@ impl JoinChangelogRules {
         matches!(self.kind, JoinKind::Semi | JoinKind::Anti)
     }
 
-    /// Whether the output depends only on whether a key has right rows. A left row's count of matches is then
-    /// only zero or positive.
-    pub(super) fn depends_on_presence(&self) -> bool {
+    /// Whether this is a semi or anti join in which all rows of a key match each other.
+    pub(super) fn only_counts_matches(&self) -> bool {
         self.is_left_only() && !self.joined.has_condition()
-    }
-
-    /// The first right row of a key has arrived, or the last was retracted. `slots` are left rows of the key.
-    pub(super) fn toggle_left(
-        &self,
-        change: &InputChange,
-        left: &mut KeyedRows,
-        slots: &[u32],
-        pending: &mut PendingJoinOutput,
-    ) {
-        let (kind, is_matched) = (self.left_only_kind(change), !is_retraction(change.kind));
-        for slot in slots {
-            let matches = left.associations(*slot);
-            if (matches > 0) != is_matched {
-                pending.push(kind, NO_ROW, *slot);
-            }
-            left.add_association(*slot, i32::from(is_matched) - matches);
-        }
-    }
-
-    /// The kind with which a semi or anti join emits a left row because of a change on the right.
-    fn left_only_kind(&self, change: &InputChange) -> i8 {
-        match self.kind {
-            JoinKind::Anti if is_retraction(change.kind) => INSERT,
-            JoinKind::Anti => DELETE,
-            _ => change.kind,
-        }
     }
 
     /// Keeps the partners of the rows from `first` on that the condition accepts.
@@ -208,7 +180,11 @@ impl JoinChangelogRules {
     ) {
         let retraction = is_retraction(change.kind);
         let (decisive, difference) = if retraction { (1, -1) } else { (0, 1) };
-        let kind = self.left_only_kind(change);
+        let kind = match self.kind {
+            JoinKind::Anti if retraction => INSERT,
+            JoinKind::Anti => DELETE,
+            _ => change.kind,
+        };
         for slot in partners {
             if left.associations(*slot) == decisive {
                 pending.push(kind, NO_ROW, *slot);

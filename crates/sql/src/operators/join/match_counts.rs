@@ -1,0 +1,46 @@
+//! Deferred match counts for semi and anti joins without a residual condition.
+//!
+//! Every right row of a key changes the count of every left row of that key, but the output changes only when
+//! a count leaves or reaches zero. Other changes are summed per key, so a hot key costs constant time per row.
+//!
+//! Invariants: the count of a left row is its stored count plus its key's `deferred`. Checkpoints and spill
+//! files hold the sum. Nothing is deferred for a key that has spilled left rows.
+
+use super::keyed_rows::KeyedRows;
+
+/// The counts of one key. The default is valid for any rows.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct MatchCounts {
+    pub(super) deferred: i32,
+    /// A lower bound of the left rows' counts, if it is positive.
+    pub(super) floor: i32,
+    /// The number of right rows, if it is known.
+    pub(super) right_rows: Option<u32>,
+}
+
+impl MatchCounts {
+    /// Defers the change by a right row. False: it may change the output, so the left rows must be visited.
+    pub(super) fn defer(&mut self, is_retraction: bool) -> bool {
+        let (decisive, change) = if is_retraction { (1, -1) } else { (0, 1) };
+        if self.floor <= decisive {
+            return false;
+        }
+        (self.deferred, self.floor) = (self.deferred + change, self.floor.saturating_add(change));
+        true
+    }
+
+    /// Notes a new left row, which was stored with its true count.
+    pub(super) fn add_left(&mut self, left: &mut KeyedRows, slot: u32) {
+        self.floor = self.floor.min(left.associations(slot));
+        left.add_association(slot, -self.deferred);
+    }
+
+    /// Stores the true counts, and defers nothing until the left rows have been visited.
+    pub(super) fn flush(&mut self, left: &mut KeyedRows, key: u32) {
+        if self.deferred != 0 {
+            let slots: Vec<u32> = left.of_key(key).collect();
+            slots.into_iter().for_each(|slot| left.add_association(slot, self.deferred));
+        }
+        (self.deferred, self.floor) = (0, 0);
+    }
+}
