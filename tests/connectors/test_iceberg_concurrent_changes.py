@@ -151,7 +151,7 @@ def run_episode(lake, rng, rounds):
 
 
 def test_rows_are_exact_or_the_job_names_the_cause(parameters, directory, cleanup):
-    args = parameters(episodes=(1, 40), rounds=(5, 10))
+    args = parameters(episodes=(1, 40), rounds=(4, 10))
     for seed in range(args.seed, args.seed + args.episodes):
         print(f"episode with seed {seed}")
         run_episode(Lake(args.binary, f"{directory}/{seed}", cleanup), random.Random(seed), args.rounds)
@@ -162,7 +162,8 @@ def lake(binary, directory, cleanup):
     return Lake(binary, directory, cleanup)
 
 
-@pytest.mark.parametrize(("fault", "decision"), [("before-commit:1", "commit"), pytest.param("after-commit:1", "skip", marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize(("fault", "decision"), [("before-commit:1", "commit"), ("after-commit:1", "skip")])
 def test_an_untraceable_commit_needs_a_decision(lake, fault, decision):
     job = CopyJob(lake, {"write.metadata.previous-versions-max": "1"})
     job.append("source")

@@ -67,6 +67,7 @@ def test_expiry_deletes_exactly_the_files_that_no_snapshot_needs(lake, parameter
     assert stored_files(table) == needed_files(table)
 
 
+@pytest.mark.nightly
 def test_expiry_spares_tags_and_branches(lake, parameters):
     args = parameters(steps=(2, 30))
     rng, rows, references = random.Random(args.seed), [], {}
@@ -88,6 +89,7 @@ def test_expiry_spares_tags_and_branches(lake, parameters):
     assert "'gc.enabled' is false" in lake.stderr() and len(table.refresh().snapshots()) == known + 1
 
 
+@pytest.mark.nightly
 def test_large_metadata_raises_a_warning(lake):
     lake.options = {"type": "iceberg", "catalog-type": "hadoop", "warehouse": f"{lake.directory}/hadoop", "default-database": "db"}
     lake.run("CREATE TABLE t (n BIGINT)")
