@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections.abc
 import datetime
 import decimal
-import dis
 import functools
 import hashlib
 import inspect
@@ -103,14 +102,20 @@ class _Interpreter:
 
 INTERPRETER = _Interpreter()
 MODULES = _Modules()
-# A UDF's module. The function is not called with None for the parameters at the positions `required`.
+# A UDF's module. `required` lists the positions of parameters whose annotations exclude None. The function still receives None for them,
+# since it may handle it; if it cannot, the result is NULL, as for SQL's own functions.
 _MODULE = """\
 import pickle
 from pyflink.table.udf import udf
 _function, _required = pickle.loads({pickled!r}), {required!r}
-def _unless_null(*values):
-    return None if any(values[at] is None for at in _required) else _function(*values)
-function = udf(_unless_null if _required else _function, input_types={arguments!r}, result_type={result!r})
+def _propagating_null(*values):
+    try:
+        return _function(*values)
+    except (TypeError, AttributeError):
+        if any(values[at] is None for at in _required):
+            return None
+        raise
+function = udf(_propagating_null if _required else _function, input_types={arguments!r}, result_type={result!r})
 """
 
 
@@ -140,16 +145,8 @@ DECLARED: dict[str, _Declaration] = {}
 
 
 def _accepts_none(function: Callable[..., Any], name: str, annotation: object) -> bool:
-    """Whether a parameter is optional, defaults to None, or is tested by the function, as in `x is None` or `x or 0`."""
-    if type(None) in get_args(annotation) or inspect.signature(function).parameters[name].default is None:
-        return True
-    for load, test in itertools.pairwise(dis.get_instructions(function)):
-        # An instruction may load two variables; the last one is tested.
-        variable = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
-        is_test = "_IF_" in test.opname or test.opname in ("TO_BOOL", "UNARY_NOT", "COPY") or (test.opname == "LOAD_CONST" and test.argval is None)
-        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and variable == name and is_test:
-            return True
-    return False
+    """Whether a parameter is optional or defaults to None."""
+    return type(None) in get_args(annotation) or inspect.signature(function).parameters[name].default is None
 
 
 class Function:
@@ -202,8 +199,8 @@ def udf(
     Its annotations are its types: `int`, `float`, `str`, `bool`, `bytes`, dates and times, `Decimal`, and `list` and `dict` of them. `result` and
     `arguments` say others, also as SQL writes them: `@sk.udf(result="DECIMAL(10, 2)")`.
 
-    NULL for a parameter annotated `int` gives NULL without a call; annotate it `int | None` to receive None. Each query sees the current values
-    of the variables that the function uses.
+    NULL arrives as None. If the parameter is not optional and the function then raises TypeError or AttributeError, the result is NULL. Each query
+    sees the current values of the variables that the function uses.
     """
     if function is None:
         return lambda function: Function(function, name, result, arguments)

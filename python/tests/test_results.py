@@ -177,3 +177,17 @@ def test_udfs_meet_nulls_and_see_current_variables(sql):
     sql("CREATE VIEW v AS SELECT is_late(n), optional(n), guarded(n, n) FROM t", t=[{"n": 20}, {"n": None}])
     limits["late"] = 30
     assert sql("SELECT * FROM v").fetchall() == [(False, "20", 20), (None, "None", -1)]
+
+
+def test_only_a_null_that_a_udf_cannot_handle_gives_null(sql):
+    @sk.udf
+    def handled(minutes: int) -> str:
+        return str(minutes)
+
+    @sk.udf
+    def mistaken(minutes: int) -> int:
+        return minutes + "1"
+
+    assert sql("SELECT handled(n) FROM t", t=[{"n": 20}, {"n": None}]).fetchall() == [("20",), ("None",)]
+    with pytest.raises(sk.Error, match="TypeError"):
+        sql("SELECT mistaken(n) FROM t", t=[{"n": 20}]).fetchall()
