@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Runs the processes of the Kubernetes manifests here, as a cluster would, and kills each while a job runs.
+"""Simulates the pods of the Kubernetes manifests on this host, and kills each one while a job runs.
 
     dist/try_kubernetes.py target/debug/streamkeeper [secured]
 
-Each pod has a host name, an address and a root directory of its own, and the arguments, variables, volumes, user and probes that the manifests say. A pod
-that is killed is started again, as Kubernetes does. In the end every row must be there once. Needs root, kubectl and PyYAML; takes a minute.
+Each pod has its own host name, IP address and root directory. Its arguments, environment, volumes, user and probes come from the manifests. A killed
+pod is restarted, as in Kubernetes. The output must contain every row exactly once. Needs root, kubectl and PyYAML; takes a minute.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ ROWS = 60_000
 JOB = f"""
 CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'fields.n.kind' = 'sequence', 'fields.n.start' = '1',
   'fields.n.end' = '{ROWS}', 'rows-per-second' = '1000');
-CREATE TEMPORARY TABLE kept (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '/checkpoints/rows', 'format' = 'csv');
+CREATE TEMPORARY TABLE sink (n BIGINT) WITH ('connector' = 'filesystem', 'path' = '/checkpoints/rows', 'format' = 'csv');
 SET 'execution.checkpointing.interval' = '1 s';
-INSERT INTO kept SELECT n FROM numbers;
+INSERT INTO sink SELECT n FROM numbers;
 """
-# A root directory with this machine's programs, in which nothing can be written but the volumes.
+# Sets up a root directory with the host's programs, in which only the volumes are writable.
 START = """
 set -e
 mount -t tmpfs tmpfs "$1/root"
@@ -80,7 +80,7 @@ class Pod:
 
 
 class Cluster:
-    """All pods, and what they have in common."""
+    """The pods, with their shared network and volumes."""
 
     def __init__(self, binary: Path, directory: Path, manifests: list[dict]) -> None:
         self.binary, self.directory = binary, directory
@@ -93,41 +93,41 @@ class Cluster:
                     name = f"{each['metadata']['name']}-{number}"
                     self.pods[name] = Pod(name, number, each["spec"]["serviceName"], each["spec"]["template"]["spec"], directory / name)
         self.hosts = hosts.Hosts([pod.name.replace("manager", "") for pod in self.pods.values()])
-        named = [(self.address(pod), f"{pod.name}.{pod.service} {pod.name}") for pod in self.pods.values()]
-        named += [(self.address(pod), "streamkeeper") for pod in self.pods.values() if pod.service == "jobmanager"]
-        self.names = "127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for address, name in named)
+        host_entries = [(self.address(pod), f"{pod.name}.{pod.service} {pod.name}") for pod in self.pods.values()]
+        host_entries += [(self.address(pod), "streamkeeper") for pod in self.pods.values() if pod.service == "jobmanager"]
+        self.names = "127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for address, name in host_entries)
         for pod in self.pods.values():
-            self.lay(pod)
+            self.create_volumes(pod)
 
     def address(self, pod: Pod) -> str:
         return self.hosts.address(pod.name.replace("manager", ""))
 
-    def lay(self, pod: Pod) -> None:
-        """Makes a pod's volumes."""
+    def create_volumes(self, pod: Pod) -> None:
+        """Creates a pod's volumes."""
         user = pod.spec["securityContext"]["runAsUser"]
         (pod.directory / "root").mkdir(parents=True)
         (pod.directory / "hosts").write_text(self.names)
         for mount in pod.container["volumeMounts"]:
-            place = pod.directory / mount["name"]
-            described: dict = next((each for each in pod.spec["volumes"] if each["name"] == mount["name"]), {})
-            if "persistentVolumeClaim" in described:  # One for all of them.
-                place = self.directory / described["persistentVolumeClaim"]["claimName"]
-            place.mkdir(exist_ok=True)
-            os.chown(place, user, user)
-            for name, text in self.maps.get(described.get("configMap", {}).get("name"), {}).items():
-                (place / name).write_text(text)
-            if "secret" in described:
+            host_path = pod.directory / mount["name"]
+            volume: dict = next((each for each in pod.spec["volumes"] if each["name"] == mount["name"]), {})
+            if "persistentVolumeClaim" in volume:  # Shared by all pods.
+                host_path = self.directory / volume["persistentVolumeClaim"]["claimName"]
+            host_path.mkdir(exist_ok=True)
+            os.chown(host_path, user, user)
+            for name, text in self.maps.get(volume.get("configMap", {}).get("name"), {}).items():
+                (host_path / name).write_text(text)
+            if "secret" in volume:
                 for path in self.secrets().iterdir():
-                    shutil.copy(path, place)
-                    os.chown(place / path.name, 0, user)
-                    (place / path.name).chmod(described["secret"]["defaultMode"])
-            pod.volumes[mount["mountPath"]] = place
+                    shutil.copy(path, host_path)
+                    os.chown(host_path / path.name, 0, user)
+                    (host_path / path.name).chmod(volume["secret"]["defaultMode"])
+            pod.volumes[mount["mountPath"]] = host_path
 
     def secrets(self) -> Path:
-        """What the Secret has, made as docs/cluster.md says."""
-        place = self.directory / "secret"
-        if not place.exists():
-            place.mkdir()
+        """Creates the Secret's files as docs/cluster.md describes, and returns their directory."""
+        host_path = self.directory / "secret"
+        if not host_path.exists():
+            host_path.mkdir()
             names = ",".join(f"DNS:{name}" for name in ["streamkeeper", "localhost", *(f"{pod.name}.{pod.service}" for pod in self.pods.values())])
             script = f"""
                 new="openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
@@ -139,33 +139,33 @@ class Cluster:
                 echo cluster:$(openssl rand -hex 16) > zookeeper-login
                 echo "open sesame" | "{self.binary}" user add ann --role operate --file users
             """
-            subprocess.run(["sh", "-ec", script], cwd=place, check=True, capture_output=True)
+            subprocess.run(["sh", "-ec", script], cwd=host_path, check=True, capture_output=True)
             self.login = {"STREAMKEEPER_LOGIN": "ann:open sesame"}
-        return place
+        return host_path
 
-    def within(self, pod: Pod, command: list[str]) -> list[str]:
-        """A command as this pod runs it."""
-        volumes = " ".join(f"{place}={mounted}" for mounted, place in pod.volumes.items())
-        known = {"POD": pod.name, "NUMBER": str(pod.number)}
-        variables = {each["name"]: each.get("value", known.get(each["name"], "")) for each in pod.container.get("env", [])} | self.login
-        command = [re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], str(part)) for part in command]
+    def pod_command(self, pod: Pod, command: list[str]) -> list[str]:
+        """Returns the command line that runs `command` inside the pod."""
+        volumes = " ".join(f"{host_path}={mounted}" for mounted, host_path in pod.volumes.items())
+        field_values = {"POD": pod.name, "NUMBER": str(pod.number)}
+        variables = {each["name"]: each.get("value", field_values.get(each["name"], "")) for each in pod.container.get("env", [])} | self.login
+        command = [re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], str(part)) for part in command]
         user = str(pod.spec["securityContext"]["runAsUser"])
-        given = [f"{key}={value}" for key, value in variables.items()]
+        assignments = [f"{key}={value}" for key, value in variables.items()]
         root = f"{pod.directory}/root/all"
         start = ["unshare", "--mount", "--uts", "sh", "-c", START, "sh", str(pod.directory), str(self.binary), volumes]
-        inner = ["env", "-i", "PATH=/usr/bin:/bin", "HOME=/data", *given, sys.executable, "-c", CHROOT, root, user, *command]
+        inner = ["env", "-i", "PATH=/usr/bin:/bin", "HOME=/data", *assignments, sys.executable, "-c", CHROOT, root, user, *command]
         return [*self.hosts.within(pod.name.replace("manager", "")), *start, *inner]
 
     def start(self, pod: Pod) -> None:
         with (pod.directory / "log").open("a") as log:
-            pod.process = subprocess.Popen(self.within(pod, ["streamkeeper", *pod.container["args"]]), stdout=log, stderr=log)
+            pod.process = subprocess.Popen(self.pod_command(pod, ["streamkeeper", *pod.container["args"]]), stdout=log, stderr=log)
 
     def is_ready(self, pod: Pod) -> bool:
-        """What the manifest's probe says."""
+        """Runs the pod's readiness probe."""
         probe = pod.container["readinessProbe"]
         ports = {each["name"]: each["containerPort"] for each in pod.container["ports"]}
         if "exec" in probe:
-            command = self.within(pod, probe["exec"]["command"])
+            command = self.pod_command(pod, probe["exec"]["command"])
         elif "httpGet" in probe:
             scheme = probe["httpGet"].get("scheme", "HTTP").lower()
             command = ["curl", "-fsSk", "-m", "2", f"{scheme}://{self.address(pod)}:{ports[probe['httpGet']['port']]}{probe['httpGet']['path']}"]
@@ -176,22 +176,22 @@ class Cluster:
         return False
 
     def until_ready(self, pods: list[Pod], seconds: float = 120) -> float:
-        """Waits for pods; returns how long."""
-        began = time.monotonic()
+        """Waits until the pods are ready, and returns the elapsed seconds."""
+        start = time.monotonic()
         while waiting := [pod.name for pod in pods if not self.is_ready(pod)]:
-            if time.monotonic() > began + seconds:
+            if time.monotonic() > start + seconds:
                 logs = "".join(f"\n== {name}\n{(self.directory / name / 'log').read_text()[-1500:]}" for name in waiting)
                 raise SystemExit(f"not ready after {seconds} s: {', '.join(waiting)}{logs}")
             time.sleep(0.3)
-        return time.monotonic() - began
+        return time.monotonic() - start
 
     def client(self, *command: str) -> str:
-        """A command of somebody in the cluster."""
+        """Runs a client command inside the first pod, and returns its standard output."""
         pod = next(iter(self.pods.values()))
-        done = subprocess.run(self.within(pod, ["streamkeeper", *command]), capture_output=True, text=True, timeout=120, check=False)
-        if done.returncode:
-            raise SystemExit(f"streamkeeper {' '.join(command)}: {done.stderr}")
-        return done.stdout
+        result = subprocess.run(self.pod_command(pod, ["streamkeeper", *command]), capture_output=True, text=True, timeout=120, check=False)
+        if result.returncode:
+            raise SystemExit(f"streamkeeper {' '.join(command)}: {result.stderr}")
+        return result.stdout
 
     def close(self) -> None:
         for pod in self.pods.values():
@@ -207,18 +207,18 @@ def main() -> None:
     parser.add_argument("variant", choices=["base", "secured"], nargs="?", default="base")
     args = parser.parse_args()
     hosts.private()
-    shown = subprocess.run(["kubectl", "kustomize", ROOT / "dist/kubernetes" / args.variant], capture_output=True, text=True, check=True).stdout
-    manifests = list(yaml.safe_load_all(shown))
+    rendered = subprocess.run(["kubectl", "kustomize", ROOT / "dist/kubernetes" / args.variant], capture_output=True, text=True, check=True).stdout
+    manifests = list(yaml.safe_load_all(rendered))
     with tempfile.TemporaryDirectory(prefix="streamkeeper-pods-") as directory:
         Path(directory).chmod(0o755)
         cluster = Cluster(args.binary.resolve(), Path(directory), manifests)
         try:
-            survive(cluster)
+            kill_each_pod(cluster)
         finally:
             cluster.close()
 
 
-def survive(cluster: Cluster) -> None:
+def kill_each_pod(cluster: Cluster) -> None:
     """Kills each pod while a job runs."""
     pods = list(cluster.pods.values())
     for pod in pods:
@@ -240,8 +240,8 @@ def survive(cluster: Cluster) -> None:
     files = [path for path in (cluster.directory / "checkpoints/rows").rglob("*") if path.is_file() and not path.name.startswith(".")]
     rows = sorted(int(line) for path in files for line in path.read_text().splitlines())
     if rows != list(range(1, ROWS + 1)):
-        raise SystemExit(f"{len(rows)} rows, {len(set(rows))} different ones, where there should be {ROWS}")
-    print(f"all {ROWS} rows are there once")
+        raise SystemExit(f"{len(rows)} rows, {len(set(rows))} distinct; expected {ROWS}")
+    print(f"all {ROWS} rows were written exactly once")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
-"""What `dist/build` consists of.
+"""The modules of `dist/build`.
 
-- `command`: the command itself, compiled, and what it says of itself
-- `tree`: the files that are installed with it
-- `packages`: these as an archive, for package managers, and for pip; `image`: for containers
+- `command`: compiles the binary, and generates its man pages and shell completions
+- `tree`: the files that are installed with the binary
+- `packages`: the archives, the installer, and the packages for apt, dnf and pip
+- `image`: the container image
 """

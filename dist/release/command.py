@@ -1,4 +1,4 @@
-"""The `streamkeeper` command for a kind of processor, and what it says of itself."""
+"""Compiles the `streamkeeper` binary, and generates its man pages and shell completions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from build_wheel import machine_of
 
 @dataclass
 class Release:
-    """A command that is released, and where to."""
+    """The binary to package, the output directory and the compression level."""
 
     binary: Path
     out: Path
@@ -30,7 +30,7 @@ class Release:
 
     @property
     def address(self) -> str:
-        """Of the project, from Cargo.toml, the one place that has it; empty while there is none."""
+        """The project's URL from Cargo.toml, or an empty string if it is not set."""
         return self.workspace.get("repository", "")
 
     @property
@@ -38,12 +38,12 @@ class Release:
         return machine_of(self.binary)[0]
 
     def gzip(self, content: bytes) -> bytes:
-        # The same files make the same archive.
+        # A fixed timestamp makes the archive reproducible.
         return gzip.compress(content, self.level, mtime=0)
 
 
-def compiled(machine: str) -> Path:
-    """Compiles the command without any need of the system's libraries."""
+def compile_static(machine: str) -> Path:
+    """Compiles a statically linked binary, and returns its path."""
     target = f"{machine}-unknown-linux-musl"
     commit = subprocess.run(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
     environment = {**os.environ, "STREAMKEEPER_COMMIT": commit, "CARGO_INCREMENTAL": "0"}
@@ -52,32 +52,35 @@ def compiled(machine: str) -> Path:
     return Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"), target, "dist/streamkeeper")
 
 
-def stripped(binary: Path, out: Path) -> Path:
-    """The command without what only a debugger reads."""
-    kept = out / "streamkeeper"
+def strip_symbols(binary: Path, out: Path) -> Path:
+    """Copies the binary into `out` without its symbols, and returns the path of the copy."""
+    stripped = out / "streamkeeper"
     for strip in ("strip", f"{machine_of(binary)[0]}-linux-gnu-strip"):
         try:
-            if subprocess.run([strip, "-o", kept, binary], stderr=subprocess.DEVNULL, check=False).returncode == 0:
-                return kept
+            if subprocess.run([strip, "-o", stripped, binary], stderr=subprocess.DEVNULL, check=False).returncode == 0:
+                return stripped
         except FileNotFoundError:
             continue
-    kept.write_bytes(binary.read_bytes())  # That of another processor, which this system's program does not know.
-    kept.chmod(0o755)
-    return kept
+    stripped.write_bytes(binary.read_bytes())  # No installed `strip` supports this architecture.
+    stripped.chmod(0o755)
+    return stripped
 
 
-def said(binary: Path, out: Path) -> dict[str, str]:
-    """The command's manual and completions, by their places below `share`. One for another processor cannot be asked: what the last one said counts."""
-    known = out / ".said"
+def generated_files(binary: Path, out: Path) -> dict[str, str]:
+    """Returns the man pages and shell completions, keyed by their paths under `share`.
+
+    A cross-compiled binary cannot run here, so it reuses the files that the native build cached in `out`.
+    """
+    cache = out / ".generated"
     shells = {"bash": "bash-completion/completions/streamkeeper", "zsh": "zsh/site-functions/_streamkeeper", "fish": "fish/vendor_completions.d/streamkeeper.fish"}
     try:
         for shell, path in shells.items():
-            (known / path).parent.mkdir(parents=True, exist_ok=True)
-            (known / path).write_bytes(subprocess.run([binary, "completion", shell], capture_output=True, check=True).stdout)
-        (known / "man/man1").mkdir(parents=True, exist_ok=True)
-        subprocess.run([binary, "manual", known / "man/man1"], check=True)
+            (cache / path).parent.mkdir(parents=True, exist_ok=True)
+            (cache / path).write_bytes(subprocess.run([binary, "completion", shell], capture_output=True, check=True).stdout)
+        (cache / "man/man1").mkdir(parents=True, exist_ok=True)
+        subprocess.run([binary, "manual", cache / "man/man1"], check=True)
     except OSError as error:
-        if not known.is_dir():
-            message = f"{binary} does not run here ({error}): build the release for this machine's processor first"
+        if not cache.is_dir():
+            message = f"cannot run {binary} ({error}): build the release for the host's architecture first"
             raise SystemExit(message) from error
-    return {str(path.relative_to(known)): path.read_text() for path in sorted(known.rglob("*")) if path.is_file()}
+    return {str(path.relative_to(cache)): path.read_text() for path in sorted(cache.rglob("*")) if path.is_file()}

@@ -1,6 +1,6 @@
-"""An image for containers, made without any engine: the command, a plain user, and whom to trust for TLS.
+"""Builds the container image without a container engine. It holds the binary, a non-root user and the CA certificates.
 
-It is an archive with an OCI layout, which `docker load`, `podman load`, `skopeo` and `ctr images import` take.
+The result is an OCI layout archive, which `docker load`, `podman load`, `skopeo` and `ctr images import` accept.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ import subprocess
 from pathlib import Path
 
 from .command import Release, machine_of
-from .tree import ROOT, Files, packed
+from .tree import ROOT, Files, tar_archive
 
-# Nobody on a host has it by chance, and Kubernetes can tell that it is not root's.
+# This UID is unlikely to exist on the host. It is numeric so that Kubernetes can verify `runAsNonRoot`.
 USER = 10001
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}
-AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
+CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
 def libraries(binary: Path) -> Files:
-    """What a command needs that is not static: one that was built for tests."""
+    """Returns the shared libraries of a dynamically linked binary, such as a test build."""
     if not machine_of(binary)[1]:
         return {}
     listed = subprocess.run(["ldd", binary], capture_output=True, text=True, check=True).stdout
@@ -29,14 +29,14 @@ def libraries(binary: Path) -> Files:
 
 
 def root(release: Release) -> Files:
-    """The files of the image. Whatever the command writes goes to /data and /tmp, so all else can be read-only."""
-    if not AUTHORITIES.is_file():
-        raise SystemExit(f"{AUTHORITIES} is missing, whom the image trusts for TLS: on Debian, apt install ca-certificates")
+    """Returns the image's files. The binary writes only to /data and /tmp, so the root file system can be read-only."""
+    if not CA_BUNDLE.is_file():
+        raise SystemExit(f"cannot build the image: the CA bundle {CA_BUNDLE} is missing; on Debian, run apt install ca-certificates")
     return {
         "usr/bin/streamkeeper": (release.binary.read_bytes(), 0o755),
         "etc/passwd": (f"root:x:0:0::/:/sbin/nologin\nstreamkeeper:x:{USER}:{USER}::/data:/sbin/nologin\n".encode(), 0o644),
         "etc/group": (f"root:x:0:\nstreamkeeper:x:{USER}:\n".encode(), 0o644),
-        "etc/ssl/certs/ca-certificates.crt": (AUTHORITIES.read_bytes(), 0o644),
+        "etc/ssl/certs/ca-certificates.crt": (CA_BUNDLE.read_bytes(), 0o644),
         "usr/share/doc/streamkeeper/LICENSE": ((ROOT / "LICENSE").read_bytes(), 0o644),
         **libraries(release.binary),
         "data/": (b"", 0o700),
@@ -45,7 +45,7 @@ def root(release: Release) -> Files:
 
 
 def configuration(release: Release) -> dict[str, object]:
-    """How it is run: `docker run -p 8081:8081 IMAGE` is a cluster with its page, and `docker run IMAGE sql …` any other command."""
+    """Returns the runtime configuration. The default command starts a standalone cluster with its web UI on port 8081."""
     labels = {"org.opencontainers.image.title": "streamkeeper", "org.opencontainers.image.version": release.version, "org.opencontainers.image.licenses": "Apache-2.0"}
     if release.address:
         labels["org.opencontainers.image.source"] = release.address
@@ -63,7 +63,7 @@ def configuration(release: Release) -> dict[str, object]:
 
 def build(release: Release) -> list[Path]:
     """Writes the archive."""
-    layer = packed(root(release), owners={"data": USER})
+    layer = tar_archive(root(release), owners={"data": USER})
     blobs: Files = {}
 
     def blob(content: bytes, media_type: str) -> dict[str, object]:
@@ -84,13 +84,13 @@ def build(release: Release) -> list[Path]:
     name = f"streamkeeper:{release.version}"
     manifest["annotations"] = {"io.containerd.image.name": f"docker.io/library/{name}", "org.opencontainers.image.ref.name": release.version}
 
-    def place(of: dict[str, object]) -> str:
-        return f"blobs/{str(of['digest']).replace(':', '/')}"
+    def blob_path(descriptor: dict[str, object]) -> str:
+        return f"blobs/{str(descriptor['digest']).replace(':', '/')}"
 
     index = {"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [manifest]}
-    # What engines read that are older than the layout.
-    older = [{"Config": place(config), "RepoTags": [name], "Layers": [place(each) for each in layers]}]
-    tree = {"oci-layout": (as_json({"imageLayoutVersion": "1.0.0"}), 0o644), "index.json": (as_json(index), 0o644), "manifest.json": (as_json(older), 0o644), **blobs}
+    # Docker's legacy manifest, for engines that do not support the OCI layout.
+    legacy_manifest = [{"Config": blob_path(config), "RepoTags": [name], "Layers": [blob_path(each) for each in layers]}]
+    tree = {"oci-layout": (as_json({"imageLayoutVersion": "1.0.0"}), 0o644), "index.json": (as_json(index), 0o644), "manifest.json": (as_json(legacy_manifest), 0o644), **blobs}
     path = release.out / f"streamkeeper-{release.version}-{release.machine}-image.tar"
-    path.write_bytes(packed(tree))
+    path.write_bytes(tar_archive(tree))
     return [path]

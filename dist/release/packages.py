@@ -13,30 +13,30 @@ from pathlib import Path
 from build_wheel import build_wheel
 
 from .command import Release
-from .tree import DIST, Files, files, packed
+from .tree import DIST, Files, files, tar_archive
 
 SUMMARY = "Flink SQL and ZooKeeper in one program, without a JVM"
-# As each package manager calls the processors.
+# Debian's names for the CPU architectures.
 DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
 SYSTEMD = DIST / "systemd"
 
 
 def archive(release: Release) -> list[Path]:
-    """What is unpacked into any directory, or by install.sh."""
+    """Builds the relocatable archive, which install.sh downloads."""
     name = f"streamkeeper-{release.version}-{release.machine}-linux"
     path = release.out / f"{name}.tar.gz"
-    path.write_bytes(release.gzip(packed({f"{name}/{path}": file for path, file in files(release).items()})))
+    path.write_bytes(release.gzip(tar_archive({f"{name}/{path}": file for path, file in files(release).items()})))
     return [path]
 
 
 def wheel(release: Release) -> list[Path]:
-    """For pip."""
+    """Builds the wheel for pip."""
     os.environ |= {"STREAMKEEPER_BINARY": str(release.binary), "STREAMKEEPER_COMPRESSION": str(release.level)}
     return [release.out / build_wheel(str(release.out))]
 
 
 def installer(release: Release) -> list[Path]:
-    """install.sh, which knows where the project is."""
+    """Writes install.sh with the project's URL filled in."""
     path = release.out / "install.sh"
     path.write_text((DIST / "install.sh").read_text().replace("@ADDRESS@", release.address))
     path.chmod(0o755)
@@ -44,41 +44,41 @@ def installer(release: Release) -> list[Path]:
 
 
 def kubernetes(release: Release) -> list[Path]:
-    """The manifests, with this version's image."""
+    """Builds the archive of Kubernetes manifests, pinned to this version's image."""
     name = f"streamkeeper-{release.version}-kubernetes"
     texts = {path: path.read_text().replace("newTag: latest", f"newTag: {release.version}") for path in sorted((DIST / "kubernetes").rglob("*.yaml"))}
     tree = {f"{name}/{path.relative_to(DIST / 'kubernetes')}": (text.encode(), 0o644) for path, text in texts.items()}
     path = release.out / f"{name}.tar.gz"
-    path.write_bytes(release.gzip(packed(tree)))
+    path.write_bytes(release.gzip(tar_archive(tree)))
     return [path]
 
 
-def _system(release: Release) -> Files:
-    """All files of a package, by their absolute paths: the services and their configuration too."""
+def _system_files(release: Release) -> Files:
+    """Returns the files of a system package, including the systemd units and their configuration, keyed by their paths under /."""
     tree = {f"usr/{path}": file for path, file in files(release).items()}
-    places = {"usr/lib/systemd/system": "*.service", "usr/lib/sysusers.d": "streamkeeper.conf", "etc/streamkeeper": "*.yaml", "usr/lib/streamkeeper": "restart"}
-    for place, pattern in places.items():
+    patterns = {"usr/lib/systemd/system": "*.service", "usr/lib/sysusers.d": "streamkeeper.conf", "etc/streamkeeper": "*.yaml", "usr/lib/streamkeeper": "restart"}
+    for directory, pattern in patterns.items():
         for path in sorted(SYSTEMD.glob(pattern)):
-            tree[f"{place}/{path.name}"] = (path.read_bytes(), 0o755 if path.name == "restart" else 0o644)
+            tree[f"{directory}/{path.name}"] = (path.read_bytes(), 0o755 if path.name == "restart" else 0o644)
     tree["etc/streamkeeper/zoo.cfg"] = ((SYSTEMD / "zoo.cfg").read_bytes(), 0o644)
     return tree
 
 
-def _configuration(tree: Files) -> list[str]:
+def _config_paths(tree: Files) -> list[str]:
     return [f"/{path}" for path in tree if path.startswith("etc/")]
 
 
-def _laid(tree: Files, root: Path) -> None:
-    with tarfile.open(fileobj=io.BytesIO(packed(tree))) as packed_tree:
+def _write_tree(tree: Files, root: Path) -> None:
+    with tarfile.open(fileobj=io.BytesIO(tar_archive(tree))) as packed_tree:
         packed_tree.extractall(root, filter="fully_trusted")
 
 
 def deb(release: Release) -> list[Path]:
-    """For apt and dpkg."""
+    """Builds the package for apt and dpkg."""
     if not shutil.which("dpkg-deb"):
-        raise SystemExit("the package for Debian needs dpkg-deb")
-    # Debian's zsh looks elsewhere than others.
-    tree = {path.replace("/zsh/site-functions/", "/zsh/vendor-completions/"): file for path, file in _system(release).items()}
+        raise SystemExit("cannot build the Debian package: dpkg-deb is not installed")
+    # Debian's zsh loads completions from a different directory.
+    tree = {path.replace("/zsh/site-functions/", "/zsh/vendor-completions/"): file for path, file in _system_files(release).items()}
     machine = DEBIAN[release.machine]
     control = {
         "Package": "streamkeeper",
@@ -94,34 +94,34 @@ def deb(release: Release) -> list[Path]:
         "Description": SUMMARY,
     }
     tree["DEBIAN/control"] = ("".join(f"{key}: {value}\n" for key, value in control.items()).encode(), 0o644)
-    tree["DEBIAN/conffiles"] = ("".join(f"{path}\n" for path in _configuration(tree)).encode(), 0o644)
+    tree["DEBIAN/conffiles"] = ("".join(f"{path}\n" for path in _config_paths(tree)).encode(), 0o644)
     for script in ("postinst", "prerm", "postrm"):
         tree[f"DEBIAN/{script}"] = ((SYSTEMD / f"debian-{script}").read_bytes(), 0o755)
     path = release.out / f"streamkeeper_{release.version}_{machine}.deb"
     with tempfile.TemporaryDirectory() as root:
-        _laid(tree, Path(root))
+        _write_tree(tree, Path(root))
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zgzip", f"-z{release.level}", "--build", root, path], check=True, stdout=subprocess.DEVNULL)
     return [path]
 
 
 def rpm(release: Release) -> list[Path]:
-    """For dnf, yum and zypper."""
+    """Builds the package for dnf, yum and zypper."""
     if not shutil.which("rpmbuild"):
-        raise SystemExit("the RPM needs rpmbuild: on Debian, apt install rpm")
-    tree = _system(release)
+        raise SystemExit("cannot build the RPM: rpmbuild is not installed; on Debian, run apt install rpm")
+    tree = _system_files(release)
     with tempfile.TemporaryDirectory() as directory:
         root, spec = Path(directory, "root"), Path(directory, "streamkeeper.spec")
-        _laid(tree, root)
-        configuration = _configuration(tree)
+        _write_tree(tree, root)
+        configuration = _config_paths(tree)
         listed = [f"%config(noreplace) {path}" if path in configuration else f"/{path}" for path in tree]
         filled = (SYSTEMD / "streamkeeper.spec").read_text()
-        known = {"VERSION": release.version, "SUMMARY": SUMMARY, "ADDRESS": release.address or "https://example.invalid", "ROOT": str(root), "FILES": "\n".join(listed)}
-        for key, value in known.items():
+        placeholders = {"VERSION": release.version, "SUMMARY": SUMMARY, "ADDRESS": release.address or "https://example.invalid", "ROOT": str(root), "FILES": "\n".join(listed)}
+        for key, value in placeholders.items():
             filled = filled.replace(f"@{key}@", value)
         spec.write_text(filled)
-        command = ["rpmbuild", "-bb", "--target", f"{release.machine}-linux", "--define", f"_topdir {directory}/made", "--define", f"_binary_payload w{release.level}.gzdio", str(spec)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise SystemExit(done.stderr)
-        (made,) = Path(directory, "made/RPMS").rglob("*.rpm")
-        return [Path(shutil.move(made, release.out / made.name))]
+        command = ["rpmbuild", "-bb", "--target", f"{release.machine}-linux", "--define", f"_topdir {directory}/rpmbuild", "--define", f"_binary_payload w{release.level}.gzdio", str(spec)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise SystemExit(result.stderr)
+        (package,) = Path(directory, "rpmbuild/RPMS").rglob("*.rpm")
+        return [Path(shutil.move(package, release.out / package.name))]

@@ -30,7 +30,7 @@ fi
 %posttrans
 if [ -d /run/systemd/system ]; then /usr/lib/streamkeeper/restart; fi
 
-# The data stay in /var/lib/streamkeeper when the package goes.
+# Removing the package preserves /var/lib/streamkeeper.
 %files
 %defattr(-,root,root,-)
 @FILES@

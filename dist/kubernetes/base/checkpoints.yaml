@@ -1,5 +1,5 @@
-# Checkpoints are written by the JobManager and by all TaskManagers, and read by whoever goes on: the volume has to be one that many nodes mount, such
-# as NFS. With checkpoints in S3, leave out this file and the volume `checkpoints` of the pods.
+# All JobManagers and TaskManagers read and write checkpoints, so the volume must support ReadWriteMany, as NFS
+# does. For checkpoints in S3, remove this file and the pods' `checkpoints` volume.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,4 @@
-# Where people and programs reach the cluster: any JobManager sends them on to the one that leads.
+# The endpoint for clients and the web UI. A standby JobManager forwards requests to the leader.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,7 +8,7 @@ spec:
   ports:
     - {name: rest, port: 8081}
 ---
-# Gives each pod its name.
+# A headless Service, which gives each pod a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,7 +38,7 @@ spec:
   serviceName: jobmanager
   replicas: 2
   podManagementPolicy: Parallel
-  # One pod after the other gets a new version, and jobs have gone on before the next one does.
+  # In a rolling update, gives jobs time to recover before the next pod restarts.
   minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: jobmanager}

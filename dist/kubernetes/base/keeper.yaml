@@ -4,7 +4,7 @@ metadata:
   name: keeper
 spec:
   clusterIP: None
-  # They find each other before they are ready: together they become it.
+  # The servers must resolve each other before they are ready, because readiness requires a quorum.
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: keeper}
   ports:
@@ -49,7 +49,7 @@ spec:
           image: streamkeeper
           args: [keeper, --config, /etc/streamkeeper/zoo.cfg, --data-dir, /data/zookeeper, --my-id, $(NUMBER)]
           env:
-            # Kubernetes 1.28 and later give it to each pod of a StatefulSet.
+            # Kubernetes 1.28 and later set this label on each pod of a StatefulSet.
             - name: NUMBER
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
@@ -57,7 +57,7 @@ spec:
             - {name: client, containerPort: 2181}
             - {name: quorum, containerPort: 2888}
             - {name: election, containerPort: 3888}
-          # It answers clients only as a part of the ensemble.
+          # A server responds to clients only while it is part of a quorum.
           readinessProbe:
             exec: {command: [streamkeeper, zk, -server, "127.0.0.1:2181", ls, /]}
             timeoutSeconds: 5

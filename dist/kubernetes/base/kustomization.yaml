@@ -1,7 +1,7 @@
 # A cluster that survives the loss of any one pod: three keepers, two JobManagers, two TaskManagers.
 #     kubectl apply -k base
-#     kubectl port-forward service/streamkeeper 8081        # the page, and streamkeeper list
-# Before strangers can reach it: ../secured has logins and TLS. docs/install.md says more.
+#     kubectl port-forward service/streamkeeper 8081        # for the web UI and the CLI
+# Before you expose it, use ../secured, which adds authentication and TLS. See docs/install.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

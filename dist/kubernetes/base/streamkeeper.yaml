@@ -1,6 +1,6 @@
-# What all JobManagers and TaskManagers read. All keys: docs/keys.md
+# Configuration of all JobManagers and TaskManagers. All keys: docs/keys.md
 high-availability.zookeeper.quorum: keeper-0.keeper:2181,keeper-1.keeper:2181,keeper-2.keeper:2181
-# The volume that all pods share. Or S3: s3://bucket/checkpoints, and no volume.
+# The volume that all pods share. With s3://bucket/checkpoints, no volume is needed.
 execution.checkpointing.dir: /checkpoints
 execution.checkpointing.savepoint-dir: /checkpoints/savepoints
 execution.checkpointing.interval: 10 s

@@ -1,4 +1,4 @@
-# Gives each pod its name.
+# A headless Service, which gives each pod a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -27,7 +27,7 @@ spec:
   serviceName: taskmanager
   replicas: 2
   podManagementPolicy: Parallel
-  # One pod after the other gets a new version, and jobs have gone on before the next one does.
+  # In a rolling update, gives jobs time to recover before the next pod restarts.
   minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: taskmanager}

@@ -1,8 +1,8 @@
-# The same cluster with logins, TLS between all its processes, and a key for passwords in SQL. What is secret comes from a Secret of yours, whose
-# files docs/cluster.md (Security) shows how to make:
+# The same cluster with authentication, TLS, and an encryption key for passwords in SQL. It needs a Secret;
+# docs/cluster.md (Security) shows how to create the files:
 #     kubectl create secret generic streamkeeper --from-file=users --from-file=zookeeper-login --from-file=secret-key \
 #         --from-file=tls.crt --from-file=tls.key --from-file=ca.crt
-# The certificate has to be for the name of each pod, such as jobmanager-0.jobmanager, and for streamkeeper and localhost.
+# The certificate must cover each pod name (such as jobmanager-0.jobmanager), streamkeeper and localhost.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
