@@ -28,7 +28,10 @@ install() {
     [ -n "$name" ] || fail "$release_url has no archive for $machine"
     echo "Downloading $name"
     fetch "$release_url/$name" "$temp_dir/$name"
-    (cd "$temp_dir" && grep "  $name\$" SHA256SUMS | sha256sum -c --status) || fail "$name is damaged: its SHA256 is not the one that the release names. Nothing was installed"
+    # The options of `sha256sum -c` differ between GNU and BusyBox, so compare the line instead.
+    checksum=$(cd "$temp_dir" && sha256sum "$name") || fail "cannot verify $name: sha256sum failed or is not installed"
+    grep -qxF "$checksum" "$temp_dir/SHA256SUMS" ||
+        fail "$name is corrupt: its checksum does not match SHA256SUMS. Nothing was installed; run the installer again"
 
     mkdir -p "$prefix"
     tar -xzf "$temp_dir/$name" -C "$temp_dir"
