@@ -70,7 +70,8 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: rest}}
           livenessProbe: {httpGet: {path: /healthz, port: rest}, initialDelaySeconds: 30}
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests: {cpu: 100m, memory: 1Gi}
+            limits: {memory: 1Gi}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: checkpoints, mountPath: /checkpoints}

@@ -65,7 +65,9 @@ spec:
             tcpSocket: {port: client}
             initialDelaySeconds: 30
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests: {cpu: 100m, memory: 512Mi}
+            # All znodes are in memory; a million small ones take about 300 MiB.
+            limits: {memory: 512Mi}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}

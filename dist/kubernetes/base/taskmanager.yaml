@@ -58,7 +58,9 @@ spec:
           readinessProbe: {tcpSocket: {port: data}}
           livenessProbe: {tcpSocket: {port: data}, initialDelaySeconds: 30}
           resources:
-            requests: {cpu: "1", memory: 1Gi}
+            requests: {cpu: "1", memory: 2Gi}
+            # The state budget is a fraction of this limit: see streamkeeper.yaml.
+            limits: {memory: 2Gi}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: checkpoints, mountPath: /checkpoints}

@@ -5,6 +5,8 @@ execution.checkpointing.dir: /checkpoints
 execution.checkpointing.savepoint-dir: /checkpoints/savepoints
 execution.checkpointing.interval: 10 s
 taskmanager.numberOfTaskSlots: 4
+# State beyond this fraction of the container's memory limit spills to io.tmp.dirs.
+taskmanager.memory.managed.fraction: 0.4
 taskmanager.data.port: 6122
 jobmanager.bind-host: 0.0.0.0
 taskmanager.bind-host: 0.0.0.0
