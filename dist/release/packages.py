@@ -46,7 +46,8 @@ def installer(release: Release) -> list[Path]:
 def kubernetes(release: Release) -> list[Path]:
     """Builds the archive of Kubernetes manifests, pinned to this version's image."""
     name = f"streamkeeper-{release.version}-kubernetes"
-    texts = {path: path.read_text().replace("newTag: latest", f"newTag: {release.version}") for path in sorted((DIST / "kubernetes").rglob("*.yaml"))}
+    sources = sorted(path for path in (DIST / "kubernetes").rglob("*") if path.is_file() and not path.name.startswith("."))
+    texts = {path: path.read_text().replace("newTag: latest", f'newTag: "{release.version}"') for path in sources}
     tree = {f"{name}/{path.relative_to(DIST / 'kubernetes')}": (text.encode(), 0o644) for path, text in texts.items()}
     path = release.out / f"{name}.tar.gz"
     path.write_bytes(release.gzip(tar_archive(tree)))
@@ -56,11 +57,13 @@ def kubernetes(release: Release) -> list[Path]:
 def _system_files(release: Release) -> Files:
     """Returns the files of a system package, including the systemd units and their configuration, keyed by their paths under /."""
     tree = {f"usr/{path}": file for path, file in files(release).items()}
-    patterns = {"usr/lib/systemd/system": "*.service", "usr/lib/sysusers.d": "streamkeeper.conf", "etc/streamkeeper": "*.yaml", "usr/lib/streamkeeper": "restart"}
-    for directory, pattern in patterns.items():
-        for path in sorted(SYSTEMD.glob(pattern)):
-            tree[f"{directory}/{path.name}"] = (path.read_bytes(), 0o755 if path.name == "restart" else 0o644)
-    tree["etc/streamkeeper/zoo.cfg"] = ((SYSTEMD / "zoo.cfg").read_bytes(), 0o644)
+    for directory, patterns, mode in [
+        ("usr/lib/systemd/system", ["*.service"], 0o644),
+        ("usr/lib/sysusers.d", ["streamkeeper.conf"], 0o644),
+        ("usr/lib/streamkeeper", ["start", "restart"], 0o755),
+        ("etc/streamkeeper", ["streamkeeper.yaml", "zoo.cfg"], 0o644),
+    ]:
+        tree |= {f"{directory}/{path.name}": (path.read_bytes(), mode) for pattern in patterns for path in sorted(SYSTEMD.glob(pattern))}
     return tree
 
 

@@ -5,6 +5,7 @@ Summary: @SUMMARY@
 License: Apache-2.0
 URL: @ADDRESS@
 Requires(pre): shadow-utils
+Requires: /usr/bin/awk
 AutoReqProv: no
 %global debug_package %{nil}
 %global __os_install_post %{nil}
