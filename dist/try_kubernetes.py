@@ -205,9 +205,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path)
     parser.add_argument("variant", choices=["base", "secured"], nargs="?", default="base")
+    parser.add_argument("--manifests", type=Path, default=ROOT / "dist/kubernetes", help="the directory of the variants (default: dist/kubernetes)")
     args = parser.parse_args()
     hosts.private()
-    rendered = subprocess.run(["kubectl", "kustomize", ROOT / "dist/kubernetes" / args.variant], capture_output=True, text=True, check=True).stdout
+    rendered = subprocess.run(["kubectl", "kustomize", args.manifests / args.variant], capture_output=True, text=True, check=True).stdout
     manifests = list(yaml.safe_load_all(rendered))
     with tempfile.TemporaryDirectory(prefix="streamkeeper-pods-") as directory:
         Path(directory).chmod(0o755)

@@ -30,13 +30,14 @@ jobs:
           python3 -m venv "$RUNNER_TEMP/zig" && "$RUNNER_TEMP/zig/bin/pip" install ziglang==0.17.1 cargo-zigbuild==0.24.1
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
           sudo apt-get update -qq
-          sudo apt-get install --yes rpm binutils-aarch64-linux-gnu
+          sudo apt-get install --yes rpm python3-yaml binutils-aarch64-linux-gnu
       - name: Check that the tag is the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Check that released APIs still exist
         run: python3 dist/check_api.py
       - run: dist/build --machine x86_64
-      - run: dist/try
+      # It mounts file systems and creates network namespaces.
+      - run: sudo dist/try
       - run: dist/build --machine aarch64 archive wheel deb rpm image
       - name: Publish
         env:

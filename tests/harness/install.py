@@ -186,6 +186,11 @@ def azurite() -> None:
         run("npm", "install", "--silent", "--ignore-scripts", "--prefix", FOREIGN / "azurite", "azurite@3.33.0")
 
 
+def kubectl() -> None:
+    if not shutil.which("kubectl"):
+        conda("kubectl", "kubernetes-client")
+
+
 def mariadb() -> None:
     debian("mariadb-install-db", "mariadb-server-core")
     debian("mariadb", "mariadb-client-core")
@@ -198,6 +203,7 @@ def netns() -> None:
 
 COMPONENTS: dict[str, Callable[[], None]] = {
     "azurite": azurite,
+    "busybox": lambda: debian("busybox", "busybox"),
     "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
     "dbt": dbt,
     "flink": flink,
@@ -205,6 +211,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "flink-jdbc": flink_jdbc,
     "iceberg": iceberg,
     "kafka": kafka,
+    "kubectl": kubectl,
     "mariadb": mariadb,
     "mysql": lambda: conda("mysql8", "mysql-server=8.4", "mysql-client=8.4"),
     "netns": netns,
