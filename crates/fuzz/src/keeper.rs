@@ -99,7 +99,7 @@ pub(crate) fn requests(data: &[u8]) {
     core.tick();
     commit(&mut core, false);
     assert_eq!(core.sessions().len(), 0, "all sessions have expired");
-    assert!(core.watches().is_empty(), "nobody is there that watches");
+    assert!(core.watches().is_empty(), "no client is left to own a watch");
     assert_eq!(core.tree().ephemerals_count(), 0, "no session is there that owns them");
     assert_eq!(core.counters().digest_mismatches, 0);
     let known: BTreeSet<&i32> = core.counters().requests_by_op.keys().collect();
