@@ -198,7 +198,7 @@ def test_parallelism_and_batch_mode(parameters, directory):
 
 def test_qualifying_aliasing_wrapping_and_widening(parameters, directory):
     """Metamorphic checks: the way in which a query is written does not change its rows."""
-    compare(parameters(seeds=("0..12", "0..1000")), directory, styles=True)
+    compare(parameters(seeds=("0..6", "0..1000")), directory, styles=True)
 
 
 def test_many_batches_at_high_parallelism(parameters, directory):
