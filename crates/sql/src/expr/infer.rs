@@ -143,7 +143,22 @@ pub fn cast(input: ScalarExpr, data_type: DataType, try_cast: bool) -> Result<Sc
     if from.kind == TypeKind::Null {
         return Ok(literal_null(data_type));
     }
+    let input = match data_type.kind {
+        TypeKind::Timestamp(..=3) | TypeKind::TimestampLtz(..=3) => parsing_millis(input),
+        _ => input,
+    };
     Ok(ScalarExpr::Cast { input: Box::new(input), data_type, try_cast })
+}
+
+/// Limits a call of `TO_TIMESTAMP_LTZ` that parses a string to milliseconds. Earlier releases gave all such
+/// calls this type, so the uid of a query that needs no finer precision stays the same.
+fn parsing_millis(mut expr: ScalarExpr) -> ScalarExpr {
+    if let ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, data_type } = &mut expr
+        && is_string(&args[0].data_type().kind)
+    {
+        data_type.kind = TypeKind::TimestampLtz(3);
+    }
+    expr
 }
 
 pub(super) fn coerce(input: ScalarExpr, kind: &TypeKind) -> Result<ScalarExpr, FunctionError> {
