@@ -3,8 +3,8 @@
 //! A key may be written with or without the `zookeeper.` prefix. Unknown keys, and keys that have no effect
 //! here, produce a [`Warning`]. An invalid value is a [`ConfigError`], with its file and line.
 //!
-//! Submodules: [`properties`] (file syntax), `declared` (keys with types and defaults), `idle` (ignored
-//! keys), `settings` (raw values by key), `read` and `security` (conversion to typed values), [`jaas`] (SASL
+//! Submodules: [`properties`] (file syntax), `declared` (keys with types and defaults), `ignored_keys`,
+//! `settings` (raw values by key), `read` and `security` (conversion to typed values), [`jaas`] (SASL
 //! users), `listen` (addresses).
 
 mod declared;

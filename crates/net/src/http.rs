@@ -1,6 +1,6 @@
 //! Serves HTTP connections, optionally over TLS, with a connection limit. When the server is full, slow
-//! clients are evicted in favor of new ones (`places`). Each request has a time limit, and idle connections
-//! can be closed.
+//! clients are evicted in favor of new ones (`connection_limit`). Each request has a time limit, and idle
+//! connections can be closed.
 //!
 //! Invariants: a client that half-closes its connection, as `nc` does at the end of its input, still gets its
 //! response. A client that sends plaintext to a TLS-only port gets an error that says so.

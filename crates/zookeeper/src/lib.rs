@@ -30,7 +30,7 @@
 //! - `watch`, `one_shot`: persistent watches, and their emulation on servers before 3.6
 //! - `runtime`: the I/O thread
 //! - `relay`: a local proxy to servers that require TLS or SASL
-//! - `behind`: detection of a server that has lost its data
+//! - `stale_server`: detection of a server that has lost its data
 //! - `four_letter`: four-letter words; `replicas`: whether servers have the same data
 
 mod error;

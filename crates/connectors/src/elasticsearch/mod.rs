@@ -59,7 +59,7 @@ static OPTIONS: [OptionSpec; 30] = [
         "required",
         "`http://HOST:PORT` or `https://…`; separate several hosts with `;`, and they are used round-robin",
     ),
-    text("index", "required", "the index name, which may contain [a column value](#an-index-for-each-day)"),
+    text("index", "required", "the index name, which may contain [a column value](#dynamic-indexes)"),
     text(
         "index.suffix.field.name",
         "none",

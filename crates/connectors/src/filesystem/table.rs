@@ -87,7 +87,7 @@ const OPTIONS: &[OptionSpec] = &[
         DEAD_LETTERS,
         "none",
         "dead letter directory for [records that cannot be \
-         read](formats.md#records-that-cannot-be-read); without it the first such record fails the \
+         read](formats.md#malformed-records); without it the first such record fails the \
          job",
     ),
     text(

@@ -80,7 +80,7 @@ const OPTIONS: &[OptionSpec] = &[
     text(
         DEAD_LETTERS,
         "none",
-        "dead letter topic for [records that cannot be read](#records-that-cannot-be-read); without \
+        "dead letter topic for [records that cannot be read](#malformed-records); without \
          it the first such record fails the job",
     ),
     choice(

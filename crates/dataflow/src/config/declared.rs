@@ -192,7 +192,7 @@ pub const TASKS: &[Setting] = &[
         Kind::Duration,
         "3 min",
         "a cancelled task that is still stuck in a call after this time is \
-         [abandoned](operations.md#a-job-that-does-not-end); 0: wait indefinitely",
+         [abandoned](operations.md#stuck-tasks-and-cancellation); 0: wait indefinitely",
     ),
     setting(
         "task.cancellation.interval",
@@ -232,7 +232,7 @@ pub const ZOOKEEPER: &[Setting] = &[
         "open",
         "`creator`: only processes with the same credentials can read and modify the cluster's \
          znodes ([cluster.md](cluster.md#security)). It is the default if the cluster has [generated \
-         credentials](cluster.md#a-login) or all hosts share a secret",
+         credentials](cluster.md#enabling-authentication) or all hosts share a secret",
     ),
     setting(
         ZOOKEEPER_DIGEST,

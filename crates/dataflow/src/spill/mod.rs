@@ -11,7 +11,7 @@
 //! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
 //!   `cgroup`: container limits
 //! - [`wide`]: keys whose state is too large to spill and reload as a whole
-//! - `run`, `filter`, `kept`, `merge`: run files, Bloom filters, removal bitmaps, and merging
+//! - `run`, `filter`, `live_run`, `merge`: run files, Bloom filters, removal bitmaps, and merging
 //! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
 //!   `background`: merge threads
 

@@ -1,6 +1,6 @@
 //! A Kafka consumer that fetches partitions on background threads.
 //!
-//! - `steer`: the control thread, which resolves partition leaders and start offsets
+//! - `control`: the control thread, which resolves partition leaders and start offsets
 //! - `fetch`: one fetcher thread per leader
 //!
 //! Invariants: a partition's records arrive in order and exactly once, and those of a recreated topic arrive

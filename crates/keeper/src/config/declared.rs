@@ -236,7 +236,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     key(
         "reconfigEnabled",
         Flag(false),
-        "members can [change while they run](#change-the-members-while-they-run)",
+        "members can [change while they run](#dynamic-reconfiguration)",
     ),
     key(
         "dynamicConfigFile",

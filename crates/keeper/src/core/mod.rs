@@ -6,8 +6,8 @@
 //! watchers are notified, and the client gets its response.
 //!
 //! `requests` dispatches incoming packets, `prep` turns writes into transactions, `apply` applies them,
-//! `reads` serves all other requests, and `answers` sends responses. `limits` and `throttle` bound resource
-//! use.
+//! `reads` serves all other requests, and `responses` sends the responses. `limits` and `throttle` bound
+//! resource use.
 //!
 //! Invariants:
 //!
