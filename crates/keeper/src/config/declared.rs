@@ -233,11 +233,7 @@ pub(super) const ENSEMBLES: &[KeyDeclaration] = &[
     key("group.N", NONE, "a group of members in a hierarchical quorum"),
     key("weight.N", Other("1"), "the weight of a member's vote in its group"),
     key("standaloneEnabled", Flag(true), "`false`: a single `server.N` line is an ensemble of one"),
-    key(
-        "reconfigEnabled",
-        Flag(false),
-        "members can [change while they run](#dynamic-reconfiguration)",
-    ),
+    key("reconfigEnabled", Flag(false), "members can [change while they run](#dynamic-reconfiguration)"),
     key(
         "dynamicConfigFile",
         NONE,
