@@ -1,4 +1,4 @@
-# Long rounds of all system tests, and a check for new security advisories.
+# Long rounds of all system tests, ten minutes of each fuzz target, and a check for new security advisories.
 name: nightly
 on:
   schedule:
@@ -11,6 +11,10 @@ jobs:
     uses: ./.github/workflows/ci.yml
     with:
       command: .ci/nightly
+  fuzz:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: crates/fuzz/run.sh 600
   advisories:
     uses: ./.github/workflows/ci.yml
     with:
