@@ -274,6 +274,7 @@ impl Format {
 
 /// A file format: record-oriented or columnar.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "there is one per table")]
 pub enum FileFormat {
     Records(Format),
     Parquet(ParquetOptions),

@@ -4,7 +4,7 @@
 //! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
 //! - [`transfer`]: streaming bodies that are too large for memory
 //! - [`response`]: responses, and whether to retry; `backoff`: the delays between retries
-//! - [`form`]: percent-encoding
+//! - [`form`]: percent-encoding for URLs and forms
 //! - [`proxy`]: HTTP proxies
 //! - [`stream`]: blocking plaintext or TLS connections
 //! - [`cross_origin`]: protection against cross-origin requests from browsers

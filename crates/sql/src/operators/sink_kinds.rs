@@ -123,7 +123,7 @@ impl NestedEnforcer {
     /// The innermost value in row `row` that violates a constraint.
     fn locate<'t>(self, value: Violation<'t>, check: Check) -> Violation<'t> {
         let Violation { path, data_type, array, row } = &value;
-        let (children, offsets) = self.children(array, *data_type);
+        let (children, offsets) = self.children(array, data_type);
         for (name, child_type, child) in children.into_iter().filter(|_| array.is_valid(*row)) {
             let Some(violations) = self.violations(&child, child_type, check) else { continue };
             let mut entries = entries(offsets, *row).enumerate();

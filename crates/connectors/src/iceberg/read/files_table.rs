@@ -66,11 +66,14 @@ pub(super) fn columns(table: &Metadata) -> Vec<Field> {
     columns.into_iter().map(|(name, data_type)| Field::new(name, data_type)).collect()
 }
 
+/// A field id, and the serialized lower or upper bound of its values.
+type ColumnBound = (i32, Vec<u8>);
+
 pub(super) fn values(table: &Metadata, files: &[ContentFile]) -> Result<Vec<ArrayRef>, ArrowError> {
     let counts = |of: fn(&ContentFile) -> &[(i32, i64)]| {
         maps(files.iter().map(of), Int64Builder::new(), |values, count| values.append_value(*count))
     };
-    let bounds = |of: fn(&ContentFile) -> &[(i32, Vec<u8>)]| {
+    let bounds = |of: fn(&ContentFile) -> &[ColumnBound]| {
         maps(files.iter().map(of), BinaryBuilder::new(), |values, bound| values.append_value(bound))
     };
     let mut values: Vec<ArrayRef> = vec![
