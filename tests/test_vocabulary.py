@@ -59,7 +59,7 @@ COMMENT_ALLOWANCE = {
 }
 
 # Names that the manual has to quote as they are: an event kind, a button, and a heading that a setting's description links to.
-QUOTED_NAMES = re.compile(r"`journal-damaged`|\*Take back\*|## A job that does not end")
+QUOTED_NAMES = re.compile(r"`journal-damaged`|\*Take back\*")
 PHRASE = re.compile(r"\b(?:" + "|".join(f"({phrase})" for phrase in PHRASES).replace(" ", r"\s+") + r")\b", re.IGNORECASE)
 
 

@@ -53,7 +53,7 @@ pub(crate) fn between_processes(port: InternalPort, host: &str, has_tls: bool) -
         }
     };
     Some(format!(
-        "{what} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/cluster.md, Between processes)."
+        "{what} listens on {host} without TLS: {danger}. Set security.ssl.internal.enabled, and certificates (docs/cluster.md, Internal TLS)."
     ))
 }
 
