@@ -1,13 +1,14 @@
-//! What does not compile, and what the compiler says: the mistakes of `tests/ui`, each with its message.
+//! The programs in `tests/ui` must fail to compile, with the recorded messages.
 //!
-//! `TRYBUILD=overwrite cargo test` renews the messages.
+//! `TRYBUILD=overwrite` updates the messages.
 
 use std::process::Command;
 
-/// Whose messages they are; those of another compiler read differently.
+/// The compiler that the messages were recorded with.
 const RUSTC: &str = "rustc 1.95.";
 
 #[test]
+#[ignore = "builds all dependencies a second time; .ci/nightly runs it"]
 fn wrong_use_does_not_compile() {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let version = Command::new(rustc).arg("--version").output().expect("a compiler");
