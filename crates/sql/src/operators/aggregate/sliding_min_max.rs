@@ -64,9 +64,13 @@ impl Frame {
         self.restored.last_key_value().map(|(value, _)| value).max(self.candidates.front()).copied()
     }
 
-    fn entries(&self) -> impl Iterator<Item = (Rank, i64)> {
-        let restored = self.restored.iter().map(|(value, count)| (*value, *count));
-        restored.chain(self.values.iter().map(|value| (*value, 1)))
+    /// Each distinct value with its count, so that equal frames have equal state.
+    fn counts(&self) -> BTreeMap<Rank, i64> {
+        let mut counts = self.restored.clone();
+        for value in &self.values {
+            *counts.entry(*value).or_default() += 1;
+        }
+        counts
     }
 
     fn heap(&self) -> usize {
@@ -184,9 +188,9 @@ impl Accumulator for SlidingMinMax {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let frames = || groups.iter().map(|group| &self.groups[*group as usize]);
-        let lengths = || frames().map(|frame| frame.restored.len() + frame.values.len());
-        let entries = frames().flat_map(Frame::entries).map(|(value, count)| (Some(value), count));
+        let frames: Vec<_> = groups.iter().map(|group| self.groups[*group as usize].counts()).collect();
+        let lengths = || frames.iter().map(BTreeMap::len);
+        let entries = frames.iter().flatten().map(|(value, count)| (Some(*value), *count));
         let (values, counts): (Vec<_>, Vec<_>) = entries.unzip();
         Ok(vec![list(self.array(&values), lengths())?, list(Arc::new(Int64Array::from(counts)), lengths())?])
     }
