@@ -247,9 +247,11 @@ pub struct Vertex {
     pub operators: Vec<String>,
     /// The operators that its name names, in order.
     pub chain: Vec<ChainedOperator>,
-    /// Its channels are read in the order of their watermarks, so that which records are late depends on nobody's speed. Only for
-    /// inputs that end, since rows wait for those of other channels, and where all operators before it pass each
-    /// watermark on as it comes, or nothing else reads what they read: else tasks could wait for each other for ever.
+    /// Requests that channels are read in watermark order, so that lateness does not depend on the producers' speed.
+    ///
+    /// Inputs must be bounded. Upstream operators must forward each watermark at once, unless their inputs have no
+    /// other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request applies only if all
+    /// inputs are sources.
     pub reads_in_order: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
@@ -257,6 +259,8 @@ pub struct Vertex {
     pub unbounded: bool,
     /// Of a source that keeps pace with others.
     pub(crate) alignment: Option<WatermarkAlignment>,
+    /// Whether it is a source with an idle timeout.
+    can_idle: bool,
     pub(crate) committers: Vec<(String, Arc<dyn Committer>)>,
     pub(crate) ports: Vec<VertexPort>,
     pub(crate) inputs: Vec<Edge>,
@@ -285,6 +289,7 @@ impl Vertex {
             ports: vec![VertexPort::default()],
             inputs: Vec::new(),
             shared_state: None,
+            can_idle: false,
         }
     }
 
@@ -394,10 +399,22 @@ impl JobGraph {
         vertex.enumerator = Some(enumerator);
         vertex.unbounded = !source.source.is_bounded();
         vertex.alignment = source.watermarks.as_ref().and_then(|strategy| strategy.alignment());
+        vertex.can_idle =
+            source.watermarks.as_ref().is_some_and(|strategy| strategy.idle_timeout().is_some());
         head.iter().for_each(|head| vertex.append(head));
         rest.iter().for_each(|node| vertex.append(node));
         vertex.body = Arc::new(move |setup, _| task::source_body(&source, head.as_ref(), &rest, setup));
         self.push(vertex)
+    }
+
+    /// Whether a vertex reads its channels in watermark order.
+    ///
+    /// While a source is idle, its consumers' watermarks overtake it. An ordered gate further downstream would then
+    /// block such a consumer, and wait for the source that this consumer backpressures.
+    pub(crate) fn has_ordered_gate(&self, v: VertexId) -> bool {
+        let vertex = &self.vertices[v];
+        let reads_only_sources = || vertex.inputs.iter().all(|edge| self.vertices[edge.from].is_source());
+        vertex.reads_in_order && (reads_only_sources() || !self.vertices.iter().any(|other| other.can_idle))
     }
 
     /// Adds an operator with its inputs, and the operators chained to it. A sink is an operator whose output nobody

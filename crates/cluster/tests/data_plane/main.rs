@@ -71,6 +71,16 @@ fn jobs_terminate_with_each_row_delivered_once() {
     );
 }
 
+/// These seeds reach states that fewer than one seed in a thousand does.
+#[test]
+fn rare_hangs_stay_fixed() {
+    let ordered_reads_after_an_idle_source = [3099, 11799, 21935, 25378];
+    let new_plan_while_another_region_stops = [8529, 20096, 87922];
+    for seed in ordered_reads_after_an_idle_source.into_iter().chain(new_plan_while_another_region_stops) {
+        run(seed).unwrap_or_else(|violation| panic!("{violation}"));
+    }
+}
+
 #[test]
 fn a_seed_determines_its_run() {
     for seed in 0..30 {

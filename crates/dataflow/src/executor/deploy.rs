@@ -160,7 +160,7 @@ impl ExecutorLoop {
                 outputs: ends.outputs,
                 ports: vertex.ports.iter().map(|port| port.side.clone()).collect(),
                 inputs: ends.inputs.into_values().collect(),
-                reads_in_order: vertex.reads_in_order,
+                reads_in_order: graph.has_ordered_gate(id.vertex),
                 restored: segments.clone(),
                 config: deployment.config.clone(),
                 restored_finished: finished.contains(&vertex.uid),

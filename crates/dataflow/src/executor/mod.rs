@@ -314,7 +314,7 @@ impl ExecutorLoop {
                     let vertex = &self.setup.graph.vertices[*v];
                     if vertex.is_source() {
                         task.trigger(&barrier);
-                    } else if vertex.reads_in_order {
+                    } else if self.setup.graph.has_ordered_gate(*v) {
                         task.send(Mail::Announce(barrier.checkpoint));
                     }
                 }
@@ -395,10 +395,19 @@ impl ExecutorLoop {
     }
 
     fn replan(&mut self, plan: ExecutionPlan) {
-        let tasks = self.tasks.drain().map(|(_, task)| task);
-        let (standing, others): (Vec<_>, Vec<_>) = tasks.partition(|task| task.standing.is_some());
+        let mut tasks: Vec<_> = self.tasks.drain().map(|(_, task)| task).collect();
+        tasks.sort_by_key(|task| task.id);
+        let unreported = tasks.iter().filter(|task| !matches!(task.state, TaskState::Exited(_)));
+        let unreported: Vec<TaskId> = unreported.map(|task| task.id).collect();
+        let (standing, others): (Vec<_>, Vec<_>) =
+            tasks.into_iter().partition(|task| task.standing.is_some());
         self.stop(others);
         self.parked.extend(standing);
+        // Their own exit events no longer match a task, and the master may be waiting for them to restart
+        // another region.
+        for task in unreported {
+            self.report(Report::Exited(task, None));
+        }
         let ExecutionPlan { graph, channel_capacity_bytes, buffer_timeout, metrics } = plan;
         self.setup.graph = graph;
         self.setup.channel_capacity_bytes = channel_capacity_bytes;
