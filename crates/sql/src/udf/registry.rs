@@ -186,10 +186,12 @@ impl UserFunctions {
         if self.named.is_empty() {
             return Ok(None);
         }
+        // Released scripts may define UDFs with the names of these later built-in functions.
+        const OVERRIDABLE: [&str; 3] = ["HASH_CODE", "OBJECT_OF", "OBJECT_UPDATE"];
         let last = last(name);
         let built_in = || {
             let name = last.to_uppercase();
-            lookup(&name).is_some() || aggregate(&name).is_some()
+            !OVERRIDABLE.contains(&name.as_str()) && (lookup(&name).is_some() || aggregate(&name).is_some())
         };
         match self.named.get(&last) {
             Some(named) if !named.system && name.0.len() == 1 && built_in() => Ok(None),
