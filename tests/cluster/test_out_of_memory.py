@@ -7,6 +7,8 @@ import os
 import re
 import subprocess
 
+import pytest
+
 from harness.checks import check
 from processes import Cluster
 
@@ -61,6 +63,7 @@ def test_only_the_greedy_job_fails(binary, directory, cleanup):
     print(f"within {most >> 20} MiB one job went on, and one failed: {re.search('out of memory[^.]*', told)[0]}")
 
 
+@pytest.mark.nightly
 def test_checkpoints_in_memory_fail_the_job(binary, directory):
     """The state spills, but without a directory each checkpoint of it is stored in memory."""
     command = ["bash", "-c", f'ulimit -v {ADDRESS_SPACE_MIB << 10} && exec "$@"', "bash", binary, "sql", "--quiet", "--parallelism", "1"]
