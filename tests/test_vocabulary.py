@@ -43,7 +43,7 @@ COMMENT_ALLOWANCE = {
     "cluster": 221,
     "connectors": 120,
     "coordination": 37,
-    "dataflow": 132,
+    "dataflow": 131,
     "datastream": 15,
     "files": 14,
     "formats": 34,
