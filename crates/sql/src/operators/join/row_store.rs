@@ -33,6 +33,8 @@ const MERGED_ROWS: usize = 1 << 16;
 const REWRITTEN_BYTES: usize = 4 << 20;
 /// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added row.
 const REWRITE_STEP_ROWS: usize = 1 << 15;
+/// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
+const SPARSE_SELECTION_DIVISOR: usize = 8;
 /// Name of the extra integer column that a checkpoint stores with each row.
 pub(super) const EXTRA_COLUMN: &str = "$associations";
 
@@ -314,6 +316,19 @@ impl RowStore {
         self.chunks.iter().flatten().map(chunk).collect()
     }
 
+    /// Captures the live rows in `slots`, in no particular order, without copying them.
+    pub(crate) fn capture_slots(&self, slots: impl Iterator<Item = u32>) -> Vec<CapturedChunk> {
+        let mut rows_by_chunk = vec![Vec::new(); self.chunks.len()];
+        for (chunk, row) in slots.map(|slot| self.places[slot as usize]) {
+            rows_by_chunk[chunk as usize].push(row);
+        }
+        let capture = |(chunk, rows): (&Option<Chunk>, Vec<u32>)| {
+            let batch = chunk.as_ref().filter(|_| !rows.is_empty())?.batch.clone();
+            Some(CapturedChunk { batch, rows: Some(rows), extra: None })
+        };
+        self.chunks.iter().zip(rows_by_chunk).filter_map(capture).collect()
+    }
+
     /// Keeps a batch, all of whose rows are live.
     fn put(&mut self, batch: RecordBatch, slots: Vec<u32>) {
         if slots.is_empty() {
@@ -441,7 +456,13 @@ impl CapturedChunk {
             columns.push(Arc::new(Int32Array::from(extra)));
             batch = RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?;
         }
-        Ok(RowSelection { batch, rows })
+        Ok(match rows {
+            // The writer hashes the keys of whole batches.
+            Some(rows) if rows.len() * SPARSE_SELECTION_DIVISOR < batch.num_rows() => {
+                take_record_batch(&batch, &UInt32Array::from(rows))?.into()
+            }
+            rows => RowSelection { batch, rows },
+        })
     }
 
     /// The same as a batch of their own.

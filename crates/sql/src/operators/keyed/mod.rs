@@ -123,9 +123,15 @@ pub trait KeyedLogic {
     /// When they take more room than a batch can have.
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>>;
 
-    /// All rows of a state at little cost, if there is a way; they are put together on another thread.
+    /// Captures all rows of a state without copying them, if the operator can. Another thread gathers them.
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
         let _ = state;
+        None
+    }
+
+    /// Like [`KeyedLogic::captured`], but only for the given keys, as an incremental checkpoint needs them.
+    fn captured_keys(&self, state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
+        let _ = (state, ids);
         None
     }
 

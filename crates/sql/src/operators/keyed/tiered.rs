@@ -209,6 +209,9 @@ impl<S: KeyedLogic> TieredState<S> {
             return Ok(rows);
         }
         let ids = self.ids_since(since);
+        if let Some(rows) = self.state.captured_keys(at, &ids) {
+            return Ok(rows);
+        }
         if let Some(cold) = &self.cold {
             cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * ids.len())?;
         }

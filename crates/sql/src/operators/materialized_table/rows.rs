@@ -220,6 +220,10 @@ impl KeyedLogic for TableRows {
         Some(self.store.capture(None))
     }
 
+    fn captured_keys(&self, _state: usize, ids: &[u32]) -> Option<Vec<CapturedChunk>> {
+        Some(self.store.capture_slots(ids.iter().map(|id| self.slots[*id as usize])))
+    }
+
     fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
         if self.epoch == 0 {
             rows = self.of_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
