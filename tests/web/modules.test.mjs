@@ -9,7 +9,7 @@ import { bytes, duration, instant, percent, period } from "../../crates/cluster/
 import { layout } from "../../crates/cluster/src/rest/page/layout.js";
 import { inputsOf, readersOf } from "../../crates/cluster/src/rest/page/lineage.js";
 import { bottleneck, loadOf } from "../../crates/cluster/src/rest/page/load.js";
-import { keysOf, operatorsOf } from "../../crates/cluster/src/rest/page/names.js";
+import { keysOf, operatorsOf, splitAlert } from "../../crates/cluster/src/rest/page/names.js";
 import { Rows } from "../../crates/cluster/src/rest/page/rows.js";
 import { stack } from "../../crates/cluster/src/rest/page/stack.js";
 import { spansOf } from "../../crates/cluster/src/rest/page/timeline.js";
@@ -235,4 +235,13 @@ test("lineage finds the tables of a query, and nothing else", () => {
   assert.deepEqual(inputs(`POSTGRES 'SELECT ''x'' FROM public."odd name"'`), ["d.odd name"]);
   const view = object("v", "CREATE VIEW v AS SELECT * FROM b");
   assert.deepEqual(readersOf(tables[1], [...tables, view]), [view]);
+});
+
+test("an alert's headline has the cause, and its details the tasks", () => {
+  const cases = [
+    ["job a (0d36a9b1) has failed: t[Source] -> Calc (subtask 0, attempt 2): no: really", "job a (0d36a9b1) has failed: no: really", "In t[Source] -> Calc (subtask 0, attempt 2)"],
+    ["is backpressured: f() takes 98 % of the time. t[Source] waits", "is backpressured: f() takes 98 % of the time", "t[Source] waits"],
+    ["has failed: no slots", "has failed: no slots", ""],
+  ];
+  for (const [text, headline, details] of cases) equal(text, splitAlert(text), { headline, details });
 });

@@ -63,7 +63,7 @@ export const cluster = async (_, refresh) => {
     el("h1", {}, "Cluster"),
     clusterTabs("cluster"),
     figures([
-      [number(all.taskmanagers), "", "TaskManagers"],
+      [number(all.taskmanagers), "", all.taskmanagers === 1 ? "TaskManager" : "TaskManagers"],
       [number(all["slots-available"]), `of ${number(all["slots-total"])}`, "slots free"],
       [bytes(memory), "", "TaskManager memory"],
       [all["flink-commit"].replace("streamkeeper-", ""), "", "version"],

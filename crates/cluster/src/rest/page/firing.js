@@ -4,6 +4,7 @@ import { extension, post } from "./api.js";
 import { confirm, notifySuccess } from "./dialog.js";
 import { button, el, field, link } from "./dom.js";
 import { shortTime } from "./format.js";
+import { splitAlert } from "./names.js";
 
 const isJob = (subject) => /^[0-9a-f]{32}$/.test(subject);
 
@@ -13,11 +14,7 @@ export const causesOf = (alerts) => alerts.firing.filter(({ follows }) => !follo
 /** Whether an alert is acknowledged or silenced. */
 export const isMuted = (alert) => Boolean(alert.acknowledged) || alert.silent_until_ms > Date.now();
 
-/**
- * The first sentence of a backpressure alert; the rest names tasks and operators. Other alerts are short
- * enough.
- */
-export const headlineOf = (text) => /^.*?is backpressured: .*? of the time(?=\. )/s.exec(text)?.[0] ?? text;
+export const headlineOf = (text) => splitAlert(text).headline;
 
 /** An alert's text without the job's name, for that job's own page. */
 export const withoutJobName = (text) => {
@@ -67,15 +64,18 @@ const muteStatus = (alert) => [
   alert.silent_until_ms > Date.now() && `Silenced until ${shortTime(alert.silent_until_ms)}.`,
 ];
 
+/** Renders the parts between backticks as code. */
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 === 1 ? el("code", {}, part) : part));
+
 const card = (alert, followers, canAct, refresh) => {
   const access = { needs: "operate" };
   return el(
     "li",
     { class: `alert ${isMuted(alert) ? "" : alert.severity === "error" ? "bad" : "warn"}`, "data-key": `${alert.rule} ${alert.subject}` },
     el("p", {}, el("b", {}, headlineOf(alert.text)), " ", el("small", {}, `${alert.severity} since ${shortTime(alert.since_ms)}`)),
-    el("p", { class: "dim" }, alert.text.slice(headlineOf(alert.text).length + 2)),
+    el("p", { class: "dim" }, splitAlert(alert.text).details),
     el("p", {}, el("span", { class: "dim" }, "Impact: "), alert.means, "."),
-    el("p", {}, el("span", { class: "dim" }, "Remedy: "), alert.change, "."),
+    el("p", {}, el("span", { class: "dim" }, "Remedy: "), withCode(alert.change), "."),
     el("p", { class: "dim" }, muteStatus(alert)),
     el(
       "div",

@@ -1,4 +1,4 @@
-// Short display names for tasks. Pure.
+// Short display names for tasks, and alert headlines without them. Pure.
 
 /** The operator names of a task, without suffixes such as `[Source]`. */
 export const operatorsOf = (task) => task.split(" -> ").map((name) => name.replace(/\[(Source|Sink|MaterializedTable)\](?=( #\d+)?$)/, ""));
@@ -17,4 +17,12 @@ export const keysOf = ({ operators = [] }) => {
     if (name && name !== "where") return "by " + keys;
   }
   return null;
+};
+
+/** Splits an alert's text into a headline, and the details that name tasks and operators. */
+export const splitAlert = (text) => {
+  const [, headline, details] = /^(.*?is backpressured: .*? of the time)\. (.*)$/s.exec(text) ?? [];
+  if (headline) return { headline, details };
+  const [, lead, task, cause] = /^(.*?has failed: )(.*? \(subtask \d+, attempt \d+\)): (.*)$/s.exec(text) ?? [];
+  return lead ? { headline: lead + cause, details: "In " + task } : { headline: text, details: "" };
 };

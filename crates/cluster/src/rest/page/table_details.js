@@ -125,6 +125,9 @@ const statusOf = (status) => {
   ];
 };
 
+/** The options under which the catalog stores a materialized table's key and directory. The user wrote neither. */
+const INTERNAL_OPTIONS = /^WITH \(\n(?: {2}'(?:directory|key)' = .*\n)+\)\n/m;
+
 const definitionOf = (object, objects, status, refresh) => {
   openPreview(object, status, refresh);
   return [
@@ -132,7 +135,7 @@ const definitionOf = (object, objects, status, refresh) => {
     lineage(object, objects),
     el("div", { class: "side-by-side" }, columnSection(), sampleSection(refresh)),
     el("h2", {}, "Definition"),
-    sqlBlock(withoutSecrets(object.content.statement)),
+    sqlBlock(withoutSecrets(status ? object.content.statement.replace(INTERNAL_OPTIONS, "") : object.content.statement)),
   ];
 };
 
