@@ -253,11 +253,7 @@ impl DistinctValues {
 
     /// The values of some groups, for the states of all calls: they are looked up once.
     pub(super) fn held(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
-        let (mut pairs, mut ends) = (Vec::new(), Vec::with_capacity(groups.len()));
-        for group in groups {
-            pairs.extend(self.by_group.of(*group));
-            ends.push(pairs.len());
-        }
+        let (pairs, ends) = self.by_group.of_all(groups);
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
         Ok(GroupedDistinctValues {

@@ -7,6 +7,9 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 /// Sentinel for no entry, or no group.
 const NONE: u32 = u32::MAX;
 
+/// How many lists [`GroupLists::of_all`] follows at once.
+const CONCURRENT_LISTS: usize = 16;
+
 /// One doubly linked list of entries per group.
 #[derive(Default)]
 pub(super) struct GroupLists {
@@ -65,6 +68,30 @@ impl GroupLists {
         }
     }
 
+    /// The entries of each of `groups` in turn, and where those of each group end. Several lists are followed
+    /// at once, so that their cache misses overlap.
+    pub(super) fn of_all(&self, groups: &[u32]) -> (Vec<u32>, Vec<usize>) {
+        let (mut entries, mut ends) = (Vec::new(), Vec::with_capacity(groups.len()));
+        let mut lists: [Vec<u32>; CONCURRENT_LISTS] = Default::default();
+        let mut cursors = Vec::with_capacity(CONCURRENT_LISTS);
+        for groups in groups.chunks(CONCURRENT_LISTS) {
+            let first = |(list, group): (usize, &u32)| Some((list, self.of(*group).next()?));
+            cursors.extend(groups.iter().enumerate().filter_map(first));
+            while !cursors.is_empty() {
+                cursors.retain_mut(|(list, entry)| {
+                    lists[*list].push(*entry);
+                    *entry = self.links[*entry as usize].behind;
+                    *entry != NONE
+                });
+            }
+            for list in &mut lists[..groups.len()] {
+                entries.append(list);
+                ends.push(entries.len());
+            }
+        }
+        (entries, ends)
+    }
+
     /// The entries of a group.
     pub(super) fn of(&self, group: u32) -> impl Iterator<Item = u32> {
         let first = self.ends.get(group as usize).map_or(NONE, |(first, _)| *first);
@@ -86,6 +113,7 @@ mod tests {
         }
         let of = |owned: &GroupLists, group| owned.of(group).collect::<Vec<_>>();
         assert_eq!((of(&owned, 0), of(&owned, 1)), (vec![4, 1, 2], vec![3, 5]));
+        assert_eq!(owned.of_all(&[1, 7, 0]), (vec![3, 5, 4, 1, 2], vec![2, 2, 5]));
         owned.remove(1);
         owned.remove(3);
         owned.remove(3);
