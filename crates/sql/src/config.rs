@@ -19,6 +19,7 @@ use crate::zone::Zone;
 pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
 /// STREAMING, BATCH or AUTOMATIC.
 pub const RUNTIME_MODE: &str = "execution.runtime-mode";
+const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
 const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_FILES: &str = "python.files";
@@ -297,8 +298,13 @@ pub const SETTINGS: &[Setting] = &[
     ),
     // Its rows stay in order.
     ignored("table.exec.async-ml-predict.output-mode"),
-    // Rows come in batches anyway, and each changes its result.
-    ignored("table.exec.mini-batch.enabled"),
+    setting(
+        MINI_BATCH,
+        Kind::Boolean,
+        "false",
+        "`GROUP BY` emits [one change per key and batch](sql-changelogs.md#mini-batch), instead of one per row",
+    ),
+    // A mini-batch is the batch that arrives.
     ignored("table.exec.mini-batch.allow-latency"),
     ignored("table.exec.mini-batch.size"),
 ];
@@ -320,6 +326,11 @@ pub fn time_zone(config: &Config) -> Zone {
 /// `execution.runtime-mode` is BATCH: a result is given when all of its input is there.
 pub fn is_batch(config: &Config) -> bool {
     config.get(RUNTIME_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("batch"))
+}
+
+/// `table.exec.mini-batch.enabled`.
+pub(crate) fn is_mini_batch(config: &Config) -> bool {
+    is(config, MINI_BATCH, "true")
 }
 
 /// The dialect in which a session's statements are read.

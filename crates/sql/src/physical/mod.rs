@@ -91,6 +91,8 @@ pub(crate) struct PhysicalConfig {
     pub(crate) sinks: SinkSettings,
     /// `table.exec.source.cdc-events-duplicate`.
     pub(crate) duplicate_cdc_events: bool,
+    /// `table.exec.mini-batch.enabled`.
+    pub(crate) mini_batch: bool,
     /// Early or late firing is enabled, which only some windows support.
     pub(crate) fires_early_or_late: bool,
     /// What relative paths of tables are relative to.

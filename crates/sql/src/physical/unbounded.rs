@@ -32,9 +32,9 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
-        let ttl = self.config.ttl(ttl);
-        let node = self
-            .node(plan, "GroupAggregate", move || Box::new(GroupAggregate::new(spec.clone()).with_ttl(ttl)));
+        let (ttl, mini_batch) = (self.config.ttl(ttl), self.config.mini_batch);
+        let operator = move || GroupAggregate::new(spec.clone()).with_ttl(ttl).with_mini_batch(mini_batch);
+        let node = self.node(plan, "GroupAggregate", move || Box::new(operator()));
         Ok(self.distribute(plan, vec![stream], node))
     }
 

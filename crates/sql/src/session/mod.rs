@@ -647,6 +647,7 @@ impl Session {
             watermark_interval: config::watermark_interval(&self.config),
             sinks: config::sink_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
+            mini_batch: config::is_mini_batch(&self.config),
             fires_early_or_late: config::query_settings(&self.config).emit.is_enabled(),
             base_dir: self.base_dir.clone(),
             batch: config::is_batch(&self.config),

@@ -1,5 +1,6 @@
 //! Unbounded aggregation and its changelog.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::spill::memory::StateMemory;
@@ -172,6 +173,25 @@ fn a_decimal_sum_of_too_many_digits_is_an_error() {
     assert!(error.to_string().contains("exceeds 38 digits"), "{error}");
 }
 
+/// Rows with few different values. In a changelog, about half of them retract an earlier row.
+fn random_rows(random: &mut Random, changelog: bool) -> Vec<String> {
+    let mut held: Vec<String> = Vec::new();
+    let mut lines = Vec::new();
+    for _ in 0..120 {
+        if changelog && random.below(2) == 0 && !held.is_empty() {
+            let row = held.swap_remove(random.below(held.len() as u64) as usize);
+            lines.push(format!("-D|{row}"));
+            continue;
+        }
+        let value = if random.below(5) == 0 { "null".into() } else { random.below(4).to_string() };
+        let text = ["x", "y", "null"][random.below(3) as usize];
+        let row = format!("{}|{value}|{text}|{}|1", random.below(3), random.below(2) == 0);
+        held.push(row.clone());
+        lines.push(if changelog { format!("+I|{row}") } else { row });
+    }
+    lines
+}
+
 #[test]
 fn batches_and_restores_change_nothing() {
     use AggregateFunction::*;
@@ -188,20 +208,7 @@ fn batches_and_restores_change_nothing() {
         let make = || GroupAggregate::new(spec(&[0, 2], calls.clone(), changelog));
         for seed in 0..24 {
             let mut random = Random(seed);
-            let mut held: Vec<String> = Vec::new();
-            let mut lines = Vec::new();
-            for _ in 0..120 {
-                if changelog && random.below(2) == 0 && !held.is_empty() {
-                    let row = held.swap_remove(random.below(held.len() as u64) as usize);
-                    lines.push(format!("-D|{row}"));
-                    continue;
-                }
-                let value = if random.below(5) == 0 { "null".into() } else { random.below(4).to_string() };
-                let text = ["x", "y", "null"][random.below(3) as usize];
-                let row = format!("{}|{value}|{text}|{}|1", random.below(3), random.below(2) == 0);
-                held.push(row.clone());
-                lines.push(if changelog { format!("+I|{row}") } else { row });
-            }
+            let lines = random_rows(&mut random, changelog);
             let lines = lines.iter().map(String::as_str).collect::<Vec<_>>();
             let mut single = Harness::open(make()).unwrap();
             for line in &lines {
@@ -222,6 +229,57 @@ fn batches_and_restores_change_nothing() {
                 }
             }
             assert_eq!(rows, expected, "changelog {changelog}, seed {seed}");
+        }
+    }
+}
+
+/// Applies changes such as `-U[1, 2]` to a table. A retraction must find its row.
+fn materialize(table: &mut BTreeSet<String>, changes: &[String]) {
+    for change in changes {
+        let (kind, row) = change.split_at(2);
+        let is_valid = if kind.starts_with('+') { table.insert(row.to_owned()) } else { table.remove(row) };
+        assert!(is_valid, "{change}");
+    }
+}
+
+#[test]
+fn a_mini_batch_emits_the_net_change_of_each_group() {
+    use AggregateFunction::*;
+    let input = input();
+    let mut all =
+        [Sum, Avg, Min, Max, FirstValue, LastValue, Count].map(|f| call(&input, f, &[1], false)).to_vec();
+    all.push(AggregateCall { filter: Some(3), ..call(&input, Count, &[2], true) });
+    all.push(call(&input, ListAgg, &[2], false));
+    for seed in 0..48 {
+        let (changelog, mut random) = (seed % 2 == 0, Random(seed));
+        let calls = &all[[0, 3, all.len()][seed as usize % 3]..];
+        let make = || {
+            GroupAggregate::new(GroupAggregateSpec {
+                output_changelog: true,
+                ..spec(&[0], calls.to_vec(), changelog)
+            })
+        };
+        let mut by_row = Harness::open(make()).unwrap();
+        let mut by_batch = Harness::open(make().with_mini_batch(true)).unwrap();
+        let (mut expected, mut table) = (BTreeSet::new(), BTreeSet::new());
+        for lines in random_rows(&mut random, changelog).chunks(1 + seed as usize % 17) {
+            let rows = batch(&input, changelog, &Vec::from_iter(lines.iter().map(String::as_str))).unwrap();
+            by_row.push(0, rows.clone()).unwrap();
+            by_batch.push(0, rows).unwrap();
+            let (before, changes) = (table.clone(), by_batch.take());
+            materialize(&mut expected, &by_row.take());
+            materialize(&mut table, &changes);
+            assert_eq!(table, expected, "seed {seed}");
+            assert_eq!(
+                changes.len(),
+                table.symmetric_difference(&before).count(),
+                "seed {seed}: {changes:?}"
+            );
+            if random.below(3) == 0 {
+                // The state is the same in both modes.
+                let state = by_row.snapshot().unwrap();
+                by_batch = Harness::restore(make().with_mini_batch(true), &state, 0, 1).unwrap();
+            }
         }
     }
 }

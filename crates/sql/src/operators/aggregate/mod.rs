@@ -55,8 +55,8 @@ use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 use self::distinct::DistinctValues;
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
-pub(crate) use self::selection::ResultIndices;
-use self::selection::{Selection, different};
+use self::selection::Selection;
+pub(crate) use self::selection::{ResultIndices, distinct_groups};
 pub(crate) use self::sliding::{SliceState, SlidingAggregates};
 use crate::batch_size::array_bytes;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
@@ -355,7 +355,7 @@ impl Aggregates {
         retract: Option<&[bool]>,
     ) -> OperatorResult<RunningResults> {
         self.grow(capacity);
-        let (touched, positions) = different(groups, capacity);
+        let (touched, positions) = distinct_groups(groups, capacity);
         let initial = self.evaluate(&touched)?;
         let selections = self.select(groups, batch, retract);
         let running = self.run(&selections, batch)?;

@@ -4,7 +4,7 @@ use arrow::array::RecordBatch;
 use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::OperatorResult;
 
-use super::selection::different;
+use super::selection::distinct_groups;
 use super::{Aggregates, RESULTS};
 use crate::batch_size::{self, MAX_BATCH_BYTES, is_variable, row_bytes, widest_row};
 
@@ -77,7 +77,7 @@ impl Aggregates {
                     bytes.iter_mut().for_each(|bytes| *bytes = bytes.saturating_add(widest));
                 }
                 ResultSize::AllValues => {
-                    let (touched, positions) = different(groups, capacity);
+                    let (touched, positions) = distinct_groups(groups, capacity);
                     let mut held = vec![0; touched.len()];
                     call.accumulator.add_result_bytes(&touched, &mut held);
                     for (row, position) in positions.into_iter().enumerate() {

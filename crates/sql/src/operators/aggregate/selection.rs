@@ -80,8 +80,9 @@ impl ResultIndices {
     }
 }
 
-/// The different ones of some groups, which are below `end`, in the order in which they first come; and where each of `groups` is among these.
-pub(super) fn different(groups: &[u32], end: usize) -> (Vec<u32>, Vec<u32>) {
+/// The distinct values of `groups`, which are below `end`, in order of first occurrence; and the position of
+/// each of `groups` among them.
+pub(crate) fn distinct_groups(groups: &[u32], end: usize) -> (Vec<u32>, Vec<u32>) {
     // A hash table for the batch: a vector by group would be in none of the processor's caches.
     let bits = (4 * groups.len().min(end)).next_power_of_two().max(2).ilog2();
     let (mut slots, mut different) = (vec![u32::MAX; 1 << bits], Vec::new());
@@ -109,10 +110,10 @@ mod tests {
 
     #[test]
     fn groups_are_told_once_in_the_order_in_which_they_come() {
-        assert_eq!(different(&[7, 0, 7, 900, 0], 901), (vec![7, 0, 900], vec![0, 1, 0, 2, 1]));
-        assert_eq!(different(&[], 0), (vec![], vec![]));
+        assert_eq!(distinct_groups(&[7, 0, 7, 900, 0], 901), (vec![7, 0, 900], vec![0, 1, 0, 2, 1]));
+        assert_eq!(distinct_groups(&[], 0), (vec![], vec![]));
         let squares: Vec<u32> = (0..3000).map(|n| (n % 1000) * (n % 1000)).collect();
-        let (different, positions) = different(&squares, 1 << 20);
+        let (different, positions) = distinct_groups(&squares, 1 << 20);
         assert!(different == squares[..1000] && positions.into_iter().eq((0..1000).cycle().take(3000)));
     }
 }

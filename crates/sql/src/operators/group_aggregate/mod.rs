@@ -2,7 +2,10 @@
 //!
 //! Invariant: for each key, the changelog is the same as Flink's without mini-batching, in the same order. A
 //! batch is processed as a whole: the results before and after each row are computed column by column, and
-//! the rows to emit are then selected from them.
+//! the rows to emit are then selected from them. With mini-batching, only the net changes of a batch are
+//! emitted.
+
+mod mini_batch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +44,8 @@ pub struct GroupAggregateState {
     at_end: bool,
     /// State has a time to live. Those behind learn from each row that it is still used.
     tells_use: bool,
+    /// See [`GroupAggregate::with_mini_batch`].
+    is_mini_batch: bool,
     table: GroupTable,
     aggregates: Aggregates,
     rows: GroupRows,
@@ -59,6 +64,14 @@ impl GroupAggregate {
         self.living([ttl])
     }
 
+    /// Sets whether each batch emits one net change per group, instead of a change per row.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
+        self.held.state.is_mini_batch = is_enabled;
+        self
+    }
+
     /// Gives each result once, when the input, which is never taken back, has ended. Without keys there is one also of no rows.
     #[must_use]
     pub fn at_end(mut self) -> Self {
@@ -74,6 +87,7 @@ impl GroupAggregateState {
             output: changelog_schema(&spec.output, spec.output_changelog),
             at_end: false,
             tells_use: false,
+            is_mini_batch: false,
             table: no_keys(),
             aggregates: Aggregates::default(),
             rows: GroupRows::new(spec.input_changelog),
@@ -405,6 +419,13 @@ impl KeyedLogic for GroupAggregateState {
         used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if self.is_mini_batch {
+            let ids = self.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows())?;
+            used.touch(0, &ids);
+            self.process_mini_batch(&batch, &ids, out)?;
+            self.forget_empty(&ids);
+            return Ok(());
+        }
         let mut ids = Vec::new();
         if !self.spec.input_changelog {
             self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
