@@ -4,6 +4,7 @@ The `.expected` files beside the programs hold what the programs print in Flink 
 for PyFlink, and run `pytest --manual -k record`.
 """
 
+import http.server
 import json
 import os
 import re
@@ -11,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import urllib.request
 import zipfile
 from pathlib import Path
@@ -72,8 +74,6 @@ def expected_file(program, version):
 
 
 def flinks_lines(program, version):
-    if not expected_file(program, version).exists():
-        pytest.skip(f"{expected_file(program, version).name} is not recorded: run `pytest --manual -k record`")
     return expected_file(program, version).read_text().splitlines()
 
 
@@ -238,5 +238,33 @@ def test_an_interrupt_ends_the_program_and_its_queries(binary, directory, lifecy
 @nightly
 @pytest.mark.netns
 def test_without_a_cluster_the_jobs_run_embedded(binary, directory):
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     out, err = finish(start(binary, directory, compile_jar("Lifecycle", directory), "print", "a", "a"))
     assert printed_rows(out) == ["a1", "a2", "a3"] and "run in this process" in err
+
+
+@pytest.mark.netns
+def test_only_an_unnamed_and_absent_cluster_is_replaced(binary, directory):
+    def outcome(*options):
+        """Java is missing, so the command ends as soon as it has chosen a cluster."""
+        process = start(binary, directory, "app.jar", "-Djava.executable=/no/java", *options)
+        err = process.communicate(timeout=TIMEOUT_S)[1]
+        return "error" if "/no/java" not in err else "embedded" if "run in this process" in err else "cluster"
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(status)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    Path(directory, "app.jar").touch()
+    assert outcome() == "embedded"
+    for options in (["-m", "localhost:8081"], ["-Drest.port=8081"], ["-Drest.address=localhost"], ["-d"]):
+        assert outcome(*options) == "error", options
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 8081), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        # Flink and the Schema Registry respond with 404.
+        for status, expected in [(404, "embedded"), (401, "error"), (200, "cluster")]:
+            assert outcome() == expected, status
+        server.shutdown()

@@ -3,7 +3,8 @@
 //! Invariant: it listens only on free loopback ports and has a temporary data directory, so it never meets
 //! another cluster.
 
-use std::net::TcpStream;
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
 
 use streamkeeper_cluster::config::{ClusterConfig, KEYS};
 use streamkeeper_dataflow::config::{Config, is_of_jvm};
@@ -14,6 +15,7 @@ use super::super::ClusterTarget;
 use super::super::client::Client;
 use super::super::discovery::DEFAULT_REST_ADDRESS;
 use super::super::roles::{failure, planner};
+use super::LEADER_PATH;
 use crate::Failure;
 
 /// The prefixes of the keys that describe another cluster, or how to reach it.
@@ -33,12 +35,29 @@ const FOREIGN_PREFIXES: [&str; 9] = [
 const SETTINGS: [(&str, &str); 3] =
     [("rest.port", "0"), ("jobmanager.rpc.port", "0"), ("taskmanager.numberOfTaskSlots", "1024")];
 
-/// Whether no cluster is named, and none listens at the default address.
+/// A listener on this host accepts at once, but a firewall may drop the attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether no cluster is named, and no Streamkeeper cluster listens at the default address.
 pub(super) fn is_needed(target: &ClusterTarget, config: &Config) -> bool {
-    let cluster = ClusterConfig::new(config.clone());
-    let is_named =
-        target.jobmanager.is_some() || cluster.quorum().is_some() || cluster.rest_address().is_some();
-    !is_named && TcpStream::connect(DEFAULT_REST_ADDRESS).is_err()
+    // `rest.port` has a default, so only the keys that the user has set count.
+    let is_named = target.jobmanager.is_some()
+        || ClusterConfig::new(config.clone()).quorum().is_some()
+        || config.entries().contains_key("rest.address")
+        || config.entries().get("rest.port").is_some_and(|port| port.trim() != "0");
+    !is_named && (!is_listening(DEFAULT_REST_ADDRESS) || is_other_server(DEFAULT_REST_ADDRESS, config))
+}
+
+fn is_listening(address: &str) -> bool {
+    let mut resolved = address.to_socket_addrs().into_iter().flatten();
+    resolved.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+}
+
+/// Whether the server lacks Streamkeeper's REST API: Flink and the Schema Registry have the same default port.
+/// After any other failure, such as missing credentials, it may be the cluster that the user means.
+fn is_other_server(address: &str, config: &Config) -> bool {
+    let leader = Client::at(address.to_owned(), config).and_then(|client| client.find(LEADER_PATH));
+    matches!(leader, Ok(None))
 }
 
 pub(super) struct EmbeddedCluster {

@@ -24,6 +24,9 @@ use super::client::Client;
 use crate::Failure;
 use crate::output::screen::tell;
 
+/// A route that only Streamkeeper's JobManagers have.
+const LEADER_PATH: &str = "/v1/streamkeeper/leader";
+
 /// The signal that has interrupted this process, or 0.
 static SIGNAL: AtomicI32 = AtomicI32::new(0);
 
@@ -95,7 +98,7 @@ pub(super) fn run(
         None => Client::new(target, launch.config())?,
     };
     // An unreachable cluster is reported before the program has any effect.
-    client.get("/v1/streamkeeper/leader")?;
+    client.get(LEADER_PATH)?;
     let mut jobs = ProgramJobs::new(client.until(Arc::clone(&is_interrupted)), &launch, is_embedded);
     let outcome = run_and_wait(&launch, &mut jobs, is_detached, &|| is_interrupted.load(Ordering::Relaxed));
     let released = jobs.release();
