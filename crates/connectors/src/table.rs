@@ -166,7 +166,8 @@ fn connector(
             return feature_disabled(format_args!("connector '{name}' of table `{}`", table.name), feature);
         }
         ConnectorError::invalid(format!(
-            "Could not find any connector that matches '{name}'. Available connectors are: {}",
+            "Could not find any connector that matches '{name}'. Available connectors are: {}. For \
+             another one, add Flink's JAR of the connector with ADD JAR",
             names(can, str::to_owned)
         ))
     })

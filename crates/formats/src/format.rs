@@ -106,7 +106,8 @@ impl Format {
         let known = FORMATS.iter().find(|known| known.name == name).ok_or_else(|| {
             let names: Vec<&str> = FORMATS.iter().map(|known| known.name).collect();
             ConnectorError::invalid(format!(
-                "Could not find any format that matches '{name}'. Available formats are: {}",
+                "Could not find any format that matches '{name}'. Available formats are: {}. For another \
+                 one, add Flink's JARs of the format and of its connector with ADD JAR",
                 names.join(", ")
             ))
         })?;
