@@ -183,7 +183,7 @@ pub fn write_f64(value: f64, out: &mut Vec<u8>) {
             if !out[start..].contains(&b'.') {
                 out.extend_from_slice(b".0");
             }
-        } else {
+        } else if !write_large_integer(value, f64::MANTISSA_DIGITS, out) {
             let start = out.len();
             let _ = write!(out, "{value:E}");
             one_fraction_digit(out, start);
@@ -215,7 +215,7 @@ pub fn write_f32(value: f32, out: &mut Vec<u8>) {
             if !out[start..].contains(&b'.') {
                 out.extend_from_slice(b".0");
             }
-        } else {
+        } else if !write_large_integer(value.into(), f32::MANTISSA_DIGITS, out) {
             let start = out.len();
             let _ = write!(out, "{value:E}");
             one_fraction_digit(out, start);
@@ -223,6 +223,29 @@ pub fn write_f32(value: f32, out: &mut Vec<u8>) {
     } else {
         out.extend_from_slice(special(f64::from(value)));
     }
+}
+
+/// Appends a value from 2^`precision` up to 2^63 as Java 17 does, and returns false for any other.
+///
+/// Java 17 does not look for the shortest digits of such a value. It takes those of the integer, and rounds off
+/// the ones that a quarter of the gap between two floating-point numbers covers.
+fn write_large_integer(value: f64, precision: u32, out: &mut Vec<u8>) -> bool {
+    let integer = value.abs() as u64;
+    if !(1 << precision..1 << 63).contains(&integer) {
+        return false;
+    }
+    let quarter_gap = (1_u64 << (integer.ilog2() - precision)) / 2;
+    let unit = 10_u64.pow(quarter_gap.checked_ilog10().unwrap_or(0));
+    let digits = Digits::new(((integer + unit / 2) / unit * unit).into());
+    let digits = digits.as_bytes();
+    let length = digits.iter().rposition(|digit| *digit != b'0').map_or(0, |last| last + 1).max(2);
+    if value < 0.0 {
+        out.push(b'-');
+    }
+    out.extend_from_slice(&[digits[0], b'.']);
+    out.extend_from_slice(&digits[1..length]);
+    let _ = write!(out, "E{}", digits.len() - 1);
+    true
 }
 
 /// `1E10` becomes `1.0E10`.
@@ -336,6 +359,35 @@ mod tests {
         let mut out = Vec::new();
         write(&mut out);
         String::from_utf8(out).unwrap()
+    }
+
+    /// The texts are from Java 17's `toString`.
+    #[test]
+    fn large_integral_floats_have_the_digits_of_java_17() {
+        for expected in [
+            "4.82E16",
+            "4.7297520516942648E16",
+            "1.40344730309836826E18",
+            "1.755013942355065E16",
+            "8.8789736062120474E17",
+            "9.4538096987687334E17",
+            "1.05E18",
+            "-1.0E17",
+        ] {
+            assert_eq!(text(|out| write_f64(expected.parse().unwrap(), out)), expected);
+        }
+        for expected in [
+            "9.3209598E11",
+            "3.14999992E10",
+            "3.27680189E13",
+            "4.82E16",
+            "4.729752E16",
+            "1.40344729E18",
+            "1.88925968E11",
+            "8.3299998E11",
+        ] {
+            assert_eq!(text(|out| write_f32(expected.parse().unwrap(), out)), expected);
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use arrow::datatypes::{
 };
 use streamkeeper_types::schema::{DataType, TypeKind};
 
+use super::java_math;
 use super::signature::ResultNullability::{Never, OfArguments};
 use super::signature::Volatility::ByRow;
 use super::signature::{
@@ -32,11 +33,11 @@ use crate::expr::{EvalError, FunctionError, ScalarExpr, call, literal_int};
 
 pub(crate) const TABLE: &[Function] = &[
     function("ABS", "the absolute value", "N", first, OfArguments, abs).total(),
-    function("ACOS", "the arc cosine", "D", double, OfArguments, |a| unary(a, f64::acos)),
-    function("ASIN", "the arc sine", "D", double, OfArguments, |a| unary(a, f64::asin)),
-    function("ATAN", "the arc tangent", "D", double, OfArguments, |a| unary(a, f64::atan)),
+    function("ACOS", "the arc cosine", "D", double, OfArguments, |a| unary(a, libm::acos)),
+    function("ASIN", "the arc sine", "D", double, OfArguments, |a| unary(a, libm::asin)),
+    function("ATAN", "the arc tangent", "D", double, OfArguments, |a| unary(a, libm::atan)),
     function("ATAN2", "the angle of the point (x, y), called with y first", "DD", double, OfArguments, |a| {
-        binary(a, f64::atan2)
+        binary(a, libm::atan2)
     }),
     function("BIN", "the integer's binary digits", "L", string, OfArguments, bin),
     inferred(
@@ -57,7 +58,7 @@ pub(crate) const TABLE: &[Function] = &[
     written("CEILING", "the same as CEIL", "A[S", |args| call("CEIL", args))
         .form("CEILING(number), CEILING(time TO unit)"),
     function("COS", "the cosine", "D", double, OfArguments, |a| unary(a, f64::cos)),
-    function("COSH", "the hyperbolic cosine", "D", double, OfArguments, |a| unary(a, f64::cosh)),
+    function("COSH", "the hyperbolic cosine", "D", double, OfArguments, |a| unary(a, java_math::cosh)),
     function("COT", "the cotangent", "D", double, OfArguments, |a| unary(a, |x| 1.0 / x.tan())),
     function("DEGREES", "radians converted to degrees", "D", double, OfArguments, |a| {
         unary(a, |x| x * (180.0 / std::f64::consts::PI))
@@ -99,7 +100,8 @@ pub(crate) const TABLE: &[Function] = &[
         log,
     )
     .total(),
-    function("LOG10", "the base-10 logarithm", "D", double, OfArguments, |a| unary(a, f64::log10)).total(),
+    function("LOG10", "the base-10 logarithm", "D", double, OfArguments, |a| unary(a, java_math::log10))
+        .total(),
     function("LOG2", "the base-2 logarithm", "D", double, OfArguments, |a| {
         unary(a, |x| x.ln() / std::f64::consts::LN_2)
     })
@@ -147,7 +149,7 @@ pub(crate) const TABLE: &[Function] = &[
     )
     .total(),
     function("SIN", "the sine", "D", double, OfArguments, |a| unary(a, f64::sin)),
-    function("SINH", "the hyperbolic sine", "D", double, OfArguments, |a| unary(a, f64::sinh)),
+    function("SINH", "the hyperbolic sine", "D", double, OfArguments, |a| unary(a, java_math::sinh)),
     function("SQRT", "the square root", "D", double, OfArguments, |a| unary(a, f64::sqrt)).total(),
     function("TAN", "the tangent", "D", double, OfArguments, |a| unary(a, f64::tan)),
     function("TANH", "the hyperbolic tangent", "D", double, OfArguments, |a| unary(a, f64::tanh)),

@@ -10,6 +10,7 @@ mod conditional;
 mod group_window;
 mod hash;
 mod hash_code;
+mod java_math;
 mod json;
 mod json_index;
 
