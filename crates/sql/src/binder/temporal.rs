@@ -1,18 +1,21 @@
-//! Binds `JOIN t FOR SYSTEM_TIME AS OF left.time`: a temporal join with a versioned table in event time, or a
-//! lookup join in processing time.
+//! Binds `JOIN t FOR SYSTEM_TIME AS OF left.time`: a temporal join with a versioned table in event time, or in
+//! processing time a lookup join with a table, or a temporal join with the final rows of a view.
 //!
 //! Invariant: a bound temporal join has an equality condition on each key column of the versioned table, and
 //! the columns of its right input are no longer time attributes.
 
+use std::sync::Arc;
+
+use arrow::array::TimestampMillisecondArray;
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::lookup_sources;
-use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::scope::Scope;
 use crate::error::SqlError;
-use crate::expr::ScalarExpr;
+use crate::expr::{ScalarExpr, literal};
 use crate::optimizer::optimize;
 use crate::plan::changelog::is_changelog;
 use crate::plan::join::equalities;
@@ -46,15 +49,18 @@ impl Binder<'_> {
             *version = None;
         }
         let (right, right_scope) = self.factor(&current)?;
-        let event_time = self.version_time(version, relation, scope, &right_scope)?;
+        let time = self.version_time(version, relation, scope, &right_scope)?;
         let mut scope = scope.join(&right_scope);
         let mut condition = self.join_condition(on, &scope)?;
         let width = left.schema.len();
-        if event_time.is_some() {
+        let event_time = time.filter(|time| left.schema[*time].is_event_time());
+        let is_lookup = event_time.is_none() && projected_table(&right).is_some();
+        if !is_lookup {
             condition.extend(narrowed_keys(&right, &condition, width));
         }
         let (left, condition) = with_key_columns(left, condition);
         let added = left.schema.len() - width;
+        let right = if is_lookup || event_time.is_some() { right } else { with_constant_time(right) };
         let mut schema: Schema = left.schema.clone();
         schema.extend(right.schema.iter().map(|c| {
             let nullable = c.data_type.nullable || kind == JoinKind::Left;
@@ -64,6 +70,8 @@ impl Binder<'_> {
         let place = (relation.span(), on.map_or(relation.span(), Spanned::span));
         let node = if let Some(time) = event_time {
             versioned(left, right, kind, condition, time, place)?
+        } else if !is_lookup {
+            with_final_rows(left, right, kind, condition, time, place)?
         } else {
             check_lookup(&right, &condition, left.schema.len(), place)?;
             let stores_results = self.names.settings().resolves_updates && is_changelog(&left);
@@ -72,9 +80,10 @@ impl Binder<'_> {
             Node::LookupJoin { input: Box::new(left), table: Box::new(right), kind, condition, stored_by }
         };
         let mut plan = Plan { node, schema };
-        if added > 0 {
+        if plan.schema.len() > scope.schema.len() {
             let mut projection = all_columns(&plan.schema);
             projection.drain(width..width + added);
+            projection.truncate(scope.schema.len());
             let names = scope.schema.iter().map(|c| c.name.clone()).collect();
             plan = plan.calc(None, projection, names);
         }
@@ -82,8 +91,8 @@ impl Binder<'_> {
         Ok((plan, scope))
     }
 
-    /// The left event-time column that `version` names, or `None` for processing time. Processing time is
-    /// the same on both sides, so as in Flink it may be an attribute of the right table.
+    /// The left time attribute that `version` names. Processing time is the same on both sides, so as in Flink
+    /// it may be an attribute of the right table: then the result is `None`.
     fn version_time(
         &self,
         version: &TableVersion,
@@ -106,7 +115,7 @@ impl Binder<'_> {
             (time, _) => (time?, left, true),
         };
         match time {
-            ScalarExpr::Column { index, .. } if scope.schema[index].proctime => Ok(None),
+            ScalarExpr::Column { index, .. } if scope.schema[index].proctime => Ok(is_left.then_some(index)),
             _ if !is_left => Err(wrong(&format!(", but {expr} belongs to the right table"), expr.span())),
             ScalarExpr::Column { index, .. } if scope.schema[index].is_event_time() => Ok(Some(index)),
             _ => Err(wrong(
@@ -187,11 +196,7 @@ fn check_lookup(
     place: (Span, Span),
 ) -> Result<(), SqlError> {
     let Some(table) = projected_table(right) else {
-        return Err(SqlError::unsupported(
-            "A processing-time temporal join whose right input is not a table with an optional \
-             projection and filter",
-            place.0,
-        ));
+        return Err(SqlError::unsupported("A lookup join with a view", place.0));
     };
     if !table.supports_lookups() {
         let kind = match table.stream {
@@ -286,9 +291,61 @@ fn versioned(
          condition in ON or WHERE is applied after the join";
         return wrong(message.to_owned(), place.0);
     }
-    let (equal, _) = equalities(&condition, left.schema.len());
+    check_key_is_joined(&left, &right, &condition, &key, place.1)?;
+    let (left, right) = (Box::new(left), Box::new(right));
+    Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
+}
+
+/// Appends the time from which the final rows of a view are valid.
+fn with_constant_time(view: Plan) -> Plan {
+    let epoch = Arc::new(TimestampMillisecondArray::from(vec![0]));
+    let mut projection = all_columns(&view.schema);
+    projection.push(literal(epoch, DataType::from(TypeKind::Timestamp(3)).not_null()));
+    let names =
+        view.schema.iter().map(|column| column.name.clone()).chain(["$valid_from".to_owned()]).collect();
+    view.calc(None, projection, names)
+}
+
+/// A processing-time join with the final rows of a view, whose last column is from [`with_constant_time`].
+fn with_final_rows(
+    left: Plan,
+    right: Plan,
+    kind: JoinKind,
+    condition: Vec<ScalarExpr>,
+    left_time: Option<usize>,
+    place: (Span, Span),
+) -> Result<Node, SqlError> {
+    let Some(left_time) = left_time else {
+        let message =
+            "A temporal join with a view needs a time attribute of the left table in FOR SYSTEM_TIME AS OF";
+        return Err(SqlError::validation(message, place.0));
+    };
+    let optimized = optimize(right.clone());
+    let Some(key) = row_key(&optimized).or_else(|| unique_key(&optimized)) else {
+        let message = "Temporal Table Join requires primary key in versioned table, but no primary key can be \
+                       found; use GROUP BY in the view, or keep one row of each key with ROW_NUMBER()";
+        return Err(SqlError::validation(message, place.0));
+    };
+    check_key_is_joined(&left, &right, &condition, &key, place.1)?;
+    let right_time = right.schema.len() - 1;
+    let (left, right) = (Box::new(left), Box::new(right));
+    Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
+}
+
+/// Checks that the condition has an equality on each column of the right's `key`.
+fn check_key_is_joined(
+    left: &Plan,
+    right: &Plan,
+    condition: &[ScalarExpr],
+    key: &[usize],
+    span: Span,
+) -> Result<(), SqlError> {
+    let (equal, _) = equalities(condition, left.schema.len());
     if equal.is_empty() {
-        return wrong("Currently the join key in Temporal Table Join can not be empty".to_owned(), place.1);
+        return Err(SqlError::validation(
+            "Currently the join key in Temporal Table Join can not be empty",
+            span,
+        ));
     }
     if let Some(missing) = key.iter().find(|k| !equal.iter().any(|(_, r)| r == *k)) {
         let names: Vec<&str> = key.iter().map(|k| right.schema[*k].name.as_str()).collect();
@@ -300,8 +357,7 @@ fn versioned(
             current.join(" AND "),
             right.schema[*missing].name
         );
-        return wrong(message, place.1);
+        return Err(SqlError::validation(message, span));
     }
-    let (left, right) = (Box::new(left), Box::new(right));
-    Ok(Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key })
+    Ok(())
 }

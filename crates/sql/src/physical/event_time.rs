@@ -189,6 +189,11 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
             Some(JoinStrategy::Interval { .. }) => EventTimeUse::Partners,
             Some(JoinStrategy::Regular) | None => EventTimeUse::None,
         },
+        Node::TemporalJoin { left, right, left_time, .. } if left.schema[*left_time].proctime => {
+            visit(left, behind, uses);
+            visit(right, EventTimeUse::None, uses);
+            return;
+        }
         Node::TemporalJoin { left, right, .. } => {
             // Versions that come late count for all rows that still wait: a watermark behind the batch loses the fewest. But a deletion
             // counts for those behind the watermark.

@@ -4,12 +4,15 @@ use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
 use super::join_keys::KeyedJoin;
+use super::operators::refuse_changes;
+use super::sort::ends;
 use super::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all, call};
 use crate::operators::calc::Calc;
-use crate::operators::join::{LookupJoin, TemporalJoin};
+use crate::operators::join::{FinalVersionJoin, LookupJoin, TemporalJoin};
 use crate::operators::normalize::Normalize;
+use crate::plan::batch::settled;
 use crate::plan::describe::describe;
 use crate::plan::join::equalities;
 use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJoinSpec};
@@ -35,7 +38,12 @@ impl Builder<'_> {
             return Err(SqlError::new(ErrorKind::Validation, "this node is not a temporal join"));
         };
         let (equal, residual) = equalities(condition, left.schema.len());
-        let (rows, last_by) = rows_of_versions(right);
+        let is_processing_time = left.schema[*left_time].proctime;
+        let (rows, last_by) = if is_processing_time {
+            (self.final_rows_of_view(plan, left, right)?, None)
+        } else {
+            rows_of_versions(right)
+        };
         // Which row is the last of its key must be known where the row is.
         let is_of_key = |time| time == *right_time && equal.iter().all(|(_, right)| key.contains(right));
         if last_by.is_some_and(|time| !is_of_key(time)) {
@@ -60,9 +68,24 @@ impl Builder<'_> {
         };
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
         let ttl = self.config.ttl(None);
-        let node =
-            self.node(plan, "TemporalJoin", move || Box::new(TemporalJoin::new(spec.clone()).with_ttl(ttl)));
+        let node = self.node(plan, "TemporalJoin", move || match is_processing_time {
+            // No TTL: nothing would renew the rows of the view.
+            true => Box::new(FinalVersionJoin::new(spec.clone())),
+            false => Box::new(TemporalJoin::new(spec.clone()).with_ttl(ttl)),
+        });
         Ok(self.distribute(plan, streams, node))
+    }
+
+    /// The right input of a processing-time temporal join. With an unbounded view, the result would depend on
+    /// which input is faster, which is why Flink rejects these joins altogether.
+    fn final_rows_of_view(&self, join: &Plan, left: &Plan, view: &Plan) -> Result<Plan, SqlError> {
+        refuse_changes(left, join)?;
+        if !ends(view, &self.config.base_dir)? {
+            let message = "A processing-time temporal join with a view of unbounded input is not supported: \
+                           join by event time, or store the view as a materialized table and look that up";
+            return Err(SqlError::new(ErrorKind::Unsupported, message));
+        }
+        Ok(settled(view.clone()))
     }
 
     pub(super) fn lookup_join(&mut self, plan: &Plan) -> Result<Stream, SqlError> {

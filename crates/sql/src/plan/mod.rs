@@ -210,13 +210,14 @@ pub(crate) enum Node {
         condition: Vec<ScalarExpr>,
         ttl: [Option<Duration>; 2],
     },
-    /// Rows of the left with the version of the right that was the newest at their event time.
+    /// Rows of the left with the version of the right that was the newest at their event time. If `left_time` is a
+    /// processing time, with the final rows of the right.
     TemporalJoin {
         left: Box<Plan>,
         right: Box<Plan>,
         kind: JoinKind,
         condition: Vec<ScalarExpr>,
-        /// The event time of the left.
+        /// The time attribute of the left.
         left_time: usize,
         /// When a version of the right began.
         right_time: usize,

@@ -156,7 +156,6 @@ fn refusals_name_what_is_missing_and_its_place() {
         "WITH r AS (SELECT * FROM rates WHERE active) SELECT * FROM orders AS o JOIN r FOR SYSTEM_TIME AS OF o.ts ON \
          o.currency = r.currency",
         "SELECT * FROM orders AS o JOIN generated FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.k",
-        "SELECT * FROM orders AS o JOIN last_rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency",
         "SELECT * FROM orders AS o JOIN rates FOR SYSTEM_TIME AS OF o.p AS r ON o.amount < r.rate",
         "SELECT COUNT(*) FROM TABLE(TUMBLE(TABLE orders, DESCRIPTOR(p), INTERVAL '1' SECOND)) GROUP BY window_start, window_end",
         "SELECT * FROM orders AS a JOIN orders AS b ON a.id = b.id AND a.p BETWEEN b.p - INTERVAL '1' SECOND AND b.p",
@@ -233,11 +232,6 @@ fn refusals_name_what_is_missing_and_its_place() {
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN generated FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.k
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-
-        1:40: A processing-time temporal join whose right input is not a table with an optional projection and filter is not supported yet
-           |
-         1 | EXPLAIN SELECT * FROM orders AS o JOIN last_rates FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.currency
-           |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
 
         1:80: Temporal table join requires an equality condition on fields of table [default_catalog.default_database.rates]
            |

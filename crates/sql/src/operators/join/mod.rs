@@ -12,6 +12,7 @@
 //! - [`match_counts`]: hot keys in semi and anti joins; [`not_in`]: an index for NOT IN on nullable values
 //! - [`rekey`]: restores rows that were stored under other keys
 
+mod final_versions;
 pub mod interval;
 pub(crate) mod keyed_rows;
 pub mod lookup;
@@ -29,6 +30,7 @@ mod versions;
 mod wide;
 pub mod window;
 
+pub(crate) use final_versions::FinalVersionJoin;
 pub use interval::IntervalJoin;
 pub use lookup::LookupJoin;
 pub(crate) use output::{key_types, no_keys};
