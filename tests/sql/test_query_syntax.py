@@ -36,6 +36,7 @@ RESULTS = [
     ("SELECT k, n FROM t NATURAL JOIN UNNEST(ARRAY[n, 20]) AS e (n) WHERE k = 1", ["1,10", "1,20", "1,20"]),
     ("SELECT k FROM t JOIN LATERAL (SELECT k FROM u WHERE u.k * 15 = t.n) AS l USING (k)", ["2", "2"]),
     ("SELECT r.city, (SELECT COUNT(*) FROM u WHERE k = city) FROM (SELECT CAST(ROW(ROW(2)) AS ROW<home ROW<city INT>>) AS r)", ["2,2"]),
+    ("SELECT TRY_CAST('10' AS DECIMAL(2, 1)) IS NULL, CAST('9.94' AS DECIMAL(2, 1))", ["true,9.9"]),
     # The domain must have the values of the same random rows.
     ("SELECT MIN((SELECT COUNT(*) FROM u WHERE u.k > r.x)) FROM (SELECT RAND() AS x FROM numbers LIMIT 50) AS r", ["3"]),
 ]
@@ -48,6 +49,10 @@ ERRORS = [
     ("SELECT (SELECT SUM(n) FROM u) FROM t", "only columns of an enclosing query"),
     ("SELECT * FROM t FULL JOIN u ON t.k IN (TABLE u)", "ON condition of a FULL JOIN"),
     ("SELECT k FROM t GROUP BY k HAVING n IN (TABLE u)", "'n' is not being grouped"),
+    ("SELECT * FROM t /*+ OPTIONS('path' = 'other') */", "Hints can only be applied to tables"),
+    ("SET 'table.sql-dialect' = 'postgress'", "`postgres`"),
+    ("SELECT JSON_QUERY('[]', '$' RETURNING ARRAY<STRING> EMPTY OBJECT ON EMPTY)", "Illegal on empty behavior"),
+    ("SELECT CAST(CAST(n AS STRING) AS DECIMAL(2, 1)) FROM t", "is not a DECIMAL(2, 1)"),
 ]
 
 

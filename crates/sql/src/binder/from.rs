@@ -296,6 +296,13 @@ impl Binder<'_> {
                 }
                 Ok((scan(&table), path))
             }
+            ResolvedRelation::View { path, .. } if !hints.is_empty() => Err(SqlError::validation(
+                format!(
+                    "View '{}' cannot be enriched with new options. Hints can only be applied to tables.",
+                    path[2]
+                ),
+                span,
+            )),
             ResolvedRelation::View { path, query, columns, database } => {
                 // Names in a view's text never mean the WITH of the query that uses the view.
                 let mut inner = Binder {

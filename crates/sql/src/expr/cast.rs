@@ -1,8 +1,8 @@
 //! CAST and TRY_CAST on Arrow arrays. Numeric casts follow Java's conversions; casts from strings parse the
 //! value, and can fail.
 //!
-//! Invariant: a DECIMAL overflow yields NULL. A string that cannot be parsed is an error, or NULL with
-//! TRY_CAST. So is a timestamp outside the range of its type.
+//! Invariant: a number that overflows a DECIMAL yields NULL. A string that cannot be parsed or does not fit is
+//! an error, or NULL with TRY_CAST. So is a timestamp outside the range of its type.
 
 mod nested;
 
@@ -258,7 +258,7 @@ fn from_string(
         TypeKind::Float => parse_all::<_, Float32Array>(texts, to, on_error, |t| float(t).map(|v| v as f32)),
         TypeKind::Double => parse_all::<_, Float64Array>(texts, to, on_error, float),
         TypeKind::Decimal { precision, scale } => {
-            let parse = |t: &str| parse_decimal(t, u32::from(*scale));
+            let parse = |t: &str| parse_decimal(t, u32::from(*scale)).filter(|v| fits(*v, *precision));
             let values = parse_all::<_, Decimal128Array>(texts, to, on_error, parse)?;
             decimals(values.as_primitive::<Decimal128Type>().iter(), *precision, *scale)
         }

@@ -81,6 +81,15 @@ pub(super) fn bind(
             build(name, args, span)
         }
         "JSON_QUERY" => {
+            let behaviours = [("empty", &clauses.on_empty.0), ("error", &clauses.on_error.0)];
+            if clauses.returning.is_some()
+                && let Some((on, _)) = behaviours.iter().find(|(_, behaviour)| *behaviour == "EMPTY OBJECT")
+            {
+                let message = format!(
+                    "Illegal on {on} behavior 'EMPTY OBJECT' for return type ARRAY<STRING>: use EMPTY ARRAY or NULL"
+                );
+                return Err(SqlError::validation(message, span));
+            }
             let returning = if clauses.returning.is_some() { "ARRAY" } else { "STRING" };
             let behaviours = [clauses.wrapper, &clauses.on_empty.0, &clauses.on_error.0, returning];
             args.extend(behaviours.map(text));
