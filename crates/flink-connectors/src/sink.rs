@@ -13,11 +13,12 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use serde::{Deserialize, Serialize};
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::reject_null_keys;
 
 use crate::protocol::{Frame, Payload, tag};
 use crate::stored::{decode, encode};
@@ -152,6 +153,9 @@ struct JarWriter {
 
 impl SinkWriter<RecordBatch> for JarWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        for column in batch.columns() {
+            reject_null_keys(column, "the input of a connector JAR").map_err(OperatorError::fatal)?;
+        }
         self.connection.borrow_mut().send(tag::ROWS, &Payload::default().long(self.watermark).batch(&batch))
     }
 

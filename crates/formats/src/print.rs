@@ -1,12 +1,12 @@
 //! Rows in the text form of Flink's `Row.toString`: `+I[1, a, null]`.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, ListArray, MapArray, RecordBatch, StringArray, StructArray};
+use arrow::array::{Array, ArrayRef, AsArray, ListArray, RecordBatch, StringArray, StructArray};
 use arrow::datatypes::{Field as ArrowField, Int8Type, Int32Type, Int64Type, Schema};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::bitmap::bitmap_text;
+use streamkeeper_types::map_entries::{EntryRange, MapEntries};
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::TypeKind;
 use streamkeeper_types::text::interval;
@@ -58,9 +58,10 @@ fn spell_columns(
 fn spell(array: &ArrayRef, kind: &TypeKind) -> OperatorResult<ArrayRef> {
     let strings = |strings: StringArray| Arc::new(strings) as ArrayRef;
     let map = |kinds: [&TypeKind; 2]| -> OperatorResult<ArrayRef> {
-        let (field, offsets, entries, nulls, sorted) = array.as_map().clone().into_parts();
-        let entries = spell_fields(&entries, kinds)?;
-        Ok(Arc::new(MapArray::try_new(field_for(&field, &entries), offsets, entries, nulls, sorted)?))
+        let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
+        let (keys, values) = (spell(&keys, kinds[0])?, spell(&values, kinds[1])?);
+        let (field, ..) = array.as_map().clone().into_parts();
+        Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
     };
     Ok(match kind {
         TypeKind::IntervalYearMonth => {
@@ -207,13 +208,13 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
             out.push(b']');
         }
         TypedArray::Map(map, keys, values) => {
-            let offsets = map.value_offsets();
+            let entries = EntryRange::of(map, row);
             out.push(b'{');
-            for (i, at) in hash_order(map, keys, offsets[row] as usize..offsets[row + 1] as usize).enumerate()
-            {
+            for (i, at) in hash_order(keys, &entries).enumerate() {
                 if i > 0 {
                     out.extend_from_slice(b", ");
                 }
+                let keys = if entries.null_key == Some(at) { &TypedArray::Null } else { keys.as_ref() };
                 write_nullable(map.keys().as_ref(), keys, at, out);
                 out.push(b'=');
                 write_nullable(map.values().as_ref(), values, at, out);
@@ -230,7 +231,8 @@ fn write_value(cells: &TypedArray<'_>, row: usize, out: &mut Vec<u8>) {
 
 /// The entries of a map in the order in which a `java.util.HashMap` is read, which is what Flink prints. Of other keys than texts, numbers
 /// and booleans they stay as they are.
-fn hash_order(map: &MapArray, keys: &TypedArray<'_>, entries: Range<usize>) -> impl Iterator<Item = usize> {
+fn hash_order(keys: &TypedArray<'_>, entries: &EntryRange) -> impl Iterator<Item = usize> {
+    let EntryRange { all: entries, null_key } = entries.clone();
     let mut buckets = 16_u32;
     while entries.len() as u64 * 4 > u64::from(buckets) * 3 {
         buckets *= 2;
@@ -238,7 +240,7 @@ fn hash_order(map: &MapArray, keys: &TypedArray<'_>, entries: Range<usize>) -> i
     let mut entries: Vec<usize> = entries.collect();
     entries.sort_by_key(|at| {
         let hash = match keys {
-            _ if map.keys().is_null(*at) => 0,
+            _ if null_key == Some(*at) => 0,
             TypedArray::Text(keys) => {
                 let units = keys.value(*at).encode_utf16();
                 units.fold(0_u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(u32::from(unit)))

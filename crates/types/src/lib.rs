@@ -23,6 +23,8 @@ pub mod bitmap;
 pub mod date_format;
 mod error;
 pub mod filter;
+#[doc(hidden)]
+pub mod map_entries;
 pub mod record;
 pub mod row_kind;
 pub mod schema;

@@ -14,6 +14,8 @@
 //! | TIMESTAMP_LTZ(p) | the same with zone "UTC" |
 //! | INTERVAL YEAR TO MONTH, DAY TO SECOND | Int32 months, Int64 milliseconds |
 //! | ARRAY, MAP, MULTISET, ROW | List (`item`), Map (`entries` of `key`, `value`), Map to Int32, Struct |
+//!
+//! Arrow's maps have no NULL keys, so the internal module `map_entries` encodes them.
 
 use std::fmt;
 use std::sync::Arc;

@@ -18,6 +18,7 @@ use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::settings::Settings;
+use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::columns::{Columns, RecordPart};
 use super::commit::{KafkaCommitter, PendingTransaction, TransactionalIdPool, abort_left};
@@ -250,6 +251,9 @@ impl SinkWriter<RecordBatch> for Writer {
         }
         let times = self.sink.timestamp.map(|at| batch.column(at).as_primitive::<TimestampMillisecondType>());
         let headers = self.sink.headers.map(|at| batch.column(at).as_map());
+        if let Some(headers) = headers {
+            reject_null_keys(headers, "the headers of a Kafka record").map_err(OperatorError::fatal)?;
+        }
         let mut of_record = Vec::new();
         for row in 0..batch.num_rows() {
             let kind = kinds.as_ref().map_or(0, |kinds| kinds.value(row));

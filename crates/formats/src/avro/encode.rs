@@ -2,6 +2,7 @@
 
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::Field;
 
 use super::AvroOptions;
@@ -127,8 +128,9 @@ fn write(
             long(0, out);
         }
         (Schema::Map(schema), TypedArray::Map(map, keys, values)) => {
-            let offsets = map.value_offsets();
-            let range = offsets[row] as usize..offsets[row + 1] as usize;
+            let EntryRange { all: range, null_key: None } = EntryRange::of(map, row) else {
+                return Err(OperatorError::fatal(null_key_message("Avro")));
+            };
             if !range.is_empty() {
                 long(range.len() as i64, out);
             }

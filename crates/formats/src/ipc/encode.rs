@@ -6,7 +6,8 @@ use arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArr
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef, TimeUnit};
 use arrow::ipc::writer::{FileWriter, StreamWriter};
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 use streamkeeper_types::schema::{Field, TypeKind};
 
@@ -126,6 +127,7 @@ impl IpcEncoder {
         let batch = spelled(batch.clone(), &spelled_kinds.collect::<Vec<_>>())?;
         let mut arrays: Vec<ArrayRef> = batch.columns().iter().take(self.kinds.len()).cloned().collect();
         for (array, kind) in arrays.iter_mut().zip(&self.kinds) {
+            reject_null_keys(array, "Arrow").map_err(OperatorError::fatal)?;
             if *kind == TypeKind::IntervalDayTime {
                 *array = cast(array, &ArrowType::Duration(TimeUnit::Millisecond))?;
             }

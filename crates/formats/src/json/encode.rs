@@ -6,6 +6,7 @@ use arrow::array::{Array, RecordBatch};
 use arrow::datatypes::FieldRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::base64;
+use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::{
     strip_trailing_zeros, write_decimal_java, write_decimal_plain, write_f32, write_f64, write_i64,
@@ -173,14 +174,14 @@ fn write_value(
             out.push(b']');
         }
         TypedArray::Map(map, keys, values) => {
-            let offsets = map.value_offsets();
+            let EntryRange { all, null_key } = EntryRange::of(map, row);
             let TypedArray::Text(texts) = keys.as_ref() else {
                 return Err(OperatorError::fatal("json: the keys of a map must be strings"));
             };
             out.push(b'{');
             let mut first = true;
-            for at in offsets[row] as usize..offsets[row + 1] as usize {
-                let key = match (map.keys().is_null(at), &options.map_null_key) {
+            for at in all {
+                let key = match (null_key == Some(at), &options.map_null_key) {
                     (false, _) => texts.value(at),
                     (true, MapNullKey::Drop) => continue,
                     (true, MapNullKey::Literal(literal)) => literal,

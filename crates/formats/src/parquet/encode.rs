@@ -16,6 +16,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ParquetOptions;
@@ -138,6 +139,7 @@ impl OpenFile {
         let mut clock = (!options.utc).then(LocalClock::meant);
         let mut writers = self.columns.iter_mut();
         for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
+            reject_null_keys(column, "Parquet").map_err(ParquetError::General)?;
             let column = stored(column, self.timestamps, &mut clock)?;
             for leaf in compute_leaves(field, &column)? {
                 let writer = writers.next().ok_or_else(|| {

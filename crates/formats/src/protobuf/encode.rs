@@ -3,6 +3,7 @@
 
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::Field;
 
 use super::ProtobufOptions;
@@ -109,13 +110,15 @@ impl ProtobufEncoder {
                     item => places.try_for_each(|at| self.item(item, number, items, at, out)),
                 }
             }
-            (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => of_row(map.value_offsets())
-                .try_for_each(|at| {
+            (Shape::Map(key, value), TypedArray::Map(map, keys, values)) => {
+                // The placeholder of a NULL key is the default of its type.
+                EntryRange::of(map, row).all.try_for_each(|at| {
                     write_sized(number, out, |out| {
                         self.item(key, 1, keys, place(map.keys(), at), out)?;
                         self.item(value, 2, values, place(map.values(), at), out)
                     })
-                }),
+                })
+            }
             _ => Err(no_form()),
         }
     }

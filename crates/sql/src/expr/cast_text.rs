@@ -7,35 +7,27 @@ use arrow::datatypes::{
 };
 use chrono::{Datelike, NaiveDate, NaiveDateTime, Timelike};
 use streamkeeper_types::bitmap::bitmap_text;
+use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::text::number::{write_f32, write_f64};
 
 use super::temporal::{civil, days_in_month, timestamp_at};
 use crate::zone::Zone;
 
 /// `Double.toString` of Java.
 pub(crate) fn double_text(value: f64) -> String {
-    java_float(value, || format!("{value:e}"), || format!("{value:?}"))
+    ascii(|out| write_f64(value, out))
 }
 
 /// `Float.toString` of Java.
 pub(crate) fn float_text(value: f32) -> String {
-    java_float(f64::from(value), || format!("{value:e}"), || format!("{value:?}"))
+    ascii(|out| write_f32(value, out))
 }
 
-fn java_float(value: f64, scientific: impl Fn() -> String, plain: impl Fn() -> String) -> String {
-    if value.is_nan() {
-        return "NaN".into();
-    }
-    if value.is_infinite() {
-        return if value > 0.0 { "Infinity".into() } else { "-Infinity".into() };
-    }
-    if value == 0.0 || (1e-3..1e7).contains(&value.abs()) {
-        let text = plain();
-        return if text.contains('.') { text } else { format!("{text}.0") };
-    }
-    let text = scientific();
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    if digits.contains('.') { format!("{digits}E{exponent}") } else { format!("{digits}.0E{exponent}") }
+fn ascii(write: impl FnOnce(&mut Vec<u8>)) -> String {
+    let mut bytes = Vec::with_capacity(24);
+    write(&mut bytes);
+    String::from_utf8(bytes).unwrap_or_default()
 }
 
 /// A DECIMAL with all digits of its scale.
@@ -149,12 +141,13 @@ pub(crate) fn value_text(array: &ArrayRef, data_type: &DataType, row: usize, zon
 }
 
 fn map_text(array: &ArrayRef, row: usize, key: &DataType, value: &DataType, zone: Zone) -> String {
-    let entries = array.as_map().value(row);
-    let text = |i| {
-        let (k, v) = (entries.column(0), entries.column(1));
-        format!("{}={}", value_text(k, key, i, zone), value_text(v, value, i, zone))
+    let maps = array.as_map();
+    let EntryRange { all, null_key } = EntryRange::of(maps, row);
+    let text = |at| {
+        let key = if null_key == Some(at) { "NULL".into() } else { value_text(maps.keys(), key, at, zone) };
+        format!("{key}={}", value_text(maps.values(), value, at, zone))
     };
-    let texts: Vec<_> = (0..entries.len()).map(text).collect();
+    let texts: Vec<_> = all.map(text).collect();
     format!("{{{}}}", texts.join(", "))
 }
 

@@ -11,6 +11,7 @@ use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
+use streamkeeper_types::map_entries::EntryRange;
 
 /// Whether there are maps in values of a type.
 pub(crate) fn holds_maps(data_type: &ArrowType) -> bool {
@@ -46,8 +47,8 @@ fn entries_in_order(maps: &MapArray) -> Result<MapArray, ArrowError> {
     let converter = RowConverter::new(vec![SortField::new(keys.data_type().clone())])?;
     let encoded = converter.convert_columns(std::slice::from_ref(&keys))?;
     let mut order: Vec<u32> = (0..).take(keys.len()).collect();
-    for ends in maps.value_offsets().windows(2) {
-        order[ends[0] as usize..ends[1] as usize].sort_by_key(|entry| encoded.row(*entry as usize));
+    for row in 0..maps.len() {
+        order[EntryRange::of(maps, row).with_keys()].sort_by_key(|entry| encoded.row(*entry as usize));
     }
     let order = UInt32Array::from(order);
     let columns = vec![take(&keys, &order, None)?, take(&values, &order, None)?];

@@ -14,6 +14,7 @@ use arrow::array::{
 use arrow::compute::kernels::zip::zip;
 use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
 use arrow::datatypes::ArrowPrimitiveType;
+use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::budget::{self, Frame};
@@ -526,7 +527,9 @@ impl Expr for UserExpr {
         let args = self.args.iter().map(|arg| arg.eval(batch)?.into_array(rows));
         let args: Vec<ArrayRef> = args.collect::<Result<_, _>>()?;
         budget::pin();
-        let result = self.function.evaluation.evaluate(&args, rows, &self.data_type);
+        let checked = args.iter().try_for_each(|arg| reject_null_keys(arg, "the argument of a UDF"));
+        let evaluate = |()| self.function.evaluation.evaluate(&args, rows, &self.data_type);
+        let result = checked.map_err(EvalError).and_then(evaluate);
         let result = result.map_err(|e| EvalError(format!("{}: {}", self.function.name, e.0)))?;
         frame.retain(array_bytes(&result))?;
         Ok(ColumnarValue::Array(result))

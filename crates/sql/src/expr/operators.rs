@@ -16,6 +16,7 @@ use arrow::datatypes::{
     ArrowNativeTypeOp, DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type,
     Int32Type, Int64Type,
 };
+use streamkeeper_types::map_entries::EntryRange;
 use streamkeeper_types::schema::TypeKind;
 
 use super::eval::{ArgColumn, Args};
@@ -243,8 +244,8 @@ fn nested(a: &Args<'_>, equal: bool, distinct: bool) -> Result<ArrayRef, EvalErr
 /// Whether a MAP has a NULL among its values: in Flink it is equal to no other then.
 fn holds_null(column: &ArrayRef, row: usize) -> bool {
     column.as_map_opt().is_some_and(|maps| {
-        let (start, end) = (maps.value_offsets()[row] as usize, maps.value_offsets()[row + 1] as usize);
-        maps.values().slice(start, end - start).null_count() > 0
+        let entries = EntryRange::of(maps, row).all;
+        maps.values().slice(entries.start, entries.len()).null_count() > 0
     })
 }
 

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use arrow::array::{
     Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder, StructArray,
 };
-use arrow::buffer::BooleanBuffer;
+use arrow::buffer::{BooleanBuffer, OffsetBuffer};
 use arrow::compute::filter_record_batch;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::account::{Footprint, SqlOperator};
@@ -86,19 +87,20 @@ impl NestedEnforcer {
     }
 
     /// The checked parts of nested values. For collections, also the range of each one's entries in them.
-    fn children<'t, 'a>(
+    fn children<'t>(
         self,
-        array: &'a ArrayRef,
+        array: &ArrayRef,
         data_type: &'t DataType,
-    ) -> (Vec<Child<'t>>, Option<&'a [i32]>) {
+    ) -> (Vec<Child<'t>>, Option<OffsetBuffer<i32>>) {
         let (arrays, offsets) = match data_type.kind {
             TypeKind::Row(_) => (array.as_struct().columns().to_vec(), None),
             TypeKind::Array(_) => {
                 let list = array.as_list::<i32>();
-                (vec![Arc::clone(list.values())], Some(list.value_offsets()))
+                (vec![Arc::clone(list.values())], Some(list.offsets().clone()))
             }
             TypeKind::Map(..) => {
-                (array.as_map().entries().columns().to_vec(), Some(array.as_map().value_offsets()))
+                let maps = MapEntries::decode(array.as_map()).expect("decoding only removes entries");
+                (vec![maps.keys, maps.values], Some(maps.offsets))
             }
             _ => (Vec::new(), None),
         };
@@ -113,7 +115,8 @@ impl NestedEnforcer {
             children.iter().filter_map(|(_, data_type, child)| self.violations(child, data_type, check));
         let inside = inside.reduce(|a, b| &a | &b).map(|inside| {
             // The parts of a NULL are arbitrary.
-            let has_violation = |row| array.is_valid(row) && entries(offsets, row).any(|at| inside.value(at));
+            let has_violation =
+                |row| array.is_valid(row) && entries(offsets.as_deref(), row).any(|at| inside.value(at));
             BooleanBuffer::collect_bool(array.len(), has_violation)
         });
         let all = check(array, data_type).into_iter().chain(inside).reduce(|a, b| &a | &b);
@@ -126,7 +129,7 @@ impl NestedEnforcer {
         let (children, offsets) = self.children(array, data_type);
         for (name, child_type, child) in children.into_iter().filter(|_| array.is_valid(*row)) {
             let Some(violations) = self.violations(&child, child_type, check) else { continue };
-            let mut entries = entries(offsets, *row).enumerate();
+            let mut entries = entries(offsets.as_deref(), *row).enumerate();
             let Some((index, row)) = entries.find(|(_, at)| violations.value(*at)) else { continue };
             let path = match data_type.kind {
                 TypeKind::Row(_) => format!("{path}.{name}"),

@@ -17,6 +17,7 @@ use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
@@ -102,15 +103,19 @@ impl Unnest {
                 Ok(Collections::new(list.value_offsets(), list.nulls(), list.values(), None))
             }
             ArrowType::Map(..) => {
-                let map = array.as_map();
-                let (offsets, nulls) = (map.value_offsets(), map.nulls());
+                let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
                 if multiset {
-                    let counts = map.values().as_primitive::<Int32Type>().clone();
-                    return Ok(Collections::new(offsets, nulls, map.keys(), Some(counts)));
+                    let counts = values.as_primitive::<Int32Type>().clone();
+                    return Ok(Collections::new(&offsets, nulls.as_ref(), &keys, Some(counts)));
                 }
                 let offsets = offsets.iter().map(|o| *o as usize).collect();
-                let columns = vec![Arc::clone(map.keys()), Arc::clone(map.values())];
-                Ok(Collections { offsets, nulls: nulls.cloned(), columns, null_elements: None, counts: None })
+                Ok(Collections {
+                    offsets,
+                    nulls,
+                    columns: vec![keys, values],
+                    null_elements: None,
+                    counts: None,
+                })
             }
             other => Err(OperatorError::fatal(format!(
                 "UNNEST takes an ARRAY, MAP or MULTISET, but got {} ({other})",

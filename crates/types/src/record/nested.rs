@@ -10,6 +10,7 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Fields};
 
 use super::{DataType, FieldValue, NotNull, Record, Result, TypeKind, typed};
 use crate::ConnectorError;
+use crate::map_entries::MapEntries;
 
 /// The columns of a batch or of a ROW, by their names.
 #[derive(Debug)]
@@ -221,11 +222,12 @@ fn map_reader<K: FieldValue, V: FieldValue>(
     parent: Option<&NullBuffer>,
 ) -> Result<MapReader<K, V>> {
     let map: MapArray = typed(column, parent, &map_type::<K, V>())?;
-    let (first, length, offsets) = own_range(map.offsets());
-    let hidden = hidden_elements(&offsets, NullBuffer::union(map.nulls(), parent).as_ref());
-    let keys = K::reader(&map.keys().slice(first, length), hidden.as_ref()).map_err(|e| e.within("[key]"))?;
+    let map = MapEntries::decode(&map).map_err(arrow)?;
+    let (first, length, offsets) = own_range(&map.offsets);
+    let hidden = hidden_elements(&offsets, NullBuffer::union(map.nulls.as_ref(), parent).as_ref());
+    let keys = K::reader(&map.keys.slice(first, length), hidden.as_ref()).map_err(|e| e.within("[key]"))?;
     let values =
-        V::reader(&map.values().slice(first, length), hidden.as_ref()).map_err(|e| e.within("[value]"))?;
+        V::reader(&map.values.slice(first, length), hidden.as_ref()).map_err(|e| e.within("[value]"))?;
     Ok(Elements { offsets, reader: (keys, values) })
 }
 

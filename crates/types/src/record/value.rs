@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FieldValue, Result, Row};
 use crate::ConnectorError;
+use crate::map_entries::EntryRange;
 use crate::text::number::{write_decimal_java, write_f32, write_f64, write_i64};
 use crate::text::time::{write_date, write_java_time};
 
@@ -153,8 +154,12 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
         ArrowType::Map(..) => {
             let map = column.as_map();
             each(column, push, |row| {
-                let entries = map.value(row);
-                let (keys, items) = (values(entries.column(0))?, values(entries.column(1))?);
+                let EntryRange { all, null_key } = EntryRange::of(map, row);
+                let entries = map.entries().slice(all.start, all.len());
+                let (mut keys, items) = (values(entries.column(0))?, values(entries.column(1))?);
+                if null_key.is_some() {
+                    keys[0] = V::Null;
+                }
                 Ok(V::Map(keys.into_iter().zip(items).collect()))
             })
         }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::BATCH_ROWS;
+use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::super::format::literal::{Literal, Partition, literals};
 use super::super::format::manifest::{Content, ContentFile};
@@ -166,6 +167,7 @@ impl OpenTableWriter {
         let layout = shared.rows.clone();
         let columns = given.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
         let columns = columns.map(|((array, column), field)| {
+            reject_null_keys(array, "Iceberg").map_err(OperatorError::fatal)?;
             let stored = stored(array, column, field).and_then(|array| {
                 match column.required && array.null_count() > 0 {
                     true => Err(ArrowError::InvalidArgumentError(

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, ListArray, MapArray, StructArray, UInt32Array};
+use arrow::array::{Array, ArrayRef, AsArray, ListArray, StructArray, UInt32Array};
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::compute::{is_null, nullif, take};
 use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_types::map_entries::MapEntries;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::{OnError, cast_array};
-use crate::expr::functions::maps::NULL_KEY;
 use crate::expr::types::is_numeric;
 use crate::expr::{EvalContext, EvalError};
 
@@ -40,25 +40,12 @@ pub(super) fn cast(
             let Collections { offsets, mut children, nulls } = input.map(cast_children)?;
             Ok(Arc::new(ListArray::try_new(field, offsets, children.remove(0), nulls)?))
         }
-        (ArrowType::Map(..), ArrowType::Map(entries, sorted)) => {
-            let map = array.as_map();
-            let input = Collections::new(map.offsets(), map.entries().columns(), map.nulls())?;
-            let Collections { offsets, children, nulls } = input.map(|children| {
-                let (children, succeeded) = cast_children(children)?;
-                // A key that overflows its DECIMAL has become NULL.
-                match children[0].nulls().filter(|nulls| nulls.null_count() > 0) {
-                    Some(_) if on_error != OnError::Null => Err(EvalError(format!("CAST: {NULL_KEY}"))),
-                    keys => {
-                        let succeeded = NullBuffer::union(succeeded.as_ref(), keys);
-                        Ok((children, succeeded))
-                    }
-                }
-            })?;
-            let ArrowType::Struct(fields) = entries.data_type() else {
-                return Err(EvalError(format!("{to} has no entries")));
-            };
-            let pairs = StructArray::try_new(fields.clone(), children, None)?;
-            Ok(Arc::new(MapArray::try_new(entries, offsets, pairs, nulls, sorted)?))
+        (ArrowType::Map(..), ArrowType::Map(field, _)) => {
+            let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(array.as_map())?;
+            let input = Collections::new(&offsets, &[keys, values], nulls.as_ref())?;
+            let Collections { offsets, mut children, nulls } = input.map(cast_children)?;
+            let (keys, values) = (children.remove(0), children.remove(0));
+            Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
         }
         _ => Err(EvalError(format!("cannot cast {from} to {to}"))),
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListBuilder, StringBuilder};
 use arrow::datatypes::Float32Type;
 use streamkeeper_text::base64;
+use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::json_index::{IndexedPath, Lookup};
@@ -410,6 +411,9 @@ fn write(
             out.push(']');
         }
         TypeKind::Map(key, value) => {
+            if EntryRange::of(array.as_map(), row).null_key.is_some() {
+                return Err(EvalError(null_key_message("JSON")));
+            }
             let entries = array.as_map().value(row);
             let keys = (0..entries.len()).map(|i| value_text(entries.column(0), key, i, zone));
             let keys: Vec<String> = keys.collect();

@@ -1,34 +1,31 @@
 //! Kernels of the MAP and ROW functions, and of element access.
 //!
 //! Invariant: map entries keep the order in which their keys first appeared. For duplicate keys, the last
-//! value wins.
+//! value wins. The entry of a NULL key comes first.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListArray, MapArray, StructArray, make_array};
+use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListArray, StructArray, make_array};
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::compute::interleave;
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use streamkeeper_types::map_entries::{EntryRange, MapEntries};
 use streamkeeper_types::schema::TypeKind;
 
 use super::lists::{ElementRef, ListArg, encoded, pick, place};
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError};
 
-/// The error for a NULL key, which Arrow's maps cannot hold.
-pub(crate) const NULL_KEY: &str = "a map key must not be NULL; replace it with COALESCE(key, default)";
-
 /// The text of a constant.
 pub(crate) fn text(value: &ArrayRef) -> Option<&str> {
     value.as_string_opt::<i32>().filter(|s| s.len() == 1 && s.is_valid(0)).map(|s| s.value(0))
 }
 
-fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<std::ops::Range<usize>> {
+fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<EntryRange> {
     let map = a.values[i].array().as_map();
     let row = place(&a.values[i], row);
-    let offsets = map.value_offsets();
-    map.is_valid(row).then(|| offsets[row] as usize..offsets[row + 1] as usize)
+    map.is_valid(row).then(|| EntryRange::of(map, row))
 }
 
 /// Builds maps from entries, each a reference to a key and a reference to a value.
@@ -56,20 +53,12 @@ impl MapEntriesBuilder {
     }
 
     fn finish(self, a: &Args<'_>, keys: &[&dyn Array], values: &[&dyn Array]) -> Result<ArrayRef, EvalError> {
-        let ArrowType::Map(field, sorted) = a.data_type.to_arrow() else {
+        let ArrowType::Map(field, _) = a.data_type.to_arrow() else {
             return Err(EvalError(format!("{} is not a map", a.data_type.kind)));
         };
-        let ArrowType::Struct(fields) = field.data_type().clone() else {
-            return Err(EvalError("map entries must consist of a key and a value".into()));
-        };
-        let keys = interleave(keys, &self.keys)?;
-        if keys.null_count() > 0 {
-            return Err(EvalError(NULL_KEY.into()));
-        }
-        let columns = vec![keys, interleave(values, &self.values)?];
-        let entries = StructArray::try_new(fields, columns, None)?;
-        let (offsets, nulls) = (OffsetBuffer::new(self.offsets.into()), NullBuffer::from(self.valid));
-        Ok(Arc::new(MapArray::try_new(field, offsets, entries, Some(nulls), sorted)?))
+        let (keys, values) = (interleave(keys, &self.keys)?, interleave(values, &self.values)?);
+        let (offsets, nulls) = (OffsetBuffer::new(self.offsets.into()), Some(NullBuffer::from(self.valid)));
+        Ok(Arc::new(MapEntries { offsets, keys, values, nulls }.encode(&field)?))
     }
 }
 
@@ -105,10 +94,10 @@ fn dynamic(arrays: &[ArrayRef]) -> Vec<&dyn Array> {
 
 /// `MAP_UNION(m1, m2, …)`: a later map's value counts.
 pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    let sides = |f: fn(&MapArray) -> &ArrayRef| {
-        a.values.iter().map(|v| Arc::clone(f(v.array().as_map()))).collect::<Vec<_>>()
-    };
-    let (keys, values) = (sides(MapArray::keys), sides(MapArray::values));
+    let maps = a.values.iter().map(|maps| MapEntries::decode(maps.array().as_map()));
+    let maps = maps.collect::<Result<Vec<_>, _>>()?;
+    let (keys, values): (Vec<_>, Vec<_>) =
+        maps.iter().map(|maps| (Arc::clone(&maps.keys), Arc::clone(&maps.values))).unzip();
     let rows = encoded(&keys.iter().collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
@@ -116,11 +105,12 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let mut all: Vec<(ElementRef, ElementRef)> = Vec::new();
         let mut null = false;
         for (i, rows) in rows.iter().enumerate() {
-            let Some(range) = entries(a, i, row) else {
+            let row = place(&a.values[i], row);
+            if a.values[i].array().is_null(row) {
                 null = true;
                 break;
-            };
-            for at in range {
+            }
+            for at in maps[i].offsets[row] as usize..maps[i].offsets[row + 1] as usize {
                 match known.get(&rows.row(at)) {
                     Some(known) => all[*known].1 = (i, at),
                     None => {
@@ -153,18 +143,17 @@ pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// The keys (0), the values (1) or both as an array.
 pub(crate) fn parts(a: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, EvalError> {
-    let map = a.values[0].array().as_map();
+    let MapEntries { offsets, keys, values, nulls } = MapEntries::decode(a.values[0].array().as_map())?;
+    let mut columns = vec![keys, values];
     let ArrowType::List(item) = a.data_type.to_arrow() else {
         return Err(EvalError(format!("{} is not an array", a.data_type.kind)));
     };
     let values: ArrayRef = match (column, item.data_type()) {
-        (Some(column), _) => Arc::clone(map.entries().column(column)),
-        (None, ArrowType::Struct(fields)) => {
-            Arc::new(StructArray::try_new(fields.clone(), map.entries().columns().to_vec(), None)?)
-        }
+        (Some(column), _) => columns.swap_remove(column),
+        (None, ArrowType::Struct(fields)) => Arc::new(StructArray::try_new(fields.clone(), columns, None)?),
         (None, other) => return Err(EvalError(format!("a map entry must be a row, not {other}"))),
     };
-    Ok(Arc::new(ListArray::try_new(item, map.offsets().clone(), values, map.nulls().cloned())?))
+    Ok(Arc::new(ListArray::try_new(item, offsets, values, nulls)?))
 }
 
 pub(crate) fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
@@ -172,7 +161,7 @@ pub(crate) fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = list.then(|| ListArg::new(a, 0));
     let one = |row| match &lists {
         Some(lists) => lists.get(row).map(|r| r.len() as i32),
-        None => entries(a, 0, row).map(|r| r.len() as i32),
+        None => entries(a, 0, row).map(|entries| entries.all.len() as i32),
     };
     Ok(Arc::new((0..a.rows).map(one).collect::<Int32Array>()))
 }
@@ -198,16 +187,16 @@ pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     if let (Some(known), Some(_)) = (keys.as_string_opt::<i32>(), key.array.as_string_opt::<i32>()) {
         let wanted = a.str(1);
         return pick(a, values, |row| {
-            let (Some(mut range), Some(wanted)) = (entries(a, 0, row), wanted.get(row)) else {
+            let (Some(entries), Some(wanted)) = (entries(a, 0, row), wanted.get(row)) else {
                 return Ok(None);
             };
-            Ok(range.rfind(|&i| known.value(i) == wanted))
+            Ok(entries.with_keys().rfind(|&i| known.value(i) == wanted))
         });
     }
     let rows = encoded(&[keys, key.array])?;
     pick(a, values, |row| {
-        let (Some(mut range), Some(wanted)) = (entries(a, 0, row), key.index(row)) else { return Ok(None) };
-        Ok(range.rfind(|&i| rows[0].row(i) == rows[1].row(wanted)))
+        let (Some(entries), Some(wanted)) = (entries(a, 0, row), key.index(row)) else { return Ok(None) };
+        Ok(entries.with_keys().rfind(|&i| rows[0].row(i) == rows[1].row(wanted)))
     })
 }
 

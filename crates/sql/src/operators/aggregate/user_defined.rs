@@ -8,6 +8,7 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::map_entries::reject_null_keys;
 
 use super::{Accumulator, BOX_OVERHEAD_BYTES};
 use crate::expr::EvalError;
@@ -57,6 +58,7 @@ impl UdfAccumulator {
         let (Some(args), false) = (args.first(), groups.is_empty()) else {
             return Ok(new_empty_array(&self.result));
         };
+        reject_null_keys(args, "the argument of a UDF").map_err(OperatorError::fatal)?;
         let mut touched = groups.to_vec();
         touched.sort_unstable();
         touched.dedup();
