@@ -15,7 +15,7 @@ import subprocess
 import sys
 from statistics import median
 
-QUERIES = "q0,q1,q2,q3,q4,q5,q7,q7w,q8,q9,q11,q12,q15,q16,q17,q18,q19,q20,q22,count"
+QUERIES = "q0,q1,q2,q3,q4,q5,q7,q7w,q8,q9,q11,q12,q15,q16,q17,q18,q19,q20,q21,q22,count"
 
 
 def begin(args: argparse.Namespace, engine: str, query: str) -> subprocess.Popen[str]:

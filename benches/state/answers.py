@@ -23,11 +23,11 @@ KEYS = {"q4": 1, "q9": 1, "q18": 2}
 
 def script(query: str, data: Path, bids: int) -> str:
     """What `streamkeeper bench` runs, with a sink that prints."""
-    tables = re.search(r"^CREATE TABLE bid .*?\$\{person\}\);\n", (NEXMARK / "mod.rs").read_text(), re.DOTALL | re.MULTILINE)
+    tables = (NEXMARK / "tables.sql").read_text()
     statements = re.search(rf"^-- {query} .*?\n(.*?)(?=^-- |\Z)", (NEXMARK / "queries.sql").read_text(), re.DOTALL | re.MULTILINE)
-    if not tables or not statements:
+    if not statements:
         sys.exit(f"there is no query {query}")
-    files = re.sub(r"\$\{(\w+)\}", rf"'connector' = 'filesystem', 'path' = '{data}/\1-{bids}', 'format' = 'csv'", tables[0])
+    files = re.sub(r"\$\{(\w+)\}", rf"'connector' = 'filesystem', 'path' = '{data}/\1-{bids}', 'format' = 'csv'", tables)
     settings = "SET 'parallelism.default' = '1';\nSET 'table.local-time-zone' = 'UTC';\n"
     return settings + files + statements[1].replace("'blackhole'", "'print'")
 

@@ -26,25 +26,11 @@ mod topic;
 /// The query that copies bids between topics, and whose latency is measured too. It is not in `queries.sql`.
 const COPY: &str = "copy";
 
-const DDL: &str = "\
+const SETTINGS: &str = "\
 SET 'table.local-time-zone' = 'UTC';
 SET 'execution.checkpointing.interval' = '10s';
 SET 'execution.checkpointing.dir' = 'file://${CHECKPOINTS}';
 SET 'restart-strategy.type' = 'none';
-CREATE TABLE bid (
-  auction BIGINT, bidder BIGINT, price BIGINT, channel STRING, url STRING, `dateTime` TIMESTAMP(3), extra STRING,
-  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
-) WITH (${bid});
-CREATE TABLE auction (
-  id BIGINT, itemName STRING, description STRING, initialBid BIGINT, reserve BIGINT, `dateTime` TIMESTAMP(3),
-  expires TIMESTAMP(3), seller BIGINT, category BIGINT, extra STRING,
-  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
-) WITH (${auction});
-CREATE TABLE person (
-  id BIGINT, name STRING, emailAddress STRING, creditCard STRING, city STRING, state STRING,
-  `dateTime` TIMESTAMP(3), extra STRING,
-  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
-) WITH (${person});
 ";
 
 /// One query of `queries.sql`.
@@ -52,20 +38,17 @@ struct Query {
     name: &'static str,
     /// The tables that it reads: a rate counts their rows.
     tables: Vec<Kind>,
-    /// Million rows per CPU-second that Flink did once, for scale.
-    flink: Option<f64>,
     /// Its sink and its `INSERT`.
     statements: &'static str,
 }
 
-/// Reads `queries.sql`: a line `-- NAME (TABLE, …)`, maybe with a rate, and the statements up to the next such line.
+/// Reads `queries.sql`: a line `-- NAME (TABLE, …)`, and the statements up to the next such line.
 fn queries() -> Vec<Query> {
     let parse = |text: &'static str| {
         let (head, statements) = text.split_once('\n')?;
         let (name, rest) = head.split_once(" (")?;
-        let (tables, flink) = rest.split_once(')')?;
-        let tables = tables.split(", ").map(Kind::from_name).collect::<Option<_>>()?;
-        Some(Query { name, tables, flink: flink.trim().parse().ok(), statements })
+        let tables = rest.strip_suffix(')')?.split(", ").map(Kind::from_name).collect::<Option<_>>()?;
+        Some(Query { name, tables, statements })
     };
     include_str!("queries.sql").split("\n-- ").filter_map(parse).collect()
 }
@@ -77,9 +60,9 @@ Each query reads generated Nexmark events from CSV files and writes to `blackhol
 every 10 s. CPU is the total of all threads, memory is the process's peak, and rows are the query's input \
 rows.
 
-`vs Flink` compares rows per CPU-second with recorded figures for Flink 2.3.0 on a 2-core machine (0.43 M \
-for q0, for example). If $FLINK_HOME is set and JDK 17 is on the path, Flink runs each query in a local \
-cluster, and the ratio uses that measurement instead.
+If $FLINK_HOME is set and JDK 17 is on the path, Flink also runs each query, in a local cluster in a new \
+JVM, and `vs Flink` is the ratio of the CPU times. Flink's time includes its startup, so a small input \
+overstates the ratio.
 
 With --kafka, the queries read the same events as JSON from topics, and Flink needs \
 flink-sql-connector-kafka in its `lib` directory. An extra query, `copy`, writes all bids to another \
@@ -152,11 +135,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
         let tables = query.tables.iter().map(|table| Ok((*table, bench.source(*table, &mut topics)?)));
         let tables = tables.collect::<Result<Vec<_>, Failure>>()?;
         let rows = query.tables.iter().map(|table| table.rows(args.bids)).sum();
-        // Flink's figures are of files.
-        let known = query.flink.filter(|_| bench.kafka.is_none());
-        bench.compare(query.name, rows, known, |checkpoints| {
-            script(args, checkpoints, &tables, query.statements)
-        })?;
+        bench
+            .compare(query.name, rows, |checkpoints| script(args, checkpoints, &tables, query.statements))?;
     }
     match &bench.kafka {
         Some(kafka) if args.wants(COPY) => {
@@ -199,22 +179,16 @@ impl Bench<'_> {
         Ok(options)
     }
 
-    /// Runs a script, in Flink as well if that is there, and prints what it has used.
-    fn compare(
-        &self,
-        name: &str,
-        rows: u64,
-        known: Option<f64>,
-        script: impl Fn(&Path) -> String,
-    ) -> Result<(), Failure> {
+    /// Runs a script, also in Flink if it is installed, and prints the resource usage.
+    fn compare(&self, name: &str, rows: u64, script: impl Fn(&Path) -> String) -> Result<(), Failure> {
         let measure = |engine: &Engine| {
             let checkpoints = directory()?;
             QueryUsage::of(&engine.run(&script(checkpoints.path()))?, rows)
         };
         let ours = measure(&self.engine)?;
         let theirs = self.flink.as_ref().map(measure).transpose()?;
-        let reference = theirs.as_ref().map(|figures| figures.rate).or(known);
-        let ratio = reference.map_or_else(|| "-".into(), |rate| format!("{:.1}x", ours.rate / rate));
+        let ratio =
+            theirs.as_ref().map_or_else(|| "-".into(), |flink| format!("{:.1}x", ours.rate / flink.rate));
         println!("{}", ours.row(name, &ratio));
         if let Some(theirs) = &theirs {
             println!("{}", theirs.row("Flink", ""));
@@ -235,7 +209,7 @@ impl Bench<'_> {
         };
         let rows = self.args.bids;
         let to = kafka.topic("copies")?;
-        self.compare(COPY, rows, None, |checkpoints| script(checkpoints, bids.read_to_end(), &to))?;
+        self.compare(COPY, rows, |checkpoints| script(checkpoints, bids.read_to_end(), &to))?;
         drop(to);
         let some_rows = latency::some_rows(bids)?;
         println!("\nLatency from a row's scheduled time to its arrival in the output topic:");
@@ -304,7 +278,8 @@ fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
 /// A script on tables with these options; Flink takes it as it is. Checkpoints go to a directory, since Flink's in memory may not be
 /// larger than 5 MiB; and a job that fails is not started again, which would count its work more than once.
 fn script(args: &BenchArgs, checkpoints: &Path, tables: &[(Kind, String)], statements: &str) -> String {
-    let mut ddl = DDL.replace("${CHECKPOINTS}", &checkpoints.display().to_string());
+    let mut ddl =
+        SETTINGS.replace("${CHECKPOINTS}", &checkpoints.display().to_string()) + include_str!("tables.sql");
     for table in Kind::ALL {
         let options = tables.iter().find(|(known, _)| *known == table).map(|(_, options)| options.as_str());
         // One that is not read needs no rows.

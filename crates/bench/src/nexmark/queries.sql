@@ -1,18 +1,18 @@
 -- The queries of Nexmark, as Flink's users run them (github.com/nexmark/nexmark), into `blackhole`.
 --
--- Each begins with a line that has its name, the tables that it reads, and, where it is known, what Flink 2.3.0 did on a
--- shared machine with 2 cores, in million rows per CPU-second.
+-- Each begins with a line that has its name and the tables that it reads. `q7w` is q7 as a window join, and `count` is not
+-- part of Nexmark. benches/suite/nexmark.sql has the queries that need more than these tables, or that Flink cannot run.
 
--- q0 (bid) 0.43
+-- q0 (bid)
 CREATE TABLE q0 (auction BIGINT, bidder BIGINT, price BIGINT, `dateTime` TIMESTAMP(3), extra STRING) WITH ('connector' = 'blackhole');
 INSERT INTO q0 SELECT auction, bidder, price, `dateTime`, extra FROM bid;
 
--- q1 (bid) 0.40
+-- q1 (bid)
 CREATE TABLE q1 (auction BIGINT, bidder BIGINT, price DECIMAL(23, 3), `dateTime` TIMESTAMP(3), extra STRING)
 WITH ('connector' = 'blackhole');
 INSERT INTO q1 SELECT auction, bidder, 0.908 * price, `dateTime`, extra FROM bid;
 
--- q2 (bid) 0.48
+-- q2 (bid)
 CREATE TABLE q2 (auction BIGINT, price BIGINT) WITH ('connector' = 'blackhole');
 INSERT INTO q2 SELECT auction, price FROM bid WHERE MOD(auction, 123) = 0;
 
@@ -32,7 +32,7 @@ FROM (
   GROUP BY A.id, A.category) Q
 GROUP BY Q.category;
 
--- q5 (bid) 0.33
+-- q5 (bid)
 CREATE TABLE q5 (auction BIGINT, num BIGINT, starttime TIMESTAMP(3), endtime TIMESTAMP(3)) WITH ('connector' = 'blackhole');
 INSERT INTO q5
 SELECT a.auction, a.num, a.starttime, a.endtime
@@ -61,7 +61,7 @@ JOIN (
 ON B.price = B1.maxprice
 WHERE B.`dateTime` BETWEEN B1.`dateTime` - INTERVAL '10' SECOND AND B1.`dateTime`;
 
--- q7w (bid) 0.21
+-- q7w (bid)
 CREATE TABLE q7w (auction BIGINT, bidder BIGINT, price BIGINT, `dateTime` TIMESTAMP(3), extra STRING) WITH ('connector' = 'blackhole');
 INSERT INTO q7w
 SELECT B.auction, B.bidder, B.price, B.`dateTime`, B.extra
@@ -112,11 +112,12 @@ SELECT
 FROM bid B
 GROUP BY B.bidder, SESSION(B.`dateTime`, INTERVAL '10' SECOND);
 
--- q12 (bid) 0.38
+-- q12 (bid)
 CREATE TABLE q12 (bidder BIGINT, bid_count BIGINT, starttime TIMESTAMP(3), endtime TIMESTAMP(3)) WITH ('connector' = 'blackhole');
+CREATE VIEW arrivals AS SELECT *, PROCTIME() AS arrival FROM bid;
 INSERT INTO q12
 SELECT bidder, COUNT(*), window_start, window_end
-FROM TABLE(TUMBLE(TABLE bid, DESCRIPTOR(`dateTime`), INTERVAL '10' SECOND))
+FROM TABLE(TUMBLE(TABLE arrivals, DESCRIPTOR(arrival), INTERVAL '10' SECOND))
 GROUP BY bidder, window_start, window_end;
 
 -- q15 (bid)
@@ -215,6 +216,19 @@ SELECT
 FROM bid AS B INNER JOIN auction AS A ON B.auction = A.id
 WHERE A.category = 10;
 
+-- q21 (bid)
+CREATE TABLE q21 (auction BIGINT, bidder BIGINT, price BIGINT, channel STRING, channel_id STRING) WITH ('connector' = 'blackhole');
+INSERT INTO q21
+SELECT
+  auction, bidder, price, channel,
+  CASE
+    WHEN LOWER(channel) = 'apple' THEN '0' WHEN LOWER(channel) = 'google' THEN '1'
+    WHEN LOWER(channel) = 'facebook' THEN '2' WHEN LOWER(channel) = 'baidu' THEN '3'
+    ELSE REGEXP_EXTRACT(url, '(&|^)channel_id=([^&]*)', 2)
+  END AS channel_id
+FROM bid
+WHERE REGEXP_EXTRACT(url, '(&|^)channel_id=([^&]*)', 2) IS NOT NULL OR LOWER(channel) IN ('apple', 'google', 'facebook', 'baidu');
+
 -- q22 (bid)
 CREATE TABLE q22 (auction BIGINT, bidder BIGINT, price BIGINT, channel STRING, dir1 STRING, dir2 STRING, dir3 STRING)
 WITH ('connector' = 'blackhole');
@@ -224,6 +238,6 @@ SELECT
   SPLIT_INDEX(url, '/', 3) AS dir1, SPLIT_INDEX(url, '/', 4) AS dir2, SPLIT_INDEX(url, '/', 5) AS dir3
 FROM bid;
 
--- count (bid) 0.35
+-- count (bid)
 CREATE TABLE `count` (bidder BIGINT, cnt BIGINT) WITH ('connector' = 'blackhole');
 INSERT INTO `count` SELECT bidder, COUNT(*) FROM bid GROUP BY bidder;
