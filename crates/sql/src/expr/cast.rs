@@ -14,12 +14,16 @@ use arrow::array::{
     TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray, new_null_array,
 };
 use arrow::compute::cast as arrow_cast;
-use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
+use arrow::datatypes::{
+    DataType as ArrowType, Decimal128Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type,
+};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
 use streamkeeper_formats::decode::time_of_program;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
+use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
+use super::columns::{primitives, written_strings};
 use super::decimal::{fits, pow10, rescale};
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
@@ -97,6 +101,9 @@ pub(crate) fn cast_array(
         if from.kind == TypeKind::Bitmap {
             bitmap::require_expansion(array, bitmap::TEXT_BYTES)?;
         }
+        if to.kind == TypeKind::Varchar(MAX_LENGTH) && types::exact_digits(&from.kind).is_some() {
+            return exact_number_strings(array, &from.kind);
+        }
         return Ok(to_string(array, from, to, ctx));
     }
     if to.to_arrow().is_nested() {
@@ -119,6 +126,20 @@ pub(crate) fn cast_array(
         return stamps(array, from, to, on_error, ctx);
     }
     numbers(array, from, to)
+}
+
+/// Integers or decimals as strings of any length.
+fn exact_number_strings(array: &ArrayRef, from: &TypeKind) -> Result<ArrayRef, EvalError> {
+    let expected_bytes = array.len() * 8;
+    if let TypeKind::Decimal { scale, .. } = *from {
+        let values = array.as_primitive::<Decimal128Type>().values();
+        return written_strings(array, expected_bytes, |row, out| {
+            write_decimal_plain(values[row], scale.into(), out)
+        });
+    }
+    let wide = arrow_cast(array, &ArrowType::Int64)?;
+    let values = wide.as_primitive::<Int64Type>().values();
+    written_strings(array, expected_bytes, |row, out| write_i64(values[row], out))
 }
 
 fn to_string(array: &ArrayRef, from: &DataType, to: &DataType, ctx: &EvalContext) -> ArrayRef {
@@ -268,7 +289,7 @@ fn from_string(
                 Some((((hour * 60 + minute) * 60 + second) * 1000 + nanos / 1_000_000) as i32)
             };
             let parsed = parse_all::<_, Int32Array>(texts, to, on_error, parse)?;
-            let parsed = parsed.as_primitive::<arrow::datatypes::Int32Type>();
+            let parsed = parsed.as_primitive::<Int32Type>();
             Ok(times(parsed.iter(), *precision))
         }
         TypeKind::Date => parse_all::<_, Date32Array>(texts, to, on_error, |t| parse_date(t).map(days)),
@@ -408,7 +429,7 @@ fn decimals(
     precision: u8,
     scale: u8,
 ) -> Result<ArrayRef, EvalError> {
-    let values: Decimal128Array = values.map(|v| v.filter(|v| fits(*v, precision))).collect();
+    let values = primitives::<Decimal128Type>(values.map(|v| v.filter(|v| fits(*v, precision))));
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
 }
 
@@ -428,7 +449,7 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
             _ => {
                 let wide = arrow_cast(array, &ArrowType::Int64)?;
                 let values = wide.as_primitive::<Int64Type>().iter();
-                decimals(values.map(|v| i128::from(v?).checked_mul(pow10(scale_to))), precision, scale)
+                decimals(values.map(|v| rescale(v?.into(), 0, scale_to)), precision, scale)
             }
         };
     }
@@ -464,7 +485,7 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
         }
         (_, kind) if types::is_integer(kind) => {
             let wide = arrow_cast(array, &ArrowType::Int64)?;
-            Ok(narrow(wide.as_primitive::<Int64Type>().iter(), kind))
+            Ok(low_bits(wide.as_primitive(), kind))
         }
         _ => Ok(arrow_cast(array, &to.to_arrow())?),
     }
@@ -472,10 +493,14 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
 
 /// Java's narrowing: the low bits.
 fn narrow(values: impl Iterator<Item = Option<i64>>, kind: &TypeKind) -> ArrayRef {
+    low_bits(&primitives(values), kind)
+}
+
+fn low_bits(values: &Int64Array, kind: &TypeKind) -> ArrayRef {
     match kind {
-        TypeKind::TinyInt => Arc::new(values.map(|v| v.map(|v| v as i8)).collect::<Int8Array>()),
-        TypeKind::SmallInt => Arc::new(values.map(|v| v.map(|v| v as i16)).collect::<Int16Array>()),
-        TypeKind::Int => Arc::new(values.map(|v| v.map(|v| v as i32)).collect::<Int32Array>()),
-        _ => Arc::new(values.collect::<Int64Array>()),
+        TypeKind::TinyInt => Arc::new(values.unary::<_, Int8Type>(|v| v as i8)),
+        TypeKind::SmallInt => Arc::new(values.unary::<_, Int16Type>(|v| v as i16)),
+        TypeKind::Int => Arc::new(values.unary::<_, Int32Type>(|v| v as i32)),
+        _ => Arc::new(values.clone()),
     }
 }

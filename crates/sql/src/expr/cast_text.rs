@@ -196,6 +196,29 @@ pub(crate) fn parse_time(text: &str) -> Option<(u32, u32, u32, u32)> {
 /// A timestamp of `yyyy-M-d[ H:m:s[.fraction]]`. A day that the month does not have is the month's last, and 24:00:00 is the
 /// next day.
 pub(crate) fn parse_timestamp(text: &str) -> Option<NaiveDateTime> {
+    parse_canonical_timestamp(text.as_bytes()).or_else(|| parse_lenient_timestamp(text))
+}
+
+/// `yyyy-MM-dd HH:mm:ss[.fraction]`, with all fields in range.
+fn parse_canonical_timestamp(text: &[u8]) -> Option<NaiveDateTime> {
+    let number = |digits: &[u8]| {
+        digits.iter().try_fold(0, |n, digit| digit.is_ascii_digit().then(|| n * 10 + u32::from(digit - b'0')))
+    };
+    let (whole, fraction) = text.split_first_chunk::<19>()?;
+    let nanos = match fraction {
+        [] => 0,
+        [b'.', digits @ ..] if digits.len() <= 9 => number(digits)? * 10_u32.pow(9 - digits.len() as u32),
+        _ => return None,
+    };
+    if [4, 7, 10, 13, 16].map(|at| whole[at]) != *b"-- ::" {
+        return None;
+    }
+    let field = |at: usize| number(&whole[at..at + 2]);
+    let date = NaiveDate::from_ymd_opt(number(&whole[..4])? as i32, field(5)?, field(8)?)?;
+    date.and_hms_nano_opt(field(11)?, field(14)?, field(17)?, nanos)
+}
+
+fn parse_lenient_timestamp(text: &str) -> Option<NaiveDateTime> {
     let (date, time) = text.split_once(' ').unwrap_or((text, "0:0:0"));
     let mut parts = date.split('-').map(|part| part.parse::<u32>().ok());
     let (year, month, day) = (i32::try_from(parts.next()??).ok()?, parts.next()??, parts.next()??);

@@ -11,7 +11,6 @@ use arrow::array::{
     Array, ArrayRef, AsArray, BinaryArray, BooleanArray, BooleanBuilder, PrimitiveArray, RecordBatch,
     StringArray, UInt32Array,
 };
-use arrow::compute::kernels::zip::zip;
 use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
 use arrow::datatypes::ArrowPrimitiveType;
 use streamkeeper_types::map_entries::reject_null_keys;
@@ -22,7 +21,7 @@ use super::cast::OnError;
 use super::functions::{Kernel, kernel};
 use super::infer::{FunctionError, built};
 use super::tree::operands;
-use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, membership};
+use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, choice, clock, membership};
 use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
 use crate::models::Models;
 use crate::planning::{self, spend_bytes};
@@ -619,19 +618,7 @@ impl Expr for CaseExpr {
         let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
         let frame = Frame::open();
         if !self.lazy {
-            let mut result = last.eval(batch)?.into_array(rows)?;
-            for pair in branches.chunks_exact(2).rev() {
-                let when = pair[0].eval(batch)?.into_array(rows)?;
-                let when = when.as_boolean();
-                let when = if when.null_count() > 0 {
-                    arrow::compute::prep_null_mask_filter(when)
-                } else {
-                    when.clone()
-                };
-                result = zip(&when, &pair[1].eval(batch)?.into_array(rows)?, &result)?;
-                frame.retain(array_bytes(&result))?;
-            }
-            return Ok(ColumnarValue::Array(result));
+            return choice::evaluate(branches, last, batch, &frame).map(ColumnarValue::Array);
         }
         let mut sources: Vec<(usize, usize)> = vec![(0, 0); rows];
         let mut parts: Vec<ArrayRef> = Vec::new();

@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, BooleanArray};
+use arrow::array::{Array, ArrayRef, BooleanArray};
+use arrow::buffer::BooleanBuffer;
 use memchr::memmem::Finder;
 use regex::Regex;
 
@@ -53,9 +54,14 @@ impl LikeMatcher {
             Self::Equal => text == pattern,
             Self::Regex(regex) => regex.is_match(text),
             Self::Parts { begin, within, end } => {
-                let text = text.as_bytes();
-                let rest =
-                    text.strip_prefix(begin.as_bytes()).and_then(|rest| rest.strip_suffix(end.as_bytes()));
+                // Comparing with an empty string would still call `memcmp`.
+                let mut rest = Some(text.as_bytes());
+                if !begin.is_empty() {
+                    rest = rest.and_then(|rest| rest.strip_prefix(begin.as_bytes()));
+                }
+                if !end.is_empty() {
+                    rest = rest.and_then(|rest| rest.strip_suffix(end.as_bytes()));
+                }
                 let Some(mut rest) = rest else { return false };
                 within.iter().all(|part| {
                     let found = part.find(rest);
@@ -72,6 +78,14 @@ impl LikeMatcher {
 /// `text LIKE pattern`, for patterns without an escape character.
 pub(crate) fn like(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, pattern) = (a.str(0), a.str(1));
+    if pattern.is_constant()
+        && !text.is_constant()
+        && let Some(pattern) = pattern.get(0)
+    {
+        let like = LikeMatcher::new(pattern)?;
+        let matches = BooleanBuffer::collect_bool(a.rows, |row| like.matches(text.array.value(row), pattern));
+        return Ok(Arc::new(BooleanArray::new(matches, text.array.nulls().cloned())));
+    }
     let mut last: Option<(&str, LikeMatcher)> = None;
     let rows = (0..a.rows).map(|row| {
         let (Some(text), Some(pattern)) = (text.get(row), pattern.get(row)) else { return Ok(None) };

@@ -6,13 +6,17 @@ pub mod bind;
 pub(crate) mod budget;
 mod cast;
 mod cast_text;
+mod choice;
 pub(crate) mod clock;
 pub(crate) mod clock_bound;
 mod coercion;
+mod columns;
 pub(crate) mod decimal;
 pub(crate) mod equality;
 pub(crate) mod equivalents;
 mod eval;
+#[cfg(test)]
+mod fast_path_tests;
 pub mod functions;
 mod infer;
 mod like;

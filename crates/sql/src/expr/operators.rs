@@ -3,12 +3,13 @@
 //! Invariant: integer overflow wraps as in Java, integer and decimal division by zero is an error, and
 //! DECIMAL overflow yields NULL.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use arrow::array::{
     Array, ArrayRef, ArrowPrimitiveType, AsArray, BooleanArray, Datum, Decimal128Array, PrimitiveArray,
-    Scalar, StringArray,
+    Scalar,
 };
 use arrow::compute::binary;
 use arrow::compute::kernels::cmp;
@@ -48,8 +49,10 @@ pub(crate) fn kernel(name: &str) -> Option<Kernel> {
 
 fn joined(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (x, y) = (a.str(0), a.str(1));
-    let one = |i| Some(format!("{}{}", x.get(i)?, y.get(i)?));
-    Ok(Arc::new((0..a.rows).map(one).collect::<StringArray>()))
+    super::functions::string::texts(a, |i, out| {
+        out.extend([x.get(i)?, y.get(i)?]);
+        Some(())
+    })
 }
 
 fn arithmetic(a: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
@@ -161,6 +164,9 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
         _ => 0,
     };
     let (s1, s2) = (scale_of(0), scale_of(1));
+    if let Some(values) = narrow_decimal(a, op, [s1, s2], precision, scale.into())? {
+        return Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?));
+    }
     let (left, right) = (a.prim::<Decimal128Type>(0), a.prim::<Decimal128Type>(1));
     let one = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
@@ -177,6 +183,41 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
     });
     let values = rows.collect::<Result<Decimal128Array, _>>()?;
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
+}
+
+/// `+`, `-` and `*` without a branch per row. `None` unless all operands fit in 64 bits, and no result is
+/// rounded or overflows.
+fn narrow_decimal(
+    a: &Args<'_>,
+    op: char,
+    scales: [u32; 2],
+    precision: u8,
+    scale: u32,
+) -> Result<Option<Decimal128Array>, EvalError> {
+    fn each(
+        a: &Args<'_>,
+        limit: u128,
+        op: impl Fn(i64, i64) -> i128,
+    ) -> Result<Option<Decimal128Array>, EvalError> {
+        let is_exact = Cell::new(true);
+        let values = each_pair::<Decimal128Type>(a, |x, y| {
+            let result = op(x as i64, y as i64);
+            let is_narrow = (i128::from(x as i64) == x) & (i128::from(y as i64) == y);
+            is_exact.set(is_exact.get() & is_narrow & (result.unsigned_abs() < limit));
+            result
+        })?;
+        Ok(is_exact.get().then(|| values.as_primitive().clone()))
+    }
+    let limit = super::decimal::pow10(precision.into()).unsigned_abs();
+    let product = |x: i64, y: i64| i128::from(x) * i128::from(y);
+    match (op, scales.map(|from| 10_i64.checked_pow(scale.checked_sub(from)?))) {
+        ('*', _) if scale == scales[0] + scales[1] => each(a, limit, product),
+        ('+' | '-', [Some(left), Some(right)]) => {
+            let right = if op == '-' { -right } else { right };
+            each(a, limit, |x, y| product(x, left) + product(y, right))
+        }
+        _ => Ok(None),
+    }
 }
 
 /// `= <> < <= > >=` and the two DISTINCT forms.

@@ -15,8 +15,9 @@ use streamkeeper_types::schema::TypeKind;
 use super::signature::ResultNullability::{Always, OfArguments};
 use super::signature::{Function, bytes, function, string};
 use super::string::texts;
-use crate::expr::EvalError;
+use crate::expr::columns::written_strings;
 use crate::expr::eval::Args;
+use crate::expr::{EvalError, budget};
 
 pub(crate) const TABLE: &[Function] = &[
     function(
@@ -106,11 +107,10 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function("TO_BASE64", "the string or bytes encoded in Base64", "E", string, OfArguments, |a| {
         let input = input_bytes(a)?;
-        let input = a.col(0, &input);
-        texts(a, |i, out| {
-            base64::append(input.get(i)?, out);
-            Some(())
-        })
+        let offsets = input.value_offsets();
+        let bytes = ((offsets[input.len()] - offsets[0]) as usize / 3 + input.len()) * 4;
+        budget::require(bytes)?;
+        written_strings(&input, bytes, |row, out| base64::encode(input.value(row), out))
     }),
     function("UNHEX", "the bytes decoded from hexadecimal", "S", bytes, Always, unhex),
     function("URL_DECODE", "the URL-decoded string", "S", string, Always, |a| {

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListBuilder, StringBuilder};
-use arrow::datatypes::Float32Type;
+use arrow::datatypes::{Float32Type, Int32Type, Int64Type};
 use streamkeeper_text::base64;
 use streamkeeper_types::map_entries::{EntryRange, null_key_message};
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -249,6 +249,9 @@ fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let indexed = IndexedPath::new(a);
     let rows = (0..a.rows).map(|i| {
         match indexed.as_ref().map(|indexed| (indexed.lookup(i), indexed.lax)) {
+            Some((Lookup::Unknown, _)) if indexed.as_ref().is_some_and(|indexed| indexed.is_container(i)) => {
+                return Ok(Some(true));
+            }
             Some((Lookup::Scalar(_), _)) => return Ok(Some(true)),
             Some((Lookup::Missing, lax)) if lax || on_error.get(i) == Some("FALSE") => {
                 return Ok(Some(false));
@@ -271,7 +274,16 @@ fn exists(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let [text, path, wrapper, on_empty, on_error, returning] = [0, 1, 2, 3, 4, 5].map(|i| a.str(i));
     let (mut paths, mut failed) = (PathCache::default(), None);
+    let indexed = IndexedPath::new(a);
     let result = texts(a, |i, out| {
+        if let Some(indexed) = &indexed
+            && !matches!(wrapper.get(i), Some("UNCONDITIONAL" | "CONDITIONAL"))
+            && indexed.write_container(i, out).is_some()
+            && (out.starts_with('[') || returning.get(i) != Some("ARRAY"))
+        {
+            return Some(());
+        }
+        out.clear();
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, why) = match found {
             PathResult::Value(value) => {
@@ -441,6 +453,8 @@ fn write(
             }
             out.push('}');
         }
+        TypeKind::Int => push_integer(array.as_primitive::<Int32Type>().value(row).into(), out),
+        TypeKind::BigInt => push_integer(array.as_primitive::<Int64Type>().value(row), out),
         kind if crate::expr::types::is_numeric(kind) => {
             let text = match kind {
                 // Flink writes a FLOAT with the digits of the same DOUBLE.
@@ -457,6 +471,11 @@ fn write(
         kind => return Err(EvalError(format!("{kind} cannot be converted into JSON"))),
     }
     Ok(())
+}
+
+fn push_integer(value: i64, out: &mut String) {
+    // Writing to a string cannot fail.
+    let _ = write!(out, "{value}");
 }
 
 fn write_argument(a: &Args<'_>, i: usize, row: usize, raw: bool, out: &mut String) -> Result<(), EvalError> {
@@ -484,19 +503,11 @@ fn json_string(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef, EvalError> {
     let (on_null, raw, mut failed) = (a.str(0), a.str(1), None);
     let mut entries: Vec<(&str, usize)> = Vec::new();
+    let has_varying_keys = width == 2 && (2..a.len()).step_by(2).any(|at| !a.str(at).is_constant());
     let result = texts(a, |row, out| {
         let (absent, raw) = (on_null.get(row)? == "ABSENT", raw.get(row)?.as_bytes());
-        // Of equal keys the last counts.
-        entries.clear();
-        for (n, at) in (2..a.len()).step_by(width).enumerate() {
-            let key = if width == 2 { a.str(at).get(row).unwrap_or("") } else { "" };
-            match entries.iter_mut().find(|(known, _)| width == 2 && *known == key) {
-                Some(known) => known.1 = n,
-                None => entries.push((key, n)),
-            }
-        }
-        if width == 2 {
-            entries.sort_by(|x, y| utf16_order(x.0, y.0));
+        if entries.is_empty() || has_varying_keys {
+            list_entries(a, row, width, &mut entries);
         }
         out.push(brackets[0]);
         let mut first = true;
@@ -521,6 +532,21 @@ fn construct(a: &Args<'_>, brackets: [char; 2], width: usize) -> Result<ArrayRef
         Some(())
     });
     failed.map_or(result, Err)
+}
+
+/// The key and the number of each value of a row, in the order of the output. Of equal keys the last counts.
+fn list_entries<'a>(a: &Args<'a>, row: usize, width: usize, entries: &mut Vec<(&'a str, usize)>) {
+    entries.clear();
+    for (n, at) in (2..a.len()).step_by(width).enumerate() {
+        let key = if width == 2 { a.str(at).get(row).unwrap_or("") } else { "" };
+        match entries.iter_mut().find(|(known, _)| width == 2 && *known == key) {
+            Some(known) => known.1 = n,
+            None => entries.push((key, n)),
+        }
+    }
+    if width == 2 {
+        entries.sort_by(|x, y| utf16_order(x.0, y.0));
+    }
 }
 
 fn object(a: &Args<'_>) -> Result<ArrayRef, EvalError> {

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use arrow::array::{Array, ArrayRef, AsArray, StringArray};
 
 use super::json_path::{Path, SimpleStep};
+use super::json_text::utf16_order;
 use crate::batch_size::array_bytes;
 use crate::expr::ColumnarValue;
 use crate::expr::eval::Args;
@@ -88,16 +89,70 @@ impl<'a> IndexedPath<'a> {
     }
 
     pub(super) fn lookup(&self, row: usize) -> Lookup<'a> {
+        match self.find(row) {
+            Ok(at) => scalar(self.source(row, at)),
+            Err(lookup) => lookup,
+        }
+    }
+
+    /// Whether the path is known to lead to an object or an array.
+    pub(super) fn is_container(&self, row: usize) -> bool {
+        self.find(row).is_ok_and(|at| self.source(row, at).starts_with(['{', '[']))
+    }
+
+    /// Appends the object or array at the path as [`Json::write`](super::json_text::Json::write) would. `None`:
+    /// the general implementation must decide, and `out` may hold a part.
+    pub(super) fn write_container(&self, row: usize, out: &mut String) -> Option<()> {
+        let at = self.find(row).ok().filter(|at| self.source(row, *at).starts_with(['{', '[']))?;
+        self.write(row, at, out)
+    }
+
+    fn write(&self, row: usize, at: u32, out: &mut String) -> Option<()> {
+        let source = self.source(row, at);
+        let is_object = match source.as_bytes()[0] {
+            b'{' => true,
+            b'[' => false,
+            _ => return (scalar(source) != Lookup::Unknown).then(|| out.push_str(source)),
+        };
+        let name = |key: u32| self.source(row, key).trim_matches('"');
+        let is_ordered = |x: &u32, y: &u32| utf16_order(name(*x), name(*y)).is_le();
+        if is_object && !self.contents(at).step_by(2).is_sorted_by(is_ordered) {
+            return None;
+        }
+        out.push_str(&source[..1]);
+        for (position, entry) in self.contents(at).enumerate() {
+            if position > 0 {
+                out.push(if is_object && position % 2 == 1 { ':' } else { ',' });
+            }
+            self.write(row, entry, out)?;
+        }
+        out.push_str(&source[source.len() - 1..]);
+        Some(())
+    }
+
+    fn source(&self, row: usize, at: u32) -> &'a str {
+        let Entry { start, end, .. } = self.index.entries[at as usize];
+        &self.texts.value(row)[start as usize..end as usize]
+    }
+
+    /// The entries directly inside a container: its elements, or its names and values in turn.
+    fn contents(&self, at: u32) -> impl Iterator<Item = u32> {
+        let entries = &self.index.entries;
+        let end = entries[at as usize].next;
+        let inside = move |next: u32| (next < end).then_some(next);
+        std::iter::successors(inside(at + 1), move |at| inside(entries[*at as usize].next))
+    }
+
+    /// The entry that the path leads to, or the reason why there is none.
+    fn find(&self, row: usize) -> Result<u32, Lookup<'a>> {
         let (text, entries) = (self.texts.value(row), &self.index.entries);
         let mut at = self.index.roots[row];
         if at == NO_ROOT {
-            return Lookup::Unknown;
+            return Err(Lookup::Unknown);
         }
         let source = |at: u32| &text[entries[at as usize].start as usize..entries[at as usize].end as usize];
         for step in &self.steps {
-            let end = entries[at as usize].next;
-            let inside = |next: u32| (next < end).then_some(next);
-            let mut contents = std::iter::successors(inside(at + 1), |at| inside(entries[*at as usize].next));
+            let mut contents = self.contents(at);
             let found = match (step, source(at).as_bytes()[0]) {
                 (SimpleStep::Field(name), b'{') => {
                     let is_named = |key: &u32| source(*key).get(1..source(*key).len() - 1) == Some(name);
@@ -107,10 +162,9 @@ impl<'a> IndexedPath<'a> {
                 (SimpleStep::Element(position), b'[') => contents.nth(*position),
                 _ => None,
             };
-            let Some(found) = found else { return Lookup::Missing };
-            at = found;
+            at = found.ok_or(Lookup::Missing)?;
         }
-        scalar(source(at))
+        Ok(at)
     }
 }
 
@@ -334,6 +388,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn containers_are_written_as_by_the_tree(text in document()) {
+            let column: ArrayRef = Arc::new(StringArray::from(vec![text.as_str()]));
+            for path in ["$", "$.a", "$[0]"].map(|path| Path::parse(path).unwrap()) {
+                let (mut found, mut expected) = (String::new(), String::new());
+                if IndexedPath::of(&column, &path).unwrap().write_container(0, &mut found).is_some() {
+                    path.find(&Json::parse(&text).unwrap()).unwrap().write(&mut expected);
+                    prop_assert_eq!(found, expected);
+                }
+            }
+        }
+
         #[test]
         fn the_index_agrees_with_the_tree(whole in document(), cut in any::<prop::sample::Index>()) {
             let without_one = whole.chars().enumerate().filter(|(at, _)| *at != cut.index(whole.len()));

@@ -124,7 +124,10 @@ pub(crate) fn number(text: &str) -> String {
 
 /// Appends a text in quotes.
 pub(crate) fn write_text(text: &str, out: &mut String) {
-    let plain = text.bytes().position(|byte| matches!(byte, b'"' | b'\\' | 0..0x20)).unwrap_or(text.len());
+    // Unlike a search, a fold is vectorized.
+    let has_escapes =
+        text.bytes().fold(false, |any, byte| any | (byte == b'"') | (byte == b'\\') | (byte < 0x20));
+    let plain = if has_escapes { 0 } else { text.len() };
     out.push('"');
     out.push_str(&text[..plain]);
     for c in text[plain..].chars() {

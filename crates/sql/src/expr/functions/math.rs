@@ -8,9 +8,7 @@ use std::cmp::Ordering;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
-use arrow::array::{
-    Array, ArrayRef, Decimal128Array, Float64Array, Int32Array, StringArray, make_comparator,
-};
+use arrow::array::{Array, ArrayRef, Float64Array, Int32Array, StringArray, make_comparator};
 use arrow::compute::{SortOptions, interleave};
 use arrow::datatypes::{
     DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type,
@@ -25,6 +23,7 @@ use super::signature::{
     Function, TypedCall, double, first, function, inferred, int, nullable, string, written,
 };
 use crate::expr::cast_text::{double_text, float_text, parse_decimal};
+use crate::expr::columns::primitives;
 use crate::expr::decimal::{fits, rescale};
 use crate::expr::eval::Args;
 use crate::expr::infer::coerce;
@@ -228,7 +227,7 @@ fn unary(a: &Args<'_>, f: impl Fn(f64) -> f64) -> Result<ArrayRef, EvalError> {
 fn binary(a: &Args<'_>, f: impl Fn(f64, f64) -> f64) -> Result<ArrayRef, EvalError> {
     let (x, y) = (a.prim::<Float64Type>(0), a.prim::<Float64Type>(1));
     let one = |i| Some(f(x.get(i)?, y.get(i)?));
-    Ok(Arc::new((0..a.rows).map(one).collect::<Float64Array>()))
+    Ok(Arc::new(primitives::<Float64Type>((0..a.rows).map(one))))
 }
 
 fn constant(a: &Args<'_>, value: f64) -> Result<ArrayRef, EvalError> {
@@ -250,7 +249,7 @@ fn no_number(a: &Args<'_>) -> EvalError {
 
 fn decimals(a: &Args<'_>, values: impl Iterator<Item = Option<i128>>) -> Result<ArrayRef, EvalError> {
     let TypeKind::Decimal { precision, scale } = a.data_type.kind else { return Err(no_number(a)) };
-    let values: Decimal128Array = values.map(|v| v.filter(|v| fits(*v, precision))).collect();
+    let values = primitives::<Decimal128Type>(values.map(|v| v.filter(|v| fits(*v, precision))));
     Ok(Arc::new(values.with_precision_and_scale(precision, scale as i8)?))
 }
 
@@ -392,6 +391,10 @@ fn shorten(a: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalError> {
         ArrowType::Decimal128(..) => {
             let (from, to) = (scale_of(&a.types[0]), scale_of(a.data_type));
             let x = a.prim::<Decimal128Type>(0);
+            // Rounding to the scale of the result takes a single division.
+            if half_up && digits.is_constant() && digits.get(0) == Some(to as i32) {
+                return decimals(a, (0..a.rows).map(|i| rescale(x.get(i)?, from, to)));
+            }
             let one = |i| rescale(cut(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);
             return decimals(a, (0..a.rows).map(one));
         }

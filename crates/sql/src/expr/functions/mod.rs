@@ -23,7 +23,7 @@ pub(super) mod pattern;
 mod printf;
 pub(super) mod regexp;
 pub(crate) mod signature;
-mod string;
+pub(super) mod string;
 mod structured;
 mod temporal;
 mod variant;

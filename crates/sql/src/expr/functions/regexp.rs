@@ -151,7 +151,11 @@ fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let (text, pattern, mut patterns) = (a.str(0), a.str(1), RegexCache::default());
     let index = (a.len() > 2).then(|| a.prim::<Int32Type>(2));
     let mut result = StringBuilder::with_capacity(a.rows, a.rows * 8);
+    let mut groups = None;
     for row in 0..a.rows {
+        if !pattern.is_constant() {
+            groups = None;
+        }
         let (Some(text), Some(pattern), Some(index)) =
             (text.get(row), pattern.get(row), group(&index, row, 0))
         else {
@@ -159,11 +163,15 @@ fn extract(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             continue;
         };
         let found = match (patterns.get(pattern)?, index) {
-            (Some(regex), 0) => regex.find(text),
-            (Some(regex), index) => regex.captures(text).and_then(|found| found.get(index)),
+            (Some(regex), 0) => regex.find(text).map(|found| found.as_str()),
+            (Some(regex), index) => {
+                let groups = groups.get_or_insert_with(|| regex.capture_locations());
+                let span = regex.captures_read(groups, text).and_then(|_| groups.get(index));
+                span.map(|(start, end)| &text[start..end])
+            }
             (None, _) => None,
         };
-        result.append_option(found.map(|found| found.as_str()));
+        result.append_option(found);
     }
     Ok(Arc::new(result.finish()))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Int32Array, StringArray, StringBuilder};
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use memchr::memmem::Finder;
 use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use self::parts::{instr, locate, split, split_index};
@@ -119,8 +120,10 @@ pub(crate) const TABLE: &[Function] = &[
         locate,
     )
     .total(),
-    function("LOWER", "the string in lower case", "S", first, OfArguments, |a| changed(a, str::to_lowercase))
-        .total(),
+    function("LOWER", "the string in lower case", "S", first, OfArguments, |a| {
+        change_case(a, str::make_ascii_lowercase, str::to_lowercase)
+    })
+    .total(),
     function(
         "LPAD",
         "the string left-padded or truncated to the given length",
@@ -152,7 +155,15 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         |a| {
             let (text, from, to) = (a.str(0), a.str(1), a.str(2));
-            texts(a, |i, out| replace(text.get(i)?, from.get(i)?, to.get(i)?, out))
+            // Preparing a search costs more than running it on a short string.
+            let constant = from.get(0).filter(|part| from.is_constant() && !part.is_empty()).map(Finder::new);
+            texts(a, |i, out| {
+                let (text, from, to) = (text.get(i)?, from.get(i)?, to.get(i)?);
+                match &constant {
+                    Some(finder) => replace(text, occurrences(finder, text), from.len(), to, out),
+                    None => replace(text, text.match_indices(from).map(|(at, _)| at), from.len(), to, out),
+                }
+            })
         },
     )
     .total(),
@@ -249,8 +260,10 @@ pub(crate) const TABLE: &[Function] = &[
     )
     .form("TRIM([BOTH | LEADING | TRAILING] [characters FROM] text)")
     .total(),
-    function("UPPER", "the string in upper case", "S", first, OfArguments, |a| changed(a, str::to_uppercase))
-        .total(),
+    function("UPPER", "the string in upper case", "S", first, OfArguments, |a| {
+        change_case(a, str::make_ascii_uppercase, str::to_uppercase)
+    })
+    .total(),
 ];
 
 /// One text a row, written to a buffer that is reused; NULL where `one` gives `None`.
@@ -278,9 +291,22 @@ pub(crate) fn texts(
     Ok(Arc::new(result.finish()))
 }
 
-fn changed(a: &Args<'_>, change: fn(&str) -> String) -> Result<ArrayRef, EvalError> {
+fn change_case(
+    a: &Args<'_>,
+    ascii: impl Fn(&mut str),
+    unicode: fn(&str) -> String,
+) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
-    Ok(Arc::new((0..a.rows).map(|i| text.get(i).map(change)).collect::<StringArray>()))
+    texts(a, |i, out| {
+        let text = text.get(i)?;
+        if text.is_ascii() {
+            out.push_str(text);
+            ascii(out.as_mut_str());
+        } else {
+            *out = unicode(text);
+        }
+        Some(())
+    })
 }
 
 fn ints(a: &Args<'_>, one: impl Fn(&str) -> i32) -> ArrayRef {
@@ -445,12 +471,29 @@ fn repeat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     bounded(too_long, result)
 }
 
-fn replace(text: &str, from: &str, to: &str, out: &mut String) -> Option<()> {
+/// The byte offsets of the matches of a non-empty string, without overlaps.
+fn occurrences(finder: &Finder<'_>, text: &str) -> impl Iterator<Item = usize> {
+    let mut from = 0;
+    std::iter::from_fn(move || {
+        let at = from + finder.find(&text.as_bytes()[from..])?;
+        from = at + finder.needle().len();
+        Some(at)
+    })
+}
+
+/// Replaces the `length` bytes at each of `starts`.
+fn replace(
+    text: &str,
+    starts: impl Iterator<Item = usize>,
+    length: usize,
+    to: &str,
+    out: &mut String,
+) -> Option<()> {
     let mut done = 0;
-    for (at, found) in text.match_indices(from) {
+    for at in starts {
         out.push_str(&text[done..at]);
         budget::push(out, to)?;
-        done = at + found.len();
+        done = at + length;
     }
     out.push_str(&text[done..]);
     Some(())
