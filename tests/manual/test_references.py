@@ -12,8 +12,3 @@ PAGES = runpy.run_path(str(ROOT / "dist/manual/references.py"))["PAGES"]
 @pytest.mark.parametrize("page", PAGES)
 def test_page_is_current(binary, page):
     assert (ROOT / "docs" / page).read_text() == PAGES[page](binary), f"run dist/manual/references.py {binary}"
-
-
-def test_benchmark_chart_is_current():
-    chart = runpy.run_path(str(ROOT / "dist/manual/benchmark_chart.py"))
-    assert chart["CHART"].read_text(encoding="utf-8") == chart["draw"](chart["read_results"]()), "run dist/manual/benchmark_chart.py"

@@ -1,0 +1,109 @@
+"""Measures Streamkeeper beside Flink, dbsp and DuckDB, and writes the results into the manual and the README.
+
+    . target/foreign/venv/bin/activate                                  # created by tests/setup.sh
+    python -m benches.suite target/release/streamkeeper                 # everything
+    python -m benches.suite BINARY --parts nexmark --only 'q[45]$' --scale 0.1
+    python -m benches.suite --publish FILE                              # only writes the pages
+
+Each part's results are printed, and saved to --output. They are also published, which updates benches/suite/results.json,
+docs/benchmark.md, its chart and the README, unless the run was partial or scaled down, the machine was busy, or two
+engines' results differed. The exit code is 1 if results differed. Only on Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+from . import everyday, markdown, publish, results
+from .machine import Observer
+from .results import Comparison, Part
+from .settings import ROOT, Settings
+
+MAX_OTHER_LOAD_PERCENT = 10
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benches.suite", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("binary", nargs="?", type=Path, help="a release build of Streamkeeper")
+    source.add_argument("--publish", type=Path, metavar="FILE", help="publish the results in this file, without measuring")
+    parser.add_argument("--parts", default=",".join(publish.PARTS), help="default: %(default)s")
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for the size of all measured input")
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only the queries whose names match")
+    parser.add_argument("--flink-everyday", default=everyday.FLINK_QUERIES, metavar="REGEX", help="the everyday variants that Flink runs too")
+    parser.add_argument("--commit", default="", help="the commit that the binary was built from, for the record")
+    parser.add_argument("--output", type=Path, default=ROOT / "target/benchmark.json", help="default: target/benchmark.json")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.parts.split(",")) - set(publish.PARTS):
+        parser.error(f"unknown parts {', '.join(sorted(unknown))}; the parts are {', '.join(publish.PARTS)}")
+    if (path := arguments.publish or arguments.binary) and not path.is_file():
+        parser.error(f"{path} is not a file")
+    if not arguments.scale > 0:
+        parser.error("--scale must be positive")
+    return arguments
+
+
+def measure(name: str, settings: Settings, commit: str) -> Part:
+    comparisons = []
+
+    def report(row: Comparison) -> None:
+        comparisons.append(row)
+        print(f"{name} {row.query}: CPU s {markdown.cpu(row.ours)} and {markdown.cpu(row.theirs)}, ratio {markdown.ratio(row)} {row.check}", file=sys.stderr)
+
+    observer = Observer(settings.binary, commit)
+    other_engine = publish.PARTS[name].measure(settings, report)
+    return Part(observer.finish(), other_engine, comparisons)
+
+
+def has_differences(part: Part) -> bool:
+    return any(row.check == results.DIFFERENT for row in part.comparisons)
+
+
+def reason_not_to_publish(settings: Settings, part: Part) -> str | None:
+    if has_differences(part):
+        return "the engines' results differ"
+    if settings.only or settings.scale < 1:
+        return "the run was partial or scaled down"
+    if part.environment.other_load_percent > MAX_OTHER_LOAD_PERCENT:
+        return f"other processes used {part.environment.other_load_percent:.0f} % of the CPU"
+    return None
+
+
+def write_pages(new_parts: dict[str, Part]) -> None:
+    parts = results.load(publish.RESULTS) | new_parts
+    for path, text in publish.pages(parts).items():
+        path.write_text(text, encoding="utf-8")
+    results.save(publish.RESULTS, parts)
+    print(f"Published: {', '.join(new_parts)}", file=sys.stderr)
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    if arguments.publish:
+        write_pages(results.load(arguments.publish))
+        return 0
+    flink_home = Path(os.environ["FLINK_HOME"]).resolve() if os.environ.get("FLINK_HOME") else None
+    parts: dict[str, Part] = {}
+    with tempfile.TemporaryDirectory(prefix="streamkeeper-benchmark-") as directory:
+        settings = Settings(arguments.binary.resolve(), Path(directory), arguments.scale, arguments.only, flink_home, arguments.flink_everyday)
+        for name in dict.fromkeys(arguments.parts.split(",")):
+            part = measure(name, settings, arguments.commit)
+            if not part.comparisons:
+                print(f"No query of {name} matches --only", file=sys.stderr)
+                continue
+            parts[name] = part
+            results.save(arguments.output, parts)
+            print(f"## {name}\n\n{publish.section(name, part)}\n", flush=True)
+            if reason := reason_not_to_publish(settings, part):
+                print(f"Not published: {name}, because {reason}. The results are in {arguments.output}", file=sys.stderr)
+            else:
+                write_pages({name: part})
+    return int(any(map(has_differences, parts.values())))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

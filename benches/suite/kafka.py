@@ -1,0 +1,106 @@
+"""Nexmark queries from Kafka to Kafka with exactly-once delivery, beside Flink in a warm JVM."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from . import changelog, markdown
+from .engines import Engine, Streamkeeper, set_statements, start_flink
+from .inputs import Query, create_tables, csv_options, events, nexmark_queries
+from .nexmark import CHECKED_BIDS, steady_usage
+from .results import Comparison, Part, Usage
+from .settings import Settings, require
+
+if TYPE_CHECKING:
+    from harness.kafka import Broker
+
+BIDS = 3_000_000
+QUERIES = ["q0", "q5", "q20"]
+SINK_OPTIONS = (
+    "'sink.delivery-guarantee' = 'exactly-once', 'properties.transaction.timeout.ms' = '600000', "
+    "'properties.batch.size' = '262144', 'properties.linger.ms' = '20'"
+)
+
+
+@contextmanager
+def start_broker(settings: Settings) -> Iterator[Broker]:
+    require("kafka")
+    from harness.kafka import Broker
+
+    broker = Broker(settings.directory)
+    try:
+        broker.start()
+        broker.wait()
+        yield broker
+    finally:
+        broker.stop()
+
+
+class Pipelines:
+    """Runs queries between the topics of one broker. Each run has its own output topic."""
+
+    def __init__(self, settings: Settings, broker: Broker) -> None:
+        self.settings, self.broker = settings, broker
+        self.filled: set[str] = set()
+        self.outputs = (f"output-{number}" for number in itertools.count())
+
+    def options(self, topic: str) -> str:
+        return f"'connector' = 'kafka', 'properties.bootstrap.servers' = '{self.broker.address}', 'topic' = '{topic}', 'format' = 'json'"
+
+    def source(self, table: str, bids: int) -> str:
+        topic = f"{table}-{bids}"
+        if topic not in self.filled:
+            self.broker.create(topic, partitions=1)
+            script = create_tables({table: csv_options(events(self.settings, table, bids))})
+            script += f"CREATE TABLE filled WITH ({self.options(topic)}) LIKE {table} (EXCLUDING OPTIONS); INSERT INTO filled SELECT * FROM {table};"
+            if error := Streamkeeper(self.settings).run(set_statements({}) + script).error:
+                sys.exit(f"cannot fill the topic {topic}: {error}")
+            self.filled.add(topic)
+        return f"{self.options(topic)}, 'scan.startup.mode' = 'earliest-offset', 'scan.bounded.mode' = 'latest-offset'"
+
+    def run(self, engine: Engine, query: Query, bids: int) -> tuple[Usage, str]:
+        topic = next(self.outputs)
+        self.broker.create(topic, partitions=1)
+        checkpoints = self.settings.directory / "kafka-checkpoints" / topic
+        script = set_statements({"execution.checkpointing.interval": "10s", "execution.checkpointing.dir": checkpoints.as_uri()})
+        script += create_tables({table: self.source(table, bids) for table in query.tables})
+        script += query.into(f"{self.options(topic)}, {SINK_OPTIONS}, 'sink.transactional-id-prefix' = '{topic}'")
+        return engine.run(script), topic
+
+    def committed_rows(self, engine: Engine, query: Query) -> changelog.Rows:
+        _, topic = self.run(engine, query, CHECKED_BIDS)
+        return Counter(json.dumps(json.loads(message.value())) for message in self.broker.read(topic))
+
+    def usage(self, engine: Engine, query: Query, bids: int) -> Usage:
+        return steady_usage(engine, lambda size: self.run(engine, query, size)[0], bids)
+
+
+def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
+    queries, bids = [nexmark_queries()[name] for name in QUERIES if settings.selects(name)], settings.scaled(BIDS)
+    jar = max((require("kafka-jar") / "connector-jars/kafka").glob("*.jar"))
+    with start_broker(settings) as broker, start_flink(settings, jar) as flink:
+        pipelines, ours = Pipelines(settings, broker), Streamkeeper(settings)
+        checks = [changelog.compare(query.name, pipelines.committed_rows(ours, query), pipelines.committed_rows(flink, query)) for query in queries]
+        for query, verdict in zip(queries, checks, strict=True):
+            report(Comparison(query.name, query.rows(bids), pipelines.usage(ours, query, bids), pipelines.usage(flink, query, bids), verdict))
+        return f"{flink.version} with `{jar.stem}`"
+
+
+def describe(part: Part) -> list[str]:
+    return [
+        markdown.paragraph(f"""Streamkeeper and {part.other_engine} read Nexmark events as JSON from Kafka, and write JSON in transactions, with a
+            checkpoint every 10 s. q0 writes every bid, q5 aggregates in sliding windows, and q20 is a join. {markdown.ratio_summary(part)}"""),
+        markdown.flink_table(part),
+        markdown.bullets(
+            "The method is that of Nexmark above. The broker runs on the same machine, and its CPU time is not counted.",
+            "Each topic has one partition, without compression. Both producers have `batch.size` 256 KiB and `linger.ms` 20.",
+            "The results are those that a `read_committed` consumer sees.",
+            *markdown.failures(part),
+        ),
+    ]

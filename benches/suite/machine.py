@@ -1,0 +1,44 @@
+"""Describes the machine and the build, and measures how much of the CPU other processes use during a part."""
+
+from __future__ import annotations
+
+import datetime
+import os
+import re
+import subprocess
+import time
+from pathlib import Path
+
+from .results import Environment
+
+
+def busy_cpu_s() -> float:
+    """The CPU time of all processes since boot."""
+    user, nice, system, _idle, _iowait, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
+
+
+def other_cpu_s() -> float:
+    """The CPU time of all but this process and the children that it has waited for."""
+    return busy_cpu_s() - sum(os.times()[:4])
+
+
+def hardware() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
+    return f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}) and {memory_gib:.0f} GiB"
+
+
+class Observer:
+    """Observes the machine from its creation until `finish`, by when all child processes must have ended."""
+
+    def __init__(self, binary: Path, commit: str) -> None:
+        version = subprocess.run([binary, "--version"], check=True, capture_output=True, text=True).stdout.split()[1]
+        self.build = f"Streamkeeper {version}" + (f" (`{commit}`)" if commit else "")
+        self.started, self.other_cpu_s = time.monotonic(), other_cpu_s()
+
+    def finish(self) -> Environment:
+        wall_s = time.monotonic() - self.started
+        load = max(other_cpu_s() - self.other_cpu_s, 0) / wall_s / (os.cpu_count() or 1)
+        today = datetime.datetime.now(datetime.UTC).date().isoformat()
+        return Environment(today, hardware(), self.build, round(100 * load, 1), round(wall_s))

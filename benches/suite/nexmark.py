@@ -1,0 +1,105 @@
+"""All Nexmark queries over CSV files, beside Flink in a warm JVM."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+
+from . import changelog, markdown
+from .engines import JVM_OPTIONS, Engine, Flink, Streamkeeper, set_statements, start_flink
+from .inputs import Query, csv_options, file_tables, nexmark_queries
+from .results import UNDEFINED, Comparison, Part, Usage
+from .settings import Settings
+
+BIDS = 4_000_000
+# Eleven seconds of events, so that a watermark closes windows before the input ends.
+CHECKED_BIDS = 100_000
+# A warm-up run has this fraction of the rows.
+WARM_UP_DIVISOR = 10
+# Queries without bids read the auctions and persons of a longer stream, which gives them about as many rows as the others.
+WITHOUT_BIDS_FACTOR = 10
+SIDE_INPUT_ROWS = 10_000
+# The key columns of the updating results.
+KEYS = {"q4": (0,), "q9": (0,), "q15": (0,), "q16": (0, 1), "q17": (0, 1), "q18": (0, 1), "q19": (0, 7)}
+FILE_QUERY, PROCESSING_TIME_QUERY = "q10", "q12"
+
+
+def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: str = "'connector' = 'blackhole'") -> str:
+    """Deletes the previous job's files, and returns the script for the next."""
+    checkpoints, output, side_input = (settings.directory / name for name in ("checkpoints", "output", "side-input.csv"))
+    for directory in (checkpoints, output):
+        shutil.rmtree(directory, ignore_errors=True)
+    side_input.write_text("".join(f"{key},{key}\n" for key in range(SIDE_INPUT_ROWS)))
+    overrides = {"execution.checkpointing.interval": "180s", "execution.checkpointing.dir": checkpoints.as_uri()}
+    lookup = csv_options(side_input)
+    if isinstance(engine, Flink):
+        # Only Flink's legacy file connector supports lookups.
+        lookup = f"'connector.type' = 'filesystem', 'connector.path' = '{side_input}', 'format.type' = 'csv'"
+        # As Nexmark recommends, Flink takes no final checkpoint, unless the sink needs it to commit.
+        overrides["execution.checkpointing.checkpoints-after-tasks-finish.enabled"] = str(query.name == FILE_QUERY).lower()
+    statements = query.into(sink).replace("${side_input}", lookup).replace("${output}", csv_options(output))
+    return set_statements(overrides) + file_tables(settings, query, bids) + statements
+
+
+def final_rows(settings: Settings, engine: Engine, query: Query) -> changelog.Rows | None:
+    """None if the engine cannot run the query."""
+    printed = settings.directory / "printed"
+    if engine.run(prepare(settings, engine, query, CHECKED_BIDS, changelog.PRINT_SINK), printed).error:
+        return None
+    if query.name == FILE_QUERY:
+        return changelog.committed_rows(settings.directory / "output")
+    return changelog.printed_rows(printed, KEYS.get(query.name, ()))
+
+
+def check(settings: Settings, engines: list[Engine], query: Query) -> str:
+    ours, theirs = (final_rows(settings, engine, query) for engine in engines)
+    if ours is None or theirs is None:
+        return ""
+    return UNDEFINED if query.name == PROCESSING_TIME_QUERY else changelog.compare(query.name, ours, theirs)
+
+
+def steady_usage(engine: Engine, run: Callable[[int], Usage], rows: int) -> Usage:
+    """The usage of `run(rows)` without that of `run(0)`, which is planning and startup. Flink warms up first."""
+    if isinstance(engine, Flink) and (warm_up := run(rows // WARM_UP_DIVISOR)).error:
+        return warm_up
+    empty = run(0)
+    return empty if empty.error else run(rows).minus(empty)
+
+
+def measure(settings: Settings, report: Callable[[Comparison], None]) -> str:
+    def usage(engine: Engine, query: Query, bids: int) -> Usage:
+        return steady_usage(engine, lambda size: engine.run(prepare(settings, engine, query, size)), bids)
+
+    queries = [query for query in nexmark_queries().values() if settings.selects(query.name)]
+    with start_flink(settings) as flink:
+        ours = Streamkeeper(settings)
+        # All checks come first, since they also warm up the JVM.
+        checks = [check(settings, [ours, flink], query) for query in queries]
+        for query, verdict in zip(queries, checks, strict=True):
+            bids = settings.scaled(BIDS) * (1 if "bid" in query.tables else WITHOUT_BIDS_FACTOR)
+            report(Comparison(query.name, query.rows(bids), usage(ours, query, bids), usage(flink, query, bids), verdict))
+        return flink.version
+
+
+def describe(part: Part) -> list[str]:
+    return [
+        markdown.paragraph(f"""Both engines read the same CSV files at parallelism 1, and write to `blackhole`, or in q10 to files.
+            The CPU ratio is the CPU time of {part.other_engine} divided by Streamkeeper's. {markdown.ratio_summary(part)}"""),
+        markdown.flink_table(part),
+        markdown.bullets(
+            f"""**Configuration:** both engines get the keys that [Nexmark](https://github.com/nexmark/nexmark) recommends for Flink:
+            mini-batches of 50,000 rows or 2 s, split distinct aggregates, and a checkpoint every 3 minutes. State is on the heap
+            instead of in RocksDB, and objects are reused. Flink's local cluster runs with `{" ".join(JVM_OPTIONS)}`.""",
+            """**Warm-up:** one JVM runs all queries. Before Flink's measured run, it has run every query once, and this one again on
+            a tenth of the input. Streamkeeper starts a process for each run.""",
+            """**CPU time** covers all threads, in one run. The time of the same job on empty input is subtracted for both engines,
+            which removes planning and startup. Compiling a job's generated code remains part of Flink's time.""",
+            """**Memory** is Streamkeeper's peak resident set. Flink's peak is that of the JVM's memory pools, without off-heap
+            buffers, and includes up to 2 GiB of young garbage. *After GC* is the most that remained after a collection.""",
+            f"""**Results** are compared after applying all changes, in a separate run with {CHECKED_BIDS:,} bids. Those of q12 depend on
+            processing time.""",
+            """**Differences from Nexmark:** the events come from files, whose parsing is measured too. q3 and q8 read the auctions and
+            persons of a stream that is ten times as long. q14 counts a letter in SQL instead of in a Java UDF.""",
+            *markdown.failures(part),
+        ),
+    ]

@@ -1,0 +1,71 @@
+"""Turns results into docs/benchmark.md, its chart and the README's headline.
+
+A part's figures and its method are written together, between `<!-- NAME -->` and `<!-- /NAME -->`. A part without results
+leaves its text as it is.
+"""
+
+from __future__ import annotations
+
+import re
+import statistics
+from pathlib import Path
+
+from . import chart, dbsp, everyday, functions, kafka, markdown, nexmark
+from .results import Part
+from .settings import HERE, ROOT
+
+PARTS = {"nexmark": nexmark, "kafka": kafka, "dbsp": dbsp, "functions": functions, "everyday": everyday}
+RESULTS = HERE / "results.json"
+PAGE, CHART, README = ROOT / "docs/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
+
+
+def section(name: str, part: Part) -> str:
+    return "\n\n".join(filter(None, PARTS[name].describe(part)))
+
+
+def environments(parts: dict[str, Part]) -> str:
+    """A sentence for each combination of date, build and machine, which is one if the parts ran together."""
+    runs: dict[str, list[str]] = {}
+    for name, part in parts.items():
+        runs.setdefault(f"on {part.environment.date} with {part.environment.build}, on {part.environment.machine}", []).append(name)
+    sentences = []
+    for run, names in runs.items():
+        subject = "All parts" if len(names) == len(PARTS) else ", ".join(f"`{name}`" for name in names)
+        minutes = sum(parts[name].environment.wall_s for name in names) / 60
+        load = max(parts[name].environment.other_load_percent for name in names)
+        sentences.append(f"{subject} ran {run}, in {minutes:.0f} minutes. Other processes used up to {load:.0f} % of the CPU during a part.")
+    return markdown.paragraph(" ".join(sentences))
+
+
+def headline(part: Part) -> str:
+    ratios, rows = markdown.ratios(part), part.comparisons
+    both = [(row.ours, row.theirs) for row in rows if row.ratio and row.theirs]
+    queries = f"all {len(rows)} Nexmark queries" if len(both) == len(rows) else f"the {len(both)} of {len(rows)} Nexmark queries that both engines run"
+    return "\n\n".join([
+        markdown.paragraph(f"""On {queries}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
+            {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory is
+            {max(ours.peak_mib for ours, _ in both):,.0f} MiB; Flink's is {max(flink.peak_mib for _, flink in both):,.0f} MiB, or
+            {max(flink.live_mib for _, flink in both):,.0f} MiB after garbage collection."""),
+        "![CPU efficiency and peak memory of Streamkeeper and Flink, for each Nexmark query](docs/images/nexmark.svg)",
+        markdown.paragraph(f"""Flink ran in a warm JVM, with the mini-batch settings that Nexmark recommends and its state on the heap. Startup and planning
+            are excluded. Both engines read the same CSV files at parallelism 1, on {part.environment.machine}."""),
+    ])
+
+
+def replace_blocks(path: Path, blocks: dict[str, str]) -> str:
+    text = path.read_text(encoding="utf-8")
+    for name, content in blocks.items():
+        block = re.search(rf"(?s)<!-- {name} -->\n(.*?)<!-- /{name} -->", text)
+        if block is None:
+            raise ValueError(f"{path} lacks the markers <!-- {name} --> and <!-- /{name} -->")
+        text = f"{text[: block.start(1)]}{content}\n{text[block.end(1) :]}"
+    return text
+
+
+def pages(parts: dict[str, Part]) -> dict[Path, str]:
+    """The contents of the files that depend on the results."""
+    blocks = {name: section(name, part) for name, part in parts.items()} | ({"environment": environments(parts)} if parts else {})
+    files = {PAGE: replace_blocks(PAGE, blocks)}
+    if part := parts.get("nexmark"):
+        files |= {README: replace_blocks(README, {"headline": headline(part)}), CHART: chart.draw(part)}
+    return files

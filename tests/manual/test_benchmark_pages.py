@@ -1,0 +1,58 @@
+"""The benchmark suite publishes what it measured, and notices when two engines' results differ."""
+
+import sys
+from collections import Counter
+from xml.etree import ElementTree
+
+import pytest
+
+from harness.paths import ROOT
+
+sys.path.append(str(ROOT))
+
+from benches.suite import changelog, engines, inputs, nexmark, publish, results
+from benches.suite.results import Comparison, Environment, Part, Usage
+from benches.suite.settings import Settings
+
+ENVIRONMENT = Environment("2026-01-01", "2 cores", "Streamkeeper 0.1.0", 1.0, 60)
+
+
+def test_pages_are_current():
+    for path, text in publish.pages(results.load(publish.RESULTS)).items():
+        assert path.read_text(encoding="utf-8") == text, "run python -m benches.suite --publish benches/suite/results.json"
+
+
+def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
+    comparisons = [
+        Comparison("q0", 10**6, Usage(1, 30), Usage(4, 2000, 300), results.SAME),
+        Comparison("q6", 10**6, Usage(1, 5000), Usage(error="unsupported")),
+        Comparison("q9", 10**6, Usage(2, 1200), Usage(50, 4000, 1900), results.SAME),
+    ]
+    parts = {"nexmark": Part(ENVIRONMENT, "Flink 2.3.0", comparisons)}
+    results.save(tmp_path / "results.json", parts)
+    assert results.load(tmp_path / "results.json") == parts
+    pages = publish.pages(parts)
+    readme = " ".join(pages[publish.README].split())
+    for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "1,200 MiB", "1,900 MiB"]:
+        assert figure in readme
+    assert "Flink cannot run q6: `unsupported`" in pages[publish.PAGE]
+    assert "Flink cannot run it" in ElementTree.fromstring(pages[publish.CHART]).itertext()
+
+
+def test_retractions_and_upserts_leave_the_same_table():
+    retractions = ["+I[1, a]", "+I[2, b]", "-U[1, a]", "+U[1, c]", "-D[2, b]"]
+    upserts = [line for line in retractions if not line.startswith("-U")]
+    assert changelog.apply_changes(retractions) == changelog.apply_changes(upserts, key=(0,)) == Counter(["1, c"])
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [([], []), (["+I[1]"], ["+I[2]"]), (["+I[1]"], ["+I[1]", "+I[1]"]), (["+I[1]", "-D[2]"], ["+I[1]"])])
+def test_differences_are_found(ours, theirs):
+    assert changelog.compare("q", changelog.apply_changes(ours), changelog.apply_changes(theirs)) == results.DIFFERENT
+
+
+def test_nexmark_queries_run(binary, tmp_path):
+    settings = Settings(binary, tmp_path, scale=1, only="", flink_home=None, flink_everyday="")
+    ours, queries = engines.Streamkeeper(settings), inputs.nexmark_queries()
+    assert list(queries) == [f"q{number}" for number in range(23)]
+    errors = {name: ours.run(nexmark.prepare(settings, ours, query, 500)).error for name, query in queries.items()}
+    assert not {name: error for name, error in errors.items() if error}
