@@ -17,7 +17,7 @@ use crate::expr::aggregate::{Aggregate, aggregate};
 use crate::expr::bind::is_json;
 use crate::expr::types::is_string;
 use crate::expr::{self, ScalarExpr, literal_string};
-use crate::parser;
+use crate::parser::{self, walk};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, WindowSource};
 
@@ -286,7 +286,7 @@ impl Binder<'_> {
 }
 
 fn refuse_nested(expr: &ast::Expr) -> Result<(), SqlError> {
-    let nested = ast::visit_expressions(expr, |e: &ast::Expr| match e {
+    let nested = walk::expressions(expr, |e: &ast::Expr| match e {
         ast::Expr::Function(f) if is_aggregate(f) => std::ops::ControlFlow::Break(f.name.span()),
         _ => std::ops::ControlFlow::Continue(()),
     });

@@ -9,7 +9,7 @@ use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOpe
 use sqlparser::tokenizer::Span;
 
 use super::aggregate::is_aggregate;
-use crate::parser::parse_expression;
+use crate::parser::{parse_expression, walk};
 use crate::plan::correlated::SUBQUERY_COLUMN;
 
 /// Prefix of the columns of subqueries that are computed before an aggregation.
@@ -221,7 +221,7 @@ pub(super) fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
         )
     };
     let mut compared = parse_expression(&text).ok()?;
-    let _ = ast::VisitMut::visit(&mut compared, &mut OperandSubstitution { left, query });
+    let _ = walk::visit_mut(&mut compared, &mut OperandSubstitution { left, query });
     Some(Expr::Nested(Box::new(compared)))
 }
 
@@ -265,7 +265,7 @@ pub(super) fn visit_own_expressions<B>(
     visit: impl FnMut(&mut Expr) -> ControlFlow<B>,
 ) -> ControlFlow<B> {
     let mut visitor = OwnExpressions { order, visit, depth: 0, result: None };
-    let _ = ast::VisitMut::visit(expr, &mut visitor);
+    let _ = walk::visit_mut(expr, &mut visitor);
     visitor.result.map_or(ControlFlow::Continue(()), ControlFlow::Break)
 }
 

@@ -13,6 +13,7 @@ use super::time_travel::{named_table, point_in_time};
 use super::{Binder, ResolvedRelation, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
+use crate::parser::walk;
 use crate::plan::correlated::nested;
 use crate::plan::join::is_append_join;
 use crate::plan::spec::JoinKind;
@@ -496,7 +497,7 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
 
 /// Names the first subquery in a condition.
 pub(crate) fn refuse_subqueries(expr: &ast::Expr) -> Result<(), SqlError> {
-    let found = ast::visit_expressions(expr, |e: &ast::Expr| {
+    let found = walk::expressions(expr, |e: &ast::Expr| {
         let construct = match e {
             ast::Expr::InSubquery { negated: false, .. } => "IN with a subquery",
             ast::Expr::InSubquery { negated: true, .. } => "NOT IN with a subquery",

@@ -14,7 +14,7 @@ use super::scope::{Relation, Scope};
 use super::window::with_window;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::parser::plain_call;
+use crate::parser::{plain_call, walk};
 use crate::plan::Plan;
 use crate::plan::spec::WindowKind;
 
@@ -124,7 +124,7 @@ impl GroupWindow {
     /// Replaces the functions that tell this window; whether its time is among what they tell.
     fn put_into(&self, expr: &mut Expr) -> Result<bool, SqlError> {
         let mut tells_time = false;
-        let replaced = ast::visit_expressions_mut(expr, |part: &mut Expr| {
+        let replaced = walk::expressions_mut(expr, |part: &mut Expr| {
             let Some((name, args, span)) = call(part) else { return ControlFlow::Continue(()) };
             let Some((function, told)) = name.split_once('_') else { return ControlFlow::Continue(()) };
             let column = match told {

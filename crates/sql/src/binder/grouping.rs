@@ -11,6 +11,7 @@ use super::Binder;
 use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_bigint, literal_null};
+use crate::parser::walk;
 use crate::plan::{Column, Node, Plan, Schema, all_columns, column, same};
 
 /// Maximum number of grouping sets, which a CUBE of ten columns reaches.
@@ -136,7 +137,7 @@ impl Binder<'_> {
     ) -> Result<Vec<Vec<i64>>, SqlError> {
         let mut values: Vec<Vec<i64>> = Vec::new();
         for expr in exprs {
-            let replaced = ast::visit_expressions_mut(expr, |part: &mut Expr| {
+            let replaced = walk::expressions_mut(expr, |part: &mut Expr| {
                 let Expr::Function(function) = part else { return ControlFlow::Continue(()) };
                 let name = function.name.to_string().to_ascii_uppercase();
                 if !matches!(name.as_str(), "GROUPING" | "GROUPING_ID" | "GROUP_ID") {

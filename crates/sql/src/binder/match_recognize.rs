@@ -20,7 +20,7 @@ use super::window::is_timestamp;
 use crate::error::SqlError;
 use crate::expr::bind::{Scope as ExprScope, bind_expr};
 use crate::expr::{ScalarExpr, call, fold};
-use crate::parser::{WITHIN, parse_expression};
+use crate::parser::{WITHIN, parse_expression, walk};
 use crate::plan::pattern::{
     Condition, Expression, MatchReference, MatchValue, Pattern, PatternElement, SkipStrategy,
 };
@@ -229,7 +229,7 @@ impl MatchScope<'_, '_> {
     fn of_rows(&self, expr: &Expr) -> Result<(Option<usize>, Expr), SqlError> {
         let (mut expr, mut variable) = (expr.clone(), None);
         let text = expr.to_string();
-        let stripped = ast::visit_expressions_mut(&mut expr, |part: &mut Expr| {
+        let stripped = walk::expressions_mut(&mut expr, |part: &mut Expr| {
             let Expr::CompoundIdentifier(parts) = part else { return ControlFlow::Continue(()) };
             let Some(found) = parts.first().and_then(|name| self.variable(name)) else {
                 return ControlFlow::Continue(());

@@ -6,12 +6,13 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{self, Expr, Ident, Query, Spanned, TableFactor, Visit, Visitor};
+use sqlparser::ast::{Expr, Ident, Query, Spanned, TableFactor, Visitor};
 
 use super::aggregate::is_aggregate;
 use super::extraction::{ExtractedSubquery, Subquery, has_subquery};
 use super::scope::{Relation, Scope};
 use crate::expr::ScalarExpr;
+use crate::parser::walk;
 
 fn column_name(number: usize) -> String {
     format!("$enclosing{number}")
@@ -24,7 +25,7 @@ pub(super) fn lift(subqueries: &mut [ExtractedSubquery], scope: &Scope) -> Vec<E
         let (Subquery::Scalar(query) | Subquery::Exists(query) | Subquery::In(_, query)) =
             &mut extracted.subquery;
         let inner = relation_names(query);
-        let _: ControlFlow<()> = ast::visit_expressions_mut(query, |expr| {
+        let _: ControlFlow<()> = walk::expressions_mut(query, |expr| {
             if matches!(expr, Expr::Function(function) if is_aggregate(function))
                 && reads_only(expr, scope, &inner)
             {
@@ -53,7 +54,7 @@ pub(super) fn expose(calls: &[Expr], groups: &Scope, visible: &mut Scope) {
 /// by one of the `inner` names.
 fn reads_only(expr: &Expr, scope: &Scope, inner: &[String]) -> bool {
     let mut reads_any = false;
-    let other = ast::visit_expressions(expr, |part| match part {
+    let other = walk::expressions(expr, |part| match part {
         Expr::Identifier(_) => ControlFlow::Break(()),
         Expr::CompoundIdentifier(parts) => {
             let is_qualified = scope.resolve(parts).is_ok_and(|(_, taken)| taken > 1);
@@ -99,6 +100,6 @@ fn relation_names(query: &Query) -> Vec<String> {
         }
     }
     let mut names = Names(Vec::new());
-    let _ = query.visit(&mut names);
+    let _ = walk::visit(query, &mut names);
     names.0
 }

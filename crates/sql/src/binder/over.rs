@@ -23,6 +23,7 @@ use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::expr::aggregate::aggregate;
 use crate::expr::types::is_numeric;
+use crate::parser::walk;
 use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, same};
 
@@ -71,7 +72,7 @@ impl Binder<'_> {
         let mut calls: Vec<OverCall> = Vec::new();
         for item in items {
             let SelectListExpr::Text(expr) = &mut item.expr else { continue };
-            let replaced = ast::visit_expressions_mut(&mut **expr, |part: &mut Expr| {
+            let replaced = walk::expressions_mut(&mut **expr, |part: &mut Expr| {
                 let Expr::Function(function) = part else { return ControlFlow::Continue(()) };
                 let Some(over) = &function.over else { return ControlFlow::Continue(()) };
                 match self.over_call(function, over, &scope, windows) {

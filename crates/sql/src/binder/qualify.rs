@@ -2,11 +2,12 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{self, Expr, Spanned};
+use sqlparser::ast::{Expr, Spanned};
 
 use super::extraction::{Order, visit_own_expressions};
 use super::select::{SelectListExpr, SelectListItem};
 use crate::error::SqlError;
+use crate::parser::walk;
 
 /// The condition as an item, so that all that happens to the select list happens to it. Names of the select list stand for what they name
 /// there, also where the tables have such a column.
@@ -33,7 +34,7 @@ pub(super) fn item(condition: &Expr, items: &[SelectListItem]) -> Result<SelectL
     if let ControlFlow::Break(error) = written_out {
         return Err(error);
     }
-    let has_over = ast::visit_expressions(&expr, |part: &Expr| match part {
+    let has_over = walk::expressions(&expr, |part: &Expr| match part {
         Expr::Function(function) if function.over.is_some() => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),
     });

@@ -23,7 +23,7 @@ use super::{Binder, outer_aggregates, qualify};
 use crate::error::SqlError;
 use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};
-use crate::parser;
+use crate::parser::{self, walk};
 use crate::plan::{Column, Plan, column, same};
 
 /// One column of the select list.
@@ -251,7 +251,7 @@ impl Binder<'_> {
         aggregates: &mut Vec<BoundAggregate>,
     ) -> Result<(), SqlError> {
         let mut substitution = Substitution { binder: self, scope, keys, aggregates, unknown: None };
-        match ast::VisitMut::visit(expr, &mut substitution) {
+        match walk::visit_mut(expr, &mut substitution) {
             ControlFlow::Break(error) => Err(error),
             ControlFlow::Continue(()) => Ok(()),
         }
@@ -420,7 +420,7 @@ fn not_grouped(expr: &str, span: Span) -> SqlError {
 }
 
 pub(super) fn has_aggregate(expr: &Expr) -> bool {
-    let found = ast::visit_expressions(expr, |e: &Expr| match e {
+    let found = walk::expressions(expr, |e: &Expr| match e {
         Expr::Function(function) if is_aggregate(function) => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),
     });

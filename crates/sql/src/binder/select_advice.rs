@@ -5,11 +5,11 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{self, Expr, GroupByExpr, Select, SelectItem, Spanned, Value};
+use sqlparser::ast::{Expr, GroupByExpr, Select, SelectItem, Spanned, Value};
 use sqlparser::tokenizer::Span;
 
 use crate::error::SqlError;
-use crate::parser::to_sql;
+use crate::parser::{to_sql, walk};
 
 /// The error of binding `select`, with the remedy if there is one.
 pub(super) fn with_advice(mut error: SqlError, select: &Select) -> SqlError {
@@ -87,7 +87,7 @@ fn alias_advice(select: &Select, error: Span) -> Option<String> {
 
 /// The unqualified name at this source location.
 fn name_at(expr: &Expr, location: Span) -> Option<String> {
-    let found = ast::visit_expressions(expr, |part: &Expr| match part {
+    let found = walk::expressions(expr, |part: &Expr| match part {
         Expr::Identifier(name) if name.span == location => ControlFlow::Break(name.value.clone()),
         _ => ControlFlow::Continue(()),
     });

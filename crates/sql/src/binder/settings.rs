@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlparser::ast::{self, CastKind, Expr, Ident, ObjectName};
 use streamkeeper_types::schema::TypeKind;
 
-use crate::parser::data_type;
+use crate::parser::{data_type, walk};
 use crate::plan::Firing;
 use crate::plan::table::{Metadata, Table};
 
@@ -111,7 +111,7 @@ impl QuerySettings {
         if !self.legacy_casts {
             return expr;
         }
-        let _ = ast::visit_expressions_mut(expr.to_mut(), |part: &mut Expr| {
+        let _ = walk::expressions_mut(expr.to_mut(), |part: &mut Expr| {
             if let Expr::Cast { kind: kind @ CastKind::Cast, data_type: target, .. } = part {
                 *kind = CastKind::TryCast;
                 let named =

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{self, Expr, ObjectName, Spanned, TableVersion};
+use sqlparser::ast::{Expr, ObjectName, Spanned, TableVersion};
 use streamkeeper_types::schema::TypeKind;
 
 use super::scope::Scope;
@@ -12,6 +12,7 @@ use super::{Binder, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, fold};
 use crate::integer_columns::widen;
+use crate::parser::walk;
 use crate::plan::versions::projected_table;
 use crate::plan::{Plan, Table};
 
@@ -21,7 +22,7 @@ const AS_OF_OPTION: &str = "as-of-timestamp";
 /// The expression after AS OF, unless it refers to a time attribute, as that of a temporal join does.
 pub(super) fn point_in_time(version: &TableVersion) -> Option<&Expr> {
     let TableVersion::ForSystemTimeAsOf(expr) = version else { return None };
-    let attribute = ast::visit_expressions(expr, |part: &Expr| match part {
+    let attribute = walk::expressions(expr, |part: &Expr| match part {
         Expr::Identifier(_) | Expr::CompoundIdentifier(_) => ControlFlow::Break(()),
         Expr::Function(call) if call.name.to_string().eq_ignore_ascii_case("PROCTIME") => {
             ControlFlow::Break(())

@@ -19,7 +19,7 @@ use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
-use crate::parser::{is_json_function, plain_call};
+use crate::parser::{is_json_function, plain_call, walk};
 use crate::plan::Plan;
 use crate::plan::spec::JoinKind;
 use crate::udf::{UdfKind, UserFunction};
@@ -110,7 +110,7 @@ impl Binder<'_> {
             }
             _ => Ok(false),
         };
-        let found = ast::visit_expressions(query, |expr: &Expr| match is_aggregate(expr) {
+        let found = walk::expressions(query, |expr: &Expr| match is_aggregate(expr) {
             Ok(false) => ControlFlow::Continue(()),
             other => ControlFlow::Break(other),
         });
@@ -119,7 +119,7 @@ impl Binder<'_> {
             ControlFlow::Break(found) => found?,
         };
         let mut query = query.clone();
-        let written = ast::visit_expressions_mut(&mut query, |expr: &mut Expr| {
+        let written = walk::expressions_mut(&mut query, |expr: &mut Expr| {
             match is_aggregate(expr) {
                 Ok(true) => collect_group(expr),
                 Ok(false) => {}

@@ -6,7 +6,7 @@ use streamkeeper_types::schema::Field;
 use super::table::{CatalogTable, Column, set_options};
 use super::{Catalog, CatalogObject, Result};
 use crate::error::SqlError;
-use crate::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql};
+use crate::parser::{AlterTable, AlterView, ColumnPosition, TableElements, to_sql, walk};
 
 impl Catalog {
     /// `ALTER TABLE`. New computed columns have no type until the binder sets it.
@@ -268,7 +268,7 @@ fn check_unused(table: &CatalogTable, column: &Ident) -> Result<()> {
 
 fn mentions(expr: &sqlparser::ast::Expr, column: &str) -> bool {
     use std::ops::ControlFlow;
-    sqlparser::ast::visit_expressions(expr, |expr| {
+    walk::expressions(expr, |expr| {
         let first = match expr {
             sqlparser::ast::Expr::Identifier(ident) => Some(ident),
             sqlparser::ast::Expr::CompoundIdentifier(parts) => parts.first(),

@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{Expr, Ident, VisitMut, VisitorMut};
+use sqlparser::ast::{Expr, Ident, VisitorMut};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::table::{CatalogTable, Column, ColumnSource};
 use super::{CatalogView, ObjectPath};
-use crate::parser::{quote, to_sql};
+use crate::parser::{quote, to_sql, walk};
 
 /// A row of `DESCRIBE`. The fields are Flink's columns, in order; the `comment` column is shown only if some
 /// column has a comment.
@@ -56,7 +56,7 @@ fn expression(expr: &Expr) -> String {
         }
     }
     let mut expr = expr.clone();
-    let _ = expr.visit(&mut IdentifierQuoter);
+    let _ = walk::visit_mut(&mut expr, &mut IdentifierQuoter);
     to_sql(&expr)
 }
 

@@ -10,10 +10,11 @@ use sqlparser::ast::{BinaryOperator, Expr, Value, VisitMut, VisitorMut};
 
 use super::depth::MAX_UNBALANCED_CHAIN;
 use super::dialect::OR_VALUE;
+use super::walk;
 
 /// Balances the long chains in a query or an expression.
 pub(super) fn balance(tree: &mut impl VisitMut) {
-    let _: ControlFlow<()> = tree.visit(&mut ChainBalancer);
+    let _: ControlFlow<()> = walk::visit_mut(tree, &mut ChainBalancer);
 }
 
 struct ChainBalancer;

@@ -12,12 +12,13 @@ use sqlparser::ast::{
 };
 use sqlparser::tokenizer::Span;
 
+use super::walk;
 use crate::error::SqlError;
 
 /// Fails on the first clause that is not Flink's.
 pub(crate) fn check<T: Visit>(node: &T) -> Result<(), SqlError> {
     let mut check = DialectChecker { error: None };
-    let _ = node.visit(&mut check);
+    let _ = walk::visit(node, &mut check);
     check.error.map_or(Ok(()), Err)
 }
 

@@ -14,11 +14,12 @@ use sqlparser::ast::{
 use super::ast::*;
 use super::statement::SHOW;
 use super::tokens::WITHIN;
+use super::walk;
 
 /// Flink's text of a query or expression.
 pub fn to_sql<T: Clone + VisitMut + Display>(node: &T) -> String {
     let mut copy = node.clone();
-    if let ControlFlow::Break(canonical) = copy.visit(&mut PrintRewriter) {
+    if let ControlFlow::Break(canonical) = walk::visit_mut(&mut copy, &mut PrintRewriter) {
         return canonical;
     }
     let text = copy.to_string();

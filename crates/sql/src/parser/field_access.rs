@@ -8,11 +8,13 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::{AccessExpr, Expr, Ident, Value, VisitMut, visit_expressions_mut};
+use sqlparser::ast::{AccessExpr, Expr, Ident, Value, VisitMut};
+
+use super::walk;
 
 /// Normalizes all accesses in a query or an expression.
 pub(super) fn normalize(tree: &mut impl VisitMut) {
-    let _: ControlFlow<()> = visit_expressions_mut(tree, |expr| {
+    let _: ControlFlow<()> = walk::expressions_mut(tree, |expr| {
         if let Expr::CompoundFieldAccess { root, access_chain } = expr {
             let root = std::mem::replace(&mut **root, Expr::value(Value::Null));
             *expr = std::mem::take(access_chain).into_iter().fold(root, with_step);

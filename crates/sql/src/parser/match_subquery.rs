@@ -7,6 +7,7 @@ use sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, TableFactor, VisitMut, 
 use sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use super::tokens::{is_word, raw_word};
+use super::walk;
 
 /// Name of the wrapper function. Users cannot call it, because an identifier cannot contain `:`.
 const WRAPPER_FUNCTION: &str = "query:";
@@ -44,7 +45,7 @@ pub(super) fn wrap(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
 
 /// Undoes it in what has been read.
 pub(super) fn unwrap(tree: &mut impl VisitMut) {
-    let _: ControlFlow<()> = tree.visit(&mut SubqueryUnwrapper);
+    let _: ControlFlow<()> = walk::visit_mut(tree, &mut SubqueryUnwrapper);
 }
 
 struct SubqueryUnwrapper;

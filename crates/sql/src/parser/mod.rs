@@ -14,7 +14,8 @@
 //! - `accessors`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
 //!   [`table_argument`], [`map_elements`], [`clauses`];
 //! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
-//!   expressions.
+//!   expressions;
+//! - `walk`: traverses the AST.
 //!
 //! AST conventions that the binder relies on:
 //!
@@ -48,6 +49,7 @@ mod short_queries;
 mod statement;
 mod tokens;
 mod types;
+pub(crate) mod walk;
 
 use sqlparser::ast::{DataType as AstType, Expr, Query, Spanned as _};
 use streamkeeper_types::schema::DataType;

@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use sqlparser::ast::visit_relations_mut;
 use sqlparser::tokenizer::Token;
 
 use super::ast::*;
 use super::cursor::{Cursor, Result};
+use super::walk;
 use super::{alter, create};
 
 /// Parses one whole statement.
@@ -72,7 +72,7 @@ fn subscribe(c: &mut Cursor) -> Result<Statement> {
     c.take(&["TO"]);
     let table = c.name()?;
     let mut query = super::parse_query("SELECT * FROM t /*+ OPTIONS('scan.mode' = 'changes') */")?;
-    let _ = visit_relations_mut(&mut query, |name| {
+    let _ = walk::relations_mut(&mut query, |name| {
         name.clone_from(&table);
         ControlFlow::<()>::Continue(())
     });

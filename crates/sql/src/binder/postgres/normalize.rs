@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use sqlparser::ast::{
     self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, LimitClause, NamedWindowExpr,
     ObjectName, ObjectNamePart, OrderByExpr, OrderBySort, Query, Select, SelectItem, SetExpr, Spanned,
-    TableAlias, TableFactor, Value, VisitMut, VisitorMut, WindowFrameBound, WindowSpec, WindowType,
+    TableAlias, TableFactor, Value, VisitorMut, WindowFrameBound, WindowSpec, WindowType,
 };
 
 use super::aggregates::{self, SCHEMA};
@@ -20,12 +20,12 @@ use crate::binder::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::postgres::{ALL, ANY, PgType, SERIES, Target, arguments, cast_to, evaluate};
 use crate::integer_columns::widen;
-use crate::parser::parse_query;
+use crate::parser::{parse_query, walk};
 
 impl Binder<'_> {
     pub(super) fn normalized(&self, query: &Query) -> Result<Query> {
         let mut query = Query { settings: None, ..query.clone() };
-        match query.visit(&mut Normalizer { binder: self, ctes: BTreeSet::new() }) {
+        match walk::visit_mut(&mut query, &mut Normalizer { binder: self, ctes: BTreeSet::new() }) {
             ControlFlow::Break(error) => Err(*error),
             ControlFlow::Continue(()) => Ok(query),
         }
