@@ -26,7 +26,7 @@ MUTATIONS = [
     ("one task becomes two", "executor/reassign.rs", "(taken[s], chosen[n]) = (true, Some(s));", "chosen[n] = Some(s);"),
     ("large state is cut within a key group", "checkpoint/parts.rs", "bytes >= PART_BYTES && part.frames.last().is_some_and(|(last, _)| *last != key_group)", "bytes >= PART_BYTES"),
     ("all of a checkpoint is read", "checkpoint/storage.rs", "manifest.states.iter().filter(|entry| wanted(entry)) {", "manifest.states.iter().filter(|entry| wanted(entry) || !entry.object.is_empty()) {"),
-    ("a job deletes what it began with and did not claim", "checkpoint/storage.rs", "with_claimed && origin.claimed", "with_claimed"),
+    ("a job deletes what it began with and did not claim", "checkpoint/deletion.rs", "with_claimed && origin.claimed", "with_claimed"),
     ("who is ahead waits for nobody", "gate.rs", "if is_ahead || channel.aligned", "if channel.aligned"),
     ("a checkpoint waits for who is ahead", "gate.rs", "if !self.in_order || self.is_aligning() {", "if !self.in_order {"),
     ("the watermark of the first split is told before the others are there", "task/source.rs", "        if until.is_some() {\n            self.advance()?;", "        {\n            self.advance()?;"),

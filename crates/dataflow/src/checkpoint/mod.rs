@@ -5,7 +5,8 @@
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
-//! checkpoint refers to. `local_copy` caches a process's state on its own disk.
+//! checkpoint refers to, and `deletion` removes those that none needs. `local_copy` caches a process's state
+//! on its own disk.
 //!
 //! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sink
 //! commits. Only checkpoints that the pointer lists are complete; anything else in the directory is garbage
@@ -13,6 +14,7 @@
 
 mod chunked_upload;
 pub mod coordinator;
+mod deletion;
 #[doc(hidden)]
 pub mod flink;
 pub mod import;
