@@ -9,7 +9,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Value, json};
 
 use super::settings::WebhookFormat;
-use super::state::{AlertChange, AlertMessage, AlertPhase};
+use super::state::{Alert, AlertChange, AlertMessage, AlertPhase};
 
 /// Maximum number of alerts that a human-readable message lists individually.
 const MAX_LISTED_ALERTS: usize = 15;
@@ -55,24 +55,41 @@ fn key(sender: &ClusterIdentity, change: &AlertChange) -> String {
     format!("{}:{}:{}:{}", sender.cluster, change.alert.rule, change.alert.subject, change.alert.since_ms)
 }
 
+/// An alert as JSON: the fields that notifications and the REST API share, followed by `extra`.
+/// `consequences` counts, by rule, the alerts that this one has caused.
+#[doc(hidden)]
+pub fn alert_json(
+    alert: &Alert,
+    consequences: &BTreeMap<String, u32>,
+    extra: impl IntoIterator<Item = (&'static str, Value)>,
+) -> Value {
+    let rule = alert.rule();
+    let mut object = json!({
+        "rule": alert.rule,
+        "severity": alert.severity().name(),
+        "subject": alert.subject,
+        "text": alert.text,
+        "means": rule.map_or("", |rule| rule.means),
+        "change": rule.map_or("", |rule| rule.change),
+        "brings": consequences,
+    });
+    for (name, value) in extra {
+        object[name] = value;
+    }
+    object
+}
+
 /// Our own form, for webhooks and commands.
 pub(super) fn as_json(message: &AlertMessage, sender: &ClusterIdentity) -> Value {
     let alerts = message.changes.iter().map(|change| {
         let alert = &change.alert;
-        let rule = alert.rule();
-        json!({
-            "status": word(change.phase),
-            "rule": alert.rule,
-            "severity": alert.severity().name(),
-            "subject": alert.subject,
-            "text": alert.text,
-            "brings": change.brings,
-            "means": rule.map_or("", |rule| rule.means),
-            "change": rule.map_or("", |rule| rule.change),
-            "since": time(alert.since_ms),
-            "ended": (change.phase == AlertPhase::Resolved).then(|| time(change.at_ms)),
-            "key": key(sender, change),
-        })
+        let notification = [
+            ("status", json!(word(change.phase))),
+            ("since", json!(time(alert.since_ms))),
+            ("ended", json!((change.phase == AlertPhase::Resolved).then(|| time(change.at_ms)))),
+            ("key", json!(key(sender, change))),
+        ];
+        alert_json(alert, &change.brings, notification)
     });
     json!({
         "id": message.id,
@@ -226,7 +243,6 @@ fn alertmanager(change: &AlertChange, sender: &ClusterIdentity, now: i64) -> Val
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::state::Alert;
     use super::*;
 
     fn message(phases: &[AlertPhase]) -> AlertMessage {

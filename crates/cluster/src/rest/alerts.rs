@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster_alerts::message::alert_json;
 use streamkeeper_coordination::config::Scope;
 use streamkeeper_coordination::config::edit::{Edit, SchemaEdit, now};
 use streamkeeper_zookeeper::block_on;
@@ -50,30 +51,25 @@ pub(super) fn list(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
 }
 
 fn firing(alert: &Alert, shown: &AlertsSnapshot) -> Value {
-    let rule = alert.rule();
     let follows = |of: &&Alert| {
         of.follows.as_ref().is_some_and(|cause| cause.rule == alert.rule && cause.subject == alert.subject)
     };
-    let mut brings: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut consequences = BTreeMap::new();
     for of in shown.firing.iter().filter(follows) {
-        *brings.entry(&of.rule).or_default() += 1;
+        *consequences.entry(of.rule.clone()).or_default() += 1;
     }
     let silence = shown.silences.iter().filter(|silence| silence.chosen.has(alert));
-    json!({
-        "rule": alert.rule,
-        "severity": alert.severity().name(),
-        "subject": alert.subject,
-        "text": alert.text,
-        "since_ms": alert.since_ms,
-        "means": rule.map_or("", |rule| rule.means),
-        "change": rule.map_or("", |rule| rule.change),
-        "follows": alert.follows.as_ref().map(|cause| {
-            json!({ "rule": cause.rule, "subject": cause.subject, "ended_ms": cause.ended_ms })
-        }),
-        "brings": brings,
-        "acknowledged": alert.acknowledged.as_ref().map(person),
-        "silent_until_ms": silence.map(|silence| silence.until_ms).max(),
-    })
+    let cause = alert
+        .follows
+        .as_ref()
+        .map(|cause| json!({ "rule": cause.rule, "subject": cause.subject, "ended_ms": cause.ended_ms }));
+    let status = [
+        ("since_ms", json!(alert.since_ms)),
+        ("follows", json!(cause)),
+        ("acknowledged", json!(alert.acknowledged.as_ref().map(person))),
+        ("silent_until_ms", json!(silence.map(|silence| silence.until_ms).max())),
+    ];
+    alert_json(alert, &consequences, status)
 }
 
 fn person(person: &ActionAuthor) -> Value {
