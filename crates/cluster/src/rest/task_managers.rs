@@ -35,9 +35,9 @@ pub(super) fn find<'a>(view: &'a ClusterView, call: &RestRequest) -> Result<&'a 
     view.task_managers.iter().find(|t| t.id == id).ok_or_else(not_found)
 }
 
-/// Jobs, and how many tasks of each a TaskManager has.
+/// The jobs that have not ended, each with the number of its tasks on this TaskManager.
 fn tasks<'a>(view: &'a ClusterView, worker: &'a str) -> impl Iterator<Item = (&'a str, usize)> {
-    view.jobs.iter().map(move |job| {
+    view.jobs.iter().filter(|job| !job.state.is_terminal()).map(move |job| {
         let subtasks = job.vertices.iter().flat_map(|vertex| &vertex.subtasks);
         let here = subtasks.filter(|s| s.worker == worker && matches!(s.state, "RUNNING" | "FINISHED"));
         (job.id.as_str(), here.count())

@@ -88,6 +88,7 @@ fn each_row_of_a_query_arrives_once_whoever_leads_and_the_query_ends_when_all_ha
         client.ask(at);
         get_json(at, &path)["status"] == "FINISHED"
     });
+    assert_eq!(get_json(at, "/taskmanagers")["taskmanagers"][0]["assignedTasks"], 0, "the job has ended");
 }
 
 #[test]
