@@ -2,7 +2,7 @@
 
 import { request, extension, post } from "./api.js";
 import { runOperation, confirm, notifySuccess } from "./dialog.js";
-import { button, el, field, table } from "./dom.js";
+import { button, el, field, table, withCode } from "./dom.js";
 import { firingAlerts } from "./firing.js";
 import { ruleGroups } from "./rules.js";
 
@@ -26,7 +26,7 @@ const addReceiver = async (kind, refresh) => {
       field(
         "URL",
         input("url", "https://…", { type: "url" }),
-        "Visible to all users. For a secret URL, use `streamkeeper alerts set --webhook-file`.",
+        withCode("Visible to all users. For a secret URL, use `streamkeeper alerts set --webhook-file`."),
       ),
       field("Message format", select("shape", ["json", "slack", "teams", "pagerduty", "alertmanager"])),
     ],
@@ -37,7 +37,7 @@ const addReceiver = async (kind, refresh) => {
     ],
   }[kind]();
   const allFields = [
-    field("Name", input("name", "chat", { pattern: "[\\w\\-]+" })),
+    field("Name", input("name", kind === "email" ? "mail" : "chat", { pattern: "[\\w\\-]+" })),
     ...fields,
     field("Minimum severity", select("severity", ["warning", "error"])),
   ];

@@ -98,8 +98,8 @@ const MAX_CACHED_NAMES = 1000;
 const loadJobNames = async (ids) => {
   if (names.size > MAX_CACHED_NAMES) names.clear();
   const unknown = ids.filter((id) => !names.has(id));
-  const found = await Promise.all(unknown.map((id) => request(extension(`overview?limit=1&search=${id}`)).catch(() => ({ jobs: [] }))));
-  found.forEach(({ jobs: [job] }, at) => job && names.set(unknown[at], job.name));
+  const found = await Promise.all(unknown.map((id) => request("jobs/" + id).catch(() => null)));
+  found.forEach((job, at) => job && names.set(unknown[at], job.name));
 };
 
 export const taskManager = async (id, refresh) => {

@@ -146,5 +146,8 @@ export const table = (columns, rows, empty = "None.", isData = false) => {
 
 export const text = (content, css) => el("div", { class: "scroll", tabindex: 0 }, el("pre", { class: css }, content));
 
+/** Renders the parts between backticks as code. */
+export const withCode = (text) => text.split("`").map((part, at) => (at % 2 === 1 ? el("code", {}, part) : part));
+
 /** A labelled form field. */
 export const field = (name, input, help) => el("label", { class: "field" }, el("span", {}, name), input, help && el("small", { class: "dim" }, help));

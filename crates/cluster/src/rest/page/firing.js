@@ -2,7 +2,7 @@
 
 import { extension, post } from "./api.js";
 import { confirm, notifySuccess } from "./dialog.js";
-import { button, el, field, link } from "./dom.js";
+import { button, el, field, link, withCode } from "./dom.js";
 import { shortTime } from "./format.js";
 import { splitAlert } from "./names.js";
 
@@ -32,7 +32,7 @@ const acknowledge = async (alert, refresh) => {
     await postAction("acknowledge", alert, { comment });
     notifySuccess("The alert is acknowledged.");
   };
-  const message = [el("p", {}, alert.text), "Reminders stop. Receivers are still notified when the alert resolves."];
+  const message = [el("p", {}, headlineOf(alert.text)), "Reminders stop. Receivers are still notified when the alert resolves."];
   const comment = field("Comment", el("input", { name: "comment", placeholder: "optional" }));
   if (await confirm("Acknowledge alert", message, "Acknowledge", [comment], { perform })) refresh();
 };
@@ -46,7 +46,7 @@ const silence = async (alert, refresh) => {
     field("Duration", el("input", { name: "time", value: "2 h", required: true }), "such as 30 min or 2 h; 0 s ends a silence"),
     field("Comment", el("input", { name: "comment" })),
   ];
-  if (await confirm("Silence alert", alert.text, "Silence", fields, { perform })) refresh();
+  if (await confirm("Silence alert", headlineOf(alert.text), "Silence", fields, { perform })) refresh();
 };
 
 const resolve = async (alert, refresh) => {
@@ -54,7 +54,7 @@ const resolve = async (alert, refresh) => {
     await postAction("resolve", alert, {});
     notifySuccess("The alert is resolved.");
   };
-  const message = [el("p", {}, alert.text), "The alert and its consequences resolve. It fires again if its condition still holds after ten minutes."];
+  const message = [el("p", {}, headlineOf(alert.text)), "The alert and its consequences resolve. It fires again if its condition still holds after ten minutes."];
   if (await confirm("Resolve alert", message, "Resolve", [], { perform })) refresh();
 };
 
@@ -63,9 +63,6 @@ const muteStatus = (alert) => [
     `Acknowledged by ${alert.acknowledged.by} at ${shortTime(alert.acknowledged.at_ms)}${alert.acknowledged.comment ? `: ${alert.acknowledged.comment}` : ""}. `,
   alert.silent_until_ms > Date.now() && `Silenced until ${shortTime(alert.silent_until_ms)}.`,
 ];
-
-/** Renders the parts between backticks as code. */
-const withCode = (text) => text.split("`").map((part, at) => (at % 2 === 1 ? el("code", {}, part) : part));
 
 const card = (alert, followers, canAct, refresh) => {
   const access = { needs: "operate" };

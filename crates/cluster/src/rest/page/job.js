@@ -2,14 +2,14 @@
 
 import { request, extension } from "./api.js";
 import { checkpointTab } from "./checkpoints.js";
-import { button, el, figures, link, state, banner, table, tabs } from "./dom.js";
+import { button, el, figures, link, state, banner, table, tabs, withCode } from "./dom.js";
 import { openRestore, openUpgrade } from "./editor.js";
 import { eventTable } from "./events.js";
 import { headlineOf, withoutJobName } from "./firing.js";
 import { duration, lag, shortTime, number, time } from "./format.js";
 import { graph } from "./graph.js";
 import { bottleneck, loadOf } from "./load.js";
-import { shortName } from "./names.js";
+import { shortName, splitAlert } from "./names.js";
 import { cancel, checkpoint, rescale, runAgain, savepoint, stop } from "./operations.js";
 import { alertCauses } from "./status.js";
 import { settingsTab } from "./settings.js";
@@ -59,6 +59,12 @@ const heading = (job, jobAlerts) => {
   ];
 };
 
+const alertBanner = ({ severity, text, change }) => {
+  const { headline, details } = splitAlert(text);
+  const more = el("small", {}, details && `${details}. `, "Remedy: ", withCode(change));
+  return banner(severity === "error" ? "bad" : "warn", [el("b", {}, withoutJobName(headline)), " ", more]);
+};
+
 /** Banners for the job's alerts, its errors and its bottleneck. */
 const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   // These alerts explain a bottleneck better than the latest metrics do.
@@ -72,9 +78,7 @@ const problemBanners = (job, jobAlerts, loads, showsTasks) => {
   return el(
     "div",
     {},
-    shownAlerts.map((one) =>
-      banner(one.severity === "error" ? "bad" : "warn", [el("b", {}, withoutJobName(one.text)), " ", el("small", {}, `Remedy: ${one.change}`)]),
-    ),
+    shownAlerts.map(alertBanner),
     others.map((problem) => banner(job.state === "FAILED" ? "bad" : "warn", el("b", {}, problem))),
     slow &&
       banner(
@@ -138,7 +142,7 @@ const failuresOf = async (job) => {
   return [
     table(
       ["Time", "Task", "TaskManager", "Exception"],
-      found.exceptionHistory.entries.map((one) => [time(one.timestamp), one.taskName, one.taskManagerId, el("pre", {}, one.stacktrace)]),
+      found.exceptionHistory.entries.map((one) => [time(one.timestamp), one.taskName ?? "the whole job", one.taskManagerId, el("pre", {}, one.stacktrace)]),
       "No failures since this JobManager became the leader.",
     ),
   ];
