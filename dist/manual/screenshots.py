@@ -71,6 +71,12 @@ INSERT INTO top_cards SELECT window_end, card, total FROM (
 ) WHERE position <= 10;
 """,
 }
+# Only for a review: its alert would replace the backpressure in the manual's picture of the front page.
+FAILED_JOB = "e2a7c51b90d84f63a1b5c8d70e3f9246"
+FAILING_SCRIPT = """
+SET 'pipeline.name' = 'shop-ratios';
+INSERT INTO scores SELECT card, card / (shop - 1) FROM payments;
+"""
 QUERY = "SELECT 'Shop ' || CAST(shop AS STRING) AS shop, total\nFROM sales\nORDER BY total DESC;"
 
 
@@ -80,12 +86,14 @@ class View(NamedTuple):
     pattern: str
     # A script to run in the SQL editor.
     script: str = ""
+    # Links and buttons to click after that.
+    clicks: tuple[str, ...] = ()
 
 
 MANUAL_VIEWS = {
-    "jobs": View("", "fraud-scoring is backpressured"),
+    "jobs": View("", "fraud-scoring is backpressured|has failed"),
     "job": View(f"jobs/{HEALTHY_JOB}", "Throughput"),
-    "sql": View("sql", "6 rows · complete", QUERY),
+    "sql": View("sql", "6 rows · complete", QUERY, ("Chart",)),
     "table": View('tables/["default_database","sales"]', r"shop\s+payments\s+total"),
 }
 ALL_VIEWS = MANUAL_VIEWS | {
@@ -102,31 +110,49 @@ ALL_VIEWS = MANUAL_VIEWS | {
     "cluster": View("cluster", "Metrics"),
     "zookeeper": View("zookeeper", "Children"),
     "log": View("logs/jobmanager/standalone-0.log", "Follow"),
+    "task": View(f"jobs/{SLOW_JOB}/task/1", "Throughput"),
+    "failures": View(f"jobs/{FAILED_JOB}/failures", "Exception"),
+    "taskmanager": View("taskmanagers/{taskmanager}", "slots free"),
+    "sql-error": View("sql", "not found", "SELECT shop, totl FROM sales;"),
+    "dialog-drain": View("taskmanagers/{taskmanager}", "slots free", clicks=("Drain",)),
+    "dialog-document": View("configuration/shared/rules", "History", clicks=("Edit",)),
+    "dialog-rule": View("alerts", "Receivers", clicks=("JobManagers 3 rules", "Edit")),
+}
+ALL_VIEWS |= {
+    f"dialog-{label.lower().replace(' ', '-')}": View(route, label, clicks=(label,))
+    for route, labels in {
+        f"jobs/{HEALTHY_JOB}/sql": ("Savepoint", "Rescale", "Stop", "Cancel"),
+        "alerts": ("Add webhook", "Add email", "Silence"),
+    }.items()
+    for label in labels
 }
 
 
-def start_demo(cluster: Standalone) -> None:
+def start_demo(cluster: Standalone, jobs: dict[str, str]) -> None:
     def streamkeeper(*arguments: str) -> None:
         subprocess.run([cluster.binary, *arguments, "-m", cluster.rest], cwd=cluster.directory, check=True)
 
     Path(cluster.directory, "model.py").write_text(MODEL)
     streamkeeper("config", "set", "shared/rules", '{"limit": 900}')
     streamkeeper("run", "--detached", "-e", CATALOG)
-    for job, script in JOBS.items():
+    for job, script in jobs.items():
         streamkeeper("run", "--detached", "-e", script, "-p", "2", "--job-id", job)
 
 
 def capture(browser: Browser, view: View) -> Image.Image:
+    browser.js("document.querySelector('dialog')?.close()")
     browser.js("(document.getElementById('view').replaceChildren(), location.hash = '#/' + arguments[0])", view.route)
     if view.script:
         browser.write("//textarea", view.script)
         browser.click("Run")
     browser.see(view.pattern, seconds=60)
-    if view.script:
-        browser.click("Chart")
+    for label in view.clicks:
+        browser.click(label)
     # Charts are drawn in the frame after their layout.
     browser.run("document.activeElement.blur(); scrollTo(0, 0); requestAnimationFrame(() => requestAnimationFrame(arguments[0]))")
-    size = browser.js("document.body.getBoundingClientRect()")
+    # A dialog is centred in the window, however long the page behind it is.
+    window = "({ width: innerWidth, height: innerHeight })"
+    size = browser.js(f"document.querySelector('dialog') ? {window} : document.body.getBoundingClientRect()")
     clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}
     screenshot = browser.cdp("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
     return Image.open(io.BytesIO(base64.b64decode(screenshot["data"]))).convert("RGB")
@@ -146,15 +172,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--review", type=Path, metavar="DIRECTORY")
+    parser.add_argument("--view", action="append", choices=ALL_VIEWS, help="review only this view; may be repeated")
     arguments = parser.parse_args()
-    directory, views, screens = ROOT / "docs/images", MANUAL_VIEWS, {"": (*DESKTOP, False)}
+    directory, jobs, views, screens = ROOT / "docs/images", JOBS, MANUAL_VIEWS, {"": (*DESKTOP, False)}
     if arguments.review:
-        directory, views = arguments.review, ALL_VIEWS
+        directory, jobs, views = arguments.review, JOBS | {FAILED_JOB: FAILING_SCRIPT}, ALL_VIEWS
+        views = {name: views[name] for name in arguments.view or views}
         sizes = {"desktop": DESKTOP, "phone": PHONE}
         screens = {f"-{name}-{theme}": (*size, theme == "dark") for name, size in sizes.items() for theme in ("light", "dark")}
     directory.mkdir(parents=True, exist_ok=True)
     with Standalone(arguments.binary, slots=8, keys=SETTINGS) as cluster:
-        start_demo(cluster)
+        start_demo(cluster, jobs)
+        taskmanager = cluster.ask("/taskmanagers")[1]["taskmanagers"][0]["id"]
         time.sleep(WARM_UP_S)
         with Browser(cluster.directory) as browser:
             browser.cdp("Emulation.setScrollbarsHidden", hidden=True)
@@ -162,7 +191,12 @@ def main() -> None:
             for suffix, screen in screens.items():
                 browser.device(*screen)
                 for name, view in views.items():
-                    save(capture(browser, view), directory / f"{name}{suffix}.png")
+                    route = view.route.format(taskmanager=taskmanager)
+                    image, path = capture(browser, view._replace(route=route)), directory / f"{name}{suffix}.png"
+                    if arguments.review:
+                        image.save(path, compress_level=1)
+                    else:
+                        save(image, path)
             if errors := browser.complaints():
                 raise RuntimeError("\n".join(errors))
 
