@@ -25,8 +25,13 @@ impl CheckStatus {
         match self {
             Self::Ok => "ok",
             Self::NotOk => "not ok",
-            Self::Unknown => "cannot be told",
+            Self::Unknown => "unknown",
         }
+    }
+
+    /// The value of `state` in the JSON output. Scripts compare it, so it stays as released.
+    fn json_value(self) -> &'static str {
+        if self == Self::Unknown { "cannot be told" } else { self.name() }
     }
 }
 
@@ -240,22 +245,22 @@ pub(super) fn wrong(items: &[ChecklistItem]) -> usize {
     items.iter().filter(|item| item.state == CheckStatus::NotOk).count()
 }
 
-/// For people.
+/// The checklist as a human-readable table.
 pub(super) fn as_text(items: &[ChecklistItem]) -> String {
     let line = |item: &ChecklistItem| {
         let change = if item.change.is_empty() {
             String::new()
         } else {
-            format!("{:27}change: {}\n", "", item.change)
+            format!("{:20}change: {}\n", "", item.change)
         };
-        format!("{:14}  {:9}  {}\n{change}", item.state.name(), item.check, item.seen)
+        format!("{:7}  {:9}  {}\n{change}", item.state.name(), item.check, item.seen)
     };
     items.iter().map(line).collect()
 }
 
-/// For scripts.
+/// The checklist as JSON.
 pub(super) fn as_json(items: &[ChecklistItem]) -> String {
-    let of = |item: &ChecklistItem| json!({ "state": item.state.name(), "check": item.check, "seen": item.seen, "change": item.change });
+    let of = |item: &ChecklistItem| json!({ "state": item.state.json_value(), "check": item.check, "seen": item.seen, "change": item.change });
     format!("{}\n", json!({ "security": items.iter().map(of).collect::<Vec<_>>() }))
 }
 

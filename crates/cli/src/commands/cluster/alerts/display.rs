@@ -17,14 +17,14 @@ fn alert_as_text(alert: &Value) -> String {
     let mut lines = format!("{severity:7}  {rule}: {}\n", one_line(seen));
     let mut line = |word: &str, text: String| lines.push_str(&format!("         {word:7} {text}\n"));
     line("since", format!("{} (UTC)", time(number(alert, "since_ms"))));
-    let brings: Vec<String> = alert["brings"]
+    let consequences: Vec<String> = alert["brings"]
         .as_object()
         .into_iter()
         .flatten()
         .map(|(rule, count)| format!("{count} x {rule}"))
         .collect();
-    if !brings.is_empty() {
-        line("brings", brings.join(", "));
+    if !consequences.is_empty() {
+        line("causing", consequences.join(", "));
     }
     if let Some(cause) = alert["follows"]["rule"].as_str() {
         let is_over = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is resolved" };
@@ -135,7 +135,7 @@ mod tests {
         let told = json!({ "causes": [cause], "firing": [cause, slots] });
         let text = as_text(&told, false);
         assert!(text.starts_with("error    taskmanager-lost: one is gone\n         since "), "{text}");
-        assert!(text.contains("brings  60 x slots\n") && text.contains("by ann: on it\n"), "{text}");
+        assert!(text.contains("causing 60 x slots\n") && text.contains("by ann: on it\n"), "{text}");
         assert!(
             !text.contains("from taskmanager-lost") && as_text(&told, true).contains("from taskmanager-lost")
         );
