@@ -276,7 +276,8 @@ mod tests {
         // Long enough for the bound alone to end it.
         let hour = Duration::from_secs(3600);
         let (a, inbox) = open(a, Heartbeat { interval: hour, timeout: hour });
-        let large = vec![0u8; 8 << 20];
+        // Text is encoded with one copy, and a `Vec` byte by byte, which takes seconds in a debug build.
+        let large = "x".repeat(8 << 20);
         for _ in 0..12 {
             a.send(&large);
         }

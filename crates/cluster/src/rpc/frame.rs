@@ -88,6 +88,6 @@ mod tests {
         assert_eq!(refused(&[0, 0, 0, 2, 7, 7]), io::ErrorKind::InvalidData, "a byte too many");
         assert_eq!(refused(&[0, 0, 0, 0]), io::ErrorKind::InvalidData, "empty");
         assert_eq!(refused(&[0, 0, 0, 2, 7]), io::ErrorKind::UnexpectedEof, "cut off");
-        assert!(encode(&vec![0u8; MAX_FRAME_BYTES]).is_err());
+        assert!(encode(&"x".repeat(MAX_FRAME_BYTES)).is_err());
     }
 }
