@@ -183,7 +183,7 @@ impl ExchangeSimulation {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(100, 1000) as u32))]
 
     #[test]
     fn all_arrives_in_order_within_the_credit_and_nobody_waits_forever(steps in steps()) {

@@ -274,9 +274,9 @@ fn transcript(
 
 /// Compares the two paths on the inputs that `generate` returns, with their format, projection and columns.
 fn compare(generate: impl Fn(&mut Generator) -> ((Format, Vec<usize>), Vec<Field>, String)) {
-    let seeds = std::env::var("STREAMKEEPER_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
+    let seeds = streamkeeper_test_rounds::seeds(100, 1000);
     let mut rows = 0;
-    for seed in 0..seeds {
+    for seed in seeds.clone() {
         let mut generator = Generator::new(seed);
         let ((format, projection), columns, text) = generate(&mut generator);
         let step = generator.pick(&[37, 500, 1 << 20]);
@@ -289,7 +289,7 @@ fn compare(generate: impl Fn(&mut Generator) -> ((Format, Vec<usize>), Vec<Field
         assert!(fast == general, "seed {seed}: {difference:#?}\n{format:?}\n{columns:?}\n{text}");
         rows += fast.iter().filter(|event| event.contains("I[") || event.contains("U[")).count() as u64;
     }
-    assert!(rows > 5 * seeds, "only {rows} rows were valid");
+    assert!(rows > 5 * (seeds.end - seeds.start), "only {rows} rows were valid");
 }
 
 #[test]

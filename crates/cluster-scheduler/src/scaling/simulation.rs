@@ -12,8 +12,6 @@ use super::autoscaler::{Autoscaler, Decision, Obstacle};
 use super::load::{JobSample, SubtaskSample, VertexRole, VertexSample};
 use super::settings::{ScalingSettings, configuration};
 
-const SEEDS: u64 = 12;
-
 const SOURCE: usize = 0;
 const KEYED: usize = 1;
 const SINK: usize = 2;
@@ -233,9 +231,7 @@ impl Model {
 }
 
 fn for_each_seed(keys: &[(&str, &str)], scenario: impl Fn(&mut Model)) {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-    let all = 0..SEEDS.max(number("STREAMKEEPER_SEEDS").unwrap_or(0) / 10);
-    for seed in number("STREAMKEEPER_SEED").map_or(all, |seed| seed..seed + 1) {
+    for seed in streamkeeper_test_rounds::seeds(12, 100) {
         let run = std::panic::AssertUnwindSafe(|| scenario(&mut Model::new(seed, keys)));
         assert!(std::panic::catch_unwind(run).is_ok(), "`STREAMKEEPER_SEED={seed}` repeats this failure");
     }

@@ -206,7 +206,7 @@ fn batches_and_restores_change_nothing() {
     calls.push(AggregateCall { filter: Some(3), ..call(&input, Sum, &[1], true) });
     for changelog in [false, true] {
         let make = || GroupAggregate::new(spec(&[0, 2], calls.clone(), changelog));
-        for seed in 0..24 {
+        for seed in streamkeeper_test_rounds::seeds(8, 60) {
             let mut random = Random(seed);
             let lines = random_rows(&mut random, changelog);
             let lines = lines.iter().map(String::as_str).collect::<Vec<_>>();

@@ -191,7 +191,7 @@ fn batch_join(spec: &RegularJoinSpec, [left, right]: &[Vec<Row>; 2]) -> Vec<Stri
 fn regular_join_adds_up_to_the_batch_join_whatever_happens_in_between() {
     let kinds =
         [JoinKind::Inner, JoinKind::Left, JoinKind::Right, JoinKind::Full, JoinKind::Semi, JoinKind::Anti];
-    for seed in 0..60u64 {
+    for seed in streamkeeper_test_rounds::seeds(24, 120) {
         let mut random = Random(seed);
         let changelog = [random.below(3) > 0, random.below(3) > 0, true];
         let spec = spec(kinds[seed as usize % 6], seed % 12 >= 6, changelog);

@@ -171,7 +171,7 @@ fn rows_of_the_left_keep_their_kinds() {
 
 #[test]
 fn what_is_taken_back_is_what_was_given_however_late() {
-    for seed in 0..24u64 {
+    for seed in streamkeeper_test_rounds::seeds(8, 60) {
         let mut random = Random(seed);
         let kind = [JoinKind::Inner, JoinKind::Left][seed as usize % 2];
         let spec = TemporalJoinSpec { left_changelog: true, ..spec(kind, true) };

@@ -47,7 +47,7 @@ pub(crate) fn spec() -> MatchSpec {
 
 #[test]
 fn restores_and_other_borders_of_batches_change_nothing() {
-    for seed in 0..30 {
+    for seed in streamkeeper_test_rounds::seeds(10, 100) {
         let mut random = Random(seed);
         let mut cluster = Cluster::new(|| MatchRecognize::new(spec()), &[&[0]], 1);
         let mut alone = Harness::open(MatchRecognize::new(spec())).unwrap();

@@ -66,7 +66,7 @@ fn text(row: &Row) -> String {
 fn frames_in_the_order_of_time_equal_a_sort_whatever_happens_in_between() {
     let frames =
         [(true, None), (false, None), (true, Some(0)), (true, Some(3)), (false, Some(0)), (false, Some(40))];
-    for seed in 0..60 {
+    for seed in streamkeeper_test_rounds::seeds(24, 120) {
         let mut random = Random(seed);
         let (rows_clause, before) = frames[seed as usize % frames.len()];
         let start = before.map_or(Bound::Unbounded, |before: i64| Bound::Offset(-before));

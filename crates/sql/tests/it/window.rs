@@ -352,7 +352,7 @@ fn a_restore_at_another_parallelism_changes_no_row() {
             many(&input)
         };
         let make = || WindowAggregate::new(spec(kind, &[0], calls.clone()));
-        for seed in 0..20 {
+        for seed in streamkeeper_test_rounds::seeds(8, 60) {
             let mut random = Random(seed * 4 + number as u64);
             let steps = steps(&mut random);
             let mut expected = Vec::new();
@@ -406,7 +406,7 @@ fn two_phases_give_the_rows_of_one() {
             [Count, Sum, Avg, Min, Max].map(|function| call(&input, function, &[1], false)).to_vec();
         calls.push(call(&input, Sum, &[1], true));
         let spec = || spec(kind, &[0], calls.clone());
-        for seed in 0..20 {
+        for seed in streamkeeper_test_rounds::seeds(8, 60) {
             let mut random = Random(seed * 3 + number as u64);
             let mut one = Harness::open(WindowAggregate::new(spec())).unwrap();
             let mut locals = [0, 1].map(|_| Harness::open(LocalWindowAggregate::new(spec())).unwrap());

@@ -86,9 +86,7 @@ fn row(random: &mut Random, time: i64) -> String {
 
 #[test]
 fn late_rows_gaps_retractions_and_restores_give_the_windows_of_the_rows() {
-    // One seed here costs as much as 25 of the other simulations.
-    let seeds = std::env::var("STREAMKEEPER_SEEDS").map_or(4, |seeds| seeds.parse::<u64>().unwrap() / 25);
-    for seed in 0..seeds {
+    for seed in streamkeeper_test_rounds::seeds(4, 40) {
         let (mut random, changelog) = (Random(seed), seed % 2 == 1);
         let make = || operator(WindowKind::Hop { slide_ms: SLIDE, size_ms: SIZE, offset_ms: 0 }, changelog);
         let mut hop = Harness::open(make()).unwrap();

@@ -120,17 +120,15 @@ fn killed_in_every_phase_of_a_checkpoint() {
     let expected = undisturbed();
     let points =
         ["aligning", "state-written", "manifest-written", "pointer-written", "before-commit", "after-commit"];
-    for point in points {
-        for nth in [1, 3] {
-            let directory = tempfile::tempdir().expect("temp dir");
-            let sql = job(directory.path(), Some(RATE));
-            let output = start(&sql, directory.path(), "2", Some(&format!("{point}:{nth}")))
-                .wait_with_output()
-                .expect("it ends");
-            assert!(!output.status.success(), "the process should have died at {point}");
-            finish(&sql, directory.path());
-            check(directory.path(), &expected, &format!("died at {point}, {nth}"));
-        }
+    for (point, nth) in streamkeeper_test_rounds::pairs(&points, &[3, 1]) {
+        let directory = tempfile::tempdir().expect("temp dir");
+        let sql = job(directory.path(), Some(RATE));
+        let output = start(&sql, directory.path(), "2", Some(&format!("{point}:{nth}")))
+            .wait_with_output()
+            .expect("it ends");
+        assert!(!output.status.success(), "the process should have died at {point}");
+        finish(&sql, directory.path());
+        check(directory.path(), &expected, &format!("died at {point}, {nth}"));
     }
 }
 

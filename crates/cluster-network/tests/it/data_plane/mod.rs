@@ -17,24 +17,11 @@ mod scenario;
 mod source;
 mod world;
 
-use std::ops::Range;
-
 use self::scenario::{Distribution, OperatorSpec, Scenario, SourceSpec};
 use self::world::{Summary, World};
 
 /// A run of many seeds stops after so many have failed.
 const MAX_VIOLATIONS: usize = 10;
-
-fn seeds() -> Range<u64> {
-    let number = |text: &str| text.parse::<u64>().expect("a seed is a number");
-    if let Ok(seed) = std::env::var("STREAMKEEPER_SEED") {
-        println!("{:?}", Scenario::draw(number(&seed)));
-        return number(&seed)..number(&seed) + 1;
-    }
-    let seeds = std::env::var("STREAMKEEPER_SEEDS").unwrap_or_else(|_| "300".into());
-    let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
-    number(first)..number(end)
-}
 
 fn run(seed: u64) -> Result<Summary, String> {
     World::new(Scenario::draw(seed), seed).run().map_err(|violation| format!("seed {seed}: {violation}"))
@@ -42,7 +29,10 @@ fn run(seed: u64) -> Result<Summary, String> {
 
 #[test]
 fn jobs_terminate_with_each_row_delivered_once() {
-    let seeds = seeds();
+    if let Some(seed) = streamkeeper_test_rounds::single_seed() {
+        println!("{:?}", Scenario::draw(seed));
+    }
+    let seeds = streamkeeper_test_rounds::seeds(100, 1000);
     let (mut runs, mut violations) = (Vec::new(), Vec::new());
     for seed in seeds.clone() {
         match run(seed) {

@@ -5,9 +5,9 @@
 
 use streamkeeper_coordination::drains::DrainRequest;
 
+use super::STEPS;
 use super::job::TOTAL_NUMBERS;
 use super::world::Simulation;
-use super::{STEPS, number};
 use crate::lock::lock;
 
 impl Simulation {
@@ -95,11 +95,11 @@ impl Simulation {
 }
 
 /// Runs `test` on a fresh simulation for every `stride`th seed. Even seeds have a job of fixed parallelism.
-fn for_each_seed(default: u64, stride: usize, test: fn(Simulation)) {
-    if let Some(seed) = number("STREAMKEEPER_SEED") {
+fn for_each_seed(quick: u64, stride: usize, test: fn(Simulation)) {
+    if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         return test(Simulation::new(seed, true));
     }
-    for seed in (0..default.max(number("STREAMKEEPER_SEEDS").unwrap_or(0) / 5)).step_by(stride) {
+    for seed in streamkeeper_test_rounds::seeds(quick, 200).step_by(stride) {
         let outcome = std::panic::catch_unwind(|| test(Simulation::new(seed, false)));
         assert!(outcome.is_ok(), "seed {seed} fails; `STREAMKEEPER_SEED={seed}` runs it alone");
     }

@@ -32,8 +32,6 @@ pub(super) use self::random::Random;
 use self::world::Simulation;
 
 /// Enough seeds to catch each mutation of `tests/mutations.py` that this simulation covers.
-const SEEDS: u64 = 400;
-
 const STEPS: usize = 4000;
 
 /// Runs a seed; gives what has come of it: epochs, checkpoints, attempts and rescales.
@@ -44,19 +42,16 @@ fn simulate(seed: u64, tell: bool) -> [u64; 4] {
     world.outcome()
 }
 
-fn number(key: &str) -> Option<u64> {
-    std::env::var(key).ok()?.parse().ok()
-}
-
 #[test]
 fn nothing_is_lost_or_done_twice_and_all_is_done_when_the_faults_stop() {
-    if let Some(seed) = number("STREAMKEEPER_SEED") {
+    if let Some(seed) = streamkeeper_test_rounds::single_seed() {
         println!("seed {seed}: {:?}", simulate(seed, true));
         return;
     }
-    let seeds = number("STREAMKEEPER_SEEDS").unwrap_or(SEEDS);
+    let round = streamkeeper_test_rounds::seeds(20, 1000);
+    let seeds = round.end - round.start;
     let mut sums = [0; 4];
-    for seed in 0..seeds {
+    for seed in round {
         let outcome = std::panic::catch_unwind(|| simulate(seed, false));
         let Ok(outcome) = outcome else {
             panic!("seed {seed} fails; `STREAMKEEPER_SEED={seed}` runs it alone");

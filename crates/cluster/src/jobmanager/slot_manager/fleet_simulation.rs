@@ -16,9 +16,6 @@ const HOSTS: usize = 200;
 const JOBS: usize = 1_000;
 const ROUND_MS: u64 = 60_000;
 
-/// One seed here counts as this many of `STREAMKEEPER_SEEDS`.
-const SEED_COST: u64 = 200;
-
 /// The rounds for which a job stays after a move, as in the dispatcher.
 const COOLDOWN_ROUNDS: usize = 5;
 
@@ -111,10 +108,9 @@ impl Fleet {
 
 #[test]
 fn skewed_jobs_settle_near_even_cpu_use_and_then_stay() {
-    let seeds = std::env::var("STREAMKEEPER_SEEDS").ok().and_then(|seeds| seeds.parse::<u64>().ok());
     // Without spare slots, only swaps are possible.
-    for (seed, spare) in (0..seeds.unwrap_or(0).div_ceil(SEED_COST).max(2)).zip([4, 0].into_iter().cycle()) {
-        let mut fleet = Fleet::new(seed, spare);
+    for seed in streamkeeper_test_rounds::seeds(2, 5) {
+        let mut fleet = Fleet::new(seed, if seed.is_multiple_of(2) { 4 } else { 0 });
         let before = fleet.imbalance();
         let moves: Vec<usize> = (0..25).map(|round| fleet.round(round)).collect();
         let outcome = format!("seed {seed}: from {before:.2} to {:.2}, moves {moves:?}", fleet.imbalance());

@@ -15,7 +15,6 @@ use super::plan::{Failure, How, Place, Plan, Random};
 
 const RUNS: u32 = 3;
 const FAILURES_PER_RUN: u64 = 2;
-const SEEDS: std::ops::Range<u64> = 0..2;
 /// A job in which nothing moves for so long hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -76,9 +75,9 @@ impl Case {
         Self { rescaled: false, ..self }
     }
 
-    /// Runs with all seeds, or with those that `RECOVERY_SEEDS` names (`7` or `0..100`).
+    /// Runs with the round's seeds, or with those that `RECOVERY_SEEDS` names (`7` or `0..100`).
     pub(super) fn run(&self) {
-        let mut seeds = SEEDS;
+        let mut seeds = streamkeeper_test_rounds::seeds(1, 10);
         if let Ok(text) = std::env::var("RECOVERY_SEEDS") {
             let number = |text: &str| text.parse::<u64>().expect("RECOVERY_SEEDS is `7` or `0..100`");
             seeds = match text.split_once("..") {

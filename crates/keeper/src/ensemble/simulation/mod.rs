@@ -4,7 +4,7 @@
 //! full, and whose clock is fast. The invariants of `ledger` are checked after each step. Once the faults
 //! stop, there must be one leader, and all servers must converge.
 //!
-//! `ENSEMBLE_SEEDS=1000..9000` runs those seeds, and `ENSEMBLE_VERBOSE=1` prints each step.
+//! `STREAMKEEPER_SEEDS=1000..9000` runs those seeds, and `ENSEMBLE_VERBOSE=1` prints each step.
 
 mod faults;
 mod ledger;
@@ -32,7 +32,7 @@ impl Drop for Seed {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
-                "the seed was {}: ENSEMBLE_VERBOSE=1 ENSEMBLE_SEEDS={}..{}",
+                "the seed was {}: ENSEMBLE_VERBOSE=1 STREAMKEEPER_SEEDS={}..{}",
                 self.0,
                 self.0,
                 self.0 + 1
@@ -123,16 +123,10 @@ fn run(seed: u64) -> usize {
 
 #[test]
 fn ensembles_survive_whatever_happens() {
-    let seeds = match std::env::var("ENSEMBLE_SEEDS") {
-        Ok(seeds) => {
-            let (from, to) = seeds.split_once("..").expect("ENSEMBLE_SEEDS=FROM..TO");
-            from.parse().unwrap()..to.parse().unwrap()
-        }
-        Err(_) => {
-            REGRESSION_SEEDS.into_iter().for_each(|seed| assert!(run(seed) > 0));
-            0..100
-        }
-    };
+    if streamkeeper_test_rounds::single_seed().is_none() {
+        REGRESSION_SEEDS.into_iter().for_each(|seed| assert!(run(seed) > 0));
+    }
+    let seeds = streamkeeper_test_rounds::seeds(100, 5000);
     let count = seeds.end - seeds.start;
     let delivered: usize = seeds.map(run).sum();
     assert!(

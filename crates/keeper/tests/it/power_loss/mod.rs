@@ -120,7 +120,7 @@ fn stop_everywhere(load: u64, losses: u64, defect: Defect) -> Result<Counts, Str
 
 #[test]
 fn no_answered_write_is_lost_with_the_power() {
-    let (loads, losses) = if cfg!(debug_assertions) { (2, 3) } else { (10, 10) };
+    let (loads, losses) = if streamkeeper_test_rounds::is_long() { (10, 10) } else { (1, 3) };
     for load in 1..=loads {
         let counts = stop_everywhere(load, losses, Defect::None).unwrap_or_else(|what| panic!("{what}"));
         println!("load {load}: {counts:?}");

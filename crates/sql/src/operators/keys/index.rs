@@ -238,6 +238,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 1000) as u32))]
+
         /// Few hashes, also at the end of the table: entries crowd one another, and wrap around.
         #[test]
         fn ids_are_found_until_they_are_removed(steps in prop::collection::vec((0..200u32, 0..12u32), 0..600)) {

@@ -69,12 +69,12 @@ fn spec(keys: &[usize], aggregates: Vec<AggregateCall>, changelog: bool) -> Grou
 #[test]
 fn group_aggregates_keep_their_groups() {
     // One integer, two of them, text, any others, none.
-    for keys in [&[0][..], &[0, 1], &[2], &[2, 3], &[]] {
-        for changelog in [false, true] {
-            let case = Case::new(vec![Input::new(fields(), changelog, keys, row)]);
-            let make = || GroupAggregate::new(spec(keys, calls(&fields()), changelog));
-            check(&format!("by {keys:?}, changelog {changelog}"), &case, make);
-        }
+    for (keys, changelog) in
+        streamkeeper_test_rounds::pairs(&[&[0][..], &[0, 1], &[2], &[2, 3], &[]], &[true, false])
+    {
+        let case = Case::new(vec![Input::new(fields(), changelog, keys, row)]);
+        let make = || GroupAggregate::new(spec(keys, calls(&fields()), changelog));
+        check(&format!("by {keys:?}, changelog {changelog}"), &case, make);
     }
 }
 

@@ -56,17 +56,17 @@ const ALL: [JoinKind; 6] =
 
 #[test]
 fn regular_joins_keep_their_rows() {
-    for kind in ALL {
-        for changelog in [[true, true], [false, true], [false, false]] {
-            let spec = RegularJoinSpec {
-                join: join(kind, changelog[0]),
-                left_changelog: changelog[0],
-                right_changelog: changelog[1],
-                output_changelog: true,
-            };
-            let name = format!("{kind:?}, changelogs {changelog:?}");
-            check(&name, &case(changelog, 0, &[0]), || RegularJoin::new(spec.clone()));
-        }
+    for (kind, changelog) in
+        streamkeeper_test_rounds::pairs(&ALL, &[[true, true], [false, true], [false, false]])
+    {
+        let spec = RegularJoinSpec {
+            join: join(kind, changelog[0]),
+            left_changelog: changelog[0],
+            right_changelog: changelog[1],
+            output_changelog: true,
+        };
+        let name = format!("{kind:?}, changelogs {changelog:?}");
+        check(&name, &case(changelog, 0, &[0]), || RegularJoin::new(spec.clone()));
     }
 }
 

@@ -26,8 +26,6 @@ use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Random, lines, sorted};
 
-/// One seed here costs as much as this many of `STREAMKEEPER_SEEDS`.
-const SEED_COST: u64 = 50;
 /// How often the subtasks are reassigned in a run.
 const GENERATIONS: usize = 3;
 /// Event time that passes between watermarks, in milliseconds.
@@ -165,15 +163,13 @@ where
     let mut kept = 0;
     // Half of the runs have room for all state, the others for next to nothing: there keys go to disk whenever they can.
     let memories = [usize::MAX, 1].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
-    let seeds =
-        std::env::var("STREAMKEEPER_SEEDS").map_or(4, |seeds| seeds.parse::<u64>().unwrap() / SEED_COST);
-    let seeds = seeds.max(2);
-    for seed in 0..seeds {
+    let seeds = streamkeeper_test_rounds::seeds(2, 20);
+    for seed in seeds.clone() {
         let memory = &memories[seed as usize % 2];
         kept += run(&format!("{name}, seed {seed}"), seed, case, &make, memory);
     }
     restart(&format!("{name}, restarted"), case, &make, &memories[1]);
-    assert!(kept >= seeds, "{name}: there was state to keep {kept} times");
+    assert!(kept >= seeds.end - seeds.start, "{name}: there was state to keep {kept} times");
 }
 
 /// The answer is how many subtasks kept some of their key groups.

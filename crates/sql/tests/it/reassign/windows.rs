@@ -80,13 +80,12 @@ fn case(keys: &[usize]) -> Case {
 #[test]
 fn window_aggregates_keep_their_panes() {
     let attached = WindowInput::Attached { start: 4, end: 5 };
-    for window in [by_time(TUMBLE), by_time(HOP), by_time(CUMULATE), attached] {
-        for keys in [&[0][..], &[0, 2]] {
-            let make = || WindowAggregate::new(spec(window.clone(), keys, calls(&fields(), true)));
-            // How far a window was cumulated has to be the same for all keys.
-            let uneven = window != by_time(CUMULATE);
-            check(&format!("{window:?} by {keys:?}"), &Case { uneven, ..case(keys) }, make);
-        }
+    let windows = [by_time(TUMBLE), by_time(HOP), by_time(CUMULATE), attached];
+    for (window, keys) in streamkeeper_test_rounds::pairs(&windows, &[&[0][..], &[0, 2]]) {
+        let make = || WindowAggregate::new(spec(window.clone(), keys, calls(&fields(), true)));
+        // How far a window was cumulated has to be the same for all keys.
+        let uneven = window != by_time(CUMULATE);
+        check(&format!("{window:?} by {keys:?}"), &Case { uneven, ..case(keys) }, make);
     }
 }
 
