@@ -8,8 +8,8 @@ It compares paths, kinds, fields, variants, methods, signatures, bounds, trait i
 features of all published library crates. It follows re-exports across crates, and counts hidden items as present. It
 does not compare lifetimes, the bounds of trait impls, or which feature an item needs.
 
-`api/known/RELEASE.txt` lists the known exceptions, as lines of this script's output. The rustdoc JSON of each
-release is cached in `target/api`.
+`api/known/RELEASE.txt` lists the known exceptions, as lines of this script's output. The public items of each
+release are cached in `target/api`, so only the first run builds the releases.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import tempfile
 import textwrap
 from pathlib import Path
 
-from api.compare import compare
+from api.compare import compare, compared_part
 from api.workspace import Workspace
 
 RELEASES = ["86eee26", "fa0267de", "dfbc00b4"]
@@ -38,23 +38,26 @@ def output(*command: str, cwd: Path = ROOT) -> bytes:
     return subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.PIPE).stdout
 
 
-def document(source: Path, destination: Path, environment: dict[str, str]) -> None:
-    """Writes the rustdoc JSON of each library crate in `source`, and then the features, to `destination`."""
+def document(source: Path, destination: Path, target_directory: Path) -> None:
+    """Writes the public items of each library crate in `source`, and then the features, to `destination`."""
     # rustdoc's JSON output is unstable, and RUSTC_BOOTSTRAP enables it on a stable toolchain.
-    environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": RUSTDOC_FLAGS} | environment
+    environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": RUSTDOC_FLAGS, "CARGO_INCREMENTAL": "0"}
     metadata = json.loads(output("cargo", "metadata", "--no-deps", "--format-version", "1", cwd=source))
-    command = ["cargo", "doc", "--workspace", "--lib", "--no-deps", "--all-features", "--locked"]
+    command = ["cargo", "doc", "--workspace", "--lib", "--no-deps", "--all-features", "--locked", f"--target-dir={target_directory}"]
+    # The first release optimizes all dependencies, which would only slow down the build of macros and C libraries.
+    command += ['--config=profile.dev.package."*".opt-level=0']
     # An unpublished package has no API to keep, and the fuzzer's feature would compile libFuzzer.
     packages = [package for package in metadata["packages"] if package["publish"] != []]
     command += [f"--exclude={package['name']}" for package in metadata["packages"] if package not in packages]
     subprocess.run(command, cwd=source, env=environment, check=True)
-    generated = Path(environment.get("CARGO_TARGET_DIR", metadata["target_directory"])) / "doc"
     shutil.rmtree(destination, ignore_errors=True)
     (destination / "crates").mkdir(parents=True)
     for package in packages:
         for target in package["targets"]:
             if {"lib", "proc-macro"} & set(target["kind"]):
-                shutil.copy(generated / f"{target['name'].replace('-', '_')}.json", destination / "crates")
+                name = f"{target['name'].replace('-', '_')}.json"
+                crate = json.loads((target_directory / "doc" / name).read_bytes())
+                (destination / "crates" / name).write_text(json.dumps(compared_part(crate)))
     features = {package["name"]: package["features"] for package in packages}
     (destination / "features.json").write_text(json.dumps(features))
 
@@ -73,7 +76,7 @@ def load_release(release: str, cache: Path) -> Workspace:
         with tempfile.TemporaryDirectory() as source:
             # The releases share a target directory. With -m their files are newer than what is built there.
             subprocess.run(["tar", "-xmC", source], input=output("git", "archive", commit), check=True)
-            document(Path(source), directory, {"CARGO_TARGET_DIR": str(cache / "build"), "CARGO_INCREMENTAL": "0"})
+            document(Path(source), directory, cache / "build")
     return load(directory)
 
 
@@ -87,7 +90,8 @@ def main() -> int:
     gc.disable()
     cache = arguments.cache.resolve()
     if not arguments.no_build:
-        document(ROOT, cache / "current", {})
+        # Not the usual target directory: RUSTC_BOOTSTRAP would make the next build start over.
+        document(ROOT, cache / "current", cache / "current-build")
     current = load(cache / "current")
     failures = 0
     for release in arguments.releases:

@@ -41,6 +41,19 @@ class Member:
     is_mandatory: bool = False
 
 
+def compared_part(crate: Json) -> Json:
+    """Drops from a crate's rustdoc JSON what the comparison does not read, which is most of it."""
+    items = ((number, data) for number, data in crate["index"].items() if not _is_implied_impl(data))
+    index = {number: {key: data[key] for key in ("id", "name", "attrs", "inner")} for number, data in items}
+    return {"root": crate["root"], "paths": crate["paths"], "index": index}
+
+
+def _is_implied_impl(data: Json) -> bool:
+    """Whether the item is a blanket impl, or the impl of an auto trait that programs do not rely on."""
+    impl = data["inner"].get("impl")
+    return bool(impl and (impl["blanket_impl"] or (impl["is_synthetic"] and impl["trait"]["path"] not in AUTO_TRAITS)))
+
+
 def compare(old: Workspace, new: Workspace) -> list[Break]:
     return sorted({*_Comparison(old, new).breaks(), *_feature_breaks(old, new)})
 
@@ -179,9 +192,7 @@ class _Comparison:
         for name, crate in workspace.crates.items():
             for data in crate["index"].values():
                 impl = data["inner"].get("impl")
-                if not impl or not impl["trait"] or impl["blanket_impl"] or impl["is_negative"]:
-                    continue
-                if impl["is_synthetic"] and impl["trait"]["path"] not in AUTO_TRAITS:
+                if not impl or not impl["trait"] or impl["is_negative"] or _is_implied_impl(data):
                     continue
                 renderer = self._renderer(workspace, name).within_impl(impl)
                 text = f"impl {renderer.path(impl['trait'])} for {renderer.scope['Self']}"

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from .compare import compare
+from .compare import compare, compared_part
 from .workspace import Json, Workspace
 
 NO_GENERICS: Json = {"params": [], "where_predicates": []}
 U32: Json = {"primitive": "u32"}
+EXPLICIT: Json = {"blanket_impl": None, "is_negative": False, "is_synthetic": False}
 
 
 class Crate:
@@ -41,7 +42,7 @@ class Crate:
     def struct(self, name: str, fields: str = "", methods: str = "", *, in_root: bool = True, has_private: bool = False) -> int:
         plain = {"fields": [self.add(field, "struct_field", U32) for field in fields.split()], "has_stripped_fields": has_private}
         items = [self.function(method, U32, in_root=False) for method in methods.split()]
-        impl = self.add("impl", "impl", {"trait": None, "generics": NO_GENERICS, "for": U32, "items": items})
+        impl = self.add("impl", "impl", {"trait": None, "generics": NO_GENERICS, "for": U32, "items": items, **EXPLICIT})
         return self.add(name, "struct", {"kind": {"plain": plain}, "generics": NO_GENERICS, "impls": [impl]}, in_root=in_root)
 
     def trait(self, name: str, **has_body: bool) -> int:
@@ -50,8 +51,7 @@ class Crate:
 
     def implement(self, trait: str, target: int) -> int:
         path = {"path": trait, "id": self.external("trait", "core", trait), "args": None}
-        flags = {"blanket_impl": None, "is_negative": False, "is_synthetic": False}
-        return self.add("impl", "impl", {"trait": path, "generics": NO_GENERICS, "for": named(target), "items": [], **flags})
+        return self.add("impl", "impl", {"trait": path, "generics": NO_GENERICS, "for": named(target), "items": [], **EXPLICIT})
 
 
 def named(number: int) -> Json:
@@ -59,7 +59,7 @@ def named(number: int) -> Json:
 
 
 def changes(old: Crate, *new: Crate) -> list[str]:
-    before, now = (Workspace({crate.name: crate.json for crate in crates}, {}) for crates in ([old], new))
+    before, now = (Workspace({crate.name: compared_part(crate.json) for crate in crates}, {}) for crates in ([old], new))
     return [f"{found.path}: {found.change}" for found in compare(before, now)]
 
 
