@@ -1,4 +1,4 @@
-# Long rounds of all system tests, ten minutes of each fuzz target, and a check for new security advisories.
+# Long rounds of all tests, rustdoc, ten minutes of each fuzz target, the API check, and new security advisories.
 name: nightly
 on:
   schedule:
@@ -7,10 +7,18 @@ on:
 permissions:
   contents: read
 jobs:
-  long-rounds:
+  rust:
     uses: ./.github/workflows/ci.yml
     with:
-      command: .ci/nightly
+      command: .ci/nightly rust
+  system:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: .ci/nightly system
+  api:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: dist/check_api.py
   fuzz:
     uses: ./.github/workflows/ci.yml
     with:

@@ -12,8 +12,12 @@ jobs:
     uses: ./.github/workflows/ci.yml
     with:
       command: .ci/run --strict
+  rustdoc:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: .ci/run --strict doc
   release:
-    needs: checks
+    needs: [checks, rustdoc]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

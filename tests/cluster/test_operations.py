@@ -11,6 +11,7 @@ def test_rescale_and_upgrade_under_kills(parameters):
     run_python(CLUSTER_SCRIPTS / "operations.py", args.binary, "--steps", args.steps, "--rate", args.rate, "--seed", args.seed)
 
 
+@pytest.mark.nightly
 def test_rescale_pause(parameters):
     args = parameters(keys=(20_000, 100_000), steps=(2, 8))
     run_python(CLUSTER_SCRIPTS / "rescale_pause.py", args.binary, "--keys", args.keys, "--steps", args.steps)

@@ -21,6 +21,7 @@ def test_network_partitions(parameters):
     run_python(CLUSTER_SCRIPTS / "partitions.py", args.binary, "--cuts", args.cuts, "--seed", args.seed, "--verbose")
 
 
+@pytest.mark.nightly
 def test_leader_and_taskmanager_kills(parameters):
     args = parameters(kills=(4, 100), worker_kills=(2, 10))
     run_python(CLUSTER_SCRIPTS / "leader_kills.py", args.binary, "--kills", args.kills, "--worker-kills", args.worker_kills)

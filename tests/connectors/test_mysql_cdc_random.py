@@ -282,6 +282,7 @@ class Scenario:
             self.counts[step.__name__] += 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", SERVERS)
 def test_the_copy_equals_the_tables(kind, parameters, directory):
     args = parameters(rounds=(1, 12), steps=(60, 300), failovers=(1, 2), bulk_rows=(25_000, 60_000))

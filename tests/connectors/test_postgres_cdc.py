@@ -269,6 +269,7 @@ def test_source_identity_is_verified(runner, directory):
     ask("SELECT pg_drop_replication_slot('known_log')")
 
 
+@pytest.mark.nightly
 def test_server_shutdown_with_a_blocked_sink(runner, directory):
     """The server shuts down while a job's sink is away, and neither waits for the job nor loses it a row."""
     database = runner.database

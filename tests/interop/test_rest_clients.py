@@ -18,8 +18,9 @@ def test_generated_flink_client(binary):
     run_command(CLIENTS_PYTHON, REST_SCRIPTS / "flink_api.py", binary)
 
 
+@pytest.mark.nightly
 @pytest.mark.needs("rest-clients")
-@pytest.mark.parametrize("options", [pytest.param([], id="open"), pytest.param(["--login"], id="authenticated", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("options", [pytest.param([], id="open"), pytest.param(["--login"], id="authenticated")])
 def test_openapi_fuzzing(parameters, options):
     args = parameters()
     run_command(CLIENTS_PYTHON, REST_SCRIPTS / "openapi.py", args.binary, args.seed, *options)

@@ -22,7 +22,7 @@ CFG = {
 
 @pytest.mark.parametrize("version", ["3.9", pytest.param("3.8", marks=pytest.mark.nightly)])
 def test_standalone(parameters, version):
-    args = parameters(steps=(4000, 100_000))
+    args = parameters(steps=(1500, 100_000))
     run_command(KEEPER_SCRIPTS / "differential.sh", args.binary, example("differential"), version, args.seed, args.steps)
 
 

@@ -202,7 +202,8 @@ def test_histories_are_linearizable(parameters, layout):
     run(parameters(layout=layout, faults=(8, 100), only=""))
 
 
-@pytest.mark.parametrize("plant", ["stale", pytest.param("rollback", marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("plant", ["stale", "rollback"])
 def test_checker_detects_a_planted_fault(parameters, plant):
     """`stale` treats reads without `sync` as synchronized. `rollback` resets all members to an older state."""
     run(parameters(layout="k,k,k", faults=20, only=""), plant)

@@ -193,7 +193,7 @@ def compare(args, directory, *, flink_jars=None, kills=False, wide=False, styles
 
 
 def test_parallelism_and_batch_mode(parameters, directory):
-    compare(parameters(seeds=("0..60", "0..5000")), directory)
+    compare(parameters(seeds=("0..30", "0..5000")), directory)
 
 
 def test_qualifying_aliasing_wrapping_and_widening(parameters, directory):
