@@ -111,7 +111,7 @@ ALL_VIEWS = MANUAL_VIEWS | {
     "zookeeper": View("zookeeper", "Children"),
     "log": View("logs/jobmanager/standalone-0.log", "Follow"),
     "task": View(f"jobs/{SLOW_JOB}/task/1", "Throughput"),
-    "failures": View(f"jobs/{FAILED_JOB}/failures", "Exception"),
+    "failures": View(f"jobs/{FAILED_JOB}/failures", "division by zero"),
     "taskmanager": View("taskmanagers/{taskmanager}", "slots free"),
     "sql-error": View("sql", "not found", "SELECT shop, totl FROM sales;"),
     "dialog-drain": View("taskmanagers/{taskmanager}", "slots free", clicks=("Drain",)),
@@ -119,7 +119,7 @@ ALL_VIEWS = MANUAL_VIEWS | {
     "dialog-rule": View("alerts", "Receivers", clicks=("JobManagers 3 rules", "Edit")),
 }
 ALL_VIEWS |= {
-    f"dialog-{label.lower().replace(' ', '-')}": View(route, label, clicks=(label,))
+    f"dialog-{label.lower().replace(' ', '-')}": View(route, "INSERT|Receivers", clicks=(label,))
     for route, labels in {
         f"jobs/{HEALTHY_JOB}/sql": ("Savepoint", "Rescale", "Stop", "Cancel"),
         "alerts": ("Add webhook", "Add email", "Silence"),
@@ -146,6 +146,9 @@ def capture(browser: Browser, view: View) -> Image.Image:
         browser.write("//textarea", view.script)
         browser.click("Run")
     browser.see(view.pattern, seconds=60)
+    if view.clicks and browser.find("//summary[.='Actions']"):
+        # On a phone, a job's buttons are in a menu.
+        browser.click("Actions")
     for label in view.clicks:
         browser.click(label)
     # Charts are drawn in the frame after their layout.
