@@ -215,7 +215,7 @@ mod tests {
         }
     }
 
-    impl Message for Vec<u8> {
+    impl Message for String {
         fn since(&self) -> u32 {
             PROTOCOL
         }
