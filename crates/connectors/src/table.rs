@@ -172,3 +172,15 @@ fn connector(
         ))
     })
 }
+
+/// The lookup connectors of the first release.
+#[deprecated(note = "use `lookup_sources`")]
+#[doc(hidden)]
+pub const LOOKUP_SOURCES: &str = "'zookeeper'";
+
+/// Whether the connector emits a changelog with its default options.
+#[deprecated(note = "use `gives_changes`, which also considers the format")]
+#[doc(hidden)]
+pub fn is_changelog_source(connector: &str) -> bool {
+    gives_changes(&BTreeMap::from([("connector".to_owned(), connector.to_owned())]))
+}

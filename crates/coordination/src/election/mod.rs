@@ -20,3 +20,7 @@ mod task;
 pub use leader::LeaderDocument;
 pub use leadership::Leadership;
 pub use task::{CandidateInfo, Election, ElectionEvent, ElectionState};
+
+#[deprecated(note = "renamed to `ElectionState`")]
+#[doc(hidden)]
+pub use self::ElectionState as Office;

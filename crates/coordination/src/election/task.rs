@@ -104,6 +104,13 @@ impl Election {
         self.state.borrow().clone()
     }
 
+    /// The candidate's current state.
+    #[deprecated(note = "renamed to `state`")]
+    #[doc(hidden)]
+    pub fn office(&self) -> ElectionState {
+        self.state()
+    }
+
     /// The next change. What was overtaken by later changes may be left out, but a new leadership is always granted, and an old one
     /// revoked before it. Nothing is lost if the future is dropped.
     ///

@@ -104,6 +104,13 @@ impl Catalog {
         &self.current
     }
 
+    /// The name of the current database, without its catalog.
+    #[deprecated(note = "use `current`")]
+    #[doc(hidden)]
+    pub fn current_database(&self) -> &str {
+        &self.current.database
+    }
+
     /// The names of all catalogs, sorted.
     pub fn catalogs(&self) -> Vec<&str> {
         self.catalogs.keys().map(String::as_str).collect()

@@ -182,5 +182,20 @@ pub type ExprRef = Arc<dyn Expr>;
 #[error("{0}")]
 pub struct EvalError(pub String);
 
+/// Some of the functions that [`call`] accepts.
+#[deprecated(note = "this list is incomplete")]
+#[doc(hidden)]
+pub const FUNCTIONS: &[&str] =
+    &["CHARACTER_LENGTH", "CHAR_LENGTH", "COALESCE", "IF", "IFNULL", "LOWER", "MOD", "NULLIF", "UPPER"];
+
+/// The sorted names of the built-in scalar functions.
+#[deprecated(note = "use the statement `SHOW FUNCTIONS`")]
+#[doc(hidden)]
+pub fn function_names() -> Vec<&'static str> {
+    let mut names: Vec<_> = functions::named().map(|function| function.name).collect();
+    names.sort_unstable();
+    names
+}
+
 #[cfg(test)]
 mod tests;

@@ -234,6 +234,13 @@ impl F {
         self.row().names[0]
     }
 
+    /// The function's name in SQL.
+    #[deprecated(note = "renamed to `sql_name`")]
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
+        self.sql_name()
+    }
+
     /// The type of the function's result for arguments of these types, or why it does not take them. A result that is
     /// NOT NULL here becomes nullable with FILTER and in an aggregation without keys; COUNT never does.
     ///
