@@ -39,7 +39,7 @@ pub(crate) fn q4(auctions: &str, bids: &str, print: bool) -> Result<()> {
         Input::open(auctions, auction_handle, |row| Ok(Tup3(row.time(5)?, row.time(6)?, row.number(8)?)))?;
     let mut bids = Input::open(bids, bid_handle, |row| Ok(Tup2(row.number(2)?, row.time(5)?)))?;
     let feed = || Ok(auctions.feed(AUCTIONS_PER_STEP)? | bids.feed(BIDS_PER_STEP)?);
-    drive(circuit, feed, &output, print.then_some(|_, average| average.to_string()))
+    drive(circuit, feed, &output, print, |_, average: i64| average.to_string())
 }
 
 /// Each auction with its highest bid, or the earliest of its highest.
@@ -67,7 +67,7 @@ pub(crate) fn q9(auctions: &str, bids: &str, print: bool) -> Result<()> {
         Ok(Tup4(row.number(1)?, row.number(2)?, row.time(5)?, row.text(6)?))
     })?;
     let feed = || Ok(auctions.feed(AUCTIONS_PER_STEP)? | bids.feed(BIDS_PER_STEP)?);
-    drive(circuit, feed, &output, print.then_some(format_winner))
+    drive(circuit, feed, &output, print, format_winner)
 }
 
 fn format_winner(id: i64, Tup2(bid, auction): Tup2<Bid, Auction>) -> String {
@@ -91,22 +91,24 @@ pub(crate) fn sum(rows: &str, directory: &str, memory_mib: usize, print: bool) -
         Ok((handle, rows.aggregate_linear_postprocess(|value| *value, |sum: i64| sum).accumulate_output()))
     })?;
     let mut rows = Input::open(rows, handle, |row| row.number(1))?;
-    drive(circuit, || rows.feed(ROWS_PER_STEP), &output, print.then_some(|_, sum| sum.to_string()))
+    drive(circuit, || rows.feed(ROWS_PER_STEP), &output, print, |_, sum: i64| sum.to_string())
 }
 
-/// Runs a transaction for each step of input. `format` renders the columns after the key; without it, the
-/// output is discarded.
+/// Runs a transaction for each step of input. `format` renders the columns after the key.
 fn drive<V: DBData>(
     mut circuit: DBSPHandle,
     mut feed: impl FnMut() -> Result<bool>,
     output: &OutputHandle<SpineSnapshot<OrdIndexedZSet<i64, V>>>,
-    format: Option<fn(i64, V) -> String>,
+    print: bool,
+    format: fn(i64, V) -> String,
 ) -> Result<()> {
     let mut stdout = std::io::BufWriter::new(std::io::stdout());
     while feed()? {
         circuit.transaction()?;
         let changes = output.take_from_all();
-        let Some(format) = format else { continue };
+        if !print {
+            continue;
+        }
         for (key, value, weight) in changes.iter().flat_map(|batch| batch.iter()) {
             writeln!(stdout, "{}[{key}, {}]", if weight > 0 { "+I" } else { "-D" }, format(key, value))?;
         }
