@@ -176,18 +176,17 @@ pub fn write_i64(value: i64, out: &mut Vec<u8>) {
 /// Appends a double as Java's `Double.toString`.
 pub fn write_f64(value: f64, out: &mut Vec<u8>) {
     if value.is_finite() && value != 0.0 {
-        let magnitude = value.abs();
+        let (magnitude, start) = (value.abs(), out.len());
         if (1e-3..1e7).contains(&magnitude) {
-            let start = out.len();
             let _ = write!(out, "{value}");
             if !out[start..].contains(&b'.') {
                 out.extend_from_slice(b".0");
             }
         } else if !write_large_integer(value, f64::MANTISSA_DIGITS, out) {
-            let start = out.len();
             let _ = write!(out, "{value:E}");
             one_fraction_digit(out, start);
         }
+        break_tie_to_even(value, &mut out[start..]);
     } else {
         out.extend_from_slice(special(value));
     }
@@ -208,18 +207,17 @@ pub fn write_plain_f64(value: f64, out: &mut Vec<u8>) {
 /// Appends a float as Java's `Float.toString`.
 pub fn write_f32(value: f32, out: &mut Vec<u8>) {
     if value.is_finite() && value != 0.0 {
-        let magnitude = value.abs();
+        let (magnitude, start) = (value.abs(), out.len());
         if (1e-3..1e7).contains(&magnitude) {
-            let start = out.len();
             let _ = write!(out, "{value}");
             if !out[start..].contains(&b'.') {
                 out.extend_from_slice(b".0");
             }
         } else if !write_large_integer(value.into(), f32::MANTISSA_DIGITS, out) {
-            let start = out.len();
             let _ = write!(out, "{value:E}");
             one_fraction_digit(out, start);
         }
+        break_tie_to_even(value.into(), &mut out[start..]);
     } else {
         out.extend_from_slice(special(f64::from(value)));
     }
@@ -246,6 +244,25 @@ fn write_large_integer(value: f64, precision: u32, out: &mut Vec<u8>) -> bool {
     out.extend_from_slice(&digits[1..length]);
     let _ = write!(out, "E{}", digits.len() - 1);
     true
+}
+
+/// If `value` lies halfway between two shortest texts, Rust takes the larger and Java the even one.
+///
+/// A binary fraction of n bits has n decimals and ends in 25 or 75, so only a final 3 can be affected.
+fn break_tie_to_even(value: f64, text: &mut [u8]) {
+    let end = text.iter().rposition(|byte| *byte == b'E').unwrap_or(text.len());
+    let fraction = value.to_bits() & ((1 << 52) - 1);
+    // Below a power of two the gap is narrower, so the smaller text would be another number.
+    if text[end - 1] != b'3' || fraction == 0 {
+        return;
+    }
+    let fraction_bits =
+        1075 - ((value.to_bits() >> 52) & 0x7ff) as i64 - i64::from(fraction.trailing_zeros());
+    let digits = text[..end].iter().rev().take_while(|byte| **byte != b'.').count() as i64;
+    let decimals = digits - text.get(end + 1..).and_then(parse_i64).unwrap_or(0);
+    if fraction_bits >= 2 && fraction_bits == decimals + 1 {
+        text[end - 1] = b'2';
+    }
 }
 
 /// `1E10` becomes `1.0E10`.
@@ -363,7 +380,9 @@ mod tests {
 
     /// The texts are from Java 17's `toString`.
     #[test]
-    fn large_integral_floats_have_the_digits_of_java_17() {
+    fn large_floats_and_ties_have_the_digits_of_java_17() {
+        assert_eq!(text(|out| write_f32(1_437_982.0 + 0.25, out)), "1437982.2");
+        assert_eq!(text(|out| write_f64(-1_934_672_269_580_607.0 - 0.25, out)), "-1.9346722695806072E15");
         for expected in [
             "4.82E16",
             "4.7297520516942648E16",
