@@ -500,6 +500,9 @@ class Generator:
         left, right = self.table(), self.table()
         (source, x), y, number = self.source(left), self.name("t"), self.name("r")
         numbered = f"SELECT *, ROW_NUMBER() OVER (PARTITION BY id ORDER BY ts {self.one('DESC', 'DESC', 'ASC')}) AS {number} FROM {right.sql}"
+        if self.flink:
+            # Flink's temporal join matches a NULL key with a NULL key.
+            numbered += " WHERE id IS NOT NULL"
         versions = self.view(f"SELECT * FROM ({numbered}) WHERE {number} = 1")
         on = f"{x}.{self.one(*left.of('int'))} = {y}.id"
         text = f"{source} {self.one('', 'LEFT ')}JOIN {versions} FOR SYSTEM_TIME AS OF {x}.ts AS {y} ON {on}"

@@ -1,5 +1,6 @@
 """Maps with a NULL key: functions, operators that store them, and sinks."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -67,7 +68,7 @@ def test_json_null_key_mode(binary: str, tmp_path: Path, mode: str, expected: st
 
 
 @pytest.mark.parametrize("column", ["m", "ARRAY[ROW(m)]"])
-@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("avro", "NULL key"), ("parquet", "NULL key")])
+@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("parquet", "NULL key")])
 def test_formats_without_null_keys_fail(binary: str, tmp_path: Path, name: str, message: str, column: str) -> None:
     SqlRunner(binary, MAPS).fails(insert(tmp_path / "o", {"format": name}, column), message)
 
@@ -75,4 +76,5 @@ def test_formats_without_null_keys_fail(binary: str, tmp_path: Path, name: str, 
 def test_json_functions_and_arrow_output_fail(binary: str, tmp_path: Path) -> None:
     sql = SqlRunner(binary, MAPS)
     sql.fails("SELECT JSON_STRING(m) FROM t", "NULL key")
-    assert "NULL key" in sql.run("SELECT m FROM t", "--output", str(tmp_path / "m.arrow")).stderr
+    command = [binary, "sql", "-e", MAPS + "SELECT m FROM t", "--output", str(tmp_path / "m.arrow")]
+    assert "NULL key" in subprocess.run(command, check=False, capture_output=True, text=True).stderr

@@ -178,6 +178,10 @@ def compare(args, directory, *, flink_jars=None, kills=False, wide=False, styles
                 if not flink:
                     print(f"seed {seed}: {reference}\n{scripts[seed][-1]}\n")
                 continue
+            if flink and isinstance(reference, str):
+                counts["rejected only by Flink"] += 1
+                print(f"seed {seed}, Flink: {reference[:120]}")
+                continue
             wrong = {mode: answer for mode, answer in answers.items() if answer != reference}
             counts["different" if wrong else "equal"] += 1
             for mode, answer in wrong.items():
@@ -214,7 +218,7 @@ def test_kills_and_restores(parameters, directory):
 def test_against_flink(parameters, directory):
     """Review mismatches by hand: Flink 2.3.0 has bugs of its own here.
 
-    Its planner rejects about one query in a hundred. It may emit duplicates for SELECT DISTINCT over ROLLUP or CUBE, and too
-    few rows for EXISTS over GROUPING SETS.
+    Its planner rejects about one query in fifteen, which is counted apart. It may emit duplicates for SELECT DISTINCT
+    over ROLLUP or CUBE, and too few rows for EXISTS over GROUPING SETS.
     """
-    compare(parameters(seeds=("0..100", "0..500")), directory, flink_jars=f"{FLINK_HOME}/lib")
+    compare(parameters(seeds=("0..100", "0..550")), directory, flink_jars=f"{FLINK_HOME}/lib")
