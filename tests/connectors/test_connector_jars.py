@@ -7,13 +7,15 @@ import collections
 import contextlib
 import http.server
 import json
+import os
 import random
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import psutil
 import pytest
@@ -26,6 +28,7 @@ from harness.paths import FOREIGN
 from harness.postgres import Postgres
 from harness.runner import SqlRunner, with_clause
 from processes import Cluster
+from server import free_port
 
 if TYPE_CHECKING:
     from harness.kafka import Broker
@@ -86,6 +89,14 @@ def test_built_in_connectors_need_no_java(binary: str) -> None:
     sql.fails(table("t", "n INT", "other") + "SELECT * FROM t;", "connector 'other' is not built in", "cannot start Java with `/no/java`")
 
 
+def test_a_missing_connector_or_format_names_add_jar(binary: str, directory: str) -> None:
+    sql = SqlRunner(binary)
+    sql.environment = {key: value for key, value in os.environ.items() if key != "FLINK_HOME"}
+    for statement in ("SELECT * FROM t;", "INSERT INTO t VALUES (1);"):
+        sql.fails(table("t", "n INT", "mongodb") + statement, "Could not find any connector", "ADD JAR")
+        sql.fails(files("t", "n INT", directory, "orc") + statement, "Could not find any format", "ADD JAR")
+
+
 @pytest.mark.nightly
 @EACH_FLINK
 def test_projection_metadata_formats_and_errors(binary: str, directory: str, flink: Path) -> None:
@@ -110,6 +121,29 @@ def test_a_split_holds_back_the_watermark_until_the_next_one_is_read(binary: str
     script = files("t", "ts TIMESTAMP(3), WATERMARK FOR ts AS ts", directory)
     script += "SELECT COUNT(*) FROM TUMBLE(TABLE t, DESCRIPTOR(ts), INTERVAL '10' MINUTES) GROUP BY window_start, window_end;"
     SqlRunner(binary, settings(forced="filesystem")).rows(script, ["10000"] * 6, "-p", "2")
+
+
+@pytest.mark.nightly
+def test_backpressure_stops_the_connector(binary: str, directory: str, cleanup: contextlib.ExitStack) -> None:
+    file, rows = Path(directory, "wide.txt"), 150_000
+    file.write_text(f"{'x' * 999}\n" * rows)
+    script = settings(forced="filesystem") + files("t", "s STRING", file, "raw") + "SELECT * FROM t;"
+    process = cleanup.enter_context(subprocess.Popen([binary, "sql", "-q", "--format", "csv", "-e", script], stdout=subprocess.PIPE))
+    cleanup.callback(process.kill)
+
+    def position() -> int:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return sum(opened.position for jvm in jvms(process.pid) for opened in jvm.open_files() if opened.path == str(file))
+        return 0
+
+    until("the connector reads", position, 300)
+    before = 0
+    while (now := position()) != before:
+        before = now
+        time.sleep(3)
+    assert 0 < before < file.stat().st_size / 2
+    assert process.stdout and sum(1 for _ in process.stdout) == 1 + rows
+    print(f"the connector stopped after {before >> 20} MiB")
 
 
 def latest_checkpoint(job: Job) -> list[bytes]:
@@ -217,6 +251,9 @@ def test_a_legacy_sink_function_is_exactly_once(binary: str, directory: str, fli
 
     def add_files() -> None:
         while not is_over.wait(0.2):
+            # The backlog is bounded, so that a slow machine can catch up.
+            if written[0] - len(committed()) > 20_000:
+                continue
             Path(source, ".next").write_text("".join(f"{written[0] + n}\n" for n in range(500)))
             Path(source, ".next").rename(source / f"{written[0]}.csv")
             written[0] += 500
@@ -294,7 +331,12 @@ def web_service() -> Iterator[tuple[str, list[object]]]:
             self.respond(json.dumps({"id": self.path.split("=")[1], "name": f"customer {self.path.split('=')[1]}"}).encode())
 
         def do_POST(self) -> None:
-            posted.extend(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            # The connector sends a chunked body.
+            body = b""
+            while size := int(self.rfile.readline(), 16):
+                body += self.rfile.read(size + 2)[:size]
+            self.rfile.readline()
+            posted.extend(json.loads(body))
             self.respond(b"")
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
@@ -313,3 +355,47 @@ def test_http_looks_up_and_writes_asynchronously(binary: str, web_service: tuple
         JOIN customers FOR SYSTEM_TIME AS OF o.now ON CAST(k AS STRING) = id;"""
     SqlRunner(binary, settings(*downloaded("http"), flink=OLD_FLINK)).succeeds(script)
     assert sorted(posted, key=str) == [{"name": "customer 1"}, {"name": "customer 1"}, {"name": "customer 2"}]
+
+
+@pytest.fixture
+def mongodb(directory: str, cleanup: contextlib.ExitStack) -> tuple[str, Any]:
+    """Starts MongoDB, and returns its URI and a database."""
+    pymongo = pytest.importorskip("pymongo")
+    port, data = free_port(), Path(directory, "mongodb")
+    data.mkdir()
+    options = ["--bind_ip=127.0.0.1", f"--port={port}", f"--dbpath={data}", f"--logpath={data}.log", "--nounixsocket", "--wiredTigerCacheSizeGB=0.25"]
+    server = cleanup.enter_context(subprocess.Popen([FOREIGN / "mongodb/bin/mongod", *options]))
+    cleanup.callback(server.kill)
+    uri = f"mongodb://127.0.0.1:{port}"
+    return uri, cleanup.enter_context(pymongo.MongoClient(uri, serverSelectionTimeoutMS=240_000)).shop
+
+
+@pytest.mark.nightly
+@pytest.mark.needs("mongodb-jar", "old-pyflink")
+def test_mongodb_scans_looks_up_and_upserts(binary: str, directory: str, mongodb: tuple[str, Any]) -> None:
+    uri, shop = mongodb
+    # Three megabytes make several splits.
+    orders = [{"_id": n, "customer": f"c{n % 7}", "item": {"tags": ["a"] * (n % 3), "amount": n}, "note": "x" * 1000} for n in range(3000)]
+    shop.orders.insert_many(orders)
+    shop.customers.insert_many([{"_id": f"c{n}", "city": f"city {n % 4}"} for n in range(6)])
+    shop.totals.insert_one({"_id": "city 2", "amount": -1})
+    # The connector is found in Flink's directory, without ADD JAR.
+    lib = Path(directory, "lib")
+    lib.mkdir()
+    for jar in [*OLD_FLINK.glob("lib/*.jar"), *downloaded("mongodb")]:
+        (lib / jar.name).symlink_to(jar)
+
+    def collection(name: str, columns: str, **options: object) -> str:
+        return table(name, f"{columns}, PRIMARY KEY (_id) NOT ENFORCED", "mongodb", uri=uri, database="shop", collection=name, **options)
+
+    script = collection("orders", "_id INT, note STRING, customer STRING, item ROW<tags ARRAY<STRING>, amount INT>, now AS PROCTIME()",
+                        scan__partition__strategy="split-vector", scan__partition__size="1mb")
+    script += collection("customers", "_id STRING, city STRING", lookup__cache="PARTIAL", lookup__partial_cache__max_rows=100)
+    script += collection("totals", "_id STRING, amount BIGINT, tags INT")
+    # Two of the cities exceed 500 orders, so their totals are written and then deleted.
+    script += """INSERT INTO totals SELECT city, SUM(o.item.amount), SUM(CARDINALITY(o.item.tags))
+        FROM orders AS o JOIN customers FOR SYSTEM_TIME AS OF o.now AS c ON o.customer = c._id GROUP BY city HAVING COUNT(*) < 500;"""
+    SqlRunner(binary, settings(flink=lib)).succeeds(script, "-p", "1")
+    rows = {city: range(city, len(orders), 7) for city in (2, 3)}
+    expected = [{"_id": f"city {city}", "amount": sum(ids), "tags": sum(n % 3 for n in ids)} for city, ids in rows.items()]
+    assert list(shop.totals.find().sort("_id")) == expected

@@ -211,6 +211,12 @@ def connector_jar(name: str, *artifacts: str) -> None:
     maven_classpath(CONNECTOR_JARS / name / f"complete-{artifacts[0].split(':')[-1]}", CONNECTOR_JARS / name, *artifacts)
 
 
+def released_connector(name: str, artifact: str) -> None:
+    """Downloads a connector's JAR, unless its directory has JARs: these may also be built from the connector's source."""
+    if not any((CONNECTOR_JARS / name).glob("*.jar")):
+        maven_jar(CONNECTOR_JARS / name, artifact)
+
+
 def dbt() -> None:
     venv = FOREIGN / "dbt-venv"
     if (venv / "complete-1.3.11").exists():
@@ -286,6 +292,8 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "kubectl": kubectl,
     "mariadb": mariadb,
     "mdbook": lambda: conda("mdbook", "mdbook=0.5.2"),
+    "mongodb": lambda: conda("mongodb", "mongodb=8.0"),
+    "mongodb-jar": lambda: released_connector("mongodb", "org.apache.flink:flink-sql-connector-mongodb:2.0.0-1.20"),
     "mysql": lambda: conda("mysql8", "mysql-server=8.4", "mysql-client=8.4"),
     "netns": netns,
     "node-postgres": node_postgres,
