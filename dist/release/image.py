@@ -34,6 +34,7 @@ def root(release: Release) -> Files:
         raise SystemExit(f"cannot build the image: the CA bundle {CA_BUNDLE} is missing; on Debian, run apt install ca-certificates")
     return {
         "usr/bin/streamkeeper": (release.binary.read_bytes(), 0o755),
+        **{f"usr/lib/streamkeeper/{jar.name}": (jar.read_bytes(), 0o644) for jar in release.jars},
         "etc/passwd": (f"root:x:0:0::/:/sbin/nologin\nstreamkeeper:x:{USER}:{USER}::/data:/sbin/nologin\n".encode(), 0o644),
         "etc/group": (f"root:x:0:\nstreamkeeper:x:{USER}:\n".encode(), 0o644),
         "etc/ssl/certs/ca-certificates.crt": (CA_BUNDLE.read_bytes(), 0o644),
