@@ -107,7 +107,7 @@ def test_projection_metadata_formats_and_errors(binary: str, directory: str, fli
     sql.rows(words + "SELECT name, word, size FROM words;", ["words.txt,hello,12", "words.txt,world,12"])
     sql.rows(words + "SELECT COUNT(*) FROM words;", ["2"], "-p", "3")
     sql.fails(words.replace("file.size", "size") + "SELECT word FROM words;", "Invalid metadata key 'size'", "file.size")
-    sql.fails(table("t", "n INT", "mongo") + "SELECT * FROM t;", "Could not find any factory for identifier 'mongo'", "ledger")
+    sql.fails(table("t", "n INT", "mongo") + "SELECT * FROM t;", "Could not find any factory for identifier 'mongo'", "ledger", "ADD JAR")
     sql.fails("SET 'java.connectors' = 'datagen';" + table("t", "n INT", "datagen") + "SELECT * FROM t;", "not a FLIP-27 source", "SourceFunctionProvider")
     done = sql.run(table("t", "n BIGINT", "ledger", path=directory, password="hunter2") + "INSERT INTO t VALUES (1);")
     assert "access denied for ******" in done.stderr and "hunter2" not in done.stderr + done.stdout, done.stderr

@@ -4,6 +4,7 @@ import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
+import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 import org.apache.flink.table.api.ValidationException;
 
@@ -13,6 +14,8 @@ final class Errors {
     private static final int MAX_FRAMES = 8;
     /** Flink's factories wrap each error in one that lists all options of the table. */
     private static final String OPTION_LISTING = "Table options are:";
+    /** Flink's message for a missing connector or format. */
+    private static final Pattern MISSING_FACTORY = Pattern.compile("Could not find any (format )?factory for");
 
     private Errors() {}
 
@@ -39,6 +42,9 @@ final class Errors {
                     && (message.isEmpty() || message.contains(OPTION_LISTING) || message.equals("" + cause.getCause()));
             if (!isWrapper) {
                 parts.add((cause instanceof ValidationException ? message : cause.toString()).replace("\n\n", "\n"));
+            }
+            if (MISSING_FACTORY.matcher(message).lookingAt()) {
+                parts.add("add the JAR that provides it with ADD JAR");
             }
             if (cause instanceof LinkageError) {
                 parts.add("a JAR is missing, or was built for another version of Flink");
