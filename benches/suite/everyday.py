@@ -77,7 +77,7 @@ def describe(part: Part) -> list[str]:
             {len(part.comparisons)} variants costs as much CPU time as {statistics.median(costs.values()):.1f} scans of its input, and
             {sum(cost <= MAX_SCANS for cost in costs.values())} cost at most {MAX_SCANS:g}.
             {f"These shapes have a variant that costs more: {slowest}." if slowest else ""}"""),
-        markdown.paragraph(f"""{part.other_engine} ran {len(compared)} variants, with the method of Nexmark above, and was stopped after {LIMIT_S} s.
+        markdown.paragraph(f"""{part.other_engine} ran {len(compared)} variants, with the method of Nexmark above, and a limit of {LIMIT_S} s for each.
             Results are not compared here. {markdown.ratio_summary(part)}"""),
         markdown.table(["query", "CPU s", "scans", "Flink: CPU s", "CPU ratio"], rows),
         markdown.bullets(*markdown.failures(part)),

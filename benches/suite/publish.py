@@ -14,7 +14,7 @@ from . import chart, dbsp, everyday, functions, kafka, markdown, nexmark
 from .results import Part
 from .settings import HERE, ROOT
 
-PARTS = {"nexmark": nexmark, "kafka": kafka, "dbsp": dbsp, "functions": functions, "everyday": everyday}
+PARTS = {"nexmark": nexmark, "kafka": kafka, "functions": functions, "everyday": everyday, "dbsp": dbsp}
 RESULTS = HERE / "results.json"
 PAGE, CHART, README = ROOT / "docs/benchmark.md", ROOT / "docs/images/nexmark.svg", ROOT / "README.md"
 
@@ -39,13 +39,13 @@ def environments(parts: dict[str, Part]) -> str:
 
 def headline(part: Part) -> str:
     ratios, rows = markdown.ratios(part), part.comparisons
-    both = [(row.ours, row.theirs) for row in rows if row.ratio and row.theirs]
+    both = [row.theirs for row in rows if row.ratio and row.theirs]
     queries = f"all {len(rows)} Nexmark queries" if len(both) == len(rows) else f"the {len(both)} of {len(rows)} Nexmark queries that both engines run"
     return "\n\n".join([
         markdown.paragraph(f"""On {queries}, Streamkeeper processes **{min(ratios):.1f} to {max(ratios):.1f} times as many rows per CPU-second** as
-            {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory is
-            {max(ours.peak_mib for ours, _ in both):,.0f} MiB; Flink's is {max(flink.peak_mib for _, flink in both):,.0f} MiB, or
-            {max(flink.live_mib for _, flink in both):,.0f} MiB after garbage collection."""),
+            {part.other_engine}, with a geometric mean of **{statistics.geometric_mean(ratios):.1f}**. Its largest peak memory in any query is
+            {max(row.ours.peak_mib for row in rows):,.0f} MiB; Flink's is {max(flink.peak_mib for flink in both):,.0f} MiB, or
+            {max(flink.live_mib for flink in both):,.0f} MiB after garbage collection."""),
         "![CPU efficiency and peak memory of Streamkeeper and Flink, for each Nexmark query](docs/images/nexmark.svg)",
         markdown.paragraph(f"""Flink ran in a warm JVM, with the mini-batch settings that Nexmark recommends and its state on the heap. Startup and planning
             are excluded. Both engines read the same CSV files at parallelism 1, on {part.environment.machine}."""),

@@ -33,7 +33,7 @@ def test_headline_covers_all_queries_that_both_engines_run(tmp_path):
     assert results.load(tmp_path / "results.json") == parts
     pages = publish.pages(parts)
     readme = " ".join(pages[publish.README].split())
-    for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "1,200 MiB", "1,900 MiB"]:
+    for figure in ["the 2 of 3 Nexmark queries", "4.0 to 25.0 times", "geometric mean of **10.0**", "5,000 MiB", "1,900 MiB"]:
         assert figure in readme
     assert "Flink cannot run q6: `unsupported`" in pages[publish.PAGE]
     assert "Flink cannot run it" in ElementTree.fromstring(pages[publish.CHART]).itertext()
