@@ -13,8 +13,8 @@ use crate::error::OperatorResult;
 use crate::key_group::KeySelector;
 use crate::metrics::TaskMetrics;
 
-/// At most one in this many rows of a channel is sampled, and at most one per elapsed sampling interval, so
-/// the cost is negligible.
+/// At most one in this many rows of a subtask is sampled, and at most one per elapsed sampling interval, so
+/// the cost is negligible however many channels it has.
 const ROWS_PER_SAMPLE: usize = 16;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -50,9 +50,28 @@ pub struct HotKeys(Mutex<KeyCounts>);
 struct KeyCounts {
     samples: u32,
     keys: Vec<(String, u32)>,
+    /// The rows since the last sample, and its time.
+    skipped_rows: usize,
+    sampled_at: Option<Instant>,
 }
 
 impl HotKeys {
+    /// Counts a batch of this many rows, and returns those to sample, if a sample is due.
+    fn rows_to_sample(&self, batch_rows: usize) -> Option<impl Iterator<Item = usize> + use<>> {
+        let mut counts = lock(&self.0);
+        counts.skipped_rows += batch_rows;
+        if counts.skipped_rows < ROWS_PER_SAMPLE {
+            return None;
+        }
+        let now = Instant::now();
+        let waited = counts.sampled_at.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
+        if waited < SAMPLE_INTERVAL {
+            return None;
+        }
+        counts.sampled_at = Some(now);
+        Some(rows(batch_rows, std::mem::take(&mut counts.skipped_rows), waited))
+    }
+
     /// Takes the key of a row, of some that are chosen without regard to it.
     pub(crate) fn sample(&self, mut key: String) {
         if let Some((end, _)) = key.char_indices().nth(MAX_KEY_CHARS) {
@@ -60,7 +79,7 @@ impl HotKeys {
             key.push('…');
         }
         let mut counts = lock(&self.0);
-        let KeyCounts { samples, keys } = &mut *counts;
+        let KeyCounts { samples, keys, .. } = &mut *counts;
         *samples += 1;
         match keys.iter().position(|(known, _)| *known == key) {
             Some(at) => keys[at].1 += 1,
@@ -92,9 +111,6 @@ pub(crate) struct SamplingReceiver<B> {
     channel: Box<dyn Receiver<B>>,
     keys: Arc<dyn KeySelector<B>>,
     metrics: Arc<TaskMetrics>,
-    /// Rows since the last that was looked at, and when that was.
-    passed: usize,
-    last: Option<Instant>,
 }
 
 impl<B: Batch> SamplingReceiver<B> {
@@ -103,23 +119,7 @@ impl<B: Batch> SamplingReceiver<B> {
         keys: Arc<dyn KeySelector<B>>,
         metrics: Arc<TaskMetrics>,
     ) -> Box<dyn Receiver<B>> {
-        Box::new(Self { channel, keys, metrics, passed: 0, last: None })
-    }
-
-    fn look(&mut self, batch: &B) {
-        self.passed += batch.num_rows();
-        if self.passed < ROWS_PER_SAMPLE {
-            return;
-        }
-        let now = Instant::now();
-        let waited = self.last.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
-        if waited < SAMPLE_INTERVAL {
-            return;
-        }
-        for key in rows(batch.num_rows(), self.passed, waited).filter_map(|row| self.keys.show(batch, row)) {
-            self.metrics.keys.sample(key);
-        }
-        (self.passed, self.last) = (0, Some(now));
+        Box::new(Self { channel, keys, metrics })
     }
 }
 
@@ -134,8 +134,10 @@ fn rows(of_batch: usize, passed: usize, waited: Duration) -> impl Iterator<Item 
 impl<B: Batch> Receiver<B> for SamplingReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
         let element = self.channel.receive()?;
-        if let Some(Element::Batch(batch)) = &element {
-            self.look(batch);
+        if let Some(Element::Batch(batch)) = &element
+            && let Some(rows) = self.metrics.keys.rows_to_sample(batch.num_rows())
+        {
+            rows.filter_map(|row| self.keys.show(batch, row)).for_each(|key| self.metrics.keys.sample(key));
         }
         Ok(element)
     }
