@@ -31,6 +31,9 @@ const MAX_SNAPSHOTS: usize = 256;
 /// How often a subscriber gets a heartbeat while the table is unchanged.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// For this long after a lookup, the writer expects more of them.
+const LOOKUP_ACTIVITY_PERIOD: Duration = Duration::from_secs(10);
+
 /// The state that the shard's lock protects.
 pub(super) struct ShardState {
     pub(super) rows: KeyedOperator<TableRows>,
@@ -53,6 +56,7 @@ pub(super) struct Shard {
     /// How many checkpoints have been shown.
     shown: (Mutex<u64>, Condvar),
     snapshots: AtomicUsize,
+    last_lookup: Mutex<Option<Instant>>,
     /// The progress of the job's tasks in this process, and when they were last idle.
     progress: Mutex<(JobProgress, Option<Instant>)>,
 }
@@ -75,6 +79,7 @@ impl Shard {
             task: context.waker.clone(),
             shown: Default::default(),
             snapshots: AtomicUsize::new(0),
+            last_lookup: Mutex::default(),
             progress: Mutex::default(),
         }
     }
@@ -94,6 +99,12 @@ impl Shard {
             self.task.notify();
         }
         done
+    }
+
+    /// Whether a reader has looked up keys within [`LOOKUP_ACTIVITY_PERIOD`].
+    pub(super) fn has_recent_lookups(&self) -> bool {
+        let last_lookup = self.last_lookup.lock().unwrap_or_else(PoisonError::into_inner);
+        last_lookup.is_some_and(|at| at.elapsed() < LOOKUP_ACTIVITY_PERIOD)
     }
 
     /// The subtask ends: its memory is free at once, whoever still has the shard.
@@ -238,6 +249,9 @@ impl queryable::Shard for ShardHandle {
             return Err(ShardError::Passing(format!(
                 "the limit of {MAX_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
             )));
+        }
+        if matches!(request.question, ShardQuery::Keys(_)) {
+            *shard.last_lookup.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
         let answer = shard.with(|kept| {
             if request

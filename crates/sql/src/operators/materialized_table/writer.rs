@@ -29,6 +29,10 @@ use crate::operators::keyed::KeyedOperator;
 const RETENTION_MEMORY_DIVISOR: usize = 16;
 const RETENTION_BYTES_BOUNDS: (usize, usize) = (8 << 20, 256 << 20);
 
+/// While clients look up keys, the writer releases the shard's lock after this many rows, which take about half
+/// a millisecond.
+const ROWS_PER_LOCK: usize = 512;
+
 /// Operator that maintains and serves one shard of a materialized table.
 pub(crate) struct ShardWriter {
     shape: Shape,
@@ -122,11 +126,17 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             None => Int64Array::from_value(1, batch.num_rows()),
         };
         let rows = RecordBatch::try_new(self.schema.clone(), [columns, &[Arc::new(counts)]].concat())?;
-        self.with(|kept| {
-            kept.rows.on_batch(0, rows, out)?;
-            let rows = &mut kept.rows.held.state;
-            rows.changed.take().map_or(Ok(()), |changed| kept.history.note(rows.epoch, changed))
-        })
+        let has_lookups = self.open.as_ref().is_some_and(|open| open.shard.has_recent_lookups());
+        let step = if has_lookups { ROWS_PER_LOCK } else { rows.num_rows().max(1) };
+        for start in (0..rows.num_rows()).step_by(step) {
+            let slice = rows.slice(start, step.min(rows.num_rows() - start));
+            self.with(|kept| {
+                kept.rows.on_batch(0, slice, out)?;
+                let rows = &mut kept.rows.held.state;
+                rows.changed.take().map_or(Ok(()), |changed| kept.history.note(rows.epoch, changed))
+            })?;
+        }
+        Ok(())
     }
 
     fn on_watermark(
