@@ -24,6 +24,15 @@ impl Rows for RecordBatch {
         // a channel holds back.
         self.columns().iter().map(slice_bytes).sum()
     }
+
+    fn coalesce(batches: Vec<Self>) -> Result<Vec<Self>, OperatorError> {
+        // The branches of a union may differ in names, nullability or the row-kind column.
+        let concat = |batches: &[Self]| match batches {
+            [only] => Ok(only.clone()),
+            _ => Ok(concat_batches(batches[0].schema_ref(), batches)?),
+        };
+        batches.chunk_by(|a, b| a.schema_ref() == b.schema_ref()).map(concat).collect()
+    }
 }
 
 impl Batch for RecordBatch {

@@ -17,6 +17,18 @@ pub trait Rows: 'static {
 
     /// Approximate size in memory, in bytes; channels are bounded by it.
     fn num_bytes(&self) -> usize;
+
+    /// Concatenates small batches of one input, in order, if they are cheaper to process together.
+    ///
+    /// # Errors
+    /// When the rows do not fit one batch.
+    #[doc(hidden)]
+    fn coalesce(batches: Vec<Self>) -> Result<Vec<Self>, OperatorError>
+    where
+        Self: Sized,
+    {
+        Ok(batches)
+    }
 }
 
 /// Encodes the batches of one channel for another process. Shared metadata (the Arrow schema) is written only

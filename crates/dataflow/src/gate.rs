@@ -10,6 +10,9 @@
 //!   start order would decide whether readers without splits hold the watermark back, and so which records are late.
 //!   In return, a producer must begin before it waits for anything but its own producers' first elements.
 //!
+//! A *wide* gate coalesces the small batches that wait in its channels, since an operator has a fixed cost per batch.
+//! It never waits for more, and the elements of each channel stay in order.
+//!
 //! An *ordered* gate also blocks each channel whose watermark is ahead of another's. The combined watermark is then that
 //! of the channel being read: a record is late only by its predecessors in its own channel, whatever the speed of the
 //! others. The order is suspended during alignment, since everything before the barrier belongs to the checkpoint.
@@ -21,13 +24,22 @@
 //! Alignment upstream is such a delay, and can depend on a producer that this gate blocks. So from the announcement of a
 //! checkpoint until its barrier, an ordered gate reads ahead rather than wait.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use crate::batch::Rows;
 use crate::channel::Receiver;
 use crate::element::{Barrier, CheckpointId, Control, Element};
 use crate::error::OperatorResult;
 use crate::stall::WaitReason;
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+
+/// The number of channels from which a gate is wide.
+const WIDE_GATE_CHANNELS: usize = 8;
+
+/// A wide gate coalesces batches until they reach one of these sizes.
+const COALESCE_ROWS: usize = 4096;
+const COALESCE_BYTES: usize = 1 << 20;
 
 struct InputChannel<B> {
     receiver: Box<dyn Receiver<B>>,
@@ -79,6 +91,9 @@ pub(crate) enum GateEvent<B> {
 pub(crate) struct Gate<B> {
     channels: Vec<InputChannel<B>>,
     next: usize,
+    /// Elements that were received for coalescing, with their channels: batches, then at most one control element
+    /// per channel. No channel is read until they have been processed.
+    received: VecDeque<(usize, Element<B>)>,
     /// Channels are read in the order of their watermarks.
     in_order: bool,
     watermark: Timestamp,
@@ -98,7 +113,7 @@ pub(crate) struct Gate<B> {
     begun: bool,
 }
 
-impl<B> Gate<B> {
+impl<B: Rows> Gate<B> {
     pub(crate) fn new(
         receivers: impl IntoIterator<Item = (usize, Box<dyn Receiver<B>>)>,
         in_order: bool,
@@ -120,6 +135,7 @@ impl<B> Gate<B> {
         Self {
             channels,
             next: 0,
+            received: VecDeque::new(),
             in_order,
             watermark: MIN_WATERMARK,
             inputs,
@@ -215,6 +231,9 @@ impl<B> Gate<B> {
         if std::mem::take(&mut self.watermark_is_stale) {
             return Ok(self.advance());
         }
+        if let Some((channel, element)) = self.received.pop_front() {
+            return Ok(self.take(channel, element));
+        }
         let limit = self.limit();
         match self.read_up_to(limit)? {
             GateEvent::Empty if limit < MAX_WATERMARK && self.expects_barrier() => {
@@ -239,10 +258,52 @@ impl<B> Gate<B> {
                     channel.begun = true;
                     self.begun = self.channels.iter().all(|c| c.begun);
                 }
-                return Ok(self.take(current, element));
+                return match element {
+                    Element::Batch(batch) if self.coalesces() => {
+                        self.coalesce(current, batch)?;
+                        self.next()
+                    }
+                    element => Ok(self.take(current, element)),
+                };
             }
         }
         Ok(GateEvent::Empty)
+    }
+
+    fn coalesces(&self) -> bool {
+        self.channels.len() >= WIDE_GATE_CHANNELS && self.begun && !self.in_order
+    }
+
+    /// Queues a batch from channel `first`, coalesced with those that wait in it and in the following channels of the
+    /// same input.
+    fn coalesce(&mut self, first: usize, batch: B) -> OperatorResult<()> {
+        let (mut rows, mut bytes) = (batch.num_rows(), batch.num_bytes());
+        let (mut batches, mut controls) = (vec![batch], Vec::new());
+        let (input, count) = (self.channels[first].index, self.channels.len());
+        let has_room = |rows, bytes| rows < COALESCE_ROWS && bytes < COALESCE_BYTES;
+        for position in (first..count).chain(0..first) {
+            let channel = &mut self.channels[position];
+            // Stopping at another input gives it its turn.
+            if channel.index != input || !has_room(rows, bytes) {
+                break;
+            }
+            self.next = (position + 1) % count;
+            while !channel.aligned && has_room(rows, bytes) {
+                match channel.receiver.receive()? {
+                    Some(Element::Batch(batch)) => {
+                        (rows, bytes) = (rows + batch.num_rows(), bytes + batch.num_bytes());
+                        batches.push(batch);
+                    }
+                    other => {
+                        controls.extend(other.map(|control| (position, control)));
+                        break;
+                    }
+                }
+            }
+        }
+        let batches = B::coalesce(batches)?.into_iter().map(|batch| (first, Element::Batch(batch)));
+        self.received.extend(batches.chain(controls));
+        Ok(())
     }
 
     fn take(&mut self, current: usize, element: Element<B>) -> GateEvent<B> {
@@ -313,181 +374,4 @@ impl<B> Gate<B> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-
-    use super::*;
-    use crate::element::BarrierKind;
-
-    struct Script(VecDeque<Element<&'static str>>);
-    impl Receiver<&'static str> for Script {
-        fn receive(&mut self) -> OperatorResult<Option<Element<&'static str>>> {
-            Ok(self.0.pop_front())
-        }
-    }
-
-    fn gate(channels: Vec<Vec<Element<&'static str>>>, in_order: bool) -> Gate<&'static str> {
-        let receivers = channels.into_iter().enumerate();
-        Gate::new(receivers.map(|(i, c)| (i, Box::new(Script(c.into())) as Box<dyn Receiver<_>>)), in_order)
-    }
-
-    fn run(channels: Vec<Vec<Element<&'static str>>>) -> Vec<String> {
-        all(gate(channels, false))
-    }
-
-    fn all(mut gate: Gate<&'static str>) -> Vec<String> {
-        let mut seen = Vec::new();
-        loop {
-            match gate.next().expect("no channel is broken") {
-                GateEvent::Empty => return seen,
-                GateEvent::Nothing => {}
-                GateEvent::Batch { input, batch } => seen.push(format!("{input}:{batch}")),
-                GateEvent::Aligned(barrier) => seen.push(format!("barrier {}", barrier.checkpoint)),
-                other => seen.push(format!("{other:?}")),
-            }
-        }
-    }
-
-    fn barrier(checkpoint: u64) -> Element<&'static str> {
-        Element::Control(Control::Barrier(Barrier {
-            checkpoint,
-            kind: BarrierKind::Checkpoint,
-            config: Default::default(),
-            savepoint: None,
-            builds_on: None,
-        }))
-    }
-
-    fn watermark(time: Timestamp) -> Element<&'static str> {
-        Element::Control(Control::Watermark(time))
-    }
-
-    #[test]
-    fn nobody_is_read_on_before_all_have_begun() {
-        let (sender, scripts) = std::sync::mpsc::channel();
-        struct Late(std::sync::mpsc::Receiver<Element<&'static str>>);
-        impl Receiver<&'static str> for Late {
-            fn receive(&mut self) -> OperatorResult<Option<Element<&'static str>>> {
-                Ok(self.0.try_recv().ok())
-            }
-        }
-        let first = vec![Element::Control(Control::Active), watermark(5), Element::Batch("late by 5")];
-        let receivers: [(usize, Box<dyn Receiver<_>>); 2] =
-            [(0, Box::new(Script(first.into()))), (1, Box::new(Late(scripts)))];
-        let mut gate = Gate::new(receivers, false);
-        assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
-        assert!(matches!(gate.next(), Ok(GateEvent::Empty)), "the other may hold the watermark back or not");
-        assert!(!gate.has_begun());
-        sender.send(watermark(MAX_WATERMARK)).expect("it is there");
-        assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
-        assert!(gate.has_begun());
-        assert!(matches!(gate.next(), Ok(GateEvent::Watermark(5))));
-        assert!(matches!(gate.next(), Ok(GateEvent::Batch { batch: "late by 5", .. })));
-    }
-
-    #[test]
-    fn a_channel_behind_the_barrier_waits_for_the_others() {
-        use Element::Batch;
-        let seen = run(vec![
-            vec![Batch("a"), barrier(1), Batch("after")],
-            vec![Batch("b"), Batch("c"), Batch("d"), barrier(1), Batch("later")],
-        ]);
-        assert_eq!(seen, ["0:a", "1:b", "1:c", "1:d", "barrier 1", "0:after", "1:later"]);
-    }
-
-    #[test]
-    fn a_later_barrier_gives_up_the_earlier_one() {
-        use Element::Batch;
-        let seen = run(vec![
-            vec![Batch("a"), barrier(1), Batch("b"), barrier(2), Batch("c")],
-            vec![Batch("d"), barrier(2), barrier(1), Batch("e")],
-        ]);
-        assert_eq!(seen, ["0:a", "1:d", "0:b", "barrier 2", "0:c", "1:e"]);
-    }
-
-    #[test]
-    fn nobody_waits_for_the_barrier_of_a_checkpoint_that_was_given_up() {
-        use Element::Batch;
-        let mut gate = gate(vec![vec![barrier(1), Batch("a")], vec![Batch("b")]], false);
-        let taken = |gate: &mut Gate<&'static str>| match gate.next() {
-            Ok(GateEvent::Batch { batch, .. }) => Some(batch),
-            _ => None,
-        };
-        assert_eq!([taken(&mut gate), taken(&mut gate), taken(&mut gate)], [None, Some("b"), None]);
-        assert!(gate.is_aligning());
-        gate.abort(1);
-        assert_eq!(taken(&mut gate), Some("a"));
-        assert!(!gate.is_aligning());
-    }
-
-    #[test]
-    fn the_watermark_is_the_minimum_of_the_channels_that_are_not_idle() {
-        let (idle, active) = (|| Element::Control(Control::Idle), || Element::Control(Control::Active));
-        let seen = run(vec![
-            vec![watermark(5), watermark(7), watermark(8), watermark(9)],
-            vec![watermark(3), idle(), active(), watermark(4), idle()],
-        ]);
-        assert_eq!(seen, ["Watermark(3)", "Watermark(7)", "Watermark(8)", "Watermark(9)"]);
-    }
-
-    #[test]
-    fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
-        let (idle, active) = (Element::Control(Control::Idle), Element::Control(Control::Active));
-        let finishes = vec![watermark(5), watermark(6), watermark(MAX_WATERMARK)];
-        let seen = run(vec![finishes, vec![watermark(3), idle, active, watermark(9)]]);
-        assert_eq!(seen, ["Watermark(3)", "Watermark(6)", "Idle(true)", "Idle(false)", "Watermark(9)"]);
-    }
-
-    #[test]
-    fn event_time_ends_on_a_channel_that_is_idle() {
-        let seen = run(vec![vec![Element::Control(Control::Idle), watermark(MAX_WATERMARK)]]);
-        assert_eq!(seen, ["Idle(true)", "Idle(false)", &format!("Watermark({MAX_WATERMARK})")]);
-    }
-
-    #[test]
-    fn who_is_ahead_waits_until_the_others_have_come_as_far() {
-        use Element::Batch;
-        let end = || Element::Control(Control::End);
-        let ahead = vec![Batch("a"), watermark(9), Batch("late by 9"), watermark(20), Batch("c"), end()];
-        let behind =
-            vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
-        let read = |channels| {
-            let seen = all(gate(channels, true));
-            let own = |of: &str| seen.iter().position(|s| s.ends_with(of)).expect("it came");
-            (
-                own("late by 9") > own("Watermark(9)"),
-                own(":c") > own("Watermark(20)"),
-                own(":f") < own("Watermark(9)"),
-            )
-        };
-        assert_eq!(read(vec![ahead.clone(), behind.clone()]), (true, true, true));
-        assert_eq!(read(vec![behind, ahead.clone()]), (true, true, true));
-        // Nothing comes from the other yet.
-        let mut waiting = gate(vec![ahead, vec![Batch("d")]], true);
-        let taken: Vec<_> = std::iter::from_fn(|| match waiting.next() {
-            Ok(GateEvent::Empty) | Err(_) => None,
-            Ok(event) => Some(matches!(event, GateEvent::Batch { .. })),
-        })
-        .collect();
-        assert_eq!(taken, [true, true, false]);
-    }
-
-    #[test]
-    fn who_is_ahead_is_read_up_to_a_barrier_that_others_have_delivered() {
-        use Element::{Batch, Control as Told};
-        let ahead = vec![watermark(9), Batch("a"), barrier(1), Batch("b")];
-        let behind = vec![watermark(3), barrier(1), Batch("c"), Told(Control::Idle)];
-        let seen = all(gate(vec![ahead, behind], true));
-        assert_eq!(seen, ["Watermark(3)", "0:a", "barrier 1", "1:c", "Watermark(9)", "0:b"]);
-    }
-
-    #[test]
-    fn an_ended_channel_holds_nothing_back_and_still_delivers_barriers() {
-        let end = || Element::Control(Control::End);
-        let seen = run(vec![
-            vec![watermark(5), end(), barrier(1), barrier(2)],
-            vec![watermark(3), barrier(1), watermark(9), end(), barrier(2)],
-        ]);
-        assert_eq!(seen, ["Watermark(3)", "barrier 1", "Watermark(9)", "End", "barrier 2"]);
-    }
-}
+mod tests;

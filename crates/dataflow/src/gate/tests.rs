@@ -1,0 +1,258 @@
+use super::*;
+use crate::element::BarrierKind;
+
+struct Script<B>(VecDeque<Element<B>>);
+impl<B: Send> Receiver<B> for Script<B> {
+    fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
+        Ok(self.0.pop_front())
+    }
+}
+
+impl Rows for &'static str {
+    fn num_rows(&self) -> usize {
+        1
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.len()
+    }
+}
+
+fn gate(channels: Vec<Vec<Element<&'static str>>>, in_order: bool) -> Gate<&'static str> {
+    let receivers = channels.into_iter().enumerate();
+    Gate::new(receivers.map(|(i, c)| (i, Box::new(Script(c.into())) as Box<dyn Receiver<_>>)), in_order)
+}
+
+fn run(channels: Vec<Vec<Element<&'static str>>>) -> Vec<String> {
+    all(gate(channels, false))
+}
+
+fn all(mut gate: Gate<&'static str>) -> Vec<String> {
+    let mut seen = Vec::new();
+    loop {
+        match gate.next().expect("no channel is broken") {
+            GateEvent::Empty => return seen,
+            GateEvent::Nothing => {}
+            GateEvent::Batch { input, batch } => seen.push(format!("{input}:{batch}")),
+            GateEvent::Aligned(barrier) => seen.push(format!("barrier {}", barrier.checkpoint)),
+            other => seen.push(format!("{other:?}")),
+        }
+    }
+}
+
+fn barrier<B>(checkpoint: u64) -> Element<B> {
+    Element::Control(Control::Barrier(Barrier {
+        checkpoint,
+        kind: BarrierKind::Checkpoint,
+        config: Default::default(),
+        savepoint: None,
+        builds_on: None,
+    }))
+}
+
+fn watermark<B>(time: Timestamp) -> Element<B> {
+    Element::Control(Control::Watermark(time))
+}
+
+#[test]
+fn nobody_is_read_on_before_all_have_begun() {
+    let (sender, scripts) = std::sync::mpsc::channel();
+    struct Late(std::sync::mpsc::Receiver<Element<&'static str>>);
+    impl Receiver<&'static str> for Late {
+        fn receive(&mut self) -> OperatorResult<Option<Element<&'static str>>> {
+            Ok(self.0.try_recv().ok())
+        }
+    }
+    let first = vec![Element::Control(Control::Active), watermark(5), Element::Batch("late by 5")];
+    let receivers: [(usize, Box<dyn Receiver<_>>); 2] =
+        [(0, Box::new(Script(first.into()))), (1, Box::new(Late(scripts)))];
+    let mut gate = Gate::new(receivers, false);
+    assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
+    assert!(matches!(gate.next(), Ok(GateEvent::Empty)), "the other may hold the watermark back or not");
+    assert!(!gate.has_begun());
+    sender.send(watermark(MAX_WATERMARK)).expect("it is there");
+    assert!(matches!(gate.next(), Ok(GateEvent::Nothing)));
+    assert!(gate.has_begun());
+    assert!(matches!(gate.next(), Ok(GateEvent::Watermark(5))));
+    assert!(matches!(gate.next(), Ok(GateEvent::Batch { batch: "late by 5", .. })));
+}
+
+#[test]
+fn a_channel_behind_the_barrier_waits_for_the_others() {
+    use Element::Batch;
+    let seen = run(vec![
+        vec![Batch("a"), barrier(1), Batch("after")],
+        vec![Batch("b"), Batch("c"), Batch("d"), barrier(1), Batch("later")],
+    ]);
+    assert_eq!(seen, ["0:a", "1:b", "1:c", "1:d", "barrier 1", "0:after", "1:later"]);
+}
+
+#[test]
+fn a_later_barrier_gives_up_the_earlier_one() {
+    use Element::Batch;
+    let seen = run(vec![
+        vec![Batch("a"), barrier(1), Batch("b"), barrier(2), Batch("c")],
+        vec![Batch("d"), barrier(2), barrier(1), Batch("e")],
+    ]);
+    assert_eq!(seen, ["0:a", "1:d", "0:b", "barrier 2", "0:c", "1:e"]);
+}
+
+#[test]
+fn nobody_waits_for_the_barrier_of_a_checkpoint_that_was_given_up() {
+    use Element::Batch;
+    let mut gate = gate(vec![vec![barrier(1), Batch("a")], vec![Batch("b")]], false);
+    let taken = |gate: &mut Gate<&'static str>| match gate.next() {
+        Ok(GateEvent::Batch { batch, .. }) => Some(batch),
+        _ => None,
+    };
+    assert_eq!([taken(&mut gate), taken(&mut gate), taken(&mut gate)], [None, Some("b"), None]);
+    assert!(gate.is_aligning());
+    gate.abort(1);
+    assert_eq!(taken(&mut gate), Some("a"));
+    assert!(!gate.is_aligning());
+}
+
+#[test]
+fn the_watermark_is_the_minimum_of_the_channels_that_are_not_idle() {
+    let (idle, active) = (|| Element::Control(Control::Idle), || Element::Control(Control::Active));
+    let seen = run(vec![
+        vec![watermark(5), watermark(7), watermark(8), watermark(9)],
+        vec![watermark(3), idle(), active(), watermark(4), idle()],
+    ]);
+    assert_eq!(seen, ["Watermark(3)", "Watermark(7)", "Watermark(8)", "Watermark(9)"]);
+}
+
+#[test]
+fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
+    let (idle, active) = (Element::Control(Control::Idle), Element::Control(Control::Active));
+    let finishes = vec![watermark(5), watermark(6), watermark(MAX_WATERMARK)];
+    let seen = run(vec![finishes, vec![watermark(3), idle, active, watermark(9)]]);
+    assert_eq!(seen, ["Watermark(3)", "Watermark(6)", "Idle(true)", "Idle(false)", "Watermark(9)"]);
+}
+
+#[test]
+fn event_time_ends_on_a_channel_that_is_idle() {
+    let seen = run(vec![vec![Element::Control(Control::Idle), watermark(MAX_WATERMARK)]]);
+    assert_eq!(seen, ["Idle(true)", "Idle(false)", &format!("Watermark({MAX_WATERMARK})")]);
+}
+
+#[test]
+fn who_is_ahead_waits_until_the_others_have_come_as_far() {
+    use Element::Batch;
+    let end = || Element::Control(Control::End);
+    let ahead = vec![Batch("a"), watermark(9), Batch("late by 9"), watermark(20), Batch("c"), end()];
+    let behind = vec![Batch("d"), watermark(3), Batch("e"), watermark(8), Batch("f"), watermark(30), end()];
+    let read = |channels| {
+        let seen = all(gate(channels, true));
+        let own = |of: &str| seen.iter().position(|s| s.ends_with(of)).expect("it came");
+        (
+            own("late by 9") > own("Watermark(9)"),
+            own(":c") > own("Watermark(20)"),
+            own(":f") < own("Watermark(9)"),
+        )
+    };
+    assert_eq!(read(vec![ahead.clone(), behind.clone()]), (true, true, true));
+    assert_eq!(read(vec![behind, ahead.clone()]), (true, true, true));
+    // Nothing comes from the other yet.
+    let mut waiting = gate(vec![ahead, vec![Batch("d")]], true);
+    let taken: Vec<_> = std::iter::from_fn(|| match waiting.next() {
+        Ok(GateEvent::Empty) | Err(_) => None,
+        Ok(event) => Some(matches!(event, GateEvent::Batch { .. })),
+    })
+    .collect();
+    assert_eq!(taken, [true, true, false]);
+}
+
+#[test]
+fn who_is_ahead_is_read_up_to_a_barrier_that_others_have_delivered() {
+    use Element::{Batch, Control as Told};
+    let ahead = vec![watermark(9), Batch("a"), barrier(1), Batch("b")];
+    let behind = vec![watermark(3), barrier(1), Batch("c"), Told(Control::Idle)];
+    let seen = all(gate(vec![ahead, behind], true));
+    assert_eq!(seen, ["Watermark(3)", "0:a", "barrier 1", "1:c", "Watermark(9)", "0:b"]);
+}
+
+#[test]
+fn an_ended_channel_holds_nothing_back_and_still_delivers_barriers() {
+    let end = || Element::Control(Control::End);
+    let seen = run(vec![
+        vec![watermark(5), end(), barrier(1), barrier(2)],
+        vec![watermark(3), barrier(1), watermark(9), end(), barrier(2)],
+    ]);
+    assert_eq!(seen, ["Watermark(3)", "barrier 1", "Watermark(9)", "End", "barrier 2"]);
+}
+
+/// A row's channel, its number there, and the watermark and the number of barriers before it.
+type Row = (usize, usize, Timestamp, u64);
+
+#[derive(Debug)]
+struct Mergeable(Vec<Row>);
+
+impl Rows for Mergeable {
+    fn num_rows(&self) -> usize {
+        self.0.len()
+    }
+
+    fn num_bytes(&self) -> usize {
+        size_of_val(&*self.0)
+    }
+
+    fn coalesce(batches: Vec<Self>) -> OperatorResult<Vec<Self>> {
+        Ok(vec![Self(batches.into_iter().flat_map(|batch| batch.0).collect())])
+    }
+}
+
+#[test]
+fn coalescing_moves_no_row_past_a_watermark_or_barrier_of_its_channel() {
+    for seed in 0..40u64 {
+        let mut state = seed;
+        let mut random = move |end: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 33) as usize % end
+        };
+        let channels = WIDE_GATE_CHANNELS + random(12);
+        let input_of = |channel: usize| usize::from(seed % 2 == 0 && channel >= channels / 2);
+        let (mut sent_rows, mut sent_batches) = (vec![0; channels], 0);
+        let mut script = |channel: usize| {
+            let (mut elements, mut time) = (VecDeque::new(), 0);
+            for barriers in 0..3 {
+                for _ in 0..random(12) {
+                    if random(4) == 0 {
+                        time += 1;
+                        elements.push_back(watermark(time));
+                        continue;
+                    }
+                    let first = sent_rows[channel];
+                    sent_rows[channel] += [1, 5, 200, 900][random(4)];
+                    let rows = (first..sent_rows[channel]).map(|row| (channel, row, time, barriers));
+                    elements.push_back(Element::Batch(Mergeable(rows.collect())));
+                    sent_batches += 1;
+                }
+                elements.push_back(barrier(barriers + 1));
+            }
+            (input_of(channel), Box::new(Script(elements)) as Box<dyn Receiver<Mergeable>>)
+        };
+        let mut gate = Gate::new((0..channels).map(&mut script).collect::<Vec<_>>(), false);
+        let (mut rows, mut batches, mut time, mut barriers) = (vec![0; channels], 0, 0, 0);
+        loop {
+            match gate.next().unwrap() {
+                GateEvent::Empty => break,
+                GateEvent::Watermark(watermark) => time = watermark,
+                GateEvent::Aligned(_) => barriers += 1,
+                GateEvent::Batch { input, batch } => {
+                    batches += 1;
+                    assert!(batch.num_rows() < COALESCE_ROWS + 900, "seed {seed}");
+                    for (channel, row, time_before, barriers_before) in batch.0 {
+                        let expected = (input_of(channel), rows[channel], barriers_before);
+                        assert_eq!((input, row, barriers), expected, "seed {seed}");
+                        assert!(time <= time_before, "seed {seed}");
+                        rows[channel] += 1;
+                    }
+                }
+                _ => {}
+            }
+        }
+        assert_eq!((rows, barriers), (sent_rows, 3), "seed {seed}");
+        assert!(batches < sent_batches * 2 / 3, "seed {seed}: {batches} of {sent_batches}");
+    }
+}
