@@ -32,7 +32,9 @@ const MERGED_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
 /// With short pauses, adding a batch rewrites sparse batches of about this many rows, plus four per added row.
-const REWRITE_STEP_ROWS: usize = 1 << 15;
+const REWRITE_STEP_ROWS: usize = 1 << 12;
+/// With short pauses, this many small batches are merged at once.
+const MERGE_STEP_BATCHES: usize = 16;
 /// A selection of less than 1/N of a batch is copied before it is written to a checkpoint.
 const SPARSE_SELECTION_DIVISOR: usize = 8;
 /// Name of the extra integer column that a checkpoint stores with each row.
@@ -371,7 +373,7 @@ impl RowStore {
                 is_chosen
             })?;
         }
-        if self.small.len() >= SMALL_BATCHES {
+        if self.small.len() >= if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES } {
             let mut ids = std::mem::take(&mut self.small);
             ids.sort_unstable();
             ids.dedup();
