@@ -3,6 +3,8 @@
 import itertools
 import math
 import os
+import re
+import struct
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -18,7 +20,7 @@ from server import free_port
 
 ZONES = ["Europe/Berlin", "America/New_York", "UTC"]
 BATCH = 40
-NUMERIC, FLOATS, TEXTS = 1700, (700, 701), (25, 1043)
+NUMERIC, REAL, DOUBLE, TEXTS = 1700, 700, 701, (25, 1043)
 # The columns of a result, each as its type and its values; or an error message.
 Answer = list[tuple[int, list[str | None]]] | str
 
@@ -36,6 +38,9 @@ class Client:
             return str(result.error_field(ord("M")).decode())
         cells = [[result.get_value(row, column) for row in range(result.ntuples)] for column in range(result.nfields)]
         return [(result.ftype(at), [None if cell is None else cell.decode() for cell in column]) for at, column in enumerate(cells)]
+
+    def has_data_error(self, query: str) -> bool:
+        return (self.connection.pgconn.exec_(query.encode()).error_field(ord("C")) or b"").startswith(b"22")
 
     def run(self, statement: str) -> None:
         answer = self.ask(statement)
@@ -89,7 +94,9 @@ def is_same_value(kind: int, ours: str | None, theirs: str | None) -> bool:
         return ours == theirs
     if kind == NUMERIC:
         return abs(Decimal(ours) - Decimal(theirs)) <= Decimal("1e-16") + abs(Decimal(theirs)) * Decimal("1e-14")
-    return kind in FLOATS and math.isclose(float(ours), float(theirs), rel_tol=1e-14)
+    if kind == REAL:
+        return struct.pack("f", float(ours)) == struct.pack("f", float(theirs))
+    return kind == DOUBLE and math.isclose(float(ours), float(theirs), rel_tol=1e-14)
 
 
 def difference(ours: Answer, theirs: Answer) -> str | None:
@@ -106,14 +113,33 @@ def difference(ours: Answer, theirs: Answer) -> str | None:
     return None
 
 
-def differences(expected: dict[str, Answer], ask: Callable[[str], Answer]) -> list[str]:
+def differences(expected: dict[str, Answer], ask: Callable[[str], Answer]) -> dict[str, str]:
     """Computes all expressions in one statement. If that fails, halves it to find the expression that does."""
     answer = ask(", ".join(f"{expression} AS c{at}" for at, expression in enumerate(expected)))
     items = list(expected.items())
     if isinstance(answer, str) and len(items) > 1:
-        return differences(dict(items[: len(items) // 2]), ask) + differences(dict(items[len(items) // 2 :]), ask)
+        return differences(dict(items[: len(items) // 2]), ask) | differences(dict(items[len(items) // 2 :]), ask)
     found = [(expression, difference(answer if isinstance(answer, str) else [answer[0], answer[at + 1]], theirs)) for at, (expression, theirs) in enumerate(items)]
-    return [f"{expression}: {what}" for expression, what in found if what]
+    return {expression: what for expression, what in found if what}
+
+
+def operands(expression: str) -> Iterator[str]:
+    """The casts, calls and parenthesized parts inside an expression."""
+    yield from re.findall(r"\w+::\w+", expression)
+    starts = []
+    for token in re.finditer(r"'[^']*'|\w*\(|\)(::\w+)?", expression):
+        if token[0].endswith("("):
+            starts.append(token.start())
+        elif token[0].startswith(")") and (operand := expression[starts.pop() : token.end()]) != expression:
+            yield operand
+
+
+def skips_a_failing_operand(clients: tuple[Client, Client], form: str, expression: str) -> bool:
+    """The documented difference in evaluation order: an operand fails in both engines, but only one evaluates it."""
+    fails = [isinstance(client.ask(form.format(expression)), str) for client in clients]
+    ours, theirs = clients
+    queries = (form.format(operand) for operand in operands(expression))
+    return fails[0] != fails[1] and any(theirs.has_data_error(query) and isinstance(ours.ask(query), str) for query in queries)
 
 
 @pytest.mark.parametrize(("templates", "form", "counts"), [
@@ -125,7 +151,7 @@ def test_random_expressions(clients: tuple[Client, Client], parameters: Callable
                             counts: tuple[int, int]) -> None:
     ours, theirs = clients
     given = parameters(expressions=counts, view_every=(3, 1), error_every=(3, 1))
-    expressions, found = Generator(given.seed).expressions(templates, given.expressions), []
+    expressions, found, reordered = Generator(given.seed).expressions(templates, given.expressions), [], []
     compared = {"as SELECT": 0, "as a view": 0, "as an error": 0}
     for number, start in enumerate(range(0, len(expressions), BATCH)):
         zone = ZONES[number % len(ZONES)]
@@ -136,14 +162,18 @@ def test_random_expressions(clients: tuple[Client, Client], parameters: Callable
         rows = max(len(answer[0][1]) for answer in valid.values())
         wrong = differences(dict(valid), lambda columns: ours.ask(form.format(columns) + " ORDER BY 1"))
         compared["as SELECT"] += len(valid)
-        if not wrong and number % given.view_every == 0:
-            wrong += [f"as a view, {each}" for each in differences(dict(valid), lambda columns, rows=rows: ours.materialized(form.format(columns), rows))]
+        valid = {expression: answer for expression, answer in valid.items() if expression not in wrong}
+        if valid and number % given.view_every == 0:
+            in_view = differences(dict(valid), lambda columns, rows=rows: ours.materialized(form.format(columns), rows))
+            wrong |= {expression: f"as a view, {what}" for expression, what in in_view.items()}
             compared["as a view"] += len(valid)
-        for expression in [each for each in answers if each not in valid][:: given.error_every]:
-            wrong += differences({expression: answers[expression]}, lambda columns: ours.ask(form.format(columns)))
+        for expression in [each for each, answer in answers.items() if isinstance(answer, str)][:: given.error_every]:
+            wrong |= differences({expression: answers[expression]}, lambda columns: ours.ask(form.format(columns)))
             compared["as an error"] += 1
-        found += [f"{zone}: {each}" for each in wrong]
-    print(f"compared {compared}")
+        for expression, what in wrong.items():
+            (reordered if skips_a_failing_operand(clients, form, expression) else found).append(f"{zone}: {expression}: {what}")
+    print(f"compared {compared}; {len(reordered)} differ in which operands are evaluated")
+    assert len(reordered) <= 1 + len(expressions) // 1000, reordered
     assert not found, "\n".join([f"{len(found)} differences:", *sorted(found, key=len)[:60]])
 
 
