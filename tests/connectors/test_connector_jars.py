@@ -310,7 +310,7 @@ def test_jdbc_scans_upserts_and_looks_up(binary: str, postgres: Postgres) -> Non
                           lookup__partial_cache__max_rows=10, **login)
     sql.preamble += table("counts", "k INT PRIMARY KEY NOT ENFORCED, n BIGINT", "jdbc", table_name="counts", **login)
     orders = "(SELECT item, PROCTIME() AS now FROM (VALUES (2), (5000), (2), (7)) AS t (item)) AS o"
-    sql.rows(f"SELECT item, price FROM {orders} LEFT JOIN items FOR SYSTEM_TIME AS OF o.now ON item = id;", ["2,0.50", "2,0.50", "5000,", "7,1.75"])
+    sql.rows(f"SELECT item, price FROM {orders} LEFT JOIN items FOR SYSTEM_TIME AS OF o.now ON item = id;", ["2,0.5", "2,0.5", "5000,", "7,1.75"])
     sql.succeeds("INSERT INTO counts SELECT MOD(id, 3), COUNT(name) FROM items GROUP BY MOD(id, 3) HAVING COUNT(name) < 334;")
     assert postgres.ask("SELECT k, n FROM counts ORDER BY k") == ["0,333", "2,333"]
 
