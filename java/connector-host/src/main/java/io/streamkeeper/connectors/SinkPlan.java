@@ -6,11 +6,13 @@ import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
+import org.apache.flink.api.common.ExecutionConfig;
 import org.apache.flink.api.common.io.FinalizeOnMaster;
 import org.apache.flink.api.common.io.InitializeOnMaster;
 import org.apache.flink.api.common.state.CheckpointListener;
 import org.apache.flink.api.connector.sink2.Sink;
 import org.apache.flink.api.connector.sink2.SupportsCommitter;
+import org.apache.flink.api.java.typeutils.InputTypeConfigurable;
 import org.apache.flink.table.api.DataTypes;
 import org.apache.flink.table.api.ValidationException;
 import org.apache.flink.table.catalog.Column;
@@ -24,6 +26,7 @@ import org.apache.flink.table.connector.sink.abilities.SupportsPartitioning;
 import org.apache.flink.table.connector.sink.abilities.SupportsWritingMetadata;
 import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.runtime.connector.sink.SinkRuntimeProviderContext;
+import org.apache.flink.table.runtime.typeutils.InternalTypeInfo;
 import org.apache.flink.table.types.DataType;
 import org.apache.flink.table.types.logical.RowType;
 
@@ -57,6 +60,9 @@ final class SinkPlan {
                 .filter(column -> Arrays.stream(unnamed).noneMatch(other -> other == column))
                 .mapToObj(column -> new int[] {column}).toArray(int[][]::new);
         runtime = runtimeOf(sink.getSinkRuntimeProvider(new SinkRuntimeProviderContext(isBatch, targets)), table);
+        if (runtime instanceof InputTypeConfigurable) {
+            ((InputTypeConfigurable) runtime).setInputType(InternalTypeInfo.of(consumed), new ExecutionConfig());
+        }
         if (runtime instanceof Sink) {
             new Topology(table.configuration).checkHooks(sinkV2(), consumed);
         } else if (runtime instanceof InitializeOnMaster || runtime instanceof FinalizeOnMaster) {
