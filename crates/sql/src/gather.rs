@@ -49,6 +49,17 @@ pub(crate) fn take(array: &ArrayRef, indices: &UInt32Array) -> Result<ArrayRef, 
     interleave(&[array.as_ref(), null.as_ref()], &places)
 }
 
+/// Like [`Vec::retain`], but several times faster if `keep` is unpredictable.
+pub(crate) fn retain_branchless(indices: &mut Vec<u32>, keep: impl Fn(u32) -> bool) {
+    let mut kept = 0;
+    for position in 0..indices.len() {
+        let index = indices[position];
+        indices[kept] = index;
+        kept += usize::from(keep(index));
+    }
+    indices.truncate(kept);
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -19,7 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
 pub(crate) use crate::gather::NO_ROW;
-use crate::gather::{WIDE_ROWS, take};
+use crate::gather::{WIDE_ROWS, retain_branchless, take};
 
 /// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
 /// so batches of a few wide rows are left alone.
@@ -318,17 +318,25 @@ impl RowStore {
         self.chunks.iter().flatten().map(chunk).collect()
     }
 
-    /// Captures the live rows in `slots`, in no particular order, without copying them.
+    /// Captures the live rows in `slots` without copying them.
     pub(crate) fn capture_slots(&self, slots: impl Iterator<Item = u32>) -> Vec<CapturedChunk> {
-        let mut rows_by_chunk = vec![Vec::new(); self.chunks.len()];
-        for (chunk, row) in slots.map(|slot| self.places[slot as usize]) {
-            rows_by_chunk[chunk as usize].push(row);
-        }
-        let capture = |(chunk, rows): (&Option<Chunk>, Vec<u32>)| {
-            let batch = chunk.as_ref().filter(|_| !rows.is_empty())?.batch.clone();
-            Some(CapturedChunk { batch, rows: Some(rows), extra: None })
+        // A bitmap fits the CPU's cache, whereas each lookup in `places` would miss it.
+        let mut wanted = vec![0u64; self.capacity() / 64 + 1];
+        slots.for_each(|slot| wanted[slot as usize / 64] |= 1 << (slot % 64));
+        let is_wanted = |slot: u32| {
+            let slot = self.capacity().min(slot as usize);
+            (wanted[slot / 64] >> (slot % 64)) & 1 == 1
         };
-        self.chunks.iter().zip(rows_by_chunk).filter_map(capture).collect()
+        let capture = |chunk: &Chunk| {
+            let mut rows: Vec<u32> = (0..chunk.slots.len() as u32).collect();
+            retain_branchless(&mut rows, |row| is_wanted(chunk.slots[row as usize]));
+            (!rows.is_empty()).then(|| CapturedChunk {
+                batch: chunk.batch.clone(),
+                rows: Some(rows),
+                extra: None,
+            })
+        };
+        self.chunks.iter().flatten().filter_map(capture).collect()
     }
 
     /// Keeps a batch, all of whose rows are live.
@@ -515,6 +523,15 @@ mod tests {
             assert_eq!(column.value(row), *value);
         }
         assert!(column.is_null(live.len()));
+        for step in [1, 3, 50] {
+            let captured = store.capture_slots(live.iter().step_by(step).map(|(slot, _)| *slot));
+            let batches = captured.into_iter().map(|chunk| chunk.into_batch().unwrap());
+            let mut values: Vec<i64> = batches
+                .flat_map(|batch| batch.column(0).as_primitive::<Int64Type>().values().to_vec())
+                .collect();
+            values.sort_unstable();
+            assert!(values.into_iter().eq(live.iter().step_by(step).map(|(_, value)| *value)), "step {step}");
+        }
     }
 
     #[test]

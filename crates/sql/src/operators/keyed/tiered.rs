@@ -14,6 +14,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, ColdState};
 use super::{KeyedLogic, KeyedStateDescriptor, LastAccess};
+use crate::gather::retain_branchless;
 use crate::operators::join::row_store::CapturedChunk;
 use crate::operators::keys::{HashKeys, NO_GROUP, key_columns};
 
@@ -198,7 +199,9 @@ impl<S: KeyedLogic> TieredState<S> {
     /// The keys in memory: all, or those that were used after a turn.
     pub(super) fn ids_since(&self, since: Option<u32>) -> Vec<u32> {
         let mut ids = self.state.table().ids();
-        ids.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
+        if let Some(since) = since {
+            retain_branchless(&mut ids, |id| self.used.is_since(since, id));
+        }
         ids
     }
 
