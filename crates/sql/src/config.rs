@@ -66,9 +66,9 @@ pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 pub const SETTINGS: &[Setting] = &[
     setting(
         crate::parser::DIALECT_KEY,
-        Kind::Checked(check_dialect),
+        Kind::Text,
         "default",
-        "`postgres` reads queries in the [PostgreSQL dialect](postgres-dialect.md); `default`, `flink` and `hive` select Flink SQL",
+        "`postgres` reads queries in the [PostgreSQL dialect](postgres-dialect.md); any other value selects Flink SQL",
     ),
     setting(
         "table.local-time-zone",
@@ -312,14 +312,6 @@ pub const SETTINGS: &[Setting] = &[
 /// An empty configuration that knows the keys of SQL.
 pub fn new() -> Config {
     Config::with_keys(&[SETTINGS])
-}
-
-fn check_dialect(value: &str) -> Result<(), String> {
-    let is_flink = ["default", "flink", "hive"].iter().any(|name| value.eq_ignore_ascii_case(name));
-    if is_flink || crate::parser::Dialect::named(value) == crate::parser::Dialect::Postgres {
-        return Ok(());
-    }
-    Err("it must be `default` for Flink SQL, or `postgres`".to_owned())
 }
 
 fn check_time_zone(value: &str) -> Result<(), String> {
