@@ -39,7 +39,7 @@ NAMES = {
 # Banned phrases in comments other than module headers. Lower a number when you reword a comment; never raise one.
 COMMENT_ALLOWANCE = {
     "bench": 8,
-    "cli": 65,
+    "cli": 64,
     "cluster": 166,
     "cluster-access": 11,
     "cluster-alerts": 28,
