@@ -147,7 +147,7 @@ def test_backpressure_stops_the_connector(binary: str, directory: str, cleanup: 
 
 
 def latest_checkpoint(job: Job) -> list[bytes]:
-    return [pointer.read_bytes() for pointer in Path(job.checkpoints).rglob("_latest")]
+    return [pointer.read_bytes() for pointer in Path(job.checkpoints).glob("*/_latest")]
 
 
 def await_checkpoints(job: Job, count: int) -> None:

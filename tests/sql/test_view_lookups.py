@@ -56,7 +56,7 @@ def test_restore_before_and_after_the_view_has_ended(binary: str, tmp_path: Path
     INSERT INTO o {JOIN.format(kind="", time=AS_OF, more="")}""")
     command = [binary, "sql", "--quiet", "-f", str(script)]
     with subprocess.Popen(command) as first:
-        while first.poll() is None and not list(checkpoints.rglob("_latest")):
+        while first.poll() is None and not list(checkpoints.glob("*/_latest")):
             time.sleep(0.02)
         time.sleep(0.3)
         first.kill()
