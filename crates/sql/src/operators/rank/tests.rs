@@ -43,6 +43,10 @@ fn run<O: Operator<RecordBatch, RecordBatch> + 'static>(
                 continue;
             }
             let row = format!("{key}|{value}|{}", limit.map_or("null".into(), |limit| limit.to_string()));
+            // A retraction may remove either of two equal rows, which changes the order of their ties.
+            if changelog && live.contains(&row) {
+                continue;
+            }
             lines.push(if changelog { format!("+I|{row}") } else { row.clone() });
             live.push(row);
         }
