@@ -107,6 +107,8 @@ def test_message_size_limits(runner):
         runner.broker.create(topic, partitions=2, **{"max.message.bytes": "20000"})
         done = runner.run(rows + runner.table(topic, "id BIGINT, pad STRING", **options) + f"INSERT INTO `{topic}` SELECT * FROM made;")
         check(done.returncode == 0, f"{options}: {done.stderr}")
+        # The broker writes the commit markers after it has confirmed the commit.
+        until(f"{options}: all rows are readable", lambda: len(runner.broker.read(topic)) >= 5000)  # noqa: B023
         found = sorted(json.loads(message.value())["id"] for message in runner.broker.read(topic))
         check(found == list(range(1, 5001)), f"{options}: {len(found)} rows")
     keyed = runner.table("small-0", "k STRING, pad STRING", key__format="raw", key__fields="k", value__format="json")
