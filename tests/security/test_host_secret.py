@@ -122,7 +122,7 @@ def test_secret_admits_hosts_and_can_be_rotated(binary, directory, cleanup):
     expect_that("a host with the secret is warned", "security.hosts.secret" not in cluster.read("a.log"))
 
     told = cluster.run("a", "doctor", "--security", *where, "--set", keys[0])
-    states = {line[16:].split()[0]: line[:16].strip() for line in told.splitlines() if line[:1].strip() and line[16:].strip()}
+    states = {line[9:].split()[0]: line[:9].strip() for line in told.splitlines() if line[:1].strip() and line[9:].strip()}
     wanted = {"login": "not ok", "rest": "not ok", "audit": "not ok"}
     wanted |= dict.fromkeys(["processes", "znodes", "keepers", "passwords", "files"], "ok")
     expect_that(f"`doctor --security` says {told}", wanted == {check: states.get(check) for check in wanted})
