@@ -47,7 +47,7 @@ COMMENT_ALLOWANCE = {
     "cluster-network": 5,
     "connectors": 103,
     "coordination": 37,
-    "dataflow": 130,
+    "dataflow": 129,
     "datastream": 15,
     "db-client": 8,
     "files": 14,

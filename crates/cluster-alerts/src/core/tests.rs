@@ -15,7 +15,7 @@ fn cause(rule: &'static Rule, subject: &str) -> AlertCondition {
     AlertCondition::new(rule, subject, Some(format!("{subject} is ill")))
 }
 
-/// Lets time pass, a second at a time, and gives what is told and when: phases by subject.
+/// Advances time by one second per step, and records the notified phases by subject, with their times.
 struct World {
     core: AlertEvaluator,
     settings: Settings,

@@ -29,7 +29,7 @@ impl CheckpointStorage {
         for other in others {
             match self.manifest(other) {
                 Ok(manifest) => needed.extend(manifest.states.into_iter().map(|state| state.object)),
-                // Somebody has removed it, so it needs nothing.
+                // The checkpoint was deleted meanwhile, so it references no files.
                 Err(_) if matches!(self.size(&self.object(other, MANIFEST)), Ok(None)) => {}
                 Err(error) => {
                     tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
