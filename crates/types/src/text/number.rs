@@ -2,6 +2,8 @@
 
 use std::io::Write;
 
+use super::digits::write_padded;
+
 /// The text without what Java's `String.trim` removes.
 #[inline]
 pub fn trim(mut text: &[u8]) -> &[u8] {
@@ -170,7 +172,7 @@ pub fn write_i64(value: i64, out: &mut Vec<u8>) {
     if value < 0 {
         out.push(b'-');
     }
-    out.extend_from_slice(Digits::new(value.unsigned_abs().into()).as_bytes());
+    write_padded(value.unsigned_abs(), 1, out);
 }
 
 /// Appends a double as Java's `Double.toString`.
@@ -291,11 +293,17 @@ fn special(value: f64) -> &'static [u8] {
 
 /// Appends a decimal with all digits of its scale and no exponent.
 pub fn write_decimal_plain(unscaled: i128, scale: i32, out: &mut Vec<u8>) {
-    let digits = Digits::new(unscaled.unsigned_abs());
-    let digits = digits.as_bytes();
     if unscaled < 0 {
         out.push(b'-');
     }
+    if let (Ok(magnitude), 1..=19) = (u64::try_from(unscaled.unsigned_abs()), scale) {
+        let unit = 10_u64.pow(scale.unsigned_abs());
+        write_padded(magnitude / unit, 1, out);
+        out.push(b'.');
+        return write_padded(magnitude % unit, scale as usize, out);
+    }
+    let digits = Digits::new(unscaled.unsigned_abs());
+    let digits = digits.as_bytes();
     if scale <= 0 {
         out.extend_from_slice(digits);
         if unscaled != 0 {

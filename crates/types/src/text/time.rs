@@ -3,6 +3,8 @@
 //! Parsing follows Java's default (smart) resolver: February 30 is the last day of the month, and `24:00:00`
 //! is the following midnight.
 
+use super::digits::write_padded;
+
 /// Days since 1970-01-01 of a proleptic Gregorian date.
 #[inline]
 pub fn days_from_civil(year: i64, month: u32, day: u32) -> i64 {
@@ -154,18 +156,13 @@ pub fn to_epoch(days: i64, nanos_of_day: i64, per_second: i64) -> Option<i64> {
 
 /// Appends `yyyy-MM-dd`; years beyond four digits carry a sign.
 pub fn write_date(days: i64, out: &mut Vec<u8>) {
-    use std::io::Write;
     let (year, month, day) = civil_from_days(days);
-    let _ = match year {
-        0..=9999 => {
-            out.extend(
-                [year / 1000, year / 100 % 10, year / 10 % 10, year % 10].map(|digit| b'0' + digit as u8),
-            );
-            Ok(())
-        }
-        10_000.. => write!(out, "+{year}"),
-        _ => write!(out, "-{:04}", -year),
-    };
+    match year {
+        0..=9999 => {}
+        10_000.. => out.push(b'+'),
+        _ => out.push(b'-'),
+    }
+    write_padded(year.unsigned_abs(), 4, out);
     for part in [month, day] {
         out.extend_from_slice(&[b'-', b'0' + (part / 10) as u8, b'0' + (part % 10) as u8]);
     }
@@ -180,15 +177,14 @@ pub fn write_time(nanos_of_day: i64, out: &mut Vec<u8>) {
         }
         out.extend_from_slice(&[b'0' + (part / 10) as u8, b'0' + (part % 10) as u8]);
     }
-    let mut fraction = nanos_of_day % 1_000_000_000;
+    let fraction = (nanos_of_day % 1_000_000_000).unsigned_abs();
     if fraction != 0 {
         out.push(b'.');
-        let mut unit = 100_000_000;
-        while fraction != 0 {
-            out.push(b'0' + (fraction / unit) as u8);
-            fraction %= unit;
-            unit /= 10;
+        match fraction % 1_000_000 {
+            0 => write_padded(fraction / 1_000_000, 3, out),
+            _ => write_padded(fraction, 9, out),
         }
+        while out.pop_if(|digit| *digit == b'0').is_some() {}
     }
 }
 
