@@ -181,6 +181,9 @@ pub(crate) fn date(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     Some((days as i32 - EPOCH, at + 10))
 }
 
+/// The latest `yyyy-MM-dd HH:mm` that was parsed, and its seconds since 1970.
+pub(crate) type LatestMinute = Option<([u8; 16], i64)>;
+
 /// The timestamps that a table's options allow.
 #[derive(Clone, Copy)]
 pub(crate) struct TimestampSyntax {
@@ -195,23 +198,56 @@ impl TimestampSyntax {
     /// `1 / per_second` since 1970.
     #[inline(always)]
     pub(crate) fn parse(self, bytes: &[u8], at: usize, per_second: i64, zoned: bool) -> Option<(i64, usize)> {
-        let text: &[u8; 20] = bytes.get(at..)?.first_chunk()?;
+        self.after_minute(self.minute(bytes.get(at..)?.first_chunk()?)?, bytes, at, per_second, zoned)
+    }
+
+    /// [`parse`](Self::parse) for a sequence of events, which mostly share their minute with the previous one.
+    #[inline(always)]
+    pub(crate) fn parse_next(
+        self,
+        latest: &mut LatestMinute,
+        (bytes, at): (&[u8], usize),
+        per_second: i64,
+        zoned: bool,
+    ) -> Option<(i64, usize)> {
+        let text = bytes.get(at..)?.first_chunk()?;
+        let minute = match *latest {
+            Some((known, minute)) if known == *text => minute,
+            _ => latest.insert((*text, self.minute(text)?)).1,
+        };
+        self.after_minute(minute, bytes, at, per_second, zoned)
+    }
+
+    /// The seconds since 1970 of `yyyy-MM-dd HH:mm`.
+    #[inline(always)]
+    fn minute(self, text: &[u8; 16]) -> Option<i64> {
         let (days, _) = date(text, 0)?;
-        let [hour, _, _, minute, _, _, second, _] = digit_pairs(word(text, 11)?, *b"00:00:00")?;
-        if text[10] != self.separators[0] && text[10] != self.separators[1] {
-            return None;
-        }
-        if hour > 23 || minute > 59 || second > 59 {
-            return None;
-        }
-        let seconds = i64::from(hour) * 3600 + i64::from(minute) * 60 + i64::from(second);
+        let [hour, _, _, minute, ..] = digit_pairs(word(text, 8)? >> 24, *b"00:00\0\0\0")?;
+        let is_valid = self.separators.contains(&text[10]) && hour < 24 && minute < 60;
+        is_valid.then(|| i64::from(days) * 86_400 + i64::from(hour) * 3600 + i64::from(minute) * 60)
+    }
+
+    /// Completes the timestamp at `at`, whose `minute` is known.
+    #[inline(always)]
+    fn after_minute(
+        self,
+        minute: i64,
+        bytes: &[u8],
+        at: usize,
+        per_second: i64,
+        zoned: bool,
+    ) -> Option<(i64, usize)> {
+        let text: &[u8; 20] = bytes.get(at..)?.first_chunk()?;
+        let [.., b':', tens @ b'0'..=b'5', ones @ b'0'..=b'9', _] = *text else { return None };
+        let seconds = minute + i64::from((tens - b'0') * 10 + (ones - b'0'));
         let (fraction, end) =
             if text[19] == b'.' { self.fraction(bytes, at + 20, per_second)? } else { (0, at + 19) };
         if zoned && *bytes.get(end)? != b'Z' {
             return None;
         }
-        let midnight = i64::from(days).checked_mul(86_400 * per_second)?;
-        Some((midnight.checked_add(seconds * per_second + fraction)?, end + usize::from(zoned)))
+        // The general parser decides on the first day of the range.
+        let day_before = (seconds - 86_400).checked_mul(per_second)?;
+        Some((day_before.checked_add(86_400 * per_second + fraction)?, end + usize::from(zoned)))
     }
 
     #[inline(always)]

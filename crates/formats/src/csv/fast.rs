@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::CsvOptions;
 use super::ends::FieldEndFinder;
 use crate::column::{Bytes, Column, Fixed};
-use crate::scalars::{self, TimestampSyntax};
+use crate::scalars::{self, LatestMinute, TimestampSyntax};
 use crate::simd::{self, BLOCK_BYTES};
 
 /// The fast path's state, and what the table's options allow it to parse.
@@ -26,6 +26,7 @@ pub(super) struct CsvFastPath {
     texts: bool,
     may_round: bool,
     timestamps: TimestampSyntax,
+    latest_minute: LatestMinute,
     ends: FieldEndFinder,
 }
 
@@ -58,6 +59,7 @@ impl CsvFastPath {
                 separators: *b"  ",
                 may_truncate: options.cuts_times || !options.exact,
             },
+            latest_minute: None,
             ends: FieldEndFinder::new(options.delimiter),
         }
     }
@@ -126,7 +128,9 @@ impl CsvFastPath {
             Some(Column::Boolean(c)) if self.booleans => self.push(c, bytes, scalars::boolean(bytes, at)?),
             Some(Column::Date(c)) if self.numbers => self.push(c, bytes, scalars::date(bytes, at)?),
             Some(Column::Timestamp { values, per_second, zoned }) if self.numbers => {
-                self.push(values, bytes, self.timestamps.parse(bytes, at, *per_second, *zoned)?)
+                let parsed =
+                    self.timestamps.parse_next(&mut self.latest_minute, (bytes, at), *per_second, *zoned);
+                self.push(values, bytes, parsed?)
             }
             _ => None,
         }
