@@ -6,11 +6,12 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{RecordBatch, UInt32Array};
-use arrow::compute::take_record_batch;
+use arrow::array::{RecordBatch, UInt32Array, make_comparator};
+use arrow::compute::{SortOptions, take_record_batch};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, SinkWriter};
@@ -133,17 +134,36 @@ impl PartitionedWriter {
     }
 }
 
+/// Divides `rows` into ranges of equal rows.
+fn equal_runs(rows: &RecordBatch) -> OperatorResult<Vec<Range<usize>>> {
+    let comparators =
+        rows.columns().iter().map(|column| make_comparator(column, column, SortOptions::default()));
+    let comparators = comparators.collect::<Result<Vec<_>, _>>()?;
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for row in 0..rows.num_rows() {
+        match runs.last_mut() {
+            Some(run) if comparators.iter().all(|compare| compare(run.start, row).is_eq()) => run.end += 1,
+            _ => runs.push(row..row + 1),
+        }
+    }
+    Ok(runs)
+}
+
 impl SinkWriter<RecordBatch> for PartitionedWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let Partitions { names, columns, default, .. } = self.partitions.clone();
-        let texts = columns.iter().map(|column| cell_texts(batch.column(*column)));
-        let texts = texts.collect::<OperatorResult<Vec<_>>>()?;
-        let cells = (0..batch.num_rows()).flat_map(|row| texts.iter().map(move |column| &column[row]));
+        // Consecutive rows mostly share a partition, so only the first row of each run is formatted and hashed.
+        let keys = batch.project(&columns)?;
+        let runs = equal_runs(&keys)?;
+        let firsts = UInt32Array::from_iter_values(runs.iter().map(|run| run.start as u32));
+        let firsts = take_record_batch(&keys, &firsts)?;
+        let texts = firsts.columns().iter().map(cell_texts).collect::<OperatorResult<Vec<_>>>()?;
+        let cells = (0..runs.len()).flat_map(|run| texts.iter().map(move |column| &column[run]));
         let cells: Vec<&str> =
             cells.map(|cell| cell.as_deref().filter(|text| !text.is_empty()).unwrap_or(&default)).collect();
         let mut rows: HashMap<&[&str], Vec<u32>> = HashMap::new();
-        for (row, values) in (0..).zip(cells.chunks(columns.len())) {
-            rows.entry(values).or_default().push(row);
+        for (run, values) in runs.into_iter().zip(cells.chunks(columns.len())) {
+            rows.entry(values).or_default().extend(run.start as u32..run.end as u32);
         }
         let kept: Vec<usize> = (0..batch.num_columns()).filter(|column| !columns.contains(column)).collect();
         let data = batch.project(&kept)?;
@@ -155,7 +175,10 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
                     named().map(|(name, value)| (name, Some(value).filter(|value| *value != default)));
                 incomplete.add(&directory, &values.collect::<Vec<_>>())?;
             }
-            self.write_to(directory, take_record_batch(&data, &UInt32Array::from(rows))?)?;
+            let is_whole = rows.len() == data.num_rows();
+            let rows =
+                if is_whole { data.clone() } else { take_record_batch(&data, &UInt32Array::from(rows))? };
+            self.write_to(directory, rows)?;
         }
         Ok(())
     }
