@@ -160,7 +160,7 @@ enum ReloadEvent {
 /// The rows emitted so far, with their counts.
 struct CachedRows {
     table: String,
-    rows: HashMap<Box<[u8]>, Counts>,
+    rows: HashMap<Box<[u8]>, Counts, foldhash::fast::RandomState>,
     /// The memory that the keys of `rows` take.
     row_bytes: usize,
     /// Once there was a row.
@@ -177,7 +177,7 @@ struct Counts {
 
 impl CachedRows {
     fn new(table: String, share: MemoryShare) -> Self {
-        Self { table, rows: HashMap::new(), row_bytes: 0, shape: None, share }
+        Self { table, rows: HashMap::default(), row_bytes: 0, shape: None, share }
     }
 
     /// Reads the table, and tells new rows at once and in the end those that are gone.
