@@ -25,7 +25,7 @@ use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::WindowAggregateSpec;
 
 const STATE: &str = "session-aggs";
-/// Approximate size of an open session's entries in the key index and the end-time index.
+/// Approximate size of an open session's entries in the key index and the timers.
 const SESSION_BYTES: usize = 64;
 
 /// An open session `[start, end)`, and the slot of its state.
@@ -44,8 +44,12 @@ pub(super) struct SessionSet {
     /// Sorted by start, and so by end.
     by_key: Vec<VecDeque<Session>>,
     changes: u32,
-    /// `(end, key, start)` of every open session.
-    ends: BTreeSet<(i64, u32, i64)>,
+    /// `(timer, key)` of every key with an open session. A timer is at most the end of the key's first session.
+    /// It is moved only once it is due, so a row that extends a session does not touch the tree.
+    timers: BTreeSet<(i64, u32)>,
+    /// Each key's timer, if it has an open session.
+    timer_of: Vec<i64>,
+    len: usize,
     free: Vec<u32>,
     slots: u32,
 }
@@ -69,6 +73,7 @@ impl SessionSet {
     ) -> Option<u32> {
         if key as usize >= self.by_key.len() {
             self.by_key.resize_with(key as usize + 1, VecDeque::new);
+            self.timer_of.resize(key as usize + 1, 0);
         }
         let sessions = &mut self.by_key[key as usize];
         if sessions.len() == 1 && sessions[0].start <= start && end <= sessions[0].end {
@@ -85,10 +90,15 @@ impl SessionSet {
         self.changes = self.changes.wrapping_add(1);
         let mut all = Session { start, end, slot: 0, change: self.changes };
         for session in sessions.range(first..first + count) {
-            self.ends.remove(&(session.end, key, session.start));
             (all.start, all.end) = (all.start.min(session.start), all.end.max(session.end));
         }
+        self.len = self.len + 1 - count;
         if count == 0 {
+            let timer = &mut self.timer_of[key as usize];
+            if sessions.is_empty() || end < *timer {
+                self.timers.remove(&(std::mem::replace(timer, end), key));
+                self.timers.insert((end, key));
+            }
             all.slot = self.free.pop().unwrap_or_else(|| {
                 self.slots += 1;
                 self.slots - 1
@@ -105,7 +115,6 @@ impl SessionSet {
             all.slot = sessions[first].slot;
             sessions[first] = all;
         }
-        self.ends.insert((all.end, key, all.start));
         Some(all.slot)
     }
 
@@ -117,14 +126,16 @@ impl SessionSet {
     /// Keeps the sessions of keys that stay; the answer is what becomes of their slots.
     pub(super) fn renumber(&mut self, keys: &Renumbering) -> Renumbering {
         keys.apply(&mut self.by_key);
+        keys.apply(&mut self.timer_of);
         let mut stays = vec![false; self.slots()];
         self.by_key.iter().flatten().for_each(|session| stays[session.slot as usize] = true);
         let slots = Renumbering::new(stays);
         for session in self.by_key.iter_mut().flatten() {
             session.slot = slots.get(session.slot).unwrap_or(session.slot);
         }
-        let ends = std::mem::take(&mut self.ends).into_iter();
-        self.ends = ends.filter_map(|(end, key, start)| Some((end, keys.get(key)?, start))).collect();
+        let timers = std::mem::take(&mut self.timers).into_iter();
+        self.timers = timers.filter_map(|(timer, key)| Some((timer, keys.get(key)?))).collect();
+        self.len = slots.len();
         self.free = Vec::new();
         self.slots = slots.len() as u32;
         slots
@@ -132,11 +143,20 @@ impl SessionSet {
 
     /// Takes the session that ends first, if it is due; also whether its key has no other.
     pub(super) fn pop_due(&mut self, due: impl Fn(i64) -> bool) -> Option<(u32, Session, bool)> {
-        let (_, key, _) = *self.ends.first().filter(|first| due(first.0))?;
-        self.ends.pop_first();
-        let sessions = &mut self.by_key[key as usize];
-        let session = sessions.pop_front()?;
-        Some((key, session, sessions.is_empty()))
+        loop {
+            let (timer, key) = *self.timers.first().filter(|first| due(first.0))?;
+            self.timers.pop_first();
+            let sessions = &mut self.by_key[key as usize];
+            let ended = if sessions.front()?.end == timer { sessions.pop_front() } else { None };
+            if let Some(next) = sessions.front() {
+                self.timer_of[key as usize] = next.end;
+                self.timers.insert((next.end, key));
+            }
+            if let Some(session) = ended {
+                self.len -= 1;
+                return Some((key, session, sessions.is_empty()));
+            }
+        }
     }
 
     /// The open sessions of a key, in the order in which they must be restored.
@@ -154,21 +174,24 @@ impl SessionSet {
     /// Forgets the sessions of a key.
     pub(super) fn forget(&mut self, key: u32) -> VecDeque<Session> {
         let sessions = self.by_key.get_mut(key as usize).map(std::mem::take).unwrap_or_default();
-        for session in &sessions {
-            self.ends.remove(&(session.end, key, session.start));
-            self.release(session.slot);
+        if !sessions.is_empty() {
+            self.timers.remove(&(self.timer_of[key as usize], key));
         }
+        self.len -= sessions.len();
+        self.free.extend(sessions.iter().map(|session| session.slot));
         sessions
     }
 
     /// How many sessions are open.
     pub(super) fn len(&self) -> usize {
-        self.ends.len()
+        self.len
     }
 
     /// About how much memory they take.
     pub(super) fn bytes(&self) -> usize {
-        vector_bytes(&self.by_key, self.by_key.len()) + self.len() * SESSION_BYTES
+        vector_bytes(&self.by_key, self.by_key.len())
+            + vector_bytes(&self.timer_of, self.timer_of.len())
+            + self.len() * SESSION_BYTES
     }
 }
 
