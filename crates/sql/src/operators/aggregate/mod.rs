@@ -10,7 +10,7 @@
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
 //!   that pass a call's FILTER
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
-//! - [`rows`], [`values`]: encode and store values of any type
+//! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
 //! - [`result_size`]: estimates the size of results
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
@@ -19,6 +19,7 @@
 //! slices all depend on this.
 
 mod bitmap;
+mod counted_values;
 mod distinct;
 mod factory;
 mod group_lists;

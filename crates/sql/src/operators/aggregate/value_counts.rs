@@ -5,7 +5,7 @@
 //! reloaded before its count changes.
 
 use std::cmp::Ordering;
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, MapArray, StructArray, new_empty_array};
@@ -19,12 +19,12 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
+use super::counted_values::CountedValues;
 use super::rows::{RowCodec, list, list_type, unlist};
 use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES};
 use crate::expr::equality::in_order;
-use crate::operators::keys::EncodedSortKey;
 
 /// The result to compute from the value counts.
 pub(super) enum ValueCountResult {
@@ -43,7 +43,7 @@ type FindExtreme = fn(&ValueCountAccumulator, u32) -> Option<&[u8]>;
 /// insert.
 pub(super) struct ValueCountAccumulator {
     codec: RowCodec,
-    groups: Vec<BTreeMap<EncodedSortKey, i64>>,
+    groups: Vec<CountedValues>,
     /// Bytes that the values have on the heap.
     heap: usize,
     give: ValueCountResult,
@@ -140,17 +140,8 @@ impl ValueCountAccumulator {
     }
 
     fn step(&mut self, group: u32, value: &[u8], count: i64) {
-        match self.groups[group as usize].entry(value.into()) {
-            Entry::Occupied(entry) if *entry.get() + count == 0 => {
-                entry.remove();
-                self.heap -= heap_of(value);
-            }
-            Entry::Occupied(entry) => *entry.into_mut() += count,
-            Entry::Vacant(entry) => {
-                entry.insert(count);
-                self.heap += heap_of(value);
-            }
-        }
+        let change = self.groups[group as usize].add(value, count);
+        self.heap = self.heap.saturating_add_signed(change * heap_of(value) as isize);
     }
 
     /// The value that MIN or MAX gives; `None` where all are asked for.
@@ -163,8 +154,7 @@ impl ValueCountAccumulator {
     }
 
     fn present(&self, group: u32) -> impl DoubleEndedIterator<Item = (&[u8], i64)> {
-        let held = self.groups[group as usize].iter();
-        held.filter(|(_, count)| **count > 0).map(|(value, count)| (&value[..], *count))
+        self.groups[group as usize].iter().filter(|(_, count)| *count > 0)
     }
 
     fn write_multiset(&self, group: u32, results: &mut Multisets) -> OperatorResult<()> {
@@ -204,7 +194,7 @@ struct Multisets {
 impl Accumulator for ValueCountAccumulator {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
-            self.groups.resize_with(groups, BTreeMap::new);
+            self.groups.resize_with(groups, CountedValues::default);
         }
     }
 
@@ -220,7 +210,7 @@ impl Accumulator for ValueCountAccumulator {
         self.wide.forget(group);
         self.bounds.remove(&group);
         let gone = std::mem::take(&mut self.groups[group as usize]);
-        self.heap -= gone.keys().map(|value| heap_of(value)).sum::<usize>();
+        self.heap -= gone.iter().map(|(value, _)| heap_of(value)).sum::<usize>();
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
@@ -228,7 +218,7 @@ impl Accumulator for ValueCountAccumulator {
         self.wide.renumber(groups);
         let bounds = std::mem::take(&mut self.bounds).into_iter();
         self.bounds = bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
-        self.heap = self.groups.iter().flat_map(BTreeMap::keys).map(|value| heap_of(value)).sum();
+        self.heap = self.groups.iter().flat_map(CountedValues::iter).map(|(value, _)| heap_of(value)).sum();
         Ok(())
     }
 
@@ -248,15 +238,15 @@ impl Accumulator for ValueCountAccumulator {
             }
             // The last value that stays.
             let (present, stay) =
-                (held.iter().filter(|(_, count)| **count > 0), held.len().div_ceil(RESIDENT_DIVISOR));
+                (held.iter().filter(|(_, count)| *count > 0), held.len().div_ceil(RESIDENT_DIVISOR));
             let last = match self.give {
                 ValueCountResult::Max => present.rev().take(stay).last(),
                 _ => present.take(stay).last(),
             };
             let Some((last, _)) = last else { continue };
             let far = held.iter().filter(|(value, _)| self.nearness(value, last).is_gt());
-            entries.extend(far.map(|(value, count)| (group, hash_bytes(value), (&value[..], *count))));
-            cuts.push((group, Box::<[u8]>::from(&last[..])));
+            entries.extend(far.map(|(value, count)| (group, hash_bytes(value), (value, count))));
+            cuts.push((group, Box::<[u8]>::from(last)));
         }
         if !is_good_part(entries.len(), all) {
             return Ok(false);
@@ -269,7 +259,7 @@ impl Accumulator for ValueCountAccumulator {
         for (group, last) in cuts {
             let mut held = std::mem::take(&mut self.groups[group as usize]);
             let mut freed = 0;
-            held.retain(|value, _| {
+            held.retain(|value| {
                 let stays = self.nearness(value, &last).is_le();
                 freed += if stays { 0 } else { heap_of(value) };
                 stays
@@ -318,9 +308,9 @@ impl Accumulator for ValueCountAccumulator {
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let lengths = || groups.iter().map(|group| self.groups[*group as usize].len());
-        let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize]);
-        let values = self.codec.decode(entries().map(|entry| Some(&entry.0[..])))?;
-        let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
+        let entries = || groups.iter().flat_map(|group| self.groups[*group as usize].iter());
+        let values = self.codec.decode(entries().map(|entry| Some(entry.0)))?;
+        let counts = Int64Array::from_iter_values(entries().map(|entry| entry.1));
         Ok(vec![list(values, lengths())?, list(Arc::new(counts), lengths())?])
     }
 
