@@ -24,7 +24,7 @@ use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::columns::{primitives, written_strings};
-use super::decimal::{fits, pow10, rescale};
+use super::decimal::{fits, pow10, rescale, rescale_narrow};
 use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, out_of_range, timestamp_at};
 use super::{EvalContext, EvalError, budget, types};
@@ -436,11 +436,15 @@ fn decimals(
 fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef, EvalError> {
     if let TypeKind::Decimal { precision, scale } = to.kind {
         let scale_to = u32::from(scale);
+        let rescaled =
+            |values: &Decimal128Array, from| match rescale_narrow(values, (from, scale_to), precision) {
+                Some(values) => Ok(Arc::new(values) as ArrayRef),
+                None => {
+                    decimals(values.iter().map(|value| rescale(value?, from, scale_to)), precision, scale)
+                }
+            };
         return match from.kind {
-            TypeKind::Decimal { scale: s, .. } => {
-                let values = array.as_primitive::<Decimal128Type>().iter();
-                decimals(values.map(|v| rescale(v?, u32::from(s), scale_to)), precision, scale)
-            }
+            TypeKind::Decimal { scale, .. } => rescaled(array.as_primitive(), scale.into()),
             TypeKind::Float | TypeKind::Double => {
                 let wide = arrow_cast(array, &ArrowType::Float64)?;
                 let values = wide.as_primitive::<Float64Type>().iter();
@@ -448,8 +452,7 @@ fn numbers(array: &ArrayRef, from: &DataType, to: &DataType) -> Result<ArrayRef,
             }
             _ => {
                 let wide = arrow_cast(array, &ArrowType::Int64)?;
-                let values = wide.as_primitive::<Int64Type>().iter();
-                decimals(values.map(|v| rescale(v?.into(), 0, scale_to)), precision, scale)
+                rescaled(&wide.as_primitive::<Int64Type>().unary(i128::from), 0)
             }
         };
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a result that overflows its precision is `None` (SQL NULL).
 
+use arrow::array::Decimal128Array;
 use arrow::datatypes::i256;
 
 /// All powers of ten that an `i128` can hold.
@@ -77,6 +78,28 @@ pub(crate) fn rescale(value: i128, from: u32, to: u32) -> Option<i128> {
         return product(value, checked_pow10(to - from)?);
     }
     checked_pow10(from - to).map_or(Some(0), |divisor| rounded_quotient(value, divisor))
+}
+
+/// [`rescale`] of a whole column, without a branch per row. `None` unless all values fit in 63 bits and all
+/// results in `precision`.
+pub(crate) fn rescale_narrow(
+    values: &Decimal128Array,
+    (from, to): (u32, u32),
+    precision: u8,
+) -> Option<Decimal128Array> {
+    let unit = 10_i64.checked_pow(from.abs_diff(to))?;
+    let largest = values.values().iter().fold(0, |largest, value| value.unsigned_abs().max(largest));
+    let largest = i128::try_from(largest).ok().filter(|largest| *largest < 1 << 62)?;
+    rescale(largest, from, to).filter(|result| fits(*result, precision))?;
+    let rounded = |value: i64, unit: i64| i128::from((value + value.signum() * (unit / 2)) / unit);
+    let results: Decimal128Array = match (to >= from, unit) {
+        (true, _) => values.unary(|value| i128::from(value as i64) * i128::from(unit)),
+        // A constant divisor compiles to a multiplication.
+        (false, 10) => values.unary(|value| rounded(value as i64, 10)),
+        (false, 100) => values.unary(|value| rounded(value as i64, 100)),
+        (false, _) => values.unary(|value| rounded(value as i64, unit)),
+    };
+    results.with_precision_and_scale(precision, to as i8).ok()
 }
 
 fn narrow(value: i256, divisor_digits: u32) -> Option<i128> {
@@ -155,6 +178,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_column_is_rescaled_as_its_values_are(
+            values in [unscaled().boxed(), (-300_i128..300).prop_map(|value| value * 5).boxed()],
+            scales in (0u32..20, 0u32..20),
+            precision in 20u8..=38,
+        ) {
+            if let Some(results) = rescale_narrow(&values.to_vec().into(), scales, precision) {
+                let expected = values.map(|value| rescale(value, scales.0, scales.1).filter(|v| fits(*v, precision)));
+                prop_assert_eq!(results.iter().collect::<Vec<_>>(), expected);
+            }
+        }
+
         #[test]
         fn narrow_arithmetic_agrees_with_256_bits(a in unscaled(), b in unscaled(), scales in [0u32..20, 0u32..20, 0u32..20]) {
             let [first, second, scale] = scales;

@@ -143,23 +143,33 @@ impl<'a> IndexedPath<'a> {
         std::iter::successors(inside(at + 1), move |at| inside(entries[*at as usize].next))
     }
 
+    /// The value of the last field with this name, in the object at `at`.
+    #[inline]
+    fn field(&self, text: &[u8], at: u32, name: &[u8]) -> Option<u32> {
+        let entries = &self.index.entries[..self.index.entries[at as usize].next as usize];
+        let (mut key, mut found) = (at as usize + 1, None);
+        while let Some([Entry { start, end, .. }, value, ..]) = entries.get(key..) {
+            // Names are too short to be worth a call to `memcmp`.
+            let is_equal = || text[*start as usize + 1..].iter().zip(name).all(|(a, b)| a == b);
+            if (end - start) as usize == name.len() + 2 && is_equal() {
+                found = Some(key as u32 + 1);
+            }
+            key = value.next as usize;
+        }
+        found
+    }
+
     /// The entry that the path leads to, or the reason why there is none.
     fn find(&self, row: usize) -> Result<u32, Lookup<'a>> {
-        let (text, entries) = (self.texts.value(row), &self.index.entries);
+        let text = self.texts.value(row).as_bytes();
         let mut at = self.index.roots[row];
         if at == NO_ROOT {
             return Err(Lookup::Unknown);
         }
-        let source = |at: u32| &text[entries[at as usize].start as usize..entries[at as usize].end as usize];
         for step in &self.steps {
-            let mut contents = self.contents(at);
-            let found = match (step, source(at).as_bytes()[0]) {
-                (SimpleStep::Field(name), b'{') => {
-                    let is_named = |key: &u32| source(*key).get(1..source(*key).len() - 1) == Some(name);
-                    // Of equal names the last counts.
-                    contents.step_by(2).filter(is_named).last().map(|key| key + 1)
-                }
-                (SimpleStep::Element(position), b'[') => contents.nth(*position),
+            let found = match (step, text[self.index.entries[at as usize].start as usize]) {
+                (SimpleStep::Field(name), b'{') => self.field(text, at, name.as_bytes()),
+                (SimpleStep::Element(position), b'[') => self.contents(at).nth(*position),
                 _ => None,
             };
             at = found.ok_or(Lookup::Missing)?;
@@ -219,6 +229,7 @@ impl Scanner<'_> {
     fn peek(&mut self) -> Option<u8> {
         loop {
             match *self.text.get(self.at)? {
+                byte @ b'!'.. => return Some(byte),
                 b' ' | b'\t' | b'\n' | b'\r' => self.at += 1,
                 byte => return Some(byte),
             }
@@ -274,7 +285,21 @@ impl Scanner<'_> {
     }
 
     /// Skips past the next quote, backslash or control character, and returns it.
+    #[inline(always)]
     fn plain_text(&mut self) -> Option<u8> {
+        const ONES: u64 = u64::from_le_bytes([1; 8]);
+        // Sets the high bit of the first byte that is below `limit`, and perhaps of later ones.
+        let below = |word: u64, limit: u8| word.wrapping_sub(ONES * u64::from(limit)) & !word & (ONES << 7);
+        let equal = |word: u64, byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
+        while let Some(bytes) = self.text.get(self.at..)?.first_chunk() {
+            let word = u64::from_le_bytes(*bytes);
+            let found = below(word, 0x20) | equal(word, b'"') | equal(word, b'\\');
+            if let Some(byte) = bytes.get(found.trailing_zeros() as usize / 8) {
+                self.at += found.trailing_zeros() as usize / 8 + 1;
+                return Some(*byte);
+            }
+            self.at += bytes.len();
+        }
         let rest = self.text.get(self.at..)?;
         let length = rest.iter().position(|byte| matches!(byte, b'"' | b'\\' | 0..0x20))?;
         self.at += length + 1;

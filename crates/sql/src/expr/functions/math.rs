@@ -24,7 +24,7 @@ use super::signature::{
 };
 use crate::expr::cast_text::{double_text, float_text, parse_decimal};
 use crate::expr::columns::primitives;
-use crate::expr::decimal::{fits, rescale};
+use crate::expr::decimal::{fits, rescale, rescale_narrow};
 use crate::expr::eval::Args;
 use crate::expr::infer::coerce;
 use crate::expr::types::{common_type, exact_digits, is_numeric};
@@ -393,6 +393,11 @@ fn shorten(a: &Args<'_>, half_up: bool) -> Result<ArrayRef, EvalError> {
             let x = a.prim::<Decimal128Type>(0);
             // Rounding to the scale of the result takes a single division.
             if half_up && digits.is_constant() && digits.get(0) == Some(to as i32) {
+                if let TypeKind::Decimal { precision, .. } = a.data_type.kind
+                    && let Some(rounded) = rescale_narrow(x.array, (from, to), precision)
+                {
+                    return Ok(Arc::new(rounded));
+                }
                 return decimals(a, (0..a.rows).map(|i| rescale(x.get(i)?, from, to)));
             }
             let one = |i| rescale(cut(x.get(i)?, from, digits.get(i)?, half_up)?, from, to);

@@ -297,6 +297,17 @@ fn change_case(
     unicode: fn(&str) -> String,
 ) -> Result<ArrayRef, EvalError> {
     let text = a.str(0);
+    let offsets = text.array.value_offsets();
+    let (start, end) = (offsets[0], offsets[text.array.len()]);
+    let bytes = &text.array.value_data()[start as usize..end as usize];
+    if bytes.is_ascii() {
+        // No length changes, so the column is converted as one string.
+        let mut all = std::str::from_utf8(bytes).map_err(|error| EvalError(error.to_string()))?.to_owned();
+        ascii(&mut all);
+        let offsets = arrow::buffer::OffsetBuffer::new(offsets.iter().map(|offset| offset - start).collect());
+        let nulls = text.array.nulls().cloned();
+        return Ok(Arc::new(StringArray::try_new(offsets, all.into_bytes().into(), nulls)?));
+    }
     texts(a, |i, out| {
         let text = text.get(i)?;
         if text.is_ascii() {
@@ -311,7 +322,7 @@ fn change_case(
 
 fn ints(a: &Args<'_>, one: impl Fn(&str) -> i32) -> ArrayRef {
     let text = a.str(0);
-    Arc::new((0..a.rows).map(|i| text.get(i).map(&one)).collect::<Int32Array>())
+    Arc::new(crate::expr::columns::primitives::<Int32Type>((0..a.rows).map(|i| text.get(i).map(&one))))
 }
 
 /// FALSE of NULL and of an empty string.

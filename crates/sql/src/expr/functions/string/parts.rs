@@ -102,12 +102,25 @@ pub(super) fn split(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 /// The part of a text between its `index`th separator, of one byte, and the next.
 fn nth_part(text: &str, separator: u8, index: usize) -> Option<&str> {
-    let mut ends = memchr::memchr_iter(separator, text.as_bytes());
-    let start = match index {
-        0 => 0,
-        _ => ends.nth(index - 1)? + 1,
-    };
-    text.get(start..ends.next().unwrap_or(text.len()))
+    const LOW_BITS: u64 = u64::from_le_bytes([0x7f; 8]);
+    // Parts are short, so one pass over words is cheaper than a call to `memchr` for each separator.
+    let (words, rest) = text.as_bytes().as_chunks::<8>();
+    let last =
+        rest.iter().rfold(u64::from_le_bytes([!separator; 8]), |word, byte| word << 8 | u64::from(*byte));
+    let (mut start, mut skipped) = (0, 0);
+    for (base, word) in (0..).step_by(8).zip(words.iter().copied().map(u64::from_le_bytes).chain([last])) {
+        let differences = word ^ u64::from_le_bytes([separator; 8]);
+        let mut separators = !(((differences & LOW_BITS) + LOW_BITS) | differences | LOW_BITS);
+        while separators != 0 {
+            let end = base + separators.trailing_zeros() as usize / 8;
+            if skipped == index {
+                return text.get(start..end);
+            }
+            (start, skipped) = (end + 1, skipped + 1);
+            separators &= separators - 1;
+        }
+    }
+    text.get(start..).filter(|_| skipped == index)
 }
 
 /// The separator may be a character code from 1 to 255. An empty separator matches any run of whitespace. An
@@ -147,6 +160,13 @@ pub(super) fn split_index(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 mod tests {
     use crate::expr::tests::run;
     use crate::expr::{call, literal_string};
+
+    proptest::proptest! {
+        #[test]
+        fn parts_are_those_of_the_standard_library(text in "[/.a¯]{0,30}", index in 0..8_usize) {
+            proptest::prop_assert_eq!(super::nth_part(&text, b'/', index), text.split('/').nth(index));
+        }
+    }
 
     #[test]
     fn split_keeps_empty_parts() {
