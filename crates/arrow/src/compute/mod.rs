@@ -6,7 +6,7 @@ mod logic;
 
 pub use arrow_schema::SortOptions;
 pub use arrow_select::concat::{concat, concat_batches};
-pub use arrow_select::filter::{filter, filter_record_batch, prep_null_mask_filter};
+pub use arrow_select::filter::{FilterBuilder, filter, filter_record_batch, prep_null_mask_filter};
 pub use arrow_select::interleave::{interleave, interleave_record_batch};
 pub use arrow_select::nullif::nullif;
 pub use arrow_select::take::{take, take_record_batch};

@@ -1,27 +1,27 @@
 //! Compiles bound expressions into evaluators that run on Arrow batches.
 //!
-//! Invariant: a subexpression that can fail is evaluated only on the rows that need it (CASE branches, the
-//! right operand of AND and OR). Every node that allocates is charged to the [`budget`].
+//! Invariant: every node that allocates is charged to the [`budget`].
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BinaryArray, BooleanArray, BooleanBuilder, PrimitiveArray, RecordBatch,
-    StringArray, UInt32Array,
+    Array, ArrayRef, AsArray, BinaryArray, BooleanArray, PrimitiveArray, RecordBatch, StringArray,
+    UInt32Array,
 };
-use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
+use arrow::compute::{concat, take};
 use arrow::datatypes::ArrowPrimitiveType;
 use streamkeeper_types::map_entries::reject_null_keys;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::budget::{self, Frame};
 use super::cast::OnError;
+use super::conditional::{case, logic, member};
 use super::functions::{Kernel, kernel};
-use super::infer::{FunctionError, built};
+use super::infer::FunctionError;
 use super::tree::operands;
-use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, choice, clock, membership};
+use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock};
 use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
 use crate::models::Models;
 use crate::planning::{self, spend_bytes};
@@ -235,30 +235,24 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
             if *function == "IN" {
                 return member(args, data_type, ctx);
             }
-            let compiled = compile_arguments(function, args, ctx)?;
-            let data_type = data_type.clone();
-            match *function {
-                "CASE" => {
-                    let lazy = args.iter().any(ScalarExpr::can_fail);
-                    Arc::new(CaseExpr { args: compiled, lazy, data_type })
-                }
-                name => {
-                    let Some((kernel, per_row)) = kernel(name) else {
-                        return Err(FunctionError::Unknown(name.to_owned()));
-                    };
-                    Arc::new(CallExpr {
-                        name: function,
-                        kernel,
-                        per_row,
-                        types: args.iter().map(|a| a.data_type().clone()).collect(),
-                        args: compiled,
-                        has_variable_size: is_variable(&data_type.to_arrow()),
-                        data_type,
-                        ctx: ctx.clone(),
-                        memory: AtomicU64::new(0),
-                    })
-                }
+            if *function == "CASE" {
+                return case(args, data_type, ctx);
             }
+            let compiled = compile_arguments(function, args, ctx)?;
+            let Some((kernel, per_row)) = kernel(function) else {
+                return Err(FunctionError::Unknown((*function).to_owned()));
+            };
+            Arc::new(CallExpr {
+                name: function,
+                kernel,
+                per_row,
+                types: args.iter().map(|a| a.data_type().clone()).collect(),
+                args: compiled,
+                has_variable_size: is_variable(&data_type.to_arrow()),
+                data_type: data_type.clone(),
+                ctx: ctx.clone(),
+                memory: AtomicU64::new(0),
+            })
         }
     })
 }
@@ -296,51 +290,6 @@ fn compile_arguments(
         _ => compile(arg, ctx),
     };
     args.iter().enumerate().map(one).collect()
-}
-
-/// A chain of AND or OR, however long, is one expression: its evaluation goes no deeper than its deepest condition.
-fn logic(
-    function: &str,
-    conditions: &[&ScalarExpr],
-    data_type: &DataType,
-    ctx: &EvalContext,
-) -> Result<ExprRef, FunctionError> {
-    let mut terms: Vec<Term> = Vec::new();
-    let mut at = 0;
-    while at < conditions.len() {
-        let set = if function == "OR" { membership::set_of(&conditions[at..]) } else { None };
-        if let Some((count, x, values)) = set
-            && let Some(test) = membership::compiled(compile(x, ctx)?, &values, data_type.clone())
-        {
-            terms.push(Term { condition: test, lazy: x.can_fail() });
-            at += count;
-            continue;
-        }
-        let condition = compile(conditions[at], ctx)?;
-        terms.push(Term { condition, lazy: conditions[at].can_fail() });
-        at += 1;
-    }
-    Ok(match terms.pop() {
-        Some(only) if terms.is_empty() => only.condition,
-        last => {
-            terms.extend(last);
-            Arc::new(LogicExpr { and: function == "AND", terms, data_type: data_type.clone() })
-        }
-    })
-}
-
-/// `x IN (…)` with alternatives of its type.
-fn member(args: &[ScalarExpr], data_type: &DataType, ctx: &EvalContext) -> Result<ExprRef, FunctionError> {
-    let packed = membership::packed(args);
-    if let Some(values) = membership::values(packed.as_deref().unwrap_or(args))
-        && let Some(test) = membership::compiled(compile(&args[0], ctx)?, &values, data_type.clone())
-    {
-        return Ok(test);
-    }
-    // One that has no value fails on a row, as it would alone.
-    let equal = |value: &ScalarExpr| built("=", vec![args[0].clone(), value.clone()], data_type.clone());
-    let tests: Vec<ScalarExpr> = args[1..].iter().map(equal).collect();
-    logic("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)
 }
 
 /// What the values take, without room for more.
@@ -441,6 +390,11 @@ impl std::fmt::Debug for CallExpr {
 }
 
 impl CallExpr {
+    /// The message of a division shows its operator already.
+    fn named(&self, error: EvalError) -> EvalError {
+        if matches!(self.name, "/" | "%") { error } else { EvalError(format!("{}: {}", self.name, error.0)) }
+    }
+
     /// Runs the kernel on as many rows at a time as have a batch's worth of arguments. For a kernel that is
     /// linear in its arguments, this bounds both its allocation and the time between cancellation checks.
     fn apply(&self, values: &[ColumnarValue], rows: usize) -> Result<ArrayRef, EvalError> {
@@ -499,7 +453,7 @@ impl Expr for CallExpr {
         let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
         let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
         let rows = if scalar { 1 } else { batch.num_rows() };
-        let result = self.apply(&values, rows).map_err(|e| EvalError(format!("{}: {}", self.name, e.0)))?;
+        let result = self.apply(&values, rows).map_err(|error| self.named(error))?;
         frame.retain(array_bytes(&result))?;
         Ok(if scalar { ColumnarValue::Scalar(result) } else { ColumnarValue::Array(result) })
     }
@@ -537,134 +491,4 @@ impl Expr for UserExpr {
     fn data_type(&self) -> &DataType {
         &self.data_type
     }
-}
-
-/// An operand of an AND or OR chain. A `lazy` operand is evaluated only on the rows that earlier operands
-/// have not decided.
-#[derive(Debug)]
-struct Term {
-    condition: ExprRef,
-    lazy: bool,
-}
-
-#[derive(Debug)]
-struct LogicExpr {
-    and: bool,
-    terms: Vec<Term>,
-    data_type: DataType,
-}
-
-impl LogicExpr {
-    /// `left AND term`, or `left OR term`.
-    fn join(&self, left: &BooleanArray, term: &Term, batch: &RecordBatch) -> Result<BooleanArray, EvalError> {
-        let rows = batch.num_rows();
-        let right = if term.lazy {
-            let wanted: Vec<u32> = (0..rows)
-                .filter(|&i| left.is_null(i) || left.value(i) == self.and)
-                .map(|i| i as u32)
-                .collect();
-            let part = take_record_batch(batch, &UInt32Array::from(wanted.clone()))?;
-            let part = term.condition.eval(&part)?.into_array(wanted.len())?;
-            let part = part.as_boolean();
-            let mut all = BooleanBuilder::with_capacity(rows);
-            let mut next = 0;
-            for row in 0..rows {
-                if wanted.get(next) == Some(&(row as u32)) {
-                    all.append_option(part.is_valid(next).then(|| part.value(next)));
-                    next += 1;
-                } else {
-                    all.append_value(!self.and);
-                }
-            }
-            Arc::new(all.finish()) as ArrayRef
-        } else {
-            term.condition.eval(batch)?.into_array(rows)?
-        };
-        let kernel = if self.and { and_kleene } else { or_kleene };
-        Ok(kernel(left, right.as_boolean())?)
-    }
-}
-
-impl Expr for LogicExpr {
-    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
-        let Some((first, rest)) = self.terms.split_first() else {
-            return Err(EvalError("an AND or OR expression has no operands".into()));
-        };
-        let frame = Frame::open();
-        let mut joined = first.condition.eval(batch)?.into_array(batch.num_rows())?.as_boolean().clone();
-        for term in rest {
-            joined = self.join(&joined, term, batch)?;
-            frame.retain(joined.len())?;
-        }
-        Ok(ColumnarValue::Array(Arc::new(joined)))
-    }
-
-    fn data_type(&self) -> &DataType {
-        &self.data_type
-    }
-}
-
-/// `when1, then1, when2, then2, …, else`.
-#[derive(Debug)]
-struct CaseExpr {
-    args: Vec<ExprRef>,
-    lazy: bool,
-    data_type: DataType,
-}
-
-impl Expr for CaseExpr {
-    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
-        let rows = batch.num_rows();
-        let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
-        let frame = Frame::open();
-        if !self.lazy {
-            return choice::evaluate(branches, last, batch, &frame).map(ColumnarValue::Array);
-        }
-        let mut sources: Vec<(usize, usize)> = vec![(0, 0); rows];
-        let mut parts: Vec<ArrayRef> = Vec::new();
-        let mut retained = 0;
-        let mut open: Vec<u32> = (0..rows as u32).collect();
-        for pair in branches.chunks_exact(2) {
-            let part = take_record_batch(batch, &UInt32Array::from(open.clone()))?;
-            let when = pair[0].eval(&part)?.into_array(open.len())?;
-            let when = when.as_boolean();
-            let hit = |i: usize| when.is_valid(i) && when.value(i);
-            let taken: Vec<u32> = (0..open.len()).filter(|&i| hit(i)).map(|i| open[i]).collect();
-            open = (0..open.len()).filter(|&i| !hit(i)).map(|i| open[i]).collect();
-            retained += branch(&pair[1], batch, &taken, &mut sources, &mut parts)?;
-            frame.retain(retained)?;
-        }
-        retained += branch(last, batch, &open, &mut sources, &mut parts)?;
-        frame.retain(retained)?;
-        if parts.is_empty() {
-            return Ok(ColumnarValue::Array(arrow::array::new_empty_array(&self.data_type.to_arrow())));
-        }
-        let parts: Vec<&dyn Array> = parts.iter().map(AsRef::as_ref).collect();
-        Ok(ColumnarValue::Array(interleave(&parts, &sources)?))
-    }
-
-    fn data_type(&self) -> &DataType {
-        &self.data_type
-    }
-}
-
-/// Evaluates a branch on `rows`, and returns the bytes of its values.
-fn branch(
-    expr: &ExprRef,
-    batch: &RecordBatch,
-    rows: &[u32],
-    sources: &mut [(usize, usize)],
-    parts: &mut Vec<ArrayRef>,
-) -> Result<usize, EvalError> {
-    if rows.is_empty() {
-        return Ok(0);
-    }
-    let part = take_record_batch(batch, &UInt32Array::from(rows.to_vec()))?;
-    for (i, row) in rows.iter().enumerate() {
-        sources[*row as usize] = (parts.len(), i);
-    }
-    let values = expr.eval(&part)?.into_array(rows.len())?;
-    let bytes = array_bytes(&values);
-    parts.push(values);
-    Ok(bytes)
 }

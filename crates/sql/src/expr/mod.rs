@@ -11,6 +11,7 @@ pub(crate) mod clock;
 pub(crate) mod clock_bound;
 mod coercion;
 mod columns;
+mod conditional;
 pub(crate) mod decimal;
 pub(crate) mod equality;
 pub(crate) mod equivalents;
@@ -27,6 +28,8 @@ mod operators;
 pub mod parameter;
 #[doc(hidden)]
 pub mod postgres;
+pub(crate) mod projection;
+pub(crate) mod subset;
 pub(crate) mod temporal;
 mod tree;
 pub mod types;
@@ -172,6 +175,12 @@ pub trait Expr: fmt::Debug + Send + Sync {
 
     /// The type of the result.
     fn data_type(&self) -> &DataType;
+
+    /// The columns that it reads, ascending, if they are known.
+    #[doc(hidden)]
+    fn columns(&self) -> Option<&[usize]> {
+        None
+    }
 }
 
 /// Shared, compiled expression.

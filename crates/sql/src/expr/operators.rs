@@ -125,7 +125,7 @@ fn primitive<T: ArrowPrimitiveType>(a: &Args<'_>, op: char, integer: bool) -> Re
     let one = |i| {
         let (Some(x), Some(y)) = (left.get(i), right.get(i)) else { return Ok(None) };
         if integer && y == zero {
-            return Err(EvalError(format!("{x:?} {op} {y:?}: division by zero")));
+            return Err(EvalError(format!("division by zero in {x:?} {op} {y:?}")));
         }
         Ok(Some(run(x, y)))
     };
@@ -171,7 +171,7 @@ fn decimal(a: &Args<'_>, op: char, precision: u8, scale: u8) -> Result<ArrayRef,
     let one = |x: i128, y: i128| -> Result<Option<i128>, EvalError> {
         if y == 0 && matches!(op, '/' | '%') {
             return Err(EvalError(format!(
-                "{} {op} 0: division by zero",
+                "division by zero in {} {op} 0",
                 super::cast_text::decimal_text(x, s1)
             )));
         }

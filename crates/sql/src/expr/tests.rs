@@ -39,7 +39,7 @@ fn arithmetic_as_in_flink() {
     let op = |name: &str, a, b| run(&call(name, vec![a, b]).unwrap());
     assert_eq!(op("+", int(i32::MAX), int(1)), "INT NOT NULL => -2147483648");
     assert_eq!(op("/", int(-7), int(2)), "INT NOT NULL => -3");
-    assert!(op("/", int(7), int(0)).starts_with("error: /: 7 / 0"));
+    assert!(op("/", int(7), int(0)).starts_with("error: division by zero in 7 / 0"));
     assert_eq!(op("MOD", literal_bigint(1007), int(123)), "INT NOT NULL => 23");
     assert_eq!(op("*", of(dec(4, 3), "0.908"), literal_bigint(100)), "DECIMAL(24, 3) NOT NULL => 90.800");
     assert_eq!(op("/", of(dec(2, 1), "7.0"), int(2)), "DECIMAL(13, 12) NOT NULL => 3.500000000000");

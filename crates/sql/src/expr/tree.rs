@@ -124,7 +124,18 @@ impl ScalarExpr {
 
     /// Whether a row can make its evaluation fail; then it must not be evaluated where the query does not ask for it.
     pub(crate) fn can_fail(&self) -> bool {
-        let own = match self {
+        self.node_can_fail() || self.children().iter().any(Self::can_fail)
+    }
+
+    /// [`can_fail`](Self::can_fail), but true of every CASE too. The keys of stored join state depend on this.
+    pub(crate) fn is_guarded_as_join_key(&self) -> bool {
+        matches!(self, Self::Call { function: "CASE", .. })
+            || self.node_can_fail()
+            || self.children().iter().any(Self::is_guarded_as_join_key)
+    }
+
+    fn node_can_fail(&self) -> bool {
+        match self {
             Self::Column { .. } | Self::Outer { .. } | Self::Literal { .. } => false,
             Self::User { .. } => true,
             Self::Cast { input, data_type, try_cast } => {
@@ -135,7 +146,7 @@ impl ScalarExpr {
             }
             Self::Call { function, data_type, args } => match *function {
                 "+" | "-" | "*" | "=" | "<>" | "<" | "<=" | ">" | ">=" | "AND" | "OR" | "NOT" | "IN"
-                | "IS NULL" | "IS NOT NULL" | "||" => false,
+                | "IS NULL" | "IS NOT NULL" | "||" | "CASE" => false,
                 // A pattern can break the rules of its ESCAPE character.
                 "LIKE" => args.len() > 2,
                 "/" | "%" => {
@@ -147,8 +158,7 @@ impl ScalarExpr {
                 }
                 name => !lookup(name).is_some_and(|function| function.total),
             },
-        };
-        own || self.children().iter().any(Self::can_fail)
+        }
     }
 }
 

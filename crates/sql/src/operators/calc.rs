@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
-use arrow::compute::filter_record_batch;
+use arrow::compute::{FilterBuilder, filter_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -21,8 +21,10 @@ use super::account::{Footprint, SqlOperator};
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
 use crate::expr::live_config::{bind_config, missing};
+use crate::expr::projection::FilteredProjection;
+use crate::expr::subset::select_rows;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
-use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, compile, fold};
+use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, fold};
 use crate::plan::spec::CalcSpec;
 use crate::udf::task_failure;
 
@@ -30,6 +32,7 @@ use crate::udf::task_failure;
 #[derive(Debug)]
 pub struct Calc {
     spec: CalcSpec,
+    program: FilteredProjection,
     schema: SchemaRef,
     config: Arc<ConfigSnapshot>,
     watermark: Timestamp,
@@ -41,13 +44,20 @@ pub struct Calc {
 
 impl Calc {
     /// A projection, a filter, or both.
-    pub fn new(spec: CalcSpec) -> Self {
+    pub fn new(mut spec: CalcSpec) -> Self {
+        let program = FilteredProjection::unshared(spec.filter.take(), spec.projection.take());
+        Self::with_program(spec, program)
+    }
+
+    /// Evaluates `program` instead of the filter and the projection of `spec`.
+    pub(crate) fn with_program(spec: CalcSpec, program: FilteredProjection) -> Self {
         let schema = changelog_schema(&spec.output, spec.changelog);
         let live = spec.live.iter();
         let mut expressions = live.flat_map(|live| live.projection.iter().flatten().chain(&live.filter));
         let reads_watermark = expressions.any(reads_watermark);
         Self {
             spec,
+            program,
             schema,
             config: Arc::default(),
             watermark: MIN_WATERMARK,
@@ -66,13 +76,12 @@ impl Calc {
     fn bind(&mut self) -> OperatorResult<()> {
         let Some(live) = &self.spec.live else { return Ok(()) };
         let bind = |expr: &ScalarExpr| {
-            let bound = bind_watermark(&bind_config(expr, &self.config), self.watermark);
-            let bound = fold(&bound, &live.context);
-            compile(&bound, &live.context).map_err(OperatorError::fatal)
+            fold(&bind_watermark(&bind_config(expr, &self.config), self.watermark), &live.context)
         };
-        self.spec.filter = live.filter.as_ref().map(bind).transpose()?;
-        self.spec.projection =
-            live.projection.as_ref().map(|exprs| exprs.iter().map(bind).collect()).transpose()?;
+        let filter = live.filter.as_ref().map(bind);
+        let outputs = live.projection.as_ref().map(|outputs| outputs.iter().map(bind).collect::<Vec<_>>());
+        self.program = FilteredProjection::compile(filter.as_ref(), outputs.as_deref(), &live.context)
+            .map_err(OperatorError::fatal)?;
         Ok(())
     }
 
@@ -89,33 +98,49 @@ impl Calc {
     fn compute(&self, batch: &RecordBatch) -> OperatorResult<Option<RecordBatch>> {
         // All columns of a row show one time.
         let _clock = clock::hold();
-        let selection = self.spec.filter.as_ref().map(|filter| select(filter, batch)).transpose()?;
-        match selection.unwrap_or(Selection::All) {
-            Selection::All => self.project(batch).map(Some),
-            Selection::None => Ok(None),
-            Selection::Some(mask) => self.project(&filter_record_batch(batch, &mask)?).map(Some),
-        }
+        let FilteredProjection { before_filter, filter, read_after_filter, outputs, .. } = &self.program;
+        let extended = before_filter.append_to(batch.clone()).map_err(failed)?;
+        let mask = match filter.as_ref().map(|filter| select(filter, &extended)).transpose()? {
+            Some(Selection::None) => return Ok(None),
+            Some(Selection::Some(mask)) => Some(mask),
+            Some(Selection::All) | None => None,
+        };
+        let Some(outputs) = outputs else {
+            let kept = mask.map_or_else(|| Ok(batch.clone()), |mask| filter_record_batch(batch, &mask))?;
+            return self.output(kept.columns().to_vec(), kept.num_rows()).map(Some);
+        };
+        let kinds =
+            self.spec.changelog.then(|| batch.columns().last().ok_or_else(|| missing_row_kind("calc")));
+        let kinds = kinds.transpose()?;
+        let Some(mask) = mask else { return self.project(outputs, extended, kinds.cloned()).map(Some) };
+        let predicate = FilterBuilder::new(&mask).optimize().build();
+        let kept = match read_after_filter {
+            Some(columns) => select_rows(&extended, columns, predicate.count(), |c| predicate.filter(c))?,
+            None => filter_record_batch(&extended, &mask)?,
+        };
+        self.project(outputs, kept, kinds.map(|kinds| predicate.filter(kinds)).transpose()?).map(Some)
     }
 
-    fn project(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+    fn project(
+        &self,
+        outputs: &[ExprRef],
+        batch: RecordBatch,
+        kinds: Option<ArrayRef>,
+    ) -> OperatorResult<RecordBatch> {
         let rows = batch.num_rows();
-        let mut columns = Vec::with_capacity(self.schema.fields().len());
-        match &self.spec.projection {
-            None => columns.extend_from_slice(batch.columns()),
-            Some(projection) => {
-                let evaluate = || {
-                    let values = projection.iter().map(|expr| expr.eval(batch)?.into_array(rows));
-                    values.collect::<Result<Vec<_>, _>>()
-                };
-                let bytes = |columns: &[ArrayRef]| columns.iter().map(array_bytes).sum::<usize>();
-                let growth = |values: &Vec<ArrayRef>| bytes(values).saturating_sub(bytes(batch.columns()));
-                columns.extend(charge_growth(evaluate, growth).map_err(failed)?);
-                if self.spec.changelog {
-                    let kinds = batch.columns().last().ok_or_else(|| missing_row_kind("calc"))?;
-                    columns.push(Arc::clone(kinds));
-                }
-            }
-        }
+        let bytes = |columns: &[ArrayRef]| columns.iter().map(array_bytes).sum::<usize>();
+        let input_bytes = bytes(batch.columns());
+        let evaluate = || {
+            let batch = self.program.after_filter.append_to(batch)?;
+            outputs.iter().map(|expr| expr.eval(&batch)?.into_array(rows)).collect::<Result<Vec<_>, _>>()
+        };
+        let growth = |values: &Vec<ArrayRef>| bytes(values).saturating_sub(input_bytes);
+        let mut columns = charge_growth(evaluate, growth).map_err(failed)?;
+        columns.extend(kinds);
+        self.output(columns, rows)
+    }
+
+    fn output(&self, columns: Vec<ArrayRef>, rows: usize) -> OperatorResult<RecordBatch> {
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         Ok(RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?)
     }

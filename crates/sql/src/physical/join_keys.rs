@@ -69,7 +69,7 @@ impl Builder<'_> {
         let (width, added) = (inputs[0].schema.len(), computed[0].len());
         let shifted = |at: usize| if at < width { at } else { at + added };
         let condition = (!residual.is_empty()).then(|| and_all(residual).remap_columns(&shifted));
-        let condition = condition.map(|condition| self.compile(&condition)).transpose()?;
+        let condition = condition.map(|condition| self.compile_condition(&condition)).transpose()?;
         let mut output = fields(&plan.schema);
         output.splice(width..width, left[width..].iter().cloned());
         if !matches!(kind, JoinKind::Semi | JoinKind::Anti) {

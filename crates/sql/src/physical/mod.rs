@@ -58,6 +58,7 @@ pub(crate) use self::sort::{input_paths, keep_first_rows, reads_only_files, read
 use self::stream::{ChainHead, HashPartitioning, Stream};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::live_config::documents;
+use crate::expr::subset::ExprWithColumns;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
@@ -600,6 +601,11 @@ impl Builder<'_> {
             ));
         }
         compile(expr, self.ctx).map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))
+    }
+
+    /// Compiles the condition of a join, which gathers only the columns that it reads.
+    fn compile_condition(&self, condition: &ScalarExpr) -> Result<ExprRef, SqlError> {
+        Ok(Arc::new(ExprWithColumns { expr: self.compile(condition)?, columns: condition.columns() }))
     }
 
     /// A uid that is the same in every process that plans the same statement.

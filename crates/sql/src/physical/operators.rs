@@ -21,6 +21,7 @@ use super::{Builder, meaning, pushdown};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::clock_bound::ClockBound;
 use crate::expr::live_config::documents;
+use crate::expr::projection::FilteredProjection;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{ColumnarValue, ScalarExpr};
 use crate::operators::account::SqlOperator;
@@ -64,9 +65,7 @@ impl Builder<'_> {
                 self.rank_limit = rank_limit.filter(|_| self.is_used_once(&digest(input)));
                 let stream = self.build(input, need_before)?;
                 (self.wanted, self.listed, self.rank_limit) = Default::default();
-                let (stream, spec) = self.calc(plan, input, stream, filter.clone(), projection)?;
-                let node = self.node(plan, "Calc", move || Box::new(Calc::new(spec.clone())));
-                Ok(self.chain(stream, node))
+                self.calc(plan, input, stream, filter.clone(), projection)
             }
             Node::WindowTvf { input, time, window, keys } => {
                 if let WindowKind::Session { .. } = window.kind {
@@ -171,7 +170,7 @@ impl Builder<'_> {
         }
     }
 
-    /// The Calc operator of `plan`, and the stream that it reads.
+    /// Appends the Calc operator of `plan` to `stream`.
     fn calc(
         &mut self,
         plan: &Plan,
@@ -179,7 +178,7 @@ impl Builder<'_> {
         mut stream: Stream,
         mut filter: Option<ScalarExpr>,
         projection: &[ScalarExpr],
-    ) -> Result<(Stream, CalcSpec), SqlError> {
+    ) -> Result<Stream, SqlError> {
         let expressions = || projection.iter().chain(&filter);
         let reads: BTreeSet<String> = expressions().flat_map(documents).collect();
         let watermark = expressions().any(reads_watermark);
@@ -195,13 +194,16 @@ impl Builder<'_> {
         }
         let (projection, output) = ((!as_is).then_some(projection), fields(&plan.schema));
         let mut spec = CalcSpec { live: None, filter: None, projection: None, output, changelog: changes };
-        if is_live {
+        let program = if is_live {
             spec.live = Some(Arc::new(LiveCalc { filter, projection, context: self.ctx.clone() }));
+            FilteredProjection::default()
         } else {
-            spec.filter = filter.map(|f| self.compile(&f)).transpose()?;
-            spec.projection = projection.map(|p| p.iter().map(|p| self.compile(p)).collect()).transpose()?;
-        }
-        Ok((stream, spec))
+            FilteredProjection::compile(filter.as_ref(), projection.as_deref(), self.ctx)
+                .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?
+        };
+        let calc = move || -> BoxedOperator { Box::new(Calc::with_program(spec.clone(), program.clone())) };
+        let node = self.node(plan, "Calc", calc);
+        Ok(self.chain(stream, node))
     }
 
     pub(super) fn node(

@@ -200,7 +200,8 @@ impl Builder<'_> {
         (left_keys, right_keys): (Vec<usize>, Vec<usize>),
         residual: Vec<ScalarExpr>,
     ) -> Result<JoinSpec, SqlError> {
-        let condition = if residual.is_empty() { None } else { Some(self.compile(&and_all(residual))?) };
+        let condition =
+            if residual.is_empty() { None } else { Some(self.compile_condition(&and_all(residual))?) };
         Ok(JoinSpec {
             kind,
             left: fields(&left.schema),

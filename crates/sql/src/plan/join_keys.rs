@@ -144,7 +144,7 @@ fn extract(
 
 /// Whether an operand of a comparison can fail.
 fn can_fail(condition: &ScalarExpr) -> bool {
-    condition.children().iter().any(ScalarExpr::can_fail)
+    condition.children().iter().any(ScalarExpr::is_guarded_as_join_key)
 }
 
 /// The first key, if only conditions on single inputs precede it. It is NULL for rows that those reject.
@@ -160,7 +160,7 @@ fn first_guarded(
             continue;
         };
         for (key, guards) in pair.sides.iter_mut().zip(guards) {
-            if key.can_fail() && !guards.is_empty() {
+            if key.is_guarded_as_join_key() && !guards.is_empty() {
                 let null = literal_null(key.data_type().clone().with_nullable(true));
                 *key = call("CASE", vec![and_all(guards), key.clone(), null]).ok()?;
             }

@@ -18,7 +18,9 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
+use super::output::{
+    JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, no_keys, pair_ranges, take_rows,
+};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
@@ -155,8 +157,9 @@ impl IntervalJoinState {
         if self.joined.has_condition() {
             let mut accepted = Vec::with_capacity(rows.len());
             for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
-                let (left, right) = self.both(input, batch, &rows[range.clone()], &slots[range.clone()])?;
-                let mask = self.joined.accepted(left, right, range.len())?;
+                let own = (RowSource::Columns(batch.columns()), &rows[range.clone()]);
+                let others = (RowSource::Store(&self.sides[1 - input].rows), &slots[range]);
+                let mask = self.joined.accepted(if input == 0 { [own, others] } else { [others, own] })?;
                 accepted.extend(mask.iter().map(|a| a == Some(true)));
             }
             for indices in [&mut *rows, &mut *slots] {

@@ -18,7 +18,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::keyed_rows::KeyedRows;
 use super::lookup_cache::LookupResultCache;
-use super::output::{Candidates, JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys, take_rows};
+use super::output::{
+    Candidates, JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, no_keys, take_rows,
+};
 use super::row_store::NO_ROW;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::{Calc, missing_row_kind};
@@ -152,16 +154,15 @@ impl LookupJoin {
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.spec.join.left.len().min(batch.num_columns()));
         let joined = &self.joined[usize::from(!kinds.is_empty())];
-        let left = |rows: &[u32]| take_rows(columns, rows);
-        let right = |slots: &[u32]| self.rows.rows.gather(slots);
         let outer = self.spec.join.kind == JoinKind::Left;
-        let pairs = pairs.settle(joined, outer, &left, &right)?;
+        let pairs =
+            pairs.settle(joined, outer, RowSource::Columns(columns), RowSource::Store(&self.rows.rows))?;
         if pairs.len() == 0 {
             return Ok(());
         }
-        let mut appended = right(&pairs.right)?;
+        let mut appended = self.rows.rows.gather(&pairs.right)?;
         appended.extend(take_rows(kinds, &pairs.left)?);
-        out.emit(joined.batch(left(&pairs.left)?, appended, pairs.len(), None)?)
+        out.emit(joined.batch(take_rows(columns, &pairs.left)?, appended, pairs.len(), None)?)
     }
 }
 

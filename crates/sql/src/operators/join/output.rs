@@ -6,14 +6,15 @@ use std::sync::Arc;
 use arrow::array::{
     Array, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
 };
-use arrow::datatypes::{DataType as ArrowType, Schema, SchemaRef};
+use arrow::datatypes::{DataType as ArrowType, SchemaRef};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
-use streamkeeper_types::schema::{Field, to_arrow_schema};
+use streamkeeper_types::schema::Field;
 
 use super::row_store::{NO_ROW, RowStore};
 use crate::batch_size::{self, row_bytes, widest_row};
 use crate::expr::ExprRef;
 use crate::expr::budget::Slicer;
+use crate::expr::subset::batch_of;
 pub(crate) use crate::gather::take_rows;
 use crate::operators::calc::{Selection, changelog_schema, select};
 use crate::operators::keys::GroupTable;
@@ -22,24 +23,49 @@ use crate::plan::spec::JoinSpec;
 /// Maximum number of rows in an output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
+/// Where the rows of one side of a join are.
+#[derive(Clone, Copy)]
+pub(crate) enum RowSource<'a> {
+    /// Addressed by row number.
+    Columns(&'a [ArrayRef]),
+    /// Addressed by slot.
+    Store(&'a RowStore),
+}
+
+impl RowSource<'_> {
+    fn gather(self, columns: &[usize], rows: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        match self {
+            Self::Columns(all) => take_rows(&Vec::from_iter(columns.iter().map(|at| all[*at].clone())), rows),
+            Self::Store(store) => store.gather_columns(columns, rows),
+        }
+    }
+}
+
 /// Builds the output batches of a join.
 #[derive(Debug)]
 pub(crate) struct JoinOutputBuilder {
     schema: SchemaRef,
-    pairs: SchemaRef,
     condition: Option<ExprRef>,
+    /// The columns of each side that the condition reads.
+    condition_columns: [Vec<usize>; 2],
+    left_width: usize,
     slicer: Slicer,
 }
 
 impl JoinOutputBuilder {
     /// For the output of `spec`, with row kinds if asked.
     pub(crate) fn new(spec: &JoinSpec, changelog: bool) -> Self {
-        let mut fields = to_arrow_schema(&spec.left).fields().to_vec();
-        fields.extend(to_arrow_schema(&spec.right).fields().iter().cloned());
+        let (left_width, read) = (spec.left.len(), spec.condition.as_ref().and_then(|c| c.columns()));
+        let read_of = |first: usize, width: usize| {
+            (0..width)
+                .filter(|at| read.is_none_or(|read| read.binary_search(&(first + at)).is_ok()))
+                .collect()
+        };
         Self {
             schema: changelog_schema(&spec.output, changelog),
-            pairs: Arc::new(Schema::new(fields)),
             condition: spec.condition.clone(),
+            condition_columns: [read_of(0, left_width), read_of(left_width, spec.right.len())],
+            left_width,
             slicer: Slicer::default(),
         }
     }
@@ -48,22 +74,24 @@ impl JoinOutputBuilder {
         self.condition.is_some()
     }
 
-    /// Which of `rows` pairs the condition accepts. Every join calls this, so it checks for cancellation: a
+    /// Which pairs of a left and a right row the condition accepts. Every join calls this, so it checks for cancellation: a
     /// join whose condition rejects all pairs emits nothing.
-    pub(crate) fn accepted(
-        &self,
-        left: Vec<ArrayRef>,
-        right: Vec<ArrayRef>,
-        rows: usize,
-    ) -> OperatorResult<BooleanArray> {
+    pub(crate) fn accepted(&self, sides: [(RowSource<'_>, &[u32]); 2]) -> OperatorResult<BooleanArray> {
+        let rows = sides[0].1.len();
         interrupt::check()?;
         crate::work::count(rows);
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));
         };
-        let options = RecordBatchOptions::new().with_row_count(Some(rows));
-        let columns = left.into_iter().chain(right).collect();
-        let pairs = RecordBatch::try_new_with_options(Arc::clone(&self.pairs), columns, &options)?;
+        let mut columns = Vec::new();
+        for (side, (source, indices)) in sides.into_iter().enumerate() {
+            let read = &self.condition_columns[side];
+            for (at, column) in read.iter().zip(source.gather(read, indices)?) {
+                columns.resize(side * self.left_width + at, None);
+                columns.push(Some(column));
+            }
+        }
+        let pairs = batch_of(columns, rows)?;
         let mut accepted = BooleanBuilder::with_capacity(rows);
         let append = |slice: &RecordBatch, selection| {
             match selection {
@@ -114,13 +142,12 @@ impl Candidates {
     }
 
     /// Keeps the pairs that the condition of `joined` accepts; a left row without any keeps one with [`NO_ROW`] if `outer`.
-    /// `left` and `right` give the columns of rows.
     pub(crate) fn settle(
         self,
         joined: &JoinOutputBuilder,
         outer: bool,
-        left: &dyn Fn(&[u32]) -> OperatorResult<Vec<ArrayRef>>,
-        right: &dyn Fn(&[u32]) -> OperatorResult<Vec<ArrayRef>>,
+        left: RowSource<'_>,
+        right: RowSource<'_>,
     ) -> OperatorResult<Self> {
         let accepted = if joined.has_condition() {
             let real = (0..self.len()).filter(|pair| self.right[*pair] != NO_ROW);
@@ -128,7 +155,7 @@ impl Candidates {
                 real.map(|pair| (self.left[pair], self.right[pair])).unzip();
             let mask = match lefts.len() {
                 0 => BooleanArray::from(Vec::<bool>::new()),
-                rows => joined.accepted(left(&lefts)?, right(&rights)?, rows)?,
+                _ => joined.accepted([(left, &lefts), (right, &rights)])?,
             };
             Some(mask)
         } else {

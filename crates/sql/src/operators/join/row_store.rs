@@ -142,11 +142,13 @@ impl RowStore {
     }
 
     /// Reserves memory for a copy of some columns of the rows in `slots`, if that can be large.
-    fn reserve(&self, columns: Range<usize>, slots: &[u32]) -> OperatorResult<Option<Reservation>> {
+    fn reserve(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Option<Reservation>> {
         if self.widest.saturating_mul(slots.len()) <= 2 * MAX_BATCH_BYTES {
             return Ok(None);
         }
-        let bytes = slots.iter().map(|slot| self.columns_bytes(columns.clone(), *slot)).sum();
+        let column_bytes =
+            |at: &usize| slots.iter().map(|slot| self.columns_bytes(*at..at + 1, *slot)).sum::<usize>();
+        let bytes = columns.iter().map(column_bytes).sum();
         batch_size::reserve(bytes, WIDE_ROWS).map(Some)
     }
 
@@ -266,15 +268,20 @@ impl RowStore {
 
     /// The rows in these slots, column by column; [`NO_ROW`] gives NULLs.
     pub(crate) fn gather(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let _reservation = self.reserve(0..self.nulls.len(), slots)?;
+        self.gather_columns(&Vec::from_iter(0..self.nulls.len()), slots)
+    }
+
+    /// Some columns of the rows in these slots.
+    pub(crate) fn gather_columns(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let _reservation = self.reserve(columns, slots)?;
         let (sources, places) = self.locate(slots);
         if let [only] = sources.as_slice()
             && places.iter().all(|(source, _)| *source == 1)
         {
             let rows = UInt32Array::from_iter_values(places.iter().map(|(_, row)| *row as u32));
-            return only.columns().iter().map(|c| Ok(take(c, &rows)?)).collect();
+            return columns.iter().map(|column| Ok(take(only.column(*column), &rows)?)).collect();
         }
-        (0..self.nulls.len()).map(|column| self.pick(column, &sources, &places)).collect()
+        columns.iter().map(|column| self.pick(*column, &sources, &places)).collect()
     }
 
     /// Rows by their owner, their number and their slot, in this order. Behind the columns are the numbers.
@@ -299,7 +306,7 @@ impl RowStore {
 
     /// One column of the rows in these slots.
     pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
-        let _reservation = self.reserve(column..column + 1, slots)?;
+        let _reservation = self.reserve(&[column], slots)?;
         let (sources, places) = self.locate(slots);
         self.pick(column, &sources, &places)
     }

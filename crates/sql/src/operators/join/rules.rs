@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
 
 use super::keyed_rows::KeyedRows;
-use super::output::{JoinOutputBuilder, pair_ranges, take_rows};
+use super::output::{JoinOutputBuilder, RowSource, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
 use crate::plan::spec::{JoinKind, JoinSpec};
@@ -112,10 +112,10 @@ impl JoinChangelogRules {
         let mut accepted = Vec::with_capacity(rows.len());
         for range in pair_ranges((&changes.rows, &rows), (&other.rows, &partners.slots)) {
             let (rows, slots) = (&rows[range.clone()], &partners.slots[range]);
-            let own = take_rows(changes.rows.columns(), rows)?;
-            let others = other.rows.gather(slots)?;
-            let (left, right) = if changes.input == 0 { (own, others) } else { (others, own) };
-            let mask = self.joined.accepted(left, right, rows.len())?;
+            let own = (RowSource::Columns(changes.rows.columns()), rows);
+            let others = (RowSource::Store(&other.rows), slots);
+            let mask =
+                self.joined.accepted(if changes.input == 0 { [own, others] } else { [others, own] })?;
             accepted.extend(mask.iter().map(|a| a == Some(true)));
         }
         let (mut kept, mut start) = (Vec::new(), 0);

@@ -28,7 +28,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
-use super::output::{Candidates, JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, no_keys};
+use super::output::{Candidates, JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, no_keys};
 use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use super::versions::{VersionValidity, Versions};
@@ -232,14 +232,13 @@ impl TemporalJoinState {
     fn emit(&mut self, due: &mut TimerOutput, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let TimerOutput { pairs, expired } = std::mem::take(due);
         let gone = pairs.left.clone();
-        let width = self.spec.join.left.len();
-        let columns = |slots: &[u32]| {
-            let mut columns = self.left.gather(slots)?;
-            columns.truncate(width);
-            Ok(columns)
-        };
         let outer = self.spec.join.kind == JoinKind::Left;
-        let pairs = pairs.settle(&self.joined, outer, &columns, &|slots| self.versions.rows.gather(slots))?;
+        let pairs = pairs.settle(
+            &self.joined,
+            outer,
+            RowSource::Store(&self.left),
+            RowSource::Store(&self.versions.rows),
+        )?;
         if pairs.len() > 0 {
             let mut left = self.left.gather(&pairs.left)?;
             let kinds = if self.spec.left_changelog { left.pop() } else { None };

@@ -18,7 +18,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::output::{JoinOutputBuilder, OUTPUT_ROWS, any_null, key_types, take_rows};
+use super::output::{JoinOutputBuilder, OUTPUT_ROWS, RowSource, any_null, key_types, take_rows};
 use super::rekey::StoredKeys;
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
@@ -226,8 +226,8 @@ impl WindowJoin {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.joined.has_condition() && !left_rows.is_empty() {
-            let columns = (take_rows(&left.columns, left_rows)?, take_rows(&right.columns, right_rows)?);
-            let accepted = self.joined.accepted(columns.0, columns.1, left_rows.len())?;
+            let (lefts, rights) = (RowSource::Columns(&left.columns), RowSource::Columns(&right.columns));
+            let accepted = self.joined.accepted([(lefts, left_rows), (rights, right_rows)])?;
             let mut keep = accepted.iter().map(|a| a == Some(true));
             left_rows.retain(|_| keep.next() == Some(true));
             let mut keep = accepted.iter().map(|a| a == Some(true));

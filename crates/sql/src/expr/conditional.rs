@@ -1,0 +1,217 @@
+//! Compiles and evaluates AND, OR, IN and CASE.
+//!
+//! Invariant: an operand that can fail is evaluated only on the rows that need it.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, AsArray, BooleanArray, BooleanBuilder, RecordBatch, new_empty_array};
+use arrow::compute::{and_kleene, interleave, or_kleene};
+use streamkeeper_types::schema::DataType;
+
+use super::budget::Frame;
+use super::infer::{FunctionError, built};
+use super::subset::ExprWithColumns;
+use super::{ColumnarValue, EvalContext, EvalError, Expr, ExprRef, ScalarExpr, choice, compile, membership};
+use crate::batch_size::array_bytes;
+
+/// A chain of AND or OR, however long, is one expression: its evaluation goes no deeper than its deepest condition.
+pub(super) fn logic(
+    function: &str,
+    conditions: &[&ScalarExpr],
+    data_type: &DataType,
+    ctx: &EvalContext,
+) -> Result<ExprRef, FunctionError> {
+    let mut terms: Vec<Term> = Vec::new();
+    let mut at = 0;
+    while at < conditions.len() {
+        let set = if function == "OR" { membership::set_of(&conditions[at..]) } else { None };
+        if let Some((count, x, values)) = set
+            && let Some(test) = membership::compiled(compile(x, ctx)?, &values, data_type.clone())
+        {
+            terms.push(Term::new(test, x));
+            at += count;
+            continue;
+        }
+        let condition = compile(conditions[at], ctx)?;
+        terms.push(Term::new(condition, conditions[at]));
+        at += 1;
+    }
+    Ok(match terms.pop() {
+        Some(only) if terms.is_empty() => only.condition.expr,
+        last => {
+            terms.extend(last);
+            Arc::new(LogicExpr { and: function == "AND", terms, data_type: data_type.clone() })
+        }
+    })
+}
+
+/// `x IN (…)` with alternatives of its type.
+pub(super) fn member(
+    args: &[ScalarExpr],
+    data_type: &DataType,
+    ctx: &EvalContext,
+) -> Result<ExprRef, FunctionError> {
+    let packed = membership::packed(args);
+    if let Some(values) = membership::values(packed.as_deref().unwrap_or(args))
+        && let Some(test) = membership::compiled(compile(&args[0], ctx)?, &values, data_type.clone())
+    {
+        return Ok(test);
+    }
+    // One that has no value fails on a row, as it would alone.
+    let equal = |value: &ScalarExpr| built("=", vec![args[0].clone(), value.clone()], data_type.clone());
+    let tests: Vec<ScalarExpr> = args[1..].iter().map(equal).collect();
+    logic("OR", &tests.iter().collect::<Vec<_>>(), data_type, ctx)
+}
+
+/// `args` are `when1, then1, when2, then2, …, else`.
+pub(super) fn case(
+    args: &[ScalarExpr],
+    data_type: &DataType,
+    ctx: &EvalContext,
+) -> Result<ExprRef, FunctionError> {
+    let compiled = args.iter().map(|arg| compile(arg, ctx)).collect::<Result<Vec<_>, _>>()?;
+    let data_type = data_type.clone();
+    if !args.iter().any(ScalarExpr::can_fail) {
+        return Ok(Arc::new(EagerCase { args: compiled, data_type }));
+    }
+    let operand = |(expr, arg): (ExprRef, &ScalarExpr)| ExprWithColumns { expr, columns: arg.columns() };
+    Ok(Arc::new(LazyCase { args: compiled.into_iter().zip(args).map(operand).collect(), data_type }))
+}
+
+/// An operand of an AND or OR chain. A `lazy` operand is evaluated only on the rows that earlier operands
+/// have not decided.
+#[derive(Debug)]
+struct Term {
+    condition: ExprWithColumns,
+    lazy: bool,
+}
+
+impl Term {
+    fn new(expr: ExprRef, source: &ScalarExpr) -> Self {
+        let lazy = source.can_fail();
+        let columns = if lazy { source.columns() } else { Vec::new() };
+        Self { condition: ExprWithColumns { expr, columns }, lazy }
+    }
+
+    fn eval_all(&self, batch: &RecordBatch) -> Result<BooleanArray, EvalError> {
+        Ok(self.condition.expr.eval(batch)?.into_array(batch.num_rows())?.as_boolean().clone())
+    }
+}
+
+#[derive(Debug)]
+struct LogicExpr {
+    and: bool,
+    terms: Vec<Term>,
+    data_type: DataType,
+}
+
+impl LogicExpr {
+    /// `left AND term`, or `left OR term`.
+    fn join(&self, left: &BooleanArray, term: &Term, batch: &RecordBatch) -> Result<BooleanArray, EvalError> {
+        let right = if term.lazy { self.eval_undecided(left, term, batch)? } else { term.eval_all(batch)? };
+        let kernel = if self.and { and_kleene } else { or_kleene };
+        Ok(kernel(left, &right)?)
+    }
+
+    /// The term's values in the rows that `left` has not decided, and any value in the others.
+    fn eval_undecided(
+        &self,
+        left: &BooleanArray,
+        term: &Term,
+        batch: &RecordBatch,
+    ) -> Result<BooleanArray, EvalError> {
+        let mut undecided = if self.and { left.values().clone() } else { !left.values() };
+        if let Some(nulls) = left.nulls() {
+            undecided = &undecided | &!nulls.inner();
+        }
+        let rows: Vec<u32> = undecided.set_indices_u32().collect();
+        let values = term.condition.eval_rows(batch, &rows)?;
+        let (mut all, mut next) = (BooleanBuilder::with_capacity(left.len()), 0);
+        for (row, value) in rows.into_iter().zip(values.as_boolean()) {
+            all.append_n(row as usize - next, false);
+            all.append_option(value);
+            next = row as usize + 1;
+        }
+        all.append_n(left.len() - next, false);
+        Ok(all.finish())
+    }
+}
+
+impl Expr for LogicExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let Some((first, rest)) = self.terms.split_first() else {
+            return Err(EvalError("an AND or OR expression has no operands".into()));
+        };
+        let frame = Frame::open();
+        let mut joined = first.eval_all(batch)?;
+        for term in rest {
+            joined = self.join(&joined, term, batch)?;
+            frame.retain(joined.len())?;
+        }
+        Ok(ColumnarValue::Array(Arc::new(joined)))
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+/// A CASE whose operands cannot fail, so all are evaluated on all rows.
+#[derive(Debug)]
+struct EagerCase {
+    args: Vec<ExprRef>,
+    data_type: DataType,
+}
+
+impl Expr for EagerCase {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
+        choice::evaluate(branches, last, batch, &Frame::open()).map(ColumnarValue::Array)
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
+
+/// A CASE that evaluates each operand only on the rows that reach it.
+#[derive(Debug)]
+struct LazyCase {
+    args: Vec<ExprWithColumns>,
+    data_type: DataType,
+}
+
+impl Expr for LazyCase {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
+        let frame = Frame::open();
+        // For each row, the part that has its value, and the position there.
+        let (mut sources, mut parts, mut retained) = (vec![(0, 0); batch.num_rows()], Vec::new(), 0);
+        let mut add_branch = |value: &ExprWithColumns, rows: &[u32]| {
+            if !rows.is_empty() {
+                rows.iter().enumerate().for_each(|(at, row)| sources[*row as usize] = (parts.len(), at));
+                let values = value.eval_rows(batch, rows)?;
+                retained += array_bytes(&values);
+                parts.push(values);
+            }
+            frame.retain(retained)
+        };
+        let mut undecided: Vec<u32> = (0..batch.num_rows() as u32).collect();
+        for pair in branches.chunks_exact(2) {
+            let conditions = pair[0].eval_rows(batch, &undecided)?;
+            let mut conditions = conditions.as_boolean().iter();
+            let matched = undecided.extract_if(.., |_| conditions.next() == Some(Some(true)));
+            add_branch(&pair[1], &matched.collect::<Vec<_>>())?;
+        }
+        add_branch(last, &undecided)?;
+        if parts.is_empty() {
+            return Ok(ColumnarValue::Array(new_empty_array(&self.data_type.to_arrow())));
+        }
+        let parts: Vec<&dyn Array> = parts.iter().map(AsRef::as_ref).collect();
+        Ok(ColumnarValue::Array(interleave(&parts, &sources)?))
+    }
+
+    fn data_type(&self) -> &DataType {
+        &self.data_type
+    }
+}
