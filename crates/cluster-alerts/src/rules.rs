@@ -87,8 +87,8 @@ pub const JOB_FAILED: Rule = Rule {
     threshold: None,
     time: RuleTiming::Within(DAY),
     means: "the job produces no more output; its last checkpoint is retained",
-    change: "fix the reported error, and resubmit the job: streamkeeper run --from-savepoint …/chk-N, with a \
-     checkpoint that `streamkeeper info JOB` lists",
+    change: "fix the reported error, and restart the job from that checkpoint: streamkeeper rerun JOB. To change the \
+     job, submit it with streamkeeper run --from-savepoint and a checkpoint that `streamkeeper info JOB` lists",
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
