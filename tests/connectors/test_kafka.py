@@ -115,6 +115,12 @@ def test_message_size_limits(runner):
     runner.fails(keyed + "INSERT INTO `small-0` VALUES ('k16', 'x'), ('k17', REPEAT('x', 30000));", "the record with the key 'k17' (30", "max.message.bytes")
 
 
+def test_header_with_a_null_key_fails(runner):
+    runner.broker.create("null-header", partitions=1)
+    table = runner.table("null-header", "id BIGINT, headers MAP<STRING, BYTES> METADATA")
+    runner.fails(table + "INSERT INTO `null-header` SELECT 1, MAP[CAST(NULL AS STRING), x'01'];", "NULL key")
+
+
 def test_ignored_client_properties(runner):
     """Settings of Kafka's clients that change nothing here are named, and do no harm."""
     options = {"properties__max__poll__records": "5", "properties__fetch__min__byte": "1", "properties__enable__auto__commit": "false"}

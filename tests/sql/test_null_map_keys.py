@@ -68,9 +68,16 @@ def test_json_null_key_mode(binary: str, tmp_path: Path, mode: str, expected: st
 
 
 @pytest.mark.parametrize("column", ["m", "ARRAY[ROW(m)]"])
-@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("parquet", "NULL key")])
+@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("parquet", "NULL key"), ("avro", "NULL key")])
 def test_formats_without_null_keys_fail(binary: str, tmp_path: Path, name: str, message: str, column: str) -> None:
     SqlRunner(binary, MAPS).fails(insert(tmp_path / "o", {"format": name}, column), message)
+
+
+def test_iceberg_fails_and_commits_nothing(binary: str, tmp_path: Path) -> None:
+    catalog = with_clause({"type": "iceberg", "catalog-type": "hadoop", "warehouse": tmp_path})
+    sql = SqlRunner(binary, f"{MAPS} CREATE CATALOG lake {catalog}; CREATE DATABASE IF NOT EXISTS lake.d;")
+    sql.fails("CREATE TABLE lake.d.maps (m MAP<STRING, INT>); INSERT INTO lake.d.maps SELECT m FROM t", "NULL key")
+    assert not list(tmp_path.glob("d/maps/metadata/snap-*"))
 
 
 def test_json_functions_and_arrow_output_fail(binary: str, tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ FAILURES = [
     ("SELECT divides(a) FROM (VALUES (1), (2)) AS t (a)", ["ZeroDivisionError", "in divides"]),
     ("SELECT dies(a) FROM (VALUES (1)) AS t (a)", ["its Python process exited (signal: 9"]),
     ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["timed out after 1 s on one batch"]),
+    ("SELECT kinds(MAP[k, 1], 1, 1, 1, 1) FROM (VALUES (CAST(NULL AS STRING))) AS t (k)", ["NULL key"]),
     ("SELECT typed(a) FROM (VALUES ('x')) AS t (a)", ["it takes (BIGINT)"]),
 ]
 
