@@ -37,6 +37,9 @@ def prepare(settings: Settings, engine: Engine, query: Query, bids: int, sink: s
         lookup = f"'connector.type' = 'filesystem', 'connector.path' = '{side_input}', 'format.type' = 'csv'"
         # As Nexmark recommends, Flink takes no final checkpoint, unless the sink needs it to commit.
         overrides["execution.checkpointing.checkpoints-after-tasks-finish.enabled"] = str(query.name == FILE_QUERY).lower()
+    elif query.name != FILE_QUERY:
+        # Streamkeeper always takes one, but without a directory it leaves out the keyed state.
+        del overrides["execution.checkpointing.dir"]
     statements = query.into(sink).replace("${side_input}", lookup).replace("${output}", csv_options(output))
     return set_statements(overrides) + file_tables(settings, query, bids) + statements
 
@@ -88,7 +91,8 @@ def describe(part: Part) -> list[str]:
         markdown.flink_table(part),
         markdown.bullets(
             f"""**Configuration:** both engines get the keys that [Nexmark](https://github.com/nexmark/nexmark) recommends for Flink:
-            mini-batches of 50,000 rows or 2 s, split distinct aggregates, and a checkpoint every 3 minutes. State is on the heap
+            mini-batches of 50,000 rows or 2 s, split distinct aggregates, and a checkpoint every 3 minutes, which is longer than
+            a run. Neither engine stores its state at the end of the input, except in q10. State is on the heap
             instead of in RocksDB, and objects are reused. Flink's local cluster runs with `{" ".join(JVM_OPTIONS)}`.""",
             """**Warm-up:** one JVM runs all queries. Before Flink's measured run, it has run every query once, and this one again on
             a tenth of the input. Streamkeeper starts a process for each run.""",
