@@ -101,6 +101,7 @@ ALL_VIEWS = MANUAL_VIEWS | {
     "tasks": View(f"jobs/{HEALTHY_JOB}/tasks", "rows in"),
     "timeline": View(f"jobs/{HEALTHY_JOB}/timeline", "latest attempt"),
     "checkpoints": View(f"jobs/{HEALTHY_JOB}/checkpoints", "completed and"),
+    "job-events": View(f"jobs/{FAILED_JOB}/events", "job-failed"),
     "job-sql": View(f"jobs/{HEALTHY_JOB}/sql", "INSERT"),
     "settings": View(f"jobs/{HEALTHY_JOB}/settings", "Job configuration"),
     "tables": View("tables", "sales"),
@@ -122,7 +123,7 @@ ALL_VIEWS |= {
     f"dialog-{label.lower().replace(' ', '-')}": View(route, "INSERT|Receivers", clicks=(label,))
     for route, labels in {
         f"jobs/{HEALTHY_JOB}/sql": ("Savepoint", "Rescale", "Stop", "Cancel"),
-        "alerts": ("Add webhook", "Add email", "Silence"),
+        "alerts": ("Add webhook", "Add email", "Silence", "Acknowledge", "Resolve"),
     }.items()
     for label in labels
 }
