@@ -261,4 +261,40 @@ fn can_be_shared(expr: &ScalarExpr) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::expr::{call, literal_int};
+
+    fn column(index: usize) -> ScalarExpr {
+        ScalarExpr::Column { index, name: format!("c{index}"), data_type: TypeKind::Int.into() }
+    }
+
+    fn apply<const N: usize>(function: &str, args: [&ScalarExpr; N]) -> ScalarExpr {
+        call(function, args.map(Clone::clone).into()).unwrap()
+    }
+
+    /// How many columns are shared before and after the filter, and which pass it.
+    fn shape(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
+        let program =
+            FilteredProjection::compile(Some(filter), Some(outputs), &EvalContext::default()).unwrap();
+        let [before, after] =
+            [program.before_filter, program.after_filter].map(|all| all.layers.concat().len());
+        (before, after, program.read_after_filter.unwrap())
+    }
+
+    #[test]
+    fn repeated_subexpressions_are_computed_once() {
+        let (sum, product) = (apply("+", [&column(0), &column(1)]), apply("*", [&column(2), &column(2)]));
+        let filter = apply(">", [&sum, &literal_int(0)]);
+        assert_eq!(shape(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
+    }
+
+    #[test]
+    fn random_values_are_not_shared() {
+        let random = apply("RAND_INTEGER", [&column(0)]);
+        assert_eq!(
+            shape(&apply(">", [&random, &literal_int(0)]), &[random.clone(), random]),
+            (0, 0, vec![0])
+        );
+    }
+}

@@ -228,3 +228,6 @@ pub(crate) fn missing_row_kind(operator: &str) -> OperatorError {
 pub(crate) fn failed(error: EvalError) -> OperatorError {
     task_failure(error)
 }
+
+#[cfg(test)]
+mod tests;

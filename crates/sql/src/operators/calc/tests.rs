@@ -9,9 +9,8 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::FilteredProjection;
+use super::{Calc, FilteredProjection};
 use crate::expr::{EvalContext, ScalarExpr, call, compile, literal_int};
-use crate::operators::calc::Calc;
 use crate::operators::harness::Harness;
 use crate::plan::spec::CalcSpec;
 
@@ -76,24 +75,4 @@ proptest! {
         let shared = FilteredProjection::compile(filter, outputs.as_deref(), &ctx).unwrap();
         prop_assert_eq!(rows(Calc::with_program(spec.clone(), shared), &batch), rows(Calc::new(spec), &batch));
     }
-}
-
-/// How many columns are shared before and after the filter, and which pass it.
-fn shape(filter: &ScalarExpr, outputs: &[ScalarExpr]) -> (usize, usize, Vec<usize>) {
-    let program = FilteredProjection::compile(Some(filter), Some(outputs), &EvalContext::default()).unwrap();
-    let [before, after] = [program.before_filter, program.after_filter].map(|all| all.layers.concat().len());
-    (before, after, program.read_after_filter.unwrap())
-}
-
-#[test]
-fn repeated_subexpressions_are_computed_once() {
-    let (sum, product) = (apply("+", [&column(0), &column(1)]), apply("*", [&column(2), &column(2)]));
-    let filter = apply(">", [&sum, &literal_int(0)]);
-    assert_eq!(shape(&filter, &[apply("-", [&sum, &product]), product]), (1, 1, vec![2, 3]));
-}
-
-#[test]
-fn random_values_are_not_shared() {
-    let random = apply("RAND_INTEGER", [&column(0)]);
-    assert_eq!(shape(&apply(">", [&random, &literal_int(0)]), &[random.clone(), random]), (0, 0, vec![0]));
 }
