@@ -115,10 +115,11 @@ def test_message_size_limits(runner):
     runner.fails(keyed + "INSERT INTO `small-0` VALUES ('k16', 'x'), ('k17', REPEAT('x', 30000));", "the record with the key 'k17' (30", "max.message.bytes")
 
 
-def test_header_with_a_null_key_fails(runner):
-    runner.broker.create("null-header", partitions=1)
-    table = runner.table("null-header", "id BIGINT, headers MAP<STRING, BYTES> METADATA")
-    runner.fails(table + "INSERT INTO `null-header` SELECT 1, MAP[CAST(NULL AS STRING), x'01'];", "NULL key")
+def test_null_map_key_fails_in_headers_and_avro(runner):
+    runner.broker.create("null-key", partitions=1)
+    insert = "INSERT INTO `null-key` SELECT 1, MAP[CAST(NULL AS STRING), x'01'];"
+    runner.fails(runner.table("null-key", "id BIGINT, headers MAP<STRING, BYTES> METADATA") + insert, "NULL key", "headers")
+    runner.fails(runner.table("null-key", "id BIGINT, m MAP<STRING, BYTES>", format="avro") + insert, "NULL key", "Avro")
 
 
 def test_ignored_client_properties(runner):

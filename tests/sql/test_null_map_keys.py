@@ -68,7 +68,7 @@ def test_json_null_key_mode(binary: str, tmp_path: Path, mode: str, expected: st
 
 
 @pytest.mark.parametrize("column", ["m", "ARRAY[ROW(m)]"])
-@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("parquet", "NULL key"), ("avro", "NULL key")])
+@pytest.mark.parametrize(("name", "message"), [("json", "map-null-key.mode"), ("parquet", "NULL key")])
 def test_formats_without_null_keys_fail(binary: str, tmp_path: Path, name: str, message: str, column: str) -> None:
     SqlRunner(binary, MAPS).fails(insert(tmp_path / "o", {"format": name}, column), message)
 
