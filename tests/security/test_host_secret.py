@@ -121,7 +121,10 @@ def test_secret_admits_hosts_and_can_be_rotated(binary, directory, cleanup):
     cluster.run("a", "config", "set", "shared/rules", '{"a": 1}', *server, keys[0])
     expect_that("a host with the secret is warned", "security.hosts.secret" not in cluster.read("a.log"))
 
-    told = cluster.run("a", "doctor", "--security", *where, "--set", keys[0])
+    # Two hosts are a quorum. The third keeper is only recognized once the JobManager on its host has registered.
+    doctor = ["doctor", "--security", *where, "--set", keys[0]]
+    cluster.until("the check of the keepers passes", lambda: re.search("(?m)^ok +keepers", cluster.run("a", *doctor)))
+    told = cluster.run("a", *doctor)
     states = {line[9:].split()[0]: line[:9].strip() for line in told.splitlines() if line[:1].strip() and line[9:].strip()}
     wanted = {"login": "not ok", "rest": "not ok", "audit": "not ok"}
     wanted |= dict.fromkeys(["processes", "znodes", "keepers", "passwords", "files"], "ok")
