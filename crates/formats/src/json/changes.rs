@@ -231,6 +231,7 @@ impl ChangeDecoder {
             options: &self.options.json,
             scratch: &mut self.scratch,
             skipped: &mut self.skipped,
+            is_line_complete: true,
             cut: false,
             doubts: &mut self.doubts,
             line: from,

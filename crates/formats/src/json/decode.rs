@@ -104,6 +104,7 @@ impl JsonDecoder {
                 options: &self.options,
                 scratch: &mut self.scratch,
                 skipped: &mut self.skipped,
+                is_line_complete: end != BufferEnd::Open,
                 cut: false,
                 doubts: &mut self.doubts,
                 line: from,
@@ -112,9 +113,13 @@ impl JsonDecoder {
             let found = match parser.find_record(&mut place, end, self.rows < max_rows) {
                 Ok(JsonLineItem::Row) => {
                     let layout = Some(&mut self.layout);
-                    parser
-                        .object(&mut self.columns, &self.names, layout, self.rows, 1)
-                        .map(|()| JsonLineItem::Row)
+                    let record = parser.object(&mut self.columns, &self.names, layout, self.rows, 1);
+                    // The error may lie in fields that `skip_flat` ignores once the line is complete. The
+                    // outcome must not depend on where a read ends, so wait until the rest rules that out.
+                    if record.is_err() && end == BufferEnd::Open {
+                        parser.cut |= !line[parser.at.min(line.len())..].contains(&b'{');
+                    }
+                    record.map(|()| JsonLineItem::Row)
                 }
                 other => other,
             };

@@ -20,6 +20,8 @@ pub(super) struct Parser<'a> {
     pub(super) scratch: &'a mut Vec<u8>,
     /// Fields that were set to NULL because they were malformed.
     pub(super) skipped: &'a mut u64,
+    /// False if the line continues after `bytes`.
+    pub(super) is_line_complete: bool,
     /// An error is due to the end of the bytes: with more of them there may be none.
     pub(super) cut: bool,
     pub(super) doubts: &'a mut ParseWarnings,
@@ -332,9 +334,12 @@ impl Parser<'_> {
         }
     }
 
-    /// Goes past what is left of the line's last record if it is sure that its end is there: a bracket that is no part of a text
-    /// and closes no other object. Much faster than [`Self::skip`], which is for all other records.
+    /// Skips the rest of the line's last record without validating it, if the line ends with a brace that is outside
+    /// strings and closes no other object. Much faster than [`Self::skip`], which handles all other records.
     pub(super) fn skip_flat(&mut self) -> bool {
+        if !self.is_line_complete {
+            return false;
+        }
         let rest = self.bytes[self.at..].trim_ascii_end();
         let Some((b'}', fields)) = rest.split_last() else { return false };
         let is_flat = fields.trim_ascii_start().starts_with(b"\"")

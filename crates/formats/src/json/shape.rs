@@ -56,6 +56,7 @@ impl Shape {
             options: &options,
             scratch: &mut scratch,
             skipped: &mut skipped,
+            is_line_complete: true,
             cut: false,
             doubts: &mut doubts,
             line: 0,

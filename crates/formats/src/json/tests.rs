@@ -211,6 +211,25 @@ fn a_record_that_is_cut_off_is_no_row() {
 }
 
 #[test]
+fn the_outcome_does_not_depend_on_where_a_read_ends() {
+    let int = [field("a", TypeKind::Int)];
+    let count_rows = |text: &str, split: usize| {
+        let mut decoder = JsonDecoder::new(JsonOptions::default(), &int, &[0]);
+        let used = decoder.decode(&text.as_bytes()[..split], false, usize::MAX, usize::MAX).ok()?;
+        decoder.decode(&text.as_bytes()[used..], true, usize::MAX, usize::MAX).ok()?;
+        Some(decoder.rows())
+    };
+    for rest in [r#""b":1"#, r#""b":x"#, r#""b"x"c":]"#, r#""b":"\q""#, r#""b":{x}"#] {
+        for after in ["", "\n", r#"{"a":2}"#, "\n{\"a\":2}\n", "]", "}"] {
+            let text = format!(r#"{{"a":1,{rest}}}{after}"#);
+            for split in 1..=text.len() {
+                assert_eq!(count_rows(&text, split), count_rows(&text, 0), "{text}, split at {split}");
+            }
+        }
+    }
+}
+
+#[test]
 fn errors_name_what_was_expected_and_the_cause() {
     use TypeKind as T;
     let columns = [
