@@ -474,8 +474,7 @@ fn write(
 }
 
 fn push_integer(value: i64, out: &mut String) {
-    // Writing to a string cannot fail.
-    let _ = write!(out, "{value}");
+    out.push_str(itoa::Buffer::new().format(value));
 }
 
 fn write_argument(a: &Args<'_>, i: usize, row: usize, raw: bool, out: &mut String) -> Result<(), EvalError> {
