@@ -1,8 +1,10 @@
 //! Kernels of the array functions.
 //!
 //! Invariant: a result array is a selection of the arguments' elements. Elements are copied with one gather
-//! per batch, and compared by their row encoding, in which NULLs are equal and sort first.
+//! per batch. They compare as their row encodings do, in which NULLs are equal and sort first.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use super::string::texts;
 use crate::expr::equality::in_order;
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError, budget};
+use crate::integer_columns::widen;
 
 /// An ARRAY argument, which maps each row to its range of elements in `values`.
 pub(crate) struct ListArg<'a> {
@@ -76,6 +79,31 @@ pub(crate) fn gather(
 pub(crate) fn encoded(arrays: &[&ArrayRef]) -> Result<Vec<Rows>, EvalError> {
     let converter = RowConverter::new(vec![SortField::new(arrays[0].data_type().clone())])?;
     arrays.iter().map(|array| Ok(converter.convert_columns(&[in_order(array)?])?)).collect()
+}
+
+/// Arrays of one type, prepared for comparisons between their elements.
+enum ComparableElements<'a> {
+    /// Integer-like arrays without NULLs need no encoding.
+    Integers(Vec<Cow<'a, [i64]>>),
+    Encoded(Vec<Rows>),
+}
+
+impl<'a> ComparableElements<'a> {
+    fn new(arrays: &[&'a ArrayRef]) -> Result<Self, EvalError> {
+        let integers = arrays.iter().map(|array| if array.null_count() == 0 { widen(array) } else { None });
+        match integers.collect() {
+            Some(integers) => Ok(Self::Integers(integers)),
+            None => encoded(arrays).map(Self::Encoded),
+        }
+    }
+
+    #[inline]
+    fn compare(&self, x: ElementRef, y: ElementRef) -> Ordering {
+        match self {
+            Self::Integers(arrays) => arrays[x.0][x.1].cmp(&arrays[y.0][y.1]),
+            Self::Encoded(arrays) => arrays[x.0].row(x.1).cmp(&arrays[y.0].row(y.1)),
+        }
+    }
 }
 
 /// `ARRAY[a, b, …]`.
@@ -157,10 +185,10 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// Where the wanted element of a row is in its array, from 0.
 fn found(a: &Args<'_>) -> Result<Vec<Option<Option<usize>>>, EvalError> {
     let lists = ListArg::new(a, 0);
-    let rows = encoded(&[lists.values(), a.values[1].array()])?;
+    let elements = ComparableElements::new(&[lists.values(), a.values[1].array()])?;
     let one = |row| {
-        let wanted = rows[1].row(place(&a.values[1], row));
-        lists.get(row).map(|mut range| range.position(|i| rows[0].row(i) == wanted))
+        let wanted = (1, place(&a.values[1], row));
+        lists.get(row).map(|mut range| range.position(|i| elements.compare((0, i), wanted).is_eq()))
     };
     Ok((0..a.rows).map(one).collect())
 }
@@ -181,11 +209,11 @@ pub(crate) fn position(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 
 pub(crate) fn remove(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = ListArg::new(a, 0);
-    let rows = encoded(&[lists.values(), a.values[1].array()])?;
+    let elements = ComparableElements::new(&[lists.values(), a.values[1].array()])?;
     gather(a, &[lists.values()], |row, places| {
-        let wanted = rows[1].row(place(&a.values[1], row));
+        let wanted = (1, place(&a.values[1], row));
         let Some(range) = lists.get(row) else { return Ok(None) };
-        places.extend(range.filter(|&i| rows[0].row(i) != wanted).map(|i| (0, i)));
+        places.extend(range.map(|i| (0, i)).filter(|element| elements.compare(*element, wanted).is_ne()));
         Ok(Some(()))
     })
 }
@@ -226,7 +254,9 @@ pub(crate) fn slice(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `ARRAY_SORT(array, ascending, NULLs first)`.
 pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = ListArg::new(a, 0);
-    let rows = encoded(&[lists.values()])?.remove(0);
+    let elements = ComparableElements::new(&[lists.values()])?;
+    let nulls = lists.values().logical_nulls();
+    let is_null = |i: &usize| nulls.as_ref().is_some_and(|nulls| nulls.is_null(*i));
     let (ascending, first) = ((a.len() > 1).then(|| a.bool(1)), (a.len() > 2).then(|| a.bool(2)));
     gather(a, &[lists.values()], |row, places| {
         let Some(range) = lists.get(row) else { return Ok(None) };
@@ -239,17 +269,14 @@ pub(crate) fn sort(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             None => ascending,
         };
         let (Some(ascending), Some(first)) = (ascending, first) else { return Ok(None) };
-        let null = |i: usize| lists.values().is_null(i);
-        let mut order: Vec<usize> = range.clone().filter(|&i| !null(i)).collect();
-        order.sort_by(|&x, &y| {
-            let order = rows.row(x).cmp(&rows.row(y));
-            if ascending { order } else { order.reverse() }
-        });
-        let nulls = range.filter(|&i| null(i));
+        let start = places.len();
+        places.extend(range.clone().filter(|i| !is_null(i)).map(|i| (0, i)));
+        places[start..]
+            .sort_by(|x, y| if ascending { elements.compare(*x, *y) } else { elements.compare(*y, *x) });
+        let null_count = range.len() - (places.len() - start);
+        places.extend(range.filter(is_null).map(|i| (0, i)));
         if first {
-            places.extend(nulls.chain(order).map(|i| (0, i)));
-        } else {
-            places.extend(order.into_iter().chain(nulls).map(|i| (0, i)));
+            places[start..].rotate_right(null_count);
         }
         Ok(Some(()))
     })
