@@ -18,6 +18,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+use super::output::OUTPUT_ROWS;
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
 use crate::expr::equality::in_order;
@@ -96,6 +97,23 @@ impl KeyedRows {
                 hashes: Vec::new(),
                 below: Vec::new(),
             });
+        }
+        Ok(())
+    }
+
+    /// Replaces [`KeyedRows::open`] where retractions may never come: it is called before the first one.
+    pub(crate) fn index_linked_rows(&mut self) -> OperatorResult<()> {
+        if self.index.is_some() {
+            return Ok(());
+        }
+        self.open()?;
+        let linked: Vec<u32> = (0..self.ends.len() as u32).flat_map(|key| self.of_key(key)).collect();
+        let schema = to_arrow_schema(&self.columns);
+        for slots in linked.chunks(OUTPUT_ROWS) {
+            let content = self.content(&RecordBatch::try_new(schema.clone(), self.rows.gather(slots)?)?)?;
+            let Some(index) = &mut self.index else { break };
+            index.reserve_slots(self.rows.capacity());
+            slots.iter().zip(content).for_each(|(slot, content)| index.insert(*slot, content));
         }
         Ok(())
     }
@@ -269,8 +287,7 @@ impl KeyedRows {
             self.associations.resize(capacity, 0);
         }
         if let Some(index) = &mut self.index {
-            index.hashes.resize(capacity, 0);
-            index.below.resize(capacity, NO_ROW);
+            index.reserve_slots(capacity);
         }
         Ok(slots)
     }
@@ -388,6 +405,11 @@ impl KeyedRows {
 }
 
 impl ContentIndex {
+    fn reserve_slots(&mut self, capacity: usize) {
+        self.hashes.resize(capacity, 0);
+        self.below.resize(capacity, NO_ROW);
+    }
+
     fn insert(&mut self, slot: u32, content: u128) {
         self.hashes[slot as usize] = content;
         self.below[slot as usize] = NO_ROW;

@@ -116,11 +116,15 @@ impl LookupJoin {
             if chosen.is_empty() {
                 continue;
             }
-            let rows = take_record_batch(&rows, &chosen)?;
+            let is_all = chosen.len() == rows.num_rows();
+            let rows = if is_all { rows.clone() } else { take_record_batch(&rows, &chosen)? };
             let columns = key_columns(&rows, &self.spec.join.right_keys)?;
             let mut keys = Vec::new();
             self.keys.intern(&columns, rows.num_rows(), &mut keys)?;
             self.rows.reserve_keys(self.keys.capacity());
+            if is_gone {
+                self.rows.index_linked_rows()?;
+            }
             let content = self.rows.content(&rows)?;
             if is_gone {
                 for (key, content) in keys.into_iter().zip(content) {
@@ -131,8 +135,8 @@ impl LookupJoin {
                 }
             } else {
                 let slots = self.rows.add(rows)?;
-                for ((slot, key), content) in slots.into_iter().zip(keys).zip(content) {
-                    self.rows.link(slot, key, Some(content), 0);
+                for (row, (slot, key)) in slots.into_iter().zip(keys).enumerate() {
+                    self.rows.link(slot, key, content.get(row).copied(), 0);
                 }
             }
         }
@@ -184,7 +188,6 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
             self.complete = true;
             return Ok(());
         }
-        self.rows.open()?;
         self.table = Some(self.spec.table.follow(context)?);
         self.refresh()
     }
