@@ -4,21 +4,18 @@
 //! The index is a cache. It only narrows the candidates that the join's condition tests, it is in no
 //! checkpoint, and it is rebuilt from the stored rows after anything but a batch has changed them.
 
-use std::collections::BTreeMap;
-
 use arrow::array::{Array, ArrayRef};
+use foldhash::HashMap;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::keyed_rows::KeyedRows;
 use super::output::OUTPUT_ROWS;
+use super::row_store::NO_ROW;
 use crate::operators::keys::hash_columns;
 
 /// The hash of a value. NULL has none.
 pub(super) type ValueHash = Option<u64>;
-
-/// A row's value, and a sequence number in arrival order.
-type IndexKey = (ValueHash, u64);
 
 /// The hashes of a column. Equal integers of any width, and equal strings, have equal hashes.
 pub(super) fn value_hashes(column: &ArrayRef) -> OperatorResult<Vec<ValueHash>> {
@@ -27,11 +24,29 @@ pub(super) fn value_hashes(column: &ArrayRef) -> OperatorResult<Vec<ValueHash>> 
     Ok(hashes.into_iter().enumerate().map(|(row, hash)| column.is_valid(row).then_some(hash)).collect())
 }
 
+/// The list of the rows whose value is NULL. The lists of other values are odd.
+const NULL_LIST: u64 = 0;
+
+fn list_of(hash: ValueHash) -> u64 {
+    hash.map_or(NULL_LIST, |hash| hash | 1)
+}
+
+/// A row's entry in the doubly linked list of the rows with its hash.
+#[derive(Clone, Copy, Default)]
+struct Link {
+    list: u64,
+    arrival: u64,
+    older: u32,
+    newer: u32,
+}
+
 /// The rows of one side, by value.
 #[derive(Default)]
 pub(super) struct NotInIndex {
-    slots: BTreeMap<IndexKey, u32>,
-    by_slot: Vec<IndexKey>,
+    /// The slot of the newest row of each list.
+    newest: HashMap<u64, u32>,
+    /// By slot.
+    links: Vec<Link>,
     arrivals: u64,
 }
 
@@ -49,28 +64,43 @@ impl NotInIndex {
 
     pub(super) fn insert(&mut self, slot: u32, hash: ValueHash) {
         self.arrivals += 1;
-        self.by_slot.resize(self.by_slot.len().max(slot as usize + 1), (None, 0));
-        self.by_slot[slot as usize] = (hash, self.arrivals);
-        self.slots.insert((hash, self.arrivals), slot);
+        let list = list_of(hash);
+        let older = self.newest.insert(list, slot).unwrap_or(NO_ROW);
+        self.links.resize(self.links.len().max(slot as usize + 1), Link::default());
+        self.links[slot as usize] = Link { list, arrival: self.arrivals, older, newer: NO_ROW };
+        if older != NO_ROW {
+            self.links[older as usize].newer = slot;
+        }
     }
 
     pub(super) fn remove(&mut self, slot: u32) {
-        self.slots.remove(&self.by_slot[slot as usize]);
+        let Link { list, older, newer, .. } = self.links[slot as usize];
+        if older != NO_ROW {
+            self.links[older as usize].newer = newer;
+        }
+        if newer != NO_ROW {
+            self.links[newer as usize].older = older;
+        } else if older != NO_ROW {
+            self.newest.insert(list, older);
+        } else {
+            self.newest.remove(&list);
+        }
     }
 
     /// Appends the slots of the rows that may match a value that is not NULL, in arrival order.
     pub(super) fn candidates(&self, hash: u64, slots: &mut Vec<u32>) {
         let start = slots.len();
-        for hash in [None, Some(hash)] {
-            slots.extend(self.slots.range((hash, 0)..=(hash, u64::MAX)).map(|(_, slot)| *slot));
+        for list in [NULL_LIST, list_of(Some(hash))] {
+            let older = |slot: &u32| Some(self.links[*slot as usize].older).filter(|older| *older != NO_ROW);
+            slots.extend(std::iter::successors(self.newest.get(&list).copied(), older));
         }
         crate::work::count(slots.len() - start);
-        slots[start..].sort_by_key(|slot| self.by_slot[*slot as usize].1);
+        slots[start..].sort_by_key(|slot| self.links[*slot as usize].arrival);
     }
 
-    /// Approximate memory. Tree nodes may be half full.
+    /// Approximate memory.
     pub(super) fn bytes(&self) -> usize {
-        2 * self.slots.len() * size_of::<(IndexKey, u32)>() + vector_bytes(&self.by_slot, self.by_slot.len())
+        self.newest.capacity() * size_of::<(u64, u32)>() + vector_bytes(&self.links, self.links.len())
     }
 }
 
