@@ -232,25 +232,18 @@ impl RowStore {
     /// The batches that have the rows in these slots, and where each row is in them: batch 0 is one row of NULLs, which [`NO_ROW`] stands for.
     fn locate(&self, slots: &[u32]) -> (Vec<&RecordBatch>, Vec<(usize, usize)>) {
         crate::work::count(slots.len());
-        let mut source_of = hashbrown::HashMap::<u32, usize, foldhash::fast::RandomState>::default();
+        let mut source_of = hashbrown::HashMap::<usize, usize, foldhash::fast::RandomState>::default();
         let mut sources: Vec<&RecordBatch> = Vec::new();
-        let mut places = Vec::with_capacity(slots.len());
-        let mut last = (NO_ROW, 0);
-        for slot in slots {
-            if *slot == NO_ROW {
-                places.push((0, 0));
-                continue;
-            }
-            let (chunk_id, row) = self.places[*slot as usize];
-            if last.0 != chunk_id {
-                let source = *source_of.entry(chunk_id).or_insert_with(|| {
-                    let chunk = self.chunks[chunk_id as usize].as_ref().expect("a live row's chunk is kept");
-                    sources.push(&chunk.batch);
-                    sources.len()
-                });
-                last = (chunk_id, source);
-            }
-            places.push((last.1, row as usize));
+        // In a pass of their own, without unpredictable branches, the cache misses overlap.
+        let place = |slot: &u32| if *slot == NO_ROW { (NO_ROW, 0) } else { self.places[*slot as usize] };
+        let mut places: Vec<_> =
+            slots.iter().map(place).map(|(chunk, row)| (chunk as usize, row as usize)).collect();
+        source_of.insert(NO_ROW as usize, 0);
+        for (source, _) in &mut places {
+            *source = *source_of.entry(*source).or_insert_with(|| {
+                sources.push(&self.chunks[*source].as_ref().expect("a live row's chunk is kept").batch);
+                sources.len()
+            });
         }
         (sources, places)
     }

@@ -194,10 +194,8 @@ impl Versions {
             version.marks.until = end;
             end = end.min(version.start());
         }
-        let past = versions.drain(first..newest).collect::<Vec<_>>();
-        let (used, unused) = past.into_iter().partition::<Vec<_>, _>(|version| version.marks.users > 0);
-        gone.extend(unused.iter().map(|version| version.slot));
-        versions.splice(first..first, used);
+        let unused = versions.extract_if(first..newest, |version| version.marks.users == 0);
+        gone.extend(unused.map(|version| version.slot));
         for began in self.unused.drain(..) {
             let mut at = versions.partition_point(|version| version.began < began);
             while let Some(version) = versions.get(at).filter(|version| version.began == began) {
