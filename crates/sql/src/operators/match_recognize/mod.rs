@@ -295,12 +295,11 @@ impl MatchRecognizeState {
     fn give_up(&mut self, key: u32, now: Timestamp) {
         let Some(within_ms) = self.spec.within_ms else { return };
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
-        let is_over = |partial: &PartialMatch| {
-            events.get(partial.start).is_some_and(|event| now.saturating_sub(event.time) >= within_ms)
-        };
-        let Some(last) = search.attempts().filter(|partial| is_over(partial)).map(|p| p.start).max() else {
-            return;
-        };
+        let is_over =
+            |start: &u64| events.get(*start).is_some_and(|event| now.saturating_sub(event.time) >= within_ms);
+        // Rows are in time order, so the oldest partial match is the first to time out.
+        let Some(first) = search.first_row().filter(is_over) else { return };
+        let last = search.attempts().map(|partial| partial.start).filter(is_over).fold(first, u64::max);
         let found = search.give_up(self.spec.skip, last + 1);
         self.found.extend(found.into_iter().map(|rows| (key, rows, now)));
     }

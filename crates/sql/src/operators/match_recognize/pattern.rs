@@ -38,10 +38,9 @@ impl PartialMatch {
     }
 
     /// The same with one more row of a variable.
-    fn with_row(&self, variable: usize, state: usize) -> Self {
-        let mut next = Self { state, ..self.clone() };
-        next.rows[variable] += 1;
-        next
+    fn with_row(mut self, variable: usize, state: usize) -> Self {
+        self.rows[variable] += 1;
+        Self { state, ..self }
     }
 }
 
@@ -124,11 +123,12 @@ impl Nfa {
     }
 
     /// What an attempt becomes with the next row. `accepts` says whether a variable takes it, as the last row of the given attempt.
+    /// `emit` gets the variable and the state of each successor.
     fn next<E>(
         &self,
         partial: &mut PartialMatch,
         accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
-        mut emit: impl FnMut(PartialMatch),
+        mut emit: impl FnMut(&PartialMatch, (usize, usize)),
     ) -> Result<(), E> {
         // A state has at most one edge that takes no row.
         let mut open = Some(partial.state);
@@ -142,9 +142,9 @@ impl Nfa {
                     continue;
                 };
                 let ends = edge.to != FINAL && self.ends(edge.to, partial, accepts)?;
-                emit(partial.with_row(variable, edge.to));
+                emit(partial, (variable, edge.to));
                 if ends {
-                    emit(partial.with_row(variable, FINAL));
+                    emit(partial, (variable, FINAL));
                 }
             }
         }
@@ -250,11 +250,20 @@ impl NfaState {
             if is_fresh {
                 attempt.start = number;
             }
-            graph.next(&mut attempt, &mut accepts, |next| {
-                if next.state == FINAL { &mut complete } else { &mut self.partial }.push(next);
+            let mut push = |attempt: PartialMatch, (variable, state)| {
+                let queue = if state == FINAL { &mut complete } else { &mut self.partial };
+                queue.push(attempt.with_row(variable, state));
+            };
+            // The last successor, which is usually the only one, reuses the attempt's allocation.
+            let mut last = None;
+            graph.next(&mut attempt, &mut accepts, |attempt, successor| {
+                last.replace(successor).into_iter().for_each(|earlier| push(attempt.clone(), earlier));
             })?;
             if is_fresh {
+                last.into_iter().for_each(|last| push(attempt.clone(), last));
                 self.partial.push(PartialMatch { start: NO_ROW, ..attempt });
+            } else if let Some(last) = last {
+                push(attempt, last);
             }
         }
         complete.take().into_iter().for_each(|complete| self.complete.push(complete));
