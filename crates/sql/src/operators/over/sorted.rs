@@ -1,7 +1,8 @@
 //! OVER aggregation whose results are updated: a new row can sort between others, or belong to their frames.
 //!
 //! Running aggregates continue when rows are appended to a partition. Any other change, and any other frame,
-//! recomputes the partition; for a Top-N by `RANK` or `DENSE_RANK`, only its first N ranks.
+//! recomputes the partition; for a Top-N by `RANK` or `DENSE_RANK`, only its first N ranks, and only if the
+//! change is among them.
 //!
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
@@ -29,7 +30,7 @@ use crate::operators::join::keyed_rows::KeyedRows;
 use crate::operators::join::row_store::{CapturedChunk, numbers};
 use crate::operators::join::{key_types, no_keys};
 use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
-use crate::operators::keys::{GroupTable, key_columns};
+use crate::operators::keys::{EncodedSortKey, GroupTable, key_columns};
 use crate::plan::spec::{AggregateCall, AggregateFunction, SortKey};
 
 const ROWS: &str = "over-sorted";
@@ -43,7 +44,7 @@ const SORTED_ENTRY_BYTES: usize = 128;
 pub type SortedOver = KeyedOperator<SortedOverState>;
 
 /// A row's position: its sort key, and a sequence number that breaks ties.
-type SortPosition = (Box<[u8]>, i64);
+type SortPosition = (EncodedSortKey, i64);
 
 /// State and logic of a [`SortedOver`].
 pub struct SortedOverState {
@@ -113,7 +114,7 @@ impl SortedOver {
     }
 
     /// Declares that the only call is `RANK` or `DENSE_RANK`, and that the consumer drops the rows beyond
-    /// this rank. They are stored, but neither computed nor emitted.
+    /// this rank. They are neither computed nor emitted, and are stored only if the input has retractions.
     pub(crate) fn with_last_rank(mut self, last_rank: Option<u64>) -> Self {
         self.held.state.last_rank = last_rank;
         self
@@ -190,10 +191,45 @@ impl SortedOverState {
         Ok(Results { slots, ends, values })
     }
 
+    fn has_dense_ranks(&self) -> bool {
+        let calls = self.recomputed.as_ref().map_or(&[][..], |window| &window.spec.aggregates);
+        calls.iter().any(|call| call.function == AggregateFunction::DenseRank)
+    }
+
+    /// The sort key of a partition's last emitted row, if a greater one would be beyond the last rank.
+    fn rank_threshold(&self, key: u32) -> Option<&EncodedSortKey> {
+        let (last_rank, is_dense) = (self.last_rank?, self.has_dense_ranks());
+        let (mut last, mut ranks) = (None, 0);
+        for (_, (order, _), _) in self.emitted(key) {
+            ranks += u64::from(!is_dense || last != Some(order));
+            last = Some(order);
+        }
+        last.filter(|_| ranks >= last_rank)
+    }
+
+    /// For each row of a batch, whether it is beyond the last rank before the batch is applied.
+    fn beyond_last_rank(&self, keys: &[u32], order: &SortKeys) -> Vec<bool> {
+        if self.last_rank.is_none() {
+            return vec![false; keys.len()];
+        }
+        let mut thresholds = HashMap::default();
+        let is_beyond = |(row, key): (usize, &u32)| {
+            let threshold = thresholds.entry(*key).or_insert_with(|| self.rank_threshold(*key));
+            threshold.is_some_and(|threshold| *threshold < order.of(row).into())
+        };
+        keys.iter().enumerate().map(is_beyond).collect()
+    }
+
+    /// Removes the rows beyond the last rank from a partition, and appends their slots to `evicted`.
+    fn evict_beyond_last_rank(&mut self, key: u32, evicted: &mut Vec<u32>) {
+        let emitted = self.emitted(key).count();
+        let sorted = &mut self.sorted[key as usize];
+        evicted.extend((emitted..sorted.len()).filter_map(|_| sorted.pop_last()).map(|(_, (slot, _))| slot));
+    }
+
     /// The rows of a partition that are emitted, in order, each with its key and slot.
     fn emitted(&self, key: u32) -> impl Iterator<Item = (u32, &SortPosition, u32)> {
-        let calls = self.recomputed.as_ref().map_or(&[][..], |window| &window.spec.aggregates);
-        let is_dense = calls.iter().any(|call| call.function == AggregateFunction::DenseRank);
+        let is_dense = self.has_dense_ranks();
         let (mut previous, mut rank) = (None, 0);
         (1..).zip(&self.sorted[key as usize]).map_while(move |(number, (place, (slot, _)))| {
             if let Some(last_rank) = self.last_rank
@@ -233,12 +269,16 @@ impl SortedOverState {
         let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
         let (keys, order, content) = (self.keys_of(&rows)?, self.order_of(&rows)?, self.held.content(&rows)?);
         used.touch(0, &keys);
-        let mut behind: HashMap<u32, (bool, Box<[u8]>)> = HashMap::default();
-        for (row, key) in keys.iter().enumerate() {
+        let is_beyond = self.beyond_last_rank(&keys, &order);
+        // Without retractions, a row beyond the last rank can never move up.
+        let evicts = self.last_rank.is_some() && !self.changelog;
+        let is_stored = |row: usize| is_new(row) && !(evicts && is_beyond[row]);
+        let mut behind: HashMap<u32, (bool, EncodedSortKey)> = HashMap::default();
+        for (row, key) in keys.iter().enumerate().filter(|(row, _)| !is_beyond[*row]) {
             let order = order.of(row);
             let (only, last) = behind.entry(*key).or_insert_with(|| {
                 let last = self.sorted[*key as usize].last_key_value();
-                (self.recomputed.is_none(), last.map(|((order, _), _)| order.clone()).unwrap_or_default())
+                (self.recomputed.is_none(), last.map_or(&[][..], |((order, _), _)| order).into())
             });
             // Without a last row the order is empty, and less than any other.
             *only &= is_new(row) && (*order > **last || (*order == **last && self.rows_clause));
@@ -252,27 +292,30 @@ impl SortedOverState {
         let mut scratch = Aggregates::new(&self.calls, false)?;
         let before = self.all(&changed, &mut scratch)?;
 
-        let new: Vec<u32> = (0..keys.len()).filter(|row| is_new(*row)).map(|row| row as u32).collect();
+        let new: Vec<u32> = (0..keys.len()).filter(|row| is_stored(*row)).map(|row| row as u32).collect();
         let mut slots = self.held.rows.add(take_record_batch(&rows, &UInt32Array::from(new))?)?.into_iter();
         let (mut gone, mut appended) = (Vec::new(), Vec::new());
-        for (row, key) in keys.iter().enumerate() {
+        for (row, key) in keys.iter().enumerate().filter(|(row, _)| is_stored(*row) || !is_new(*row)) {
             let (order, content) = (order.of(row), content.get(row).copied().unwrap_or_default());
             let sorted = &mut self.sorted[*key as usize];
             if is_new(row) {
                 let Some(slot) = slots.next() else { break };
                 self.arrivals += 1;
-                let place = (order.into(), self.arrivals);
-                if behind[key].0 {
+                let place: SortPosition = (order.into(), self.arrivals);
+                if !is_beyond[row] && behind[key].0 {
                     appended.push((*key, place.clone(), slot));
                 }
                 sorted.insert(place, (slot, content));
                 continue;
             }
-            let equal = (order.into(), i64::MIN)..=(order.into(), i64::MAX);
+            let equal = (EncodedSortKey::from(order), i64::MIN)..=(order.into(), i64::MAX);
             let found = sorted.range(equal).find(|(_, (_, kept))| *kept == content);
             if let Some(place) = found.map(|(place, _)| place.clone()) {
                 gone.extend(sorted.remove(&place).map(|(slot, _)| slot));
             }
+        }
+        if evicts {
+            changed.iter().for_each(|key| self.evict_beyond_last_rank(*key, &mut gone));
         }
         let mut aggregates = std::mem::replace(&mut self.aggregates, scratch);
         aggregates.grow(self.keys.capacity());
