@@ -5,7 +5,6 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,6 +15,7 @@ use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::compute::interleave;
 use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
 use arrow::row::{RowConverter, Rows, SortField};
+use foldhash::HashSet;
 
 use super::string::texts;
 use crate::expr::equality::in_order;
@@ -150,7 +150,7 @@ pub(crate) fn concat_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRef, EvalError> {
     let lists: Vec<_> = (0..a.len()).map(|i| ListArg::new(a, i)).collect();
     let rows = encoded(&lists.iter().map(ListArg::values).collect::<Vec<_>>())?;
-    let (mut seen, mut second) = (HashSet::new(), HashSet::new());
+    let (mut seen, mut second) = (HashSet::default(), HashSet::default());
     gather(a, &[lists[0].values()], |row, places| {
         seen.clear();
         second.clear();
@@ -171,7 +171,7 @@ pub(crate) fn set(a: &Args<'_>, keep: fn(usize, bool) -> bool) -> Result<ArrayRe
 pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = [ListArg::new(a, 0), ListArg::new(a, 1)];
     let rows = encoded(&[lists[0].values(), lists[1].values()])?;
-    let mut seen = HashSet::new();
+    let mut seen = HashSet::default();
     gather(a, &[lists[0].values(), lists[1].values()], |row, places| {
         seen.clear();
         for (source, list) in lists.iter().enumerate() {

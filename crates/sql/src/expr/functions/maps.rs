@@ -3,13 +3,15 @@
 //! Invariant: map entries keep the order in which their keys first appeared. For duplicate keys, the last
 //! value wins. The entry of a NULL key comes first.
 
-use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListArray, StructArray, make_array};
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::compute::interleave;
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use arrow::row::Row;
+use foldhash::HashMap;
 use streamkeeper_types::map_entries::{EntryRange, MapEntries};
 use streamkeeper_types::schema::TypeKind;
 
@@ -29,24 +31,37 @@ fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<EntryRange> {
 }
 
 /// Builds maps from entries, each a reference to a key and a reference to a value.
-struct MapEntriesBuilder {
+#[derive(Default)]
+struct MapEntriesBuilder<'a> {
     keys: Vec<ElementRef>,
     values: Vec<ElementRef>,
     offsets: Vec<i32>,
     valid: Vec<bool>,
+    /// The index of each entry of the current map, by its encoded key.
+    current: HashMap<Row<'a>, usize>,
 }
 
-impl MapEntriesBuilder {
+impl<'a> MapEntriesBuilder<'a> {
     fn new() -> Self {
-        Self { keys: Vec::new(), values: Vec::new(), offsets: vec![0], valid: Vec::new() }
+        Self { offsets: vec![0], ..Self::default() }
     }
 
-    fn push(&mut self, entries: Option<Vec<(ElementRef, ElementRef)>>) -> Result<(), EvalError> {
-        self.valid.push(entries.is_some());
-        for (key, value) in entries.into_iter().flatten() {
-            self.keys.push(key);
-            self.values.push(value);
+    /// Adds an entry to the current map, or replaces the value of an equal key.
+    fn insert(&mut self, encoded_key: Row<'a>, key: ElementRef, value: ElementRef) {
+        match self.current.entry(encoded_key) {
+            Entry::Occupied(known) => self.values[*known.get()] = value,
+            Entry::Vacant(new) => {
+                new.insert(self.keys.len());
+                self.keys.push(key);
+                self.values.push(value);
+            }
         }
+    }
+
+    /// Ends the current map. A NULL map must have no entries.
+    fn end_map(&mut self, is_valid: bool) -> Result<(), EvalError> {
+        self.valid.push(is_valid);
+        self.current.clear();
         let end = i32::try_from(self.keys.len());
         self.offsets.push(end.map_err(|_| EvalError("the maps of a batch have too many entries".into()))?);
         Ok(())
@@ -69,19 +84,11 @@ pub(crate) fn map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let rows = encoded(&keys.iter().map(|k| k.array()).collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
-        let mut known: HashMap<arrow::row::Row<'_>, usize> = HashMap::new();
-        let mut entries: Vec<(ElementRef, ElementRef)> = Vec::with_capacity(keys.len());
         for (i, (key, value)) in keys.iter().zip(&values).enumerate() {
             let (key, value) = ((i, place(key, row)), (i, place(value, row)));
-            match known.get(&rows[i].row(key.1)) {
-                Some(at) => entries[*at].1 = value,
-                None => {
-                    known.insert(rows[i].row(key.1), entries.len());
-                    entries.push((key, value));
-                }
-            }
+            result.insert(rows[i].row(key.1), key, value);
         }
-        result.push(Some(entries))?;
+        result.end_map(true)?;
     }
     let arrays = |side: &[&ColumnarValue]| side.iter().map(|v| Arc::clone(v.array())).collect::<Vec<_>>();
     let (keys, values) = (arrays(&keys), arrays(&values));
@@ -101,26 +108,14 @@ pub(crate) fn union(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let rows = encoded(&keys.iter().collect::<Vec<_>>())?;
     let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
-        let mut known: HashMap<arrow::row::Row<'_>, usize> = HashMap::new();
-        let mut all: Vec<(ElementRef, ElementRef)> = Vec::new();
-        let mut null = false;
-        for (i, rows) in rows.iter().enumerate() {
+        let is_valid = a.values.iter().all(|maps| maps.array().is_valid(place(maps, row)));
+        for (i, rows) in rows.iter().enumerate().filter(|_| is_valid) {
             let row = place(&a.values[i], row);
-            if a.values[i].array().is_null(row) {
-                null = true;
-                break;
-            }
             for at in maps[i].offsets[row] as usize..maps[i].offsets[row + 1] as usize {
-                match known.get(&rows.row(at)) {
-                    Some(known) => all[*known].1 = (i, at),
-                    None => {
-                        known.insert(rows.row(at), all.len());
-                        all.push(((i, at), (i, at)));
-                    }
-                }
+                result.insert(rows.row(at), (i, at), (i, at));
             }
         }
-        result.push((!null).then_some(all))?;
+        result.end_map(is_valid)?;
     }
     result.finish(a, &dynamic(&keys), &dynamic(&values))
 }
@@ -130,13 +125,15 @@ pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let mut result = MapEntriesBuilder::new();
     for row in 0..a.rows {
         let (Some(k), Some(v)) = (keys.get(row), values.get(row)) else {
-            result.push(None)?;
+            result.end_map(false)?;
             continue;
         };
         if k.len() != v.len() {
             return Err(EvalError(format!("there are {} keys, but {} values", k.len(), v.len())));
         }
-        result.push(Some(k.zip(v).map(|(k, v)| ((0, k), (0, v))).collect()))?;
+        result.keys.extend(k.map(|key| (0, key)));
+        result.values.extend(v.map(|value| (0, value)));
+        result.end_map(true)?;
     }
     result.finish(a, &[keys.values()], &[values.values()])
 }

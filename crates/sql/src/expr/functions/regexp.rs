@@ -9,6 +9,7 @@ use arrow::array::{
     ArrayRef, AsArray, BooleanArray, Int32Array, ListBuilder, MapBuilder, MapFieldNames, StringBuilder,
 };
 use arrow::datatypes::Int32Type;
+use foldhash::HashMap;
 use regex::Regex;
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
@@ -361,6 +362,7 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     };
     let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
     let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), StringBuilder::new());
+    let (mut found, mut indexes) = (Vec::<(&str, Option<&str>)>::new(), HashMap::default());
     for row in 0..a.rows {
         let (Some(text), Some(by), Some(key_by)) = (text.get(row), delimiter(1, row), delimiter(2, row))
         else {
@@ -372,7 +374,7 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 "the delimiter '{by}' or '{key_by}' is not a valid regular expression"
             )));
         };
-        let mut found: Vec<(&str, Option<&str>)> = Vec::new();
+        indexes.clear();
         if !text.is_empty() {
             // The list of parts can be many times as large as the text.
             budget::require(text.len().saturating_mul(4))?;
@@ -381,19 +383,17 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 all.pop();
             }
             for part in all {
-                if budget::poll(found.len()).is_none() {
-                    break;
-                }
                 let mut sides = key_by.splitn(part, 2);
                 let (key, value) = (sides.next().unwrap_or(""), sides.next());
-                match found.iter_mut().find(|(known, _)| *known == key) {
+                let next_index = found.len();
+                match found.get_mut(*indexes.entry(key).or_insert(next_index)) {
                     Some(known) => known.1 = value,
                     None => found.push((key, value)),
                 }
             }
         }
         in_hash_order(&mut found);
-        for (key, value) in found {
+        for (key, value) in found.drain(..) {
             maps.keys().append_value(key);
             maps.values().append_option(value);
         }
