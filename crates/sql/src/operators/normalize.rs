@@ -10,13 +10,13 @@
 //! If a source omits values from an update, it [marks them as unchanged](UNCHANGED_COLUMN), and this operator
 //! fills them in from the previous row.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::{filter_record_batch, interleave, take, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
+use foldhash::HashMap;
 use streamkeeper_connectors::table::UNCHANGED_COLUMN;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -105,7 +105,7 @@ impl NormalizeState {
     ) -> OperatorResult<RecordBatch> {
         let mut slots = Vec::new();
         // Of each key the newest row so far, if the batch has told one, or that it is gone.
-        let mut newest: HashMap<u32, Option<usize>> = HashMap::new();
+        let mut newest: HashMap<u32, Option<usize>> = HashMap::default();
         let mut places: Vec<Option<Vec<ValueLocation>>> = vec![None; rows.num_columns()];
         for (row, key) in (0u32..).zip(keys) {
             let at = row as usize;

@@ -11,6 +11,7 @@ use arrow::compute::{SortOptions, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -232,6 +233,17 @@ impl RankState {
         let columns: Vec<ArrayRef> =
             self.spec.order.iter().map(|key| Arc::clone(rows.column(key.column))).collect();
         self.converter.as_ref().map(|converter| Ok(converter.convert_columns(&columns)?)).transpose()
+    }
+
+    /// For a loop over rows with these keys: prefetches the partitions of the next rows.
+    #[inline]
+    fn prefetch(&self, keys: &[u32], row: usize) {
+        if let Some(keys) = from_here(keys, row) {
+            read_ahead_by(&self.partitions, places(keys), |partition| partition.first.len());
+            read_ahead_by(&self.partitions, places(keys), |partition| {
+                partition.first.last().map(|last| last.1)
+            });
+        }
     }
 
     /// Whether a row that comes now would be among the first.
@@ -509,9 +521,11 @@ impl KeyedLogic for RankState {
         used.touch_without_renewal(&keys);
         self.raise_limits(&rows, &keys)?;
         // What would not enter now cannot later either, unless rows are taken back.
-        let is_kept = |row: &usize| {
-            is_new(*row) && (self.keeps_rest() || self.enters(keys[*row], order_of(&order, *row)))
+        let enters = |row: usize| {
+            self.prefetch(&keys, row);
+            self.enters(keys[row], order_of(&order, row))
         };
+        let is_kept = |row: &usize| is_new(*row) && (self.keeps_rest() || enters(*row));
         let kept: Vec<usize> = (0..rows.num_rows()).filter(is_kept).collect();
         match kinds {
             Some(_) => used.renew(0, keys.iter().copied()),
@@ -528,6 +542,9 @@ impl KeyedLogic for RankState {
         }
         let (mut pending, mut emptied) = (PendingRankOutput::default(), Vec::new());
         for (row, key) in keys.iter().enumerate() {
+            if self.keeps_rest() {
+                self.prefetch(&keys, row);
+            }
             let (order, content) = (order_of(&order, row), content_of(&content, row));
             if !is_new(row) {
                 self.remove(*key, order, content, &mut pending);
