@@ -134,20 +134,20 @@ where
     F: FnMut(I, &mut Collector<O>) + Clone + Send + Sync + 'static,
 {
     type Out = O;
-    type Logic = Collecting<F, O>;
+    type Logic = FlatMapLogic<F, O>;
 
     fn logic(&self) -> Self::Logic {
-        Collecting { function: self.0.clone(), collector: Collector::default() }
+        FlatMapLogic { function: self.0.clone(), collector: Collector::default() }
     }
 }
 
 /// A flat-map function with its collector.
-pub struct Collecting<F, O> {
+pub struct FlatMapLogic<F, O> {
     function: F,
     collector: Collector<O>,
 }
 
-impl<I, O, F: FnMut(I, &mut Collector<O>)> Logic<I> for Collecting<F, O> {
+impl<I, O, F: FnMut(I, &mut Collector<O>)> Logic<I> for FlatMapLogic<F, O> {
     type Out = O;
 
     #[inline]

@@ -20,10 +20,10 @@ use crate::state::layout::StateDecoder;
 use crate::state::migration::Migration;
 use crate::state::slots::{KeySlot, Keys, Slots};
 use crate::state::spill::{ExpiryFilter, SpillBatch, decode, heap_bytes};
-use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, Whole};
+use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, WholeValueExpiry};
 
 /// A column of values, shared by its handle and the backend.
-pub(crate) struct Table<V, L: Lifetimes<V> = Whole> {
+pub(crate) struct Table<V, L: Lifetimes<V> = WholeValueExpiry> {
     values: RefCell<Vec<Option<V>>>,
     slots: Rc<Slots>,
     ttl: Option<StateTtlConfig>,

@@ -207,9 +207,9 @@ pub(crate) trait Lifetimes<V>: 'static {
 }
 
 /// The whole value expires at once.
-pub(crate) struct Whole;
+pub(crate) struct WholeValueExpiry;
 
-impl<V> Lifetimes<V> for Whole {
+impl<V> Lifetimes<V> for WholeValueExpiry {
     type Stamps = Timestamp;
 
     fn stamp(_: &V, now: Timestamp) -> Timestamp {
@@ -255,7 +255,7 @@ impl<V: Data> Lifetimes<Vec<V>> for Elements {
     }
 
     fn renew(stamps: &mut Vec<Timestamp>, expiry: Expiry) {
-        stamps.iter_mut().for_each(|stamp| <Whole as Lifetimes<V>>::renew(stamp, expiry));
+        stamps.iter_mut().for_each(|stamp| <WholeValueExpiry as Lifetimes<V>>::renew(stamp, expiry));
     }
 
     fn last(stamps: &Vec<Timestamp>) -> Timestamp {
@@ -294,7 +294,7 @@ where
     }
 
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry) {
-        stamps.values_mut().for_each(|stamp| <Whole as Lifetimes<V>>::renew(stamp, expiry));
+        stamps.values_mut().for_each(|stamp| <WholeValueExpiry as Lifetimes<V>>::renew(stamp, expiry));
     }
 
     fn last(stamps: &Self::Stamps) -> Timestamp {

@@ -420,7 +420,10 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported(format!("the argument `{arg}` of {name}"), span));
             };
             if !parser::clauses(arg).1.is_empty() {
-                return Err(SqlError::unsupported(format!("the clauses of {name}"), arg.span()));
+                return Err(SqlError::unsupported(
+                    format!("a clause such as NULL ON NULL or RETURNING in a call of {name}"),
+                    arg.span(),
+                ));
             }
             args.push(match arg {
                 // TIMESTAMPADD(DAY, 1, ts): the unit is a keyword.

@@ -14,7 +14,7 @@ const END_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An event in the merged stream of all shards.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Milestone {
+pub(super) enum AlignmentEvent {
     /// Every shard has sent its initial rows.
     SnapshotEnd,
     /// The rows so far form this version. `None` means that a shard cannot name its version.
@@ -46,13 +46,13 @@ impl ShardAligner {
         Self { positions: Mutex::new(positions), moved: Condvar::new() }
     }
 
-    /// A shard has sent all rows of a version. Reports the milestones that this completes, and waits for the
+    /// A shard has sent all rows of a version. Reports the events that this completes, and waits for the
     /// shards that are behind, as long as `goes_on`.
     pub(super) fn on_version(
         &self,
         shard: usize,
         reached: Option<&Provenance>,
-        report: &dyn Fn(Milestone),
+        report: &dyn Fn(AlignmentEvent),
         goes_on: &dyn Fn() -> bool,
     ) {
         let mut positions = self.positions.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,24 +66,24 @@ impl ShardAligner {
 }
 
 impl Positions {
-    fn advance(&mut self, shard: usize, reached: Option<&Provenance>) -> Vec<Milestone> {
+    fn advance(&mut self, shard: usize, reached: Option<&Provenance>) -> Vec<AlignmentEvent> {
         let is_initial = |position: &ShardPosition| matches!(position, ShardPosition::Initial);
         let position = reached.cloned().map_or(ShardPosition::Unversioned, ShardPosition::At);
         let before = std::mem::replace(&mut self.shards[shard], position);
         if self.shards.iter().any(is_initial) {
             return Vec::new();
         }
-        let mut milestones = Vec::from_iter(is_initial(&before).then_some(Milestone::SnapshotEnd));
+        let mut events = Vec::from_iter(is_initial(&before).then_some(AlignmentEvent::SnapshotEnd));
         if self.shards.iter().any(|position| matches!(position, ShardPosition::Unversioned)) {
-            milestones.push(Milestone::Boundary(None));
+            events.push(AlignmentEvent::Boundary(None));
         } else if let ShardPosition::At(first) = &self.shards[0]
             && self.shards.iter().all(|of| matches!(of, ShardPosition::At(of) if of.version == first.version))
             // A heartbeat repeats a version, while another shard may be sending the next one.
             && self.reported.replace(first.version) != Some(first.version)
         {
-            milestones.push(Milestone::Boundary(Some(first.clone())));
+            events.push(AlignmentEvent::Boundary(Some(first.clone())));
         }
-        milestones
+        events
     }
 
     fn is_any_behind(&self, version: Version) -> bool {
@@ -105,10 +105,10 @@ mod tests {
         let mut positions = Positions { shards: vec![ShardPosition::Initial; 2], reported: None };
         assert_eq!(positions.advance(0, Some(&at(5))), []);
         assert!(positions.is_any_behind(at(5).version));
-        assert_eq!(positions.advance(1, Some(&at(6))), [Milestone::SnapshotEnd]);
+        assert_eq!(positions.advance(1, Some(&at(6))), [AlignmentEvent::SnapshotEnd]);
         assert!(!positions.is_any_behind(at(5).version) && positions.is_any_behind(at(6).version));
-        assert_eq!(positions.advance(0, Some(&at(6))), [Milestone::Boundary(Some(at(6)))]);
+        assert_eq!(positions.advance(0, Some(&at(6))), [AlignmentEvent::Boundary(Some(at(6)))]);
         assert_eq!(positions.advance(1, Some(&at(6))), [], "a heartbeat");
-        assert_eq!(positions.advance(1, None), [Milestone::Boundary(None)]);
+        assert_eq!(positions.advance(1, None), [AlignmentEvent::Boundary(None)]);
     }
 }

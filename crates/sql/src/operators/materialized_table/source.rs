@@ -22,7 +22,7 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::alignment::{Milestone, ShardAligner};
+use super::alignment::{AlignmentEvent, ShardAligner};
 use super::follow::{SNAPSHOT_BEGIN, SNAPSHOT_END, mark};
 use super::inputs::FollowedTables;
 use super::reader::{Reader, ShardResponses, read_all};
@@ -172,10 +172,12 @@ impl BatchSender {
             inputs.push((reader.name().clone(), Some(TableVersion { lineage, version })));
             inputs
         };
-        let report = |milestone| {
-            self.give(match milestone {
-                Milestone::SnapshotEnd => Message::Rows(snapshot_end.clone()),
-                Milestone::Boundary(reached) => Message::Boundary(reached.zip(lineage.clone()).map(with_own)),
+        let report = |event| {
+            self.give(match event {
+                AlignmentEvent::SnapshotEnd => Message::Rows(snapshot_end.clone()),
+                AlignmentEvent::Boundary(reached) => {
+                    Message::Boundary(reached.zip(lineage.clone()).map(with_own))
+                }
             });
         };
         let (aligner, checked_at) = (ShardAligner::new(answers.len()), Mutex::new(Instant::now()));
