@@ -184,7 +184,8 @@ impl Binder<'_> {
             if self.is_postgres && self.ctx.streaming && !matches!(function, F::RowNumber | F::Lag) {
                 return Ok(Frame { end: Bound::Unbounded, ..up_to_here(false) });
             }
-            return Ok(up_to_here(function == F::RowNumber));
+            // In Flink, peers share the LAG of the last of them.
+            return Ok(up_to_here(function == F::RowNumber || (self.is_postgres && function == F::Lag)));
         }
         let Some(frame) = &spec.window_frame else {
             let end = if order.is_empty() { Bound::Unbounded } else { Bound::Offset(0) };

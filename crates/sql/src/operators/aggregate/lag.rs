@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array};
-use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -13,13 +13,13 @@ use super::rows::{list, list_type, unlist};
 use super::values::{ResultBuffer, ValueCodec};
 use super::{Accumulator, BOX_OVERHEAD_BYTES};
 
-/// The last `offset + 1` values of each group, oldest first.
+/// The last `offset + 1` values of each group, oldest first. As in Flink, an offset that grows does not bring
+/// discarded values back.
 pub(super) struct LagAccumulator {
     codec: ValueCodec,
     groups: Vec<LagGroup>,
     /// Bytes that the values have on the heap.
     heap: usize,
-    offset: usize,
 }
 
 #[derive(Clone, Default)]
@@ -27,6 +27,8 @@ struct LagGroup {
     values: VecDeque<Box<[u8]>>,
     /// What there is before the first row.
     default: Option<Box<[u8]>>,
+    /// The offset of the latest row.
+    offset: usize,
 }
 
 impl LagGroup {
@@ -42,7 +44,7 @@ fn heap_of(value: &[u8]) -> usize {
 
 impl LagAccumulator {
     pub(super) fn new(argument: &ArrowType) -> OperatorResult<Self> {
-        Ok(Self { codec: ValueCodec::new(argument)?, groups: Vec::new(), heap: 0, offset: 1 })
+        Ok(Self { codec: ValueCodec::new(argument)?, groups: Vec::new(), heap: 0 })
     }
 
     fn set_default(&mut self, group: u32, value: &[u8]) {
@@ -53,9 +55,10 @@ impl LagAccumulator {
         }
     }
 
-    fn push(&mut self, group: u32, value: &[u8]) {
+    fn push(&mut self, group: u32, value: &[u8], offset: usize) {
+        self.groups[group as usize].offset = offset;
         let (values, mut oldest) = (&mut self.groups[group as usize].values, None);
-        while values.len() > self.offset {
+        while values.len() > offset {
             oldest = values.pop_front();
             self.heap -= oldest.as_deref().map_or(0, heap_of);
         }
@@ -77,12 +80,12 @@ impl LagAccumulator {
         is_added: impl Fn(usize) -> bool,
         mut after: impl FnMut(&Self, u32) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.learn_offset(args.get(1))?;
+        let offsets = args.get(1).and_then(|offsets| offsets.as_primitive_opt());
         let values = self.codec.encode(&args[0])?;
         let defaults = args.get(2).map(|defaults| self.codec.encode(defaults)).transpose()?;
         for (row, group) in groups.iter().enumerate() {
             if is_added(row) {
-                self.push(*group, values.get(row));
+                self.push(*group, values.get(row), offset_at(offsets, row)?);
                 defaults.iter().for_each(|defaults| self.set_default(*group, defaults.get(row)));
             }
             after(self, *group)?;
@@ -91,20 +94,16 @@ impl LagAccumulator {
     }
 
     fn result(&self, group: u32) -> Option<&[u8]> {
-        let LagGroup { values, default } = &self.groups[group as usize];
-        if values.len() > self.offset { values.front() } else { default.as_ref() }.map(AsRef::as_ref)
+        let LagGroup { values, default, offset } = &self.groups[group as usize];
+        if values.len() > *offset { values.front() } else { default.as_ref() }.map(AsRef::as_ref)
     }
+}
 
-    fn learn_offset(&mut self, offsets: Option<&ArrayRef>) -> OperatorResult<()> {
-        let Some(offsets) = offsets.and_then(|offsets| offsets.as_primitive_opt::<Int32Type>()) else {
-            return Ok(());
-        };
-        let Some(offset) = offsets.iter().flatten().next() else { return Ok(()) };
-        self.offset = usize::try_from(offset).map_err(|_| {
-            OperatorError::fatal(format!("the offset of LAG must be 0 or more, but is {offset}"))
-        })?;
-        Ok(())
-    }
+/// The offset of a row. It is 1 by default.
+fn offset_at(offsets: Option<&Int32Array>, row: usize) -> OperatorResult<usize> {
+    let offset = offsets.filter(|offsets| offsets.is_valid(row)).map_or(1, |offsets| offsets.value(row));
+    usize::try_from(offset)
+        .map_err(|_| OperatorError::fatal(format!("the offset of LAG must be 0 or more, but is {offset}")))
 }
 
 impl Accumulator for LagAccumulator {
@@ -150,15 +149,20 @@ impl Accumulator for LagAccumulator {
         let values =
             self.codec.decode(groups.iter().flat_map(|g| &of(g).values).map(|v| Some(v.as_ref())))?;
         let lists = list(values, groups.iter().map(|group| of(group).values.len()))?;
-        let offsets = Int32Array::from(vec![i32::try_from(self.offset).unwrap_or(i32::MAX); groups.len()]);
+        let offsets = Int32Array::from_iter_values(groups.iter().map(|group| of(group).offset as i32));
         let defaults = self.codec.decode(groups.iter().map(|group| of(group).default.as_deref()))?;
         Ok(vec![lists, Arc::new(offsets), defaults])
     }
 
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let (values, owners) = unlist(&state[0], groups)?;
-        self.learn_offset(state.get(1))?;
-        self.update(&owners, &[values])?;
+        for (row, group) in groups.iter().enumerate() {
+            self.groups[*group as usize].offset = offset_at(state[1].as_primitive_opt(), row)?;
+        }
+        let values = self.codec.encode(&values)?;
+        for (row, group) in owners.iter().enumerate() {
+            self.push(*group, values.get(row), self.groups[*group as usize].offset);
+        }
         let defaults = self.codec.encode(&state[2])?;
         for (row, group) in groups.iter().enumerate() {
             if state[2].is_valid(row) {
