@@ -9,10 +9,10 @@ use super::stream::Stream;
 use super::{Builder, meaning};
 use crate::error::SqlError;
 use crate::operators::first_rows::FirstRows;
-use crate::operators::over::OverSpec;
 use crate::operators::over::sorted::SortedOver;
 use crate::operators::over::timed::TimedOver;
 use crate::operators::over::whole::BatchOver;
+use crate::operators::over::{OverSpec, has_bounded_reach};
 use crate::plan::describe::describe;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Node, Plan, changelog, fields};
@@ -80,7 +80,7 @@ impl Builder<'_> {
             return Ok(self.distribute(plan, vec![stream], node));
         }
         let running = incremental_order(order, frame, calls);
-        if running.is_none() && last_rank.is_none() {
+        if running.is_none() && last_rank.is_none() && !has_bounded_reach(frame, calls) {
             self.config.warnings.add(format!(
                 "{} stores all rows, and recomputes a partition whenever it changes; keep partitions small, or \
                  use batch mode",

@@ -1,4 +1,4 @@
-//! RANGE frames, LAG and LEAD in batch mode, against their definitions on random rows.
+//! Frames, LAG and LEAD, mostly in batch mode, against their definitions on random rows.
 
 use crate::script_support::Scripts;
 use crate::window::Random;
@@ -126,4 +126,45 @@ fn a_streaming_top_n_whose_n_is_a_column_ends_with_the_rows_of_batch_mode() {
         assert!(!expected.is_empty(), "{query}");
         assert_eq!(scripts.rows(&format!("SET 'execution.runtime-mode' = 'streaming'; {query}")), expected);
     }
+}
+
+#[test]
+fn a_floating_point_aggregate_depends_only_on_the_rows_of_its_frame() {
+    // Frames without an outlier hold small integers, whose sums are exact in any order.
+    let value = |id: usize| match id {
+        3 => 1e300,
+        150 => -1e20,
+        _ => (id * id % 11) as f64,
+    };
+    let rows = 400;
+    let mut scripts = Scripts::new("SET 'parallelism.default' = '1'");
+    let lines: String = (0..rows).map(|id| format!("{id},{:e}\n", value(id))).collect();
+    scripts.table("t", "id INT, x DOUBLE", "csv", &lines);
+    for (unit, preceding, following) in
+        [("ROWS", 1, 0), ("ROWS", 70, 20), ("RANGE", 9, 30), ("ROWS", 0, rows)]
+    {
+        let frame = |id: usize| id.saturating_sub(preceding)..rows.min(id + following + 1);
+        let has_no_outlier = |id: &usize| frame(*id).all(|row| value(row).abs() < 11.0);
+        let expected = (0..rows).filter(has_no_outlier).map(|id| {
+            let (sum, count) = (frame(id).map(value).sum::<f64>(), frame(id).len() as f64);
+            let scaled_variance = frame(id).map(|row| value(row).powi(2)).sum::<f64>() * count - sum * sum;
+            format!("{id}, {sum:?}, {:?}, {scaled_variance}", sum / count)
+        });
+        let query = format!(
+            "SELECT id, s, a, CAST(v * n * n + 0.5 AS BIGINT) FROM (SELECT id, SUM(x) OVER w s, AVG(x) OVER w a, \
+             VAR_POP(x) OVER w v, COUNT(*) OVER w n, MAX(ABS(x)) OVER w m FROM t \
+             WINDOW w AS (ORDER BY id {unit} BETWEEN {preceding} PRECEDING AND {following} FOLLOWING)) WHERE m < 11"
+        );
+        assert_eq!(scripts.rows(&query), sorted(expected), "{query}");
+    }
+}
+
+#[test]
+fn a_streaming_lag_uses_the_offset_of_each_row() {
+    let mut scripts = Scripts::new("");
+    scripts.table("t", "id INT, back INT", "csv", "1,2\n2,2\n3,2\n4,0\n5,1\n");
+    assert_eq!(
+        scripts.rows("SELECT id, LAG(id, back, -1) OVER (ORDER BY id) FROM t"),
+        ["1, -1", "2, -1", "3, 1", "4, 4", "5, 4"]
+    );
 }

@@ -1,16 +1,21 @@
 //! OVER aggregation: appends to each row aggregates over a frame of neighboring rows.
 //!
 //! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
-//! - [`sorted`]: any other order or frame; results are updated when rows arrive
+//! - [`sorted`]: any other order or frame; results are updated when rows arrive; [`neighborhood`]: which ones
 //! - [`whole`]: batch mode, on complete partitions
-//! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames
+//! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
+//!   [`frame_tree`]: floating-point aggregates
 //!
 //! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do there.
 //! Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
 
+mod frame_tree;
+mod neighborhood;
 mod partitions;
 mod range_keys;
 pub mod sorted;
+#[cfg(test)]
+mod tests;
 pub mod timed;
 pub mod whole;
 
@@ -33,4 +38,9 @@ pub struct OverSpec {
     pub aggregates: Vec<AggregateCall>,
     /// Columns of the output.
     pub output: Vec<Field>,
+}
+
+/// Whether a change to a partition affects only the results of nearby rows.
+pub(crate) fn has_bounded_reach(frame: Frame, calls: &[AggregateCall]) -> bool {
+    neighborhood::Reach::of(frame, calls).is_some()
 }

@@ -4,20 +4,23 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, UInt32Array,
+    Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, RecordBatchOptions,
 };
-use arrow::compute::{concat, take};
-use arrow::datatypes::Int32Type;
+use arrow::compute::concat;
+use arrow::datatypes::{Field, Int32Type, Schema};
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::OverSpec;
 use super::range_keys::RangeKeys;
-use crate::gather::gather_from;
+use super::{OverSpec, frame_tree};
+use crate::gather::{gather_from, take_rows};
 use crate::integer_columns::widen;
 use crate::operators::aggregate::Aggregates;
 use crate::operators::external_sort::{encode_keys, grouped_by};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
+
+/// By default, floating-point aggregates of frames up to this size are rounded as in Flink, row by row.
+const SEQUENTIAL_FRAME_ROWS: usize = 32;
 
 /// Consecutive complete partitions, each sorted.
 pub(super) struct SortedPartitions<'a> {
@@ -28,6 +31,8 @@ pub(super) struct SortedPartitions<'a> {
     partitions: Vec<Range<usize>>,
     /// By row: its peers in the order, itself included.
     equals: Vec<Range<usize>>,
+    /// See [`frame_tree::aggregate`].
+    pub(super) sequential_rows: usize,
 }
 
 /// Splits a range of rows wherever the key changes.
@@ -55,7 +60,15 @@ impl<'a> SortedPartitions<'a> {
         for peers in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
             equals.resize(peers.end, peers);
         }
-        Ok(Self { spec, order, frame_scale, batches, partitions, equals })
+        Ok(Self {
+            spec,
+            order,
+            frame_scale,
+            batches,
+            partitions,
+            equals,
+            sequential_rows: SEQUENTIAL_FRAME_ROWS,
+        })
     }
 
     fn column(&self, column: usize) -> OperatorResult<ArrayRef> {
@@ -128,14 +141,14 @@ impl<'a> SortedPartitions<'a> {
             let of = self
                 .partitions
                 .iter()
-                .flat_map(|partition| partition.clone().map(|row| value(partition, row)).collect::<Vec<_>>());
+                .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
             Int64Array::from_iter_values(of)
         };
         let part = |value: &dyn Fn(&Range<usize>, usize) -> f64| {
             let of = self
                 .partitions
                 .iter()
-                .flat_map(|partition| partition.clone().map(|row| value(partition, row)).collect::<Vec<_>>());
+                .flat_map(|partition| partition.clone().map(move |row| value(partition, row)));
             Arc::new(Float64Array::from_iter_values(of)) as ArrayRef
         };
         Ok(match call.function {
@@ -209,9 +222,31 @@ impl<'a> SortedPartitions<'a> {
         gather_from(&[&values, defaults.as_ref().unwrap_or(&nulls), &nulls], &places)
     }
 
-    /// Rows enter and leave the frame from one row to the next.
     fn aggregated(&self, call: &AggregateCall) -> OperatorResult<ArrayRef> {
         let frames = self.frames()?;
+        let args = call.args.iter().map(|column| self.column(*column)).collect::<OperatorResult<Vec<_>>>()?;
+        let call = AggregateCall { args: (0..args.len()).collect(), ..call.clone() };
+        if self.spec.frame.start != Bound::Unbounded
+            && frame_tree::is_floating_point(&call)
+            && !frames.is_empty()
+        {
+            return frame_tree::aggregate(
+                &call,
+                &batch_of(args, frames.len())?,
+                &frames,
+                self.sequential_rows,
+            );
+        }
+        self.slide(call, &args, &frames)
+    }
+
+    /// Adds the rows that enter the frame, and retracts those that leave it, from one row to the next.
+    fn slide(
+        &self,
+        call: AggregateCall,
+        args: &[ArrayRef],
+        frames: &[Range<usize>],
+    ) -> OperatorResult<ArrayRef> {
         let (mut rows, mut groups, mut leaves) = (Vec::new(), Vec::new(), Vec::new());
         // The place of each row's result; none: that of an empty frame.
         let mut ends: Vec<Option<u32>> = Vec::with_capacity(frames.len());
@@ -234,15 +269,7 @@ impl<'a> SortedPartitions<'a> {
             }
         }
         let retract = leaves.contains(&true);
-        let args = call.args.iter().map(|column| self.column(*column));
-        let args = args.collect::<OperatorResult<Vec<_>>>()?;
-        let taken = UInt32Array::from(rows);
-        let args = args.iter().map(|arg| Ok(take(arg, &taken, None)?)).collect::<OperatorResult<Vec<_>>>()?;
-        let fields = args.iter().map(|arg| arrow::datatypes::Field::new("", arg.data_type().clone(), true));
-        let schema = Arc::new(arrow::datatypes::Schema::new(fields.collect::<Vec<_>>()));
-        let options = arrow::array::RecordBatchOptions::new().with_row_count(Some(groups.len()));
-        let batch = RecordBatch::try_new_with_options(schema, args, &options)?;
-        let call = AggregateCall { args: (0..call.args.len()).collect(), ..call.clone() };
+        let batch = batch_of(take_rows(args, &rows)?, rows.len())?;
         let mut aggregates = Aggregates::of_frames(&[call], retract)?;
         let capacity = self.partitions.len() + 1;
         aggregates.grow(capacity);
@@ -252,4 +279,14 @@ impl<'a> SortedPartitions<'a> {
             ends.iter().map(|end| end.map_or((0, 0), |end| (1, end as usize))).collect();
         gather_from(&[&empty[0], &running[0]], &places)
     }
+}
+
+fn batch_of(columns: Vec<ArrayRef>, rows: usize) -> OperatorResult<RecordBatch> {
+    let fields = columns.iter().map(|column| Field::new("", column.data_type().clone(), true));
+    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+    Ok(RecordBatch::try_new_with_options(
+        schema,
+        columns,
+        &RecordBatchOptions::new().with_row_count(Some(rows)),
+    )?)
 }

@@ -1,8 +1,8 @@
 //! OVER aggregation whose results are updated: a new row can sort between others, or belong to their frames.
 //!
-//! Running aggregates continue when rows are appended to a partition. Any other change, and any other frame,
-//! recomputes the partition; for a Top-N by `RANK` or `DENSE_RANK`, only its first N ranks, and only if the
-//! change is among them.
+//! Running aggregates continue when rows are appended to a partition. For any other change, LAG, LEAD and
+//! bounded ROWS frames recompute the [neighborhood](super::neighborhood) of the change, and a Top-N by `RANK` or
+//! `DENSE_RANK` its first N ranks, if the change is among them. Other windows recompute the partition.
 //!
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
@@ -23,6 +23,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::OverSpec;
+use super::neighborhood::{
+    Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Partition, Reach, SortPosition, SortedRow,
+};
 use super::partitions::SortedPartitions;
 use crate::operators::aggregate::{Aggregates, keep_equal};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
@@ -43,9 +46,6 @@ const SORTED_ENTRY_BYTES: usize = 128;
 /// Operator that keeps the results of an OVER aggregation up to date.
 pub type SortedOver = KeyedOperator<SortedOverState>;
 
-/// A row's position: its sort key, and a sequence number that breaks ties.
-type SortPosition = (EncodedSortKey, i64);
-
 /// State and logic of a [`SortedOver`].
 pub struct SortedOverState {
     schema: SchemaRef,
@@ -56,11 +56,13 @@ pub struct SortedOverState {
     recomputed: Option<RecomputedWindow>,
     /// See [`SortedOver::with_last_rank`].
     last_rank: Option<u64>,
+    /// `None` if a change can affect any row of its partition.
+    reach: Option<Reach>,
     changelog: bool,
     keys: GroupTable,
     held: KeyedRows,
-    /// By key: slot and content of each row.
-    sorted: Vec<BTreeMap<SortPosition, (u32, u128)>>,
+    /// By key.
+    sorted: Vec<Partition>,
     /// Of all rows of each key.
     aggregates: Aggregates,
     converter: Option<RowConverter>,
@@ -107,6 +109,13 @@ impl SortedOver {
         })
     }
 
+    /// The reference for the recomputation of neighborhoods.
+    #[cfg(test)]
+    pub(super) fn recomputing_whole_partitions(mut self) -> Self {
+        self.held.state.reach = None;
+        self
+    }
+
     /// Sets the state TTL of partitions. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
@@ -135,12 +144,17 @@ impl SortedOverState {
             calls: spec.aggregates.clone(),
             recomputed: None,
             last_rank: None,
+            reach: Reach::of(spec.frame, &spec.aggregates),
             converter: None,
             arrivals: FIRST_ARRIVAL,
         }
     }
 
-    fn keys_of(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+    /// Registers the keys and the offsets of rows that are about to be applied, and returns the key of each.
+    fn register(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        if let Some(reach) = &mut self.reach {
+            reach.observe(rows);
+        }
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(rows, &self.held.keys)?, rows.num_rows(), &mut keys)?;
         self.sorted.resize_with(self.keys.capacity().max(self.sorted.len()), BTreeMap::new);
@@ -159,11 +173,7 @@ impl SortedOverState {
     }
 
     /// The results of rows in order, which `aggregates` have not seen; their groups are `keys`.
-    fn results(
-        &self,
-        aggregates: &mut Aggregates,
-        rows: &[(u32, &SortPosition, u32)],
-    ) -> OperatorResult<Results> {
+    fn results(&self, aggregates: &mut Aggregates, rows: &[SortedRow<'_>]) -> OperatorResult<Results> {
         let slots: Vec<u32> = rows.iter().map(|(_, _, slot)| *slot).collect();
         if slots.is_empty() {
             return Ok(Results::default());
@@ -173,7 +183,10 @@ impl SortedOverState {
         let mut ends: Vec<u32> = (0..slots.len() as u32).collect();
         if let Some(RecomputedWindow { spec, frame_scale }) = &self.recomputed {
             let batches = [batch];
-            let partitions = SortedPartitions::new(spec, &self.order, *frame_scale, &batches)?;
+            let mut partitions = SortedPartitions::new(spec, &self.order, *frame_scale, &batches)?;
+            if self.reach.is_some() {
+                partitions.sequential_rows = MAX_FLOATING_POINT_FRAME_ROWS;
+            }
             let values = spec.aggregates.iter().map(|call| partitions.results(call));
             return Ok(Results { slots, ends, values: values.collect::<OperatorResult<_>>()? });
         }
@@ -228,7 +241,7 @@ impl SortedOverState {
     }
 
     /// The rows of a partition that are emitted, in order, each with its key and slot.
-    fn emitted(&self, key: u32) -> impl Iterator<Item = (u32, &SortPosition, u32)> {
+    fn emitted(&self, key: u32) -> impl Iterator<Item = SortedRow<'_>> {
         let is_dense = self.has_dense_ranks();
         let (mut previous, mut rank) = (None, 0);
         (1..).zip(&self.sorted[key as usize]).map_while(move |(number, (place, (slot, _)))| {
@@ -249,8 +262,8 @@ impl SortedOverState {
         self.results(aggregates, &keys.iter().flat_map(|key| self.emitted(*key)).collect::<Vec<_>>())
     }
 
-    /// Applies the changes of a batch, and tells the results before and after: of all rows of a partition, or, if rows have only come behind its last
-    /// one, of those. Also the slots of rows that are gone.
+    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and the slots of the
+    /// removed rows.
     fn apply(
         &mut self,
         batch: &RecordBatch,
@@ -267,7 +280,8 @@ impl SortedOverState {
         let is_new =
             |row: usize| kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER));
         let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
-        let (keys, order, content) = (self.keys_of(&rows)?, self.order_of(&rows)?, self.held.content(&rows)?);
+        let (keys, order, content) =
+            (self.register(&rows)?, self.order_of(&rows)?, self.held.content(&rows)?);
         used.touch(0, &keys);
         let is_beyond = self.beyond_last_rank(&keys, &order);
         // Without retractions, a row beyond the last rank can never move up.
@@ -290,11 +304,11 @@ impl SortedOverState {
             behind.iter().filter(|(_, (only, _))| !only).map(|(key, _)| *key).collect();
         changed.sort_unstable();
         let mut scratch = Aggregates::new(&self.calls, false)?;
-        let before = self.all(&changed, &mut scratch)?;
+        let mut before = self.all(if self.reach.is_none() { &changed } else { &[] }, &mut scratch)?;
 
         let new: Vec<u32> = (0..keys.len()).filter(|row| is_stored(*row)).map(|row| row as u32).collect();
         let mut slots = self.held.rows.add(take_record_batch(&rows, &UInt32Array::from(new))?)?.into_iter();
-        let (mut gone, mut appended) = (Vec::new(), Vec::new());
+        let (mut gone, mut appended, mut edits) = (Vec::new(), Vec::new(), Vec::new());
         for (row, key) in keys.iter().enumerate().filter(|(row, _)| is_stored(*row) || !is_new(*row)) {
             let (order, content) = (order.of(row), content.get(row).copied().unwrap_or_default());
             let sorted = &mut self.sorted[*key as usize];
@@ -304,27 +318,42 @@ impl SortedOverState {
                 let place: SortPosition = (order.into(), self.arrivals);
                 if !is_beyond[row] && behind[key].0 {
                     appended.push((*key, place.clone(), slot));
+                } else if self.reach.is_some() {
+                    edits.push(Edit { key: *key, position: place.clone(), slot, is_insert: true });
                 }
                 sorted.insert(place, (slot, content));
                 continue;
             }
             let equal = (EncodedSortKey::from(order), i64::MIN)..=(order.into(), i64::MAX);
             let found = sorted.range(equal).find(|(_, (_, kept))| *kept == content);
-            if let Some(place) = found.map(|(place, _)| place.clone()) {
-                gone.extend(sorted.remove(&place).map(|(slot, _)| slot));
+            if let Some((position, slot)) = found.map(|(position, (slot, _))| (position.clone(), *slot)) {
+                sorted.remove(&position);
+                gone.push(slot);
+                edits.push(Edit { key: *key, position, slot, is_insert: false });
             }
         }
         if evicts {
             changed.iter().for_each(|key| self.evict_beyond_last_rank(*key, &mut gone));
         }
-        let mut aggregates = std::mem::replace(&mut self.aggregates, scratch);
+        let mut aggregates = std::mem::take(&mut self.aggregates);
         aggregates.grow(self.keys.capacity());
-        changed.iter().for_each(|key| aggregates.reset(*key));
+        let mut affected = if let Some(reach) = &self.reach {
+            let mut near = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
+            edits.sort_unstable();
+            for edits in edits.chunk_by(|a, b| a.key == b.key) {
+                aggregates.reset(edits[0].key);
+                near.add(&self.sorted[edits[0].key as usize], edits);
+            }
+            before = self.results(&mut scratch, &near.before)?;
+            near.after
+        } else {
+            changed.iter().for_each(|key| aggregates.reset(*key));
+            changed.iter().flat_map(|key| self.emitted(*key)).collect()
+        };
         // Rows of one partition stand together; among them they are in order already.
         appended.sort_by_key(|(key, _, _)| *key);
-        let appended: Vec<_> = appended.iter().map(|(key, place, slot)| (*key, place, *slot)).collect();
-        let changed = changed.iter().flat_map(|key| self.emitted(*key));
-        let after = self.results(&mut aggregates, &changed.chain(appended).collect::<Vec<_>>())?;
+        affected.extend(appended.iter().map(|(key, place, slot)| (*key, place, *slot)));
+        let after = self.results(&mut aggregates, &affected)?;
         self.aggregates = aggregates;
         behind.into_keys().filter(|key| self.sorted[*key as usize].is_empty()).for_each(|key| {
             self.aggregates.reset(key);
@@ -454,7 +483,7 @@ impl KeyedLogic for SortedOverState {
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let (rows, places) = self.held.split(rows)?;
-        let (mut keys, order) = (self.keys_of(&rows)?, self.order_of(&rows)?);
+        let (mut keys, order) = (self.register(&rows)?, self.order_of(&rows)?);
         let content = self.held.content(&rows)?;
         for (row, slot) in self.held.rows.add(rows)?.into_iter().enumerate() {
             let place = (order.of(row).into(), i64::from(places[row]));
