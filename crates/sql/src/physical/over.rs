@@ -38,6 +38,17 @@ fn incremental_order(order: &[SortKey], frame: Frame, calls: &[AggregateCall]) -
     running_order(order, frame, calls).ok().filter(|_| frame.start == Bound::Unbounded)
 }
 
+/// Whether running aggregates give the standard results of a window. They do not for the ranks and the LAG of ties.
+fn is_standard_when_running(frame: Frame, calls: &[AggregateCall]) -> bool {
+    let differs = |call: &AggregateCall| {
+        matches!(
+            call.function,
+            F::Rank | F::DenseRank | F::Lag | F::Lead | F::Ntile | F::PercentRank | F::CumeDist
+        )
+    };
+    (frame.start, frame.end) == (Bound::Unbounded, Bound::Offset(0)) && !calls.iter().any(differs)
+}
+
 /// Whether a streaming plan has an OVER window that batch mode computes better: one that recomputes its
 /// partitions, or a running rank, which is not the standard one for ties.
 pub(crate) fn prefers_batch_over(plan: &Plan) -> bool {
@@ -79,8 +90,11 @@ impl Builder<'_> {
                 .node(plan, "OverAggregate", move || Box::new(TimedOver::new(spec.clone()).with_ttl(ttl)));
             return Ok(self.distribute(plan, vec![stream], node));
         }
-        let running = incremental_order(order, frame, calls);
-        if running.is_none() && last_rank.is_none() && !has_bounded_reach(frame, calls) {
+        let is_running =
+            incremental_order(order, frame, calls).is_some() || is_standard_when_running(frame, calls);
+        // Descending orders usually receive their new rows at the start.
+        let is_appended = is_running && order.first().is_some_and(|key| !key.descending);
+        if !is_appended && last_rank.is_none() && !has_bounded_reach(frame, calls) {
             self.config.warnings.add(format!(
                 "{} stores all rows, and recomputes a partition whenever it changes; keep partitions small, or \
                  use batch mode",
@@ -90,11 +104,10 @@ impl Builder<'_> {
         let (stream, order, changelog) =
             (self.build(input, true)?, order.to_vec(), changelog::is_changelog(input));
         let node = self.node(plan, "OverAggregate", move || {
-            let over = match running {
-                Some(key) => SortedOver::new(&spec, key, changelog),
-                None => {
-                    SortedOver::recomputing(&spec, &order, frame_scale, changelog).with_last_rank(last_rank)
-                }
+            let over = if is_running {
+                SortedOver::running(&spec, &order, changelog)
+            } else {
+                SortedOver::recomputing(&spec, &order, frame_scale, changelog).with_last_rank(last_rank)
             };
             Box::new(over.with_ttl(ttl))
         });

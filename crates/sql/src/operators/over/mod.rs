@@ -1,7 +1,8 @@
 //! OVER aggregation: appends to each row aggregates over a frame of neighboring rows.
 //!
 //! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
-//! - [`sorted`]: any other order or frame; results are updated when rows arrive; [`neighborhood`]: which ones
+//! - [`sorted`]: any other order or frame; results are updated when rows arrive. [`neighborhood`],
+//!   [`stored_peers`] and [`top_ranks`] find the affected rows, and [`changes`] derives the changelog
 //! - [`whole`]: batch mode, on complete partitions
 //! - [`partitions`]: the window functions of a complete partition; [`range_keys`]: their RANGE frames;
 //!   [`frame_tree`]: floating-point aggregates
@@ -9,14 +10,17 @@
 //! Where Flink runs them on a stream, RANK and DENSE_RANK count the rows up to the last peer, as they do there.
 //! Running ranks are therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
 
+mod changes;
 mod frame_tree;
 mod neighborhood;
 mod partitions;
 mod range_keys;
 pub mod sorted;
+mod stored_peers;
 #[cfg(test)]
 mod tests;
 pub mod timed;
+mod top_ranks;
 pub mod whole;
 
 use streamkeeper_types::schema::Field;

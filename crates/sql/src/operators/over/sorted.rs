@@ -1,13 +1,14 @@
 //! OVER aggregation whose results are updated: a new row can sort between others, or belong to their frames.
 //!
 //! Running aggregates continue when rows are appended to a partition. For any other change, LAG, LEAD and
-//! bounded ROWS frames recompute the [neighborhood](super::neighborhood) of the change, and a Top-N by `RANK` or
-//! `DENSE_RANK` its first N ranks, if the change is among them. Other windows recompute the partition.
+//! bounded ROWS frames recompute the neighborhood of the change, and a Top-N by `RANK` or `DENSE_RANK` the ranks
+//! of its first peer groups. Other windows recompute the partition.
 //!
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,19 +16,20 @@ use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, interleave, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use arrow::row::{RowConverter, Rows, SortField};
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 
 use super::OverSpec;
-use super::neighborhood::{
-    Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Partition, Reach, SortPosition, SortedRow,
-};
+use super::changes::{PendingOverOutput, Results, changes};
+use super::neighborhood::{Edit, MAX_FLOATING_POINT_FRAME_ROWS, Neighborhoods, Partition, Reach, SortedRow};
 use super::partitions::SortedPartitions;
-use crate::operators::aggregate::{Aggregates, keep_equal};
+use super::stored_peers::StoredPeers;
+use super::top_ranks::{RankChanges, TopRanks, evict_after};
+use crate::operators::aggregate::Aggregates;
 use crate::operators::calc::{changelog_schema, missing_row_kind};
 use crate::operators::join::keyed_rows::KeyedRows;
 use crate::operators::join::row_store::{CapturedChunk, numbers};
@@ -55,7 +57,7 @@ pub struct SortedOverState {
     calls: Vec<AggregateCall>,
     recomputed: Option<RecomputedWindow>,
     /// See [`SortedOver::with_last_rank`].
-    last_rank: Option<u64>,
+    top_ranks: Option<TopRanks>,
     /// `None` if a change can affect any row of its partition.
     reach: Option<Reach>,
     changelog: bool,
@@ -84,19 +86,32 @@ impl SortKeys {
     }
 }
 
-/// Rows with their results.
-#[derive(Default)]
-struct Results {
-    slots: Vec<u32>,
-    /// The place of the result of each row in `values`.
-    ends: Vec<u32>,
-    values: Vec<ArrayRef>,
+/// A decoded input batch.
+struct Input {
+    rows: RecordBatch,
+    /// `None` if all rows are inserts.
+    kinds: Option<Int8Array>,
+    keys: Vec<u32>,
+    order: SortKeys,
+    /// The content hashes. Empty for insert-only input.
+    content: Vec<u128>,
+}
+
+impl Input {
+    fn is_insert(&self, row: usize) -> bool {
+        self.kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER))
+    }
 }
 
 impl SortedOver {
     /// The operator of `spec`, whose frames go from the first row to the current one, and `order`. `changelog`: the input has row kinds.
     pub fn new(spec: &OverSpec, order: SortKey, changelog: bool) -> Self {
-        Self::of(SortedOverState::new(spec, vec![order], changelog))
+        Self::running(spec, &[order], changelog)
+    }
+
+    /// The same for any order.
+    pub(crate) fn running(spec: &OverSpec, order: &[SortKey], changelog: bool) -> Self {
+        Self::of(SortedOverState::new(spec, order.to_vec(), changelog))
     }
 
     /// The operator for any order, frame and window function. `frame_scale` is the number of decimal places in
@@ -125,7 +140,10 @@ impl SortedOver {
     /// Declares that the only call is `RANK` or `DENSE_RANK`, and that the consumer drops the rows beyond
     /// this rank. They are neither computed nor emitted, and are stored only if the input has retractions.
     pub(crate) fn with_last_rank(mut self, last_rank: Option<u64>) -> Self {
-        self.held.state.last_rank = last_rank;
+        let state = &mut self.held.state;
+        let mut calls = state.recomputed.iter().flat_map(|window| &window.spec.aggregates);
+        let is_dense = calls.any(|call| call.function == AggregateFunction::DenseRank);
+        state.top_ranks = last_rank.map(|last| TopRanks { last, is_dense });
         self
     }
 }
@@ -143,7 +161,7 @@ impl SortedOverState {
             aggregates: Aggregates::default(),
             calls: spec.aggregates.clone(),
             recomputed: None,
-            last_rank: None,
+            top_ranks: None,
             reach: Reach::of(spec.frame, &spec.aggregates),
             converter: None,
             arrivals: FIRST_ARRIVAL,
@@ -204,216 +222,149 @@ impl SortedOverState {
         Ok(Results { slots, ends, values })
     }
 
-    fn has_dense_ranks(&self) -> bool {
-        let calls = self.recomputed.as_ref().map_or(&[][..], |window| &window.spec.aggregates);
-        calls.iter().any(|call| call.function == AggregateFunction::DenseRank)
-    }
-
-    /// The sort key of a partition's last emitted row, if a greater one would be beyond the last rank.
-    fn rank_threshold(&self, key: u32) -> Option<&EncodedSortKey> {
-        let (last_rank, is_dense) = (self.last_rank?, self.has_dense_ranks());
-        let (mut last, mut ranks) = (None, 0);
-        for (_, (order, _), _) in self.emitted(key) {
-            ranks += u64::from(!is_dense || last != Some(order));
-            last = Some(order);
-        }
-        last.filter(|_| ranks >= last_rank)
-    }
-
-    /// For each row of a batch, whether it is beyond the last rank before the batch is applied.
-    fn beyond_last_rank(&self, keys: &[u32], order: &SortKeys) -> Vec<bool> {
-        if self.last_rank.is_none() {
-            return vec![false; keys.len()];
-        }
-        let mut thresholds = HashMap::default();
-        let is_beyond = |(row, key): (usize, &u32)| {
-            let threshold = thresholds.entry(*key).or_insert_with(|| self.rank_threshold(*key));
-            threshold.is_some_and(|threshold| *threshold < order.of(row).into())
+    /// The rows of some partitions, in order.
+    fn rows_of(&self, keys: &[u32]) -> Vec<SortedRow<'_>> {
+        let rows = |key: &u32| {
+            let key = *key;
+            self.sorted[key as usize].iter().map(move |(position, (slot, _))| (key, position, *slot))
         };
-        keys.iter().enumerate().map(is_beyond).collect()
+        keys.iter().flat_map(rows).collect()
     }
 
-    /// Removes the rows beyond the last rank from a partition, and appends their slots to `evicted`.
-    fn evict_beyond_last_rank(&mut self, key: u32, evicted: &mut Vec<u32>) {
-        let emitted = self.emitted(key).count();
-        let sorted = &mut self.sorted[key as usize];
-        evicted.extend((emitted..sorted.len()).filter_map(|_| sorted.pop_last()).map(|(_, (slot, _))| slot));
-    }
-
-    /// The rows of a partition that are emitted, in order, each with its key and slot.
-    fn emitted(&self, key: u32) -> impl Iterator<Item = SortedRow<'_>> {
-        let is_dense = self.has_dense_ranks();
-        let (mut previous, mut rank) = (None, 0);
-        (1..).zip(&self.sorted[key as usize]).map_while(move |(number, (place, (slot, _)))| {
-            if let Some(last_rank) = self.last_rank
-                && previous.replace(&place.0) != Some(&place.0)
-            {
-                rank = if is_dense { rank + 1 } else { number };
-                if rank > last_rank {
-                    return None;
-                }
-            }
-            Some((key, place, *slot))
-        })
-    }
-
-    /// The emitted rows of some keys, with their results.
-    fn all(&self, keys: &[u32], aggregates: &mut Aggregates) -> OperatorResult<Results> {
-        self.results(aggregates, &keys.iter().flat_map(|key| self.emitted(*key)).collect::<Vec<_>>())
-    }
-
-    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and the slots of the
-    /// removed rows.
-    fn apply(
-        &mut self,
-        batch: &RecordBatch,
-        used: &mut LastAccess,
-    ) -> OperatorResult<(Results, Results, Vec<u32>)> {
+    fn decode(&mut self, batch: &RecordBatch) -> OperatorResult<Input> {
         let width = self.held.columns.len();
-        let kinds = match self.changelog {
-            false => None,
-            true => {
-                let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-                Some(kinds.ok_or_else(|| missing_row_kind("an OVER aggregation"))?.clone())
-            }
-        };
-        let is_new =
-            |row: usize| kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER));
+        let kinds = || batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let kinds = self.changelog.then(|| kinds().ok_or_else(|| missing_row_kind("an OVER aggregation")));
         let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
         let (keys, order, content) =
             (self.register(&rows)?, self.order_of(&rows)?, self.held.content(&rows)?);
-        used.touch(0, &keys);
-        let is_beyond = self.beyond_last_rank(&keys, &order);
-        // Without retractions, a row beyond the last rank can never move up.
-        let evicts = self.last_rank.is_some() && !self.changelog;
-        let is_stored = |row: usize| is_new(row) && !(evicts && is_beyond[row]);
-        let mut behind: HashMap<u32, (bool, EncodedSortKey)> = HashMap::default();
-        for (row, key) in keys.iter().enumerate().filter(|(row, _)| !is_beyond[*row]) {
-            let order = order.of(row);
-            let (only, last) = behind.entry(*key).or_insert_with(|| {
-                let last = self.sorted[*key as usize].last_key_value();
-                (self.recomputed.is_none(), last.map_or(&[][..], |((order, _), _)| order).into())
-            });
-            // Without a last row the order is empty, and less than any other.
-            *only &= is_new(row) && (*order > **last || (*order == **last && self.rows_clause));
-            if *only {
-                *last = order.into();
-            }
-        }
-        let mut changed: Vec<u32> =
-            behind.iter().filter(|(_, (only, _))| !only).map(|(key, _)| *key).collect();
-        changed.sort_unstable();
-        let mut scratch = Aggregates::new(&self.calls, false)?;
-        let mut before = self.all(if self.reach.is_none() { &changed } else { &[] }, &mut scratch)?;
+        Ok(Input { rows, kinds: kinds.transpose()?.cloned(), keys, order, content })
+    }
 
-        let new: Vec<u32> = (0..keys.len()).filter(|row| is_stored(*row)).map(|row| row as u32).collect();
-        let mut slots = self.held.rows.add(take_record_batch(&rows, &UInt32Array::from(new))?)?.into_iter();
-        let (mut gone, mut appended, mut edits) = (Vec::new(), Vec::new(), Vec::new());
-        for (row, key) in keys.iter().enumerate().filter(|(row, _)| is_stored(*row) || !is_new(*row)) {
-            let (order, content) = (order.of(row), content.get(row).copied().unwrap_or_default());
-            let sorted = &mut self.sorted[*key as usize];
-            if is_new(row) {
+    /// Inserts and removes the rows of a batch, except for those in `skipped`. Returns the sorted edits. The slots
+    /// of removed rows remain valid.
+    fn edit(&mut self, input: &Input, skipped: impl Fn(usize) -> bool) -> OperatorResult<Vec<Edit>> {
+        let applied = (0..input.keys.len()).filter(|row| !skipped(*row));
+        let inserted = applied.clone().filter(|row| input.is_insert(*row)).map(|row| row as u32);
+        let inserted = take_record_batch(&input.rows, &UInt32Array::from_iter_values(inserted))?;
+        let (mut slots, mut edits) = (self.held.rows.add(inserted)?.into_iter(), Vec::new());
+        for row in applied {
+            let (key, order) = (input.keys[row], EncodedSortKey::from(input.order.of(row)));
+            let content = input.content.get(row).copied().unwrap_or_default();
+            let partition = &mut self.sorted[key as usize];
+            if input.is_insert(row) {
                 let Some(slot) = slots.next() else { break };
                 self.arrivals += 1;
-                let place: SortPosition = (order.into(), self.arrivals);
-                if !is_beyond[row] && behind[key].0 {
-                    appended.push((*key, place.clone(), slot));
-                } else if self.reach.is_some() {
-                    edits.push(Edit { key: *key, position: place.clone(), slot, is_insert: true });
-                }
-                sorted.insert(place, (slot, content));
+                let position = (order, self.arrivals);
+                partition.insert(position.clone(), (slot, content));
+                edits.push(Edit { key, position, slot, is_insert: true });
                 continue;
             }
-            let equal = (EncodedSortKey::from(order), i64::MIN)..=(order.into(), i64::MAX);
-            let found = sorted.range(equal).find(|(_, (_, kept))| *kept == content);
-            if let Some((position, slot)) = found.map(|(position, (slot, _))| (position.clone(), *slot)) {
-                sorted.remove(&position);
-                gone.push(slot);
-                edits.push(Edit { key: *key, position, slot, is_insert: false });
+            let mut peers = partition.range((order.clone(), i64::MIN)..=(order, i64::MAX));
+            if let Some((position, (slot, _))) = peers.find(|(_, (_, stored))| *stored == content) {
+                let (position, slot) = (position.clone(), *slot);
+                partition.remove(&position);
+                edits.push(Edit { key, position, slot, is_insert: false });
             }
         }
-        if evicts {
-            changed.iter().for_each(|key| self.evict_beyond_last_rank(*key, &mut gone));
-        }
+        edits.sort_unstable();
+        Ok(edits)
+    }
+
+    /// The sorted keys of the partitions in which running aggregates cannot simply continue.
+    fn recomputed_keys(&self, input: &Input) -> Vec<u32> {
+        let is_appended = |row: usize, key: u32| {
+            let last = || self.sorted[key as usize].last_key_value();
+            self.recomputed.is_none()
+                && input.is_insert(row)
+                && last().is_none_or(|((last, _), _)| input.order.of(row) >= &**last)
+        };
+        let keys = input.keys.iter().enumerate().filter(|(row, key)| !is_appended(*row, **key));
+        sorted_distinct(keys.map(|(_, key)| *key).collect())
+    }
+
+    /// Applies a batch. Returns the old and the new results of the rows that it may affect, and appends the slots
+    /// of the removed rows to `removed`.
+    fn apply(&mut self, input: &Input, removed: &mut Vec<u32>) -> OperatorResult<[Results; 2]> {
+        let (recomputed, mut scratch) = (self.recomputed_keys(input), Aggregates::new(&self.calls, false)?);
+        let whole = if self.reach.is_none() { recomputed.as_slice() } else { &[] };
+        let mut before = self.results(&mut scratch, &self.rows_of(whole))?;
+        let edits = self.edit(input, |_| false)?;
+        removed.extend(edits.iter().filter(|edit| !edit.is_insert).map(|edit| edit.slot));
+        let (changed, appended): (Vec<_>, Vec<_>) = edits
+            .chunk_by(|a, b| a.key == b.key)
+            .partition(|edits| recomputed.binary_search(&edits[0].key).is_ok());
+
         let mut aggregates = std::mem::take(&mut self.aggregates);
         aggregates.grow(self.keys.capacity());
-        let mut affected = if let Some(reach) = &self.reach {
+        whole.iter().for_each(|key| aggregates.reset(*key));
+        let mut rows = self.rows_of(whole);
+        if let Some(reach) = &self.reach {
             let mut near = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
-            edits.sort_unstable();
-            for edits in edits.chunk_by(|a, b| a.key == b.key) {
+            for edits in changed {
                 aggregates.reset(edits[0].key);
                 near.add(&self.sorted[edits[0].key as usize], edits);
             }
-            before = self.results(&mut scratch, &near.before)?;
-            near.after
-        } else {
-            changed.iter().for_each(|key| aggregates.reset(*key));
-            changed.iter().flat_map(|key| self.emitted(*key)).collect()
-        };
-        // Rows of one partition stand together; among them they are in order already.
-        appended.sort_by_key(|(key, _, _)| *key);
-        affected.extend(appended.iter().map(|(key, place, slot)| (*key, place, *slot)));
-        let after = self.results(&mut aggregates, &affected)?;
-        self.aggregates = aggregates;
-        behind.into_keys().filter(|key| self.sorted[*key as usize].is_empty()).for_each(|key| {
-            self.aggregates.reset(key);
-            self.keys.remove(key);
-        });
-        Ok((before, after, gone))
-    }
-}
-
-impl Results {
-    /// The rows at these places, with their results.
-    fn rows(&self, places: &[u32]) -> (Vec<u32>, Vec<u32>) {
-        places.iter().map(|at| (self.slots[*at as usize], self.ends[*at as usize])).unzip()
-    }
-}
-
-/// Buffered output changes: the kind and slot of each row, and the index of its result among the old or the
-/// new results.
-#[derive(Default)]
-struct PendingOverOutput {
-    kinds: Vec<i8>,
-    slots: Vec<u32>,
-    results: Vec<(usize, usize)>,
-}
-
-impl PendingOverOutput {
-    fn push(&mut self, kind: i8, results: &Results, at: usize, side: usize) {
-        self.kinds.push(kind);
-        self.slots.push(results.slots[at]);
-        self.results.push((side, results.ends[at] as usize));
-    }
-}
-
-/// The changes from one to the other.
-fn changes(before: &Results, after: &Results) -> OperatorResult<PendingOverOutput> {
-    let known: HashMap<u32, u32> = before.slots.iter().copied().zip(0..).collect();
-    let pairs = (0u32..).zip(&after.slots).filter_map(|(at, slot)| Some((*known.get(slot)?, at)));
-    let (old, new): (Vec<u32>, Vec<u32>) = pairs.unzip();
-    let mut same = vec![true; old.len()];
-    let (old_ends, new_ends) = (before.rows(&old).1, after.rows(&new).1);
-    for (old, new) in before.values.iter().zip(&after.values) {
-        let old = arrow::compute::take(old, &UInt32Array::from(old_ends.clone()), None)?;
-        let new = arrow::compute::take(new, &UInt32Array::from(new_ends.clone()), None)?;
-        keep_equal(&old, &new, &mut same)?;
-    }
-    let mut pending = PendingOverOutput::default();
-    let stays: HashSet<u32> = after.slots.iter().copied().collect();
-    for (at, _) in before.slots.iter().enumerate().filter(|(_, slot)| !stays.contains(slot)) {
-        pending.push(DELETE, before, at, 0);
-    }
-    let mut same = same.into_iter().zip(old);
-    for (at, slot) in after.slots.iter().enumerate() {
-        if !known.contains_key(slot) {
-            pending.push(INSERT, after, at, 1);
-        } else if let Some((false, old)) = same.next() {
-            pending.push(UPDATE_BEFORE, before, old as usize, 0);
-            pending.push(UPDATE_AFTER, after, at, 1);
+            (before, rows) = (self.results(&mut scratch, &near.before)?, near.after);
         }
+        let mut peers = StoredPeers::default();
+        for edits in appended {
+            if !self.rows_clause {
+                peers.add(&self.sorted[edits[0].key as usize], &edits[0], rows.len());
+            }
+            rows.extend(edits.iter().map(|edit| (edit.key, &edit.position, edit.slot)));
+        }
+        peers.add_old_results(&aggregates, &mut before)?;
+        let mut after = self.results(&mut aggregates, &rows)?;
+        peers.add_new_results(&mut after);
+        self.aggregates = aggregates;
+        Ok([before, after])
     }
-    Ok(pending)
+
+    /// As [`Self::apply`], for a Top-N.
+    fn apply_to_top_ranks(
+        &mut self,
+        top: TopRanks,
+        input: &Input,
+        removed: &mut Vec<u32>,
+    ) -> OperatorResult<[Results; 2]> {
+        // By key: its groups in `old`, and whether they fill all ranks.
+        let (mut old, mut partitions) = (Vec::new(), HashMap::default());
+        let is_beyond = |(row, key): (usize, &u32)| {
+            let (groups, is_full): &(Range<usize>, bool) = partitions.entry(*key).or_insert_with(|| {
+                let (start, is_full) = (old.len(), top.groups(&self.sorted[*key as usize], &mut old));
+                (start..old.len(), is_full)
+            });
+            *is_full && old[groups.clone()].last().is_none_or(|(last, _)| input.order.of(row) > &**last)
+        };
+        let is_beyond: Vec<bool> = input.keys.iter().enumerate().map(is_beyond).collect();
+        // Without retractions, a row beyond the last rank can never move up.
+        let (evicts, first_arrival) = (!self.changelog, self.arrivals + 1);
+        let edits = self.edit(input, |row| evicts && is_beyond[row])?;
+        removed.extend(edits.iter().filter(|edit| !edit.is_insert).map(|edit| edit.slot));
+        let (mut changes, mut new) = (RankChanges::default(), Vec::new());
+        for edits in edits.chunk_by(|a, b| a.key == b.key) {
+            let partition = &mut self.sorted[edits[0].key as usize];
+            new.clear();
+            top.groups(partition, &mut new);
+            changes.add(partition, edits, [&old[partitions[&edits[0].key].0.clone()], &new], first_arrival);
+            if evicts {
+                evict_after(&new, partition, removed);
+            }
+        }
+        Ok(changes.finish())
+    }
+
+    fn forget_empty_partitions(&mut self, keys: &[u32]) {
+        let empty = keys.iter().copied().filter(|key| self.sorted[*key as usize].is_empty());
+        self.forget(&sorted_distinct(empty.collect()));
+    }
+}
+
+fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
 }
 
 impl KeyedLogic for SortedOverState {
@@ -499,7 +450,7 @@ impl KeyedLogic for SortedOverState {
         aggregates.grow(self.keys.capacity());
         keys.iter().for_each(|key| aggregates.reset(*key));
         for keys in keys.chunks(OUTPUT_ROWS) {
-            self.all(keys, &mut aggregates)?;
+            self.results(&mut aggregates, &self.rows_of(keys))?;
         }
         self.aggregates = aggregates;
         Ok(())
@@ -538,7 +489,13 @@ impl KeyedLogic for SortedOverState {
         used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (before, after, gone) = self.apply(&batch, used)?;
+        let (input, mut removed) = (self.decode(&batch)?, Vec::new());
+        used.touch(0, &input.keys);
+        let [before, after] = match self.top_ranks {
+            Some(top) => self.apply_to_top_ranks(top, &input, &mut removed)?,
+            None => self.apply(&input, &mut removed)?,
+        };
+        self.forget_empty_partitions(&input.keys);
         let PendingOverOutput { kinds, slots, results } = changes(&before, &after)?;
         for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
             let rows = start..kinds.len().min(start + OUTPUT_ROWS);
@@ -556,7 +513,7 @@ impl KeyedLogic for SortedOverState {
             columns.push(Arc::new(Int8Array::from(kinds[rows].to_vec())));
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
         }
-        gone.into_iter().for_each(|slot| self.held.rows.remove(slot));
+        removed.into_iter().for_each(|slot| self.held.rows.remove(slot));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Recomputing the neighborhood of a change emits the same rows as recomputing its partition.
+//! The incremental strategies of the updating OVER operator emit the same rows as recomputing each partition.
 
 use proptest::prelude::*;
 use streamkeeper_types::schema::{DataType, TypeKind};
@@ -44,7 +44,6 @@ fn call(function: F, args: &[usize]) -> AggregateCall {
 }
 
 fn spec(frame: Frame, aggregates: Vec<AggregateCall>) -> OverSpec {
-    assert!(has_bounded_reach(frame, &aggregates));
     let results = (0..).zip(&aggregates).map(|(n, call)| Field::new(format!("r{n}"), call.data_type.clone()));
     let output = input().into_iter().chain(results).collect();
     OverSpec { input: input(), partition: vec![0], order: None, frame, aggregates, output }
@@ -95,6 +94,7 @@ proptest! {
         let mut calls = Vec::from(of_integers.map(|function| call(function, &[INTEGER])));
         calls.extend([F::Sum, F::Avg, F::Max, F::VarSamp].map(|function| call(function, &[DOUBLE])));
         calls.push(AggregateCall { distinct: true, ..call(F::Count, &[INTEGER]) });
+        prop_assert!(has_bounded_reach(frame, &calls));
         let spec = spec(frame, calls);
         assert_same_changelog(|| SortedOver::recomputing(&spec, &[ORDER], 0, true), &batches);
     }
@@ -104,6 +104,23 @@ proptest! {
         let function = if is_lead { F::Lead } else { F::Lag };
         let spec = spec(RUNNING, vec![call(function, &[INTEGER, OFFSET, INTEGER][..arguments])]);
         assert_same_changelog(|| SortedOver::recomputing(&spec, &[ORDER], 0, true), &batches);
+    }
+
+    #[test]
+    fn running_aggregates(mut batches in batches(), rows: bool) {
+        // Most rows are appended, and many tie with the last stored row.
+        for (number, (changes, _)) in (0u8..).zip(&mut batches) {
+            for (_, order, _, _, retracts) in changes {
+                *retracts &= *order < 5;
+                *order = number / 2 + *order / 36;
+            }
+        }
+        let calls = vec![call(F::Sum, &[DOUBLE]), call(F::ArrayAgg, &[INTEGER]), call(F::Max, &[INTEGER])];
+        let spec = spec(Frame { rows, ..RUNNING }, calls);
+        let mut running = run(|| SortedOver::running(&spec, &[ORDER], true), &batches);
+        let mut recomputed = run(|| SortedOver::recomputing(&spec, &[ORDER], 0, true), &batches);
+        running.iter_mut().chain(&mut recomputed).for_each(|changes| changes.sort());
+        prop_assert_eq!(running, recomputed);
     }
 
     #[test]
