@@ -49,6 +49,7 @@ pub use self::literal::{
     literal, literal_bigint, literal_boolean, literal_int, literal_interval_day_time,
     literal_interval_year_month, literal_null, literal_string,
 };
+pub(crate) use self::tree::operands;
 pub use self::tree::{and_all, conjuncts, fold};
 pub use self::types::common_type;
 use crate::planning::spend;

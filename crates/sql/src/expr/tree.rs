@@ -175,7 +175,7 @@ pub fn conjuncts(expr: &ScalarExpr) -> Vec<ScalarExpr> {
 }
 
 /// What a chain of `function` joins, in order; the expression itself when it is none.
-pub(super) fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
+pub(crate) fn operands<'a>(function: &str, expr: &'a ScalarExpr) -> Vec<&'a ScalarExpr> {
     let (mut open, mut found) = (vec![expr], Vec::new());
     while let Some(expr) = open.pop() {
         match expr {

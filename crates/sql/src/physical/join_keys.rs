@@ -150,10 +150,13 @@ impl Builder<'_> {
 /// The left and the right column of a condition `(a = b) IS NOT FALSE`, as NOT IN has, if equal values there
 /// have equal hashes. The left input has `width` columns.
 pub(super) fn not_in_columns(conditions: &[ScalarExpr], width: usize) -> Option<[usize; 2]> {
-    use streamkeeper_types::schema::TypeKind::{BigInt, Date, Int, SmallInt, TinyInt, Varchar};
+    use arrow::datatypes::DataType::{Binary, Date32, Decimal128, Timestamp, Utf8};
     let column = |operand: &ScalarExpr| match operand {
         ScalarExpr::Column { index, data_type, .. } => {
-            matches!(data_type.kind, TinyInt | SmallInt | Int | BigInt | Date | Varchar(_)).then_some(*index)
+            let arrow = data_type.to_arrow();
+            let is_hashed = arrow.is_integer()
+                || matches!(arrow, Binary | Date32 | Decimal128(..) | Timestamp(..) | Utf8);
+            is_hashed.then_some(*index)
         }
         _ => integer_column(operand),
     };

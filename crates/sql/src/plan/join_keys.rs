@@ -10,9 +10,11 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::join::{JoinStrategy, classify, equalities};
 use super::spec::JoinKind;
-use super::{Node, Plan};
+use super::{Node, Plan, same};
 use crate::expr::types::{is_approximate, is_integer};
-use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null};
+use crate::expr::{ScalarExpr, and_all, call, cast, literal_int, literal_null, operands};
+
+const NULL_SAFE_EQUALS: &str = "IS NOT DISTINCT FROM";
 
 /// The keys of a join, and the conditions that they do not cover.
 #[derive(Debug, Clone)]
@@ -177,11 +179,48 @@ fn side_of(expr: &ScalarExpr, width: usize) -> Option<usize> {
     (first == last && expr.is_deterministic()).then_some(usize::from(first))
 }
 
-fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
-    let ScalarExpr::Call { function: function @ ("=" | "IS NOT DISTINCT FROM"), args, .. } = condition else {
+/// The key of a disjunction whose every branch implies it, as in `(a = b AND x) OR (a = b AND y)` or
+/// `a = b OR (a IS NULL AND b IS NULL)`.
+fn key_of_disjunction(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+    let branches: Vec<_> =
+        operands("OR", condition).into_iter().map(|branch| operands("AND", branch)).collect();
+    // A branch that tests for NULL has no equality.
+    let candidates = branches.iter().find(|branch| branch.iter().any(|part| equality(part).is_some()))?;
+    candidates.iter().filter(|candidate| !can_fail(candidate)).find_map(|candidate| {
+        let (_, a, b) = equality(candidate)?;
+        let function_in = |branch: &[&ScalarExpr]| {
+            let mut equalities = branch.iter().filter_map(|part| equality(part));
+            let equal = equalities.find(|(_, x, y)| same(a, x) && same(b, y) || same(a, y) && same(b, x));
+            let is_null = |operand: &ScalarExpr| {
+                branch.iter().any(|part| matches!(part, ScalarExpr::Call { function: "IS NULL", args, .. } if same(&args[0], operand)))
+            };
+            equal.map(|(function, ..)| function).or_else(|| (is_null(a) && is_null(b)).then_some(NULL_SAFE_EQUALS))
+        };
+        let functions = branches.iter().map(|branch| function_in(branch)).collect::<Option<Vec<_>>>()?;
+        let function = if functions.contains(&NULL_SAFE_EQUALS) { NULL_SAFE_EQUALS } else { "=" };
+        // `=` and IS NOT DISTINCT FROM disagree on which floating-point values are equal.
+        if function != "=" && (is_approximate(&a.data_type().kind) || a.data_type().to_arrow().is_nested()) {
+            return None;
+        }
+        let pair = key_pair(&call(function, vec![a.clone(), b.clone()]).ok()?, width)?;
+        Some(KeyPair { is_exact: false, ..pair })
+    })
+}
+
+/// The function and the operands of `a = b` or `a IS NOT DISTINCT FROM b`.
+fn equality(condition: &ScalarExpr) -> Option<(&'static str, &ScalarExpr, &ScalarExpr)> {
+    let ScalarExpr::Call { function: function @ ("=" | NULL_SAFE_EQUALS), args, .. } = condition else {
         return None;
     };
     let [a, b] = args.as_slice() else { return None };
+    Some((function, a, b))
+}
+
+fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
+    if matches!(condition, ScalarExpr::Call { function: "OR", .. }) {
+        return key_of_disjunction(condition, width);
+    }
+    let (function, a, b) = equality(condition)?;
     let (left, right) = match (side_of(a, width)?, side_of(b, width)?) {
         (0, 1) => (a, b),
         (1, 0) => (b, a),
@@ -189,7 +228,7 @@ fn key_pair(condition: &ScalarExpr, width: usize) -> Option<KeyPair> {
     };
     let data_type = left.data_type();
     let is_float = is_approximate(&data_type.kind);
-    let key = |expr: &ScalarExpr| match *function {
+    let key = |expr: &ScalarExpr| match function {
         // Adding zero turns -0.0 into 0.0. The residual condition rejects NaN.
         "=" if is_float => {
             call("+", vec![expr.clone(), cast(literal_int(0), data_type.clone(), false).ok()?]).ok()

@@ -88,6 +88,9 @@ const EQUALITIES: &[&str] = &[
     "a.x IS NOT DISTINCT FROM b.x",
     "a.s = b.s AND a.i + 1 = b.n AND a.id < b.id",
     "b.s IN ('1', '2') AND a.i = CAST(b.s AS INT)",
+    "(a.s = b.s OR (b.s IS NULL AND a.s IS NULL))",
+    "((a.x = b.x AND a.i = 1) OR (b.x = a.x AND b.d > 1))",
+    "((a.i = b.i AND a.n = b.n) OR (a.n IS NOT DISTINCT FROM b.n AND a.s < b.s))",
 ];
 
 const JOINS: &[&str] = &[
@@ -112,9 +115,23 @@ fn joins_on_computed_keys_match_nested_loops() {
 }
 
 #[test]
+fn a_disjunction_has_no_key_unless_every_branch_implies_it() {
+    let table = Table::new(2);
+    for condition in [
+        "a.i = b.i OR a.n = b.n",
+        "a.s = b.s OR a.s IS NULL",
+        "a.s = b.s OR (a.s IS NULL AND b.i IS NULL)",
+        "(a.i = b.i AND a.s = b.s) OR (a.i = b.i AND a.n = 1) OR a.s = b.s",
+        "a.x = b.x OR (a.x IS NULL AND b.x IS NULL)",
+    ] {
+        table.check(JOINS[0], condition);
+    }
+}
+
+#[test]
 fn lookup_and_temporal_joins_accept_computed_keys() {
     let table = Table::new(1);
-    for condition in &EQUALITIES[..5] {
+    for condition in EQUALITIES[..5].iter().chain(&EQUALITIES[11..]) {
         let lookup =
             format!("SELECT a.id, b.id FROM t a LEFT JOIN t FOR SYSTEM_TIME AS OF a.p b ON {condition}");
         let regular = format!("SELECT a.id, b.id FROM t a LEFT JOIN t b ON COALESCE({condition}, FALSE)");

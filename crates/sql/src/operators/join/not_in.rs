@@ -17,7 +17,7 @@ use crate::operators::keys::hash_columns;
 /// The hash of a value. NULL has none.
 pub(super) type ValueHash = Option<u64>;
 
-/// The hashes of a column. Equal integers of any width, and equal strings, have equal hashes.
+/// The hashes of a column. Equal integers of any width, and equal values of one type, have equal hashes.
 pub(super) fn value_hashes(column: &ArrayRef) -> OperatorResult<Vec<ValueHash>> {
     let mut hashes = Vec::new();
     hash_columns(std::slice::from_ref(column), column.len(), &mut hashes)?;
