@@ -189,6 +189,7 @@ MAINTAINED = [
     "SELECT id, s FROM (SELECT id, s, n FROM t ORDER BY n DESC NULLS LAST, id) AS wrapped LIMIT 3",
     "SELECT g, string_agg(id::text, ',') FROM (SELECT g, id FROM t ORDER BY s DESC, id) AS sorted GROUP BY 1",
     "SELECT id, rank() OVER w, dense_rank() OVER w, count(*) OVER w, row_number() OVER (ORDER BY id) FROM t WINDOW w AS (ORDER BY g) ORDER BY 1",
+    "SELECT count(*) FROM (SELECT id, lag(id) OVER (ORDER BY g) AS earlier FROM t) AS lagged WHERE earlier IS NULL OR earlier = id",
     "SELECT id, r FROM (SELECT id, dense_rank() OVER (ORDER BY g) AS r FROM t) AS ranked WHERE r <= 2 ORDER BY 1",
     "SELECT k, count(id) FROM generate_series(2, 4) k LEFT JOIN t ON g = k GROUP BY 1",
     "SELECT g, avg(i4), sum(i2) AS i2, date_trunc('month', max(tz)) FROM public.\"t\" GROUP BY g ORDER BY sum(i2)",

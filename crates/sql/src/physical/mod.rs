@@ -5,6 +5,7 @@
 //! has changed, a stateful operator finds its state by its [semantics](meaning). Identical subplans within a
 //! job are computed once, so each table is read once.
 
+mod coalesce;
 mod digest;
 pub(crate) mod distribution;
 mod event_time;
@@ -175,6 +176,7 @@ pub(crate) fn plan_sinks(
     let event_time = event_time::uses(sinks.iter().map(|sink| &sink.plan), EventTimeUse::None);
     let late_rows = event_time.values().any(|used_for| *used_for != EventTimeUse::None);
     let mut builder = Builder::new(graph, config, ctx, uses, event_time);
+    builder.amplified_aggregations = coalesce::amplified_aggregations(sinks.iter().map(|sink| &sink.plan));
     // A sink may commit partitions by their time.
     let commits = |sink: &SinkPlan| {
         sink.table
@@ -342,6 +344,8 @@ pub(crate) struct Builder<'a> {
     limit: Option<u64>,
     /// The limit on the rank of the operator that is planned next, which takes it.
     rank_limit: Option<rank_limit::RankLimit>,
+    /// See [`coalesce::amplified_aggregations`].
+    amplified_aggregations: BTreeSet<String>,
 }
 
 impl<'a> Builder<'a> {
@@ -374,6 +378,7 @@ impl<'a> Builder<'a> {
             listed: Vec::new(),
             limit: None,
             rank_limit: None,
+            amplified_aggregations: BTreeSet::new(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::digest::digest;
 use super::rank_limit::RankLimit;
 use super::stream::Stream;
 use super::{Builder, meaning};
@@ -32,7 +33,8 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
-        let (ttl, mini_batch) = (self.config.ttl(ttl), self.config.mini_batch);
+        let ttl = self.config.ttl(ttl);
+        let mini_batch = self.config.mini_batch || self.amplified_aggregations.contains(&digest(plan));
         let operator = move || GroupAggregate::new(spec.clone()).with_ttl(ttl).with_mini_batch(mini_batch);
         let node = self.node(plan, "GroupAggregate", move || Box::new(operator()));
         Ok(self.distribute(plan, vec![stream], node))

@@ -25,7 +25,13 @@ const QUERIES: &[&str] = &[
     "SELECT a.id FROM t a JOIN t b ON a.id = CAST(b.s AS INT)",
     "SELECT a.id FROM t a JOIN t b ON a.k = b.id AND a.ts BETWEEN b.ts AND b.ts + {size}",
     "SELECT a.id FROM t a JOIN t FOR SYSTEM_TIME AS OF a.p b ON b.few = 1 AND a.id = b.id + 1",
+    "SELECT a.id FROM t a JOIN t b ON a.s = b.s OR (a.s IS NULL AND b.s IS NULL)",
+    "SELECT a.id FROM t a JOIN t b ON (a.id = b.id AND a.few = 1) OR (b.id = a.id AND b.k > 9)",
     "SELECT id FROM t WHERE k IN (SELECT id FROM t)",
+    "SELECT id, id IN (SELECT k FROM t) v FROM t",
+    "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
+    "SELECT id FROM (SELECT id, id * 0.5 d FROM t) WHERE d NOT IN (SELECT id * 0.5 FROM t WHERE few = 1)",
+    "SELECT few FROM t INTERSECT ALL SELECT few FROM t WHERE k > 9",
     "SELECT id FROM t WHERE few IN (SELECT few FROM updates)",
     "SELECT id FROM t WHERE k NOT IN (SELECT id FROM updates)",
     "SELECT id FROM t WHERE s NOT IN (SELECT s FROM t WHERE few = 1)",
@@ -48,14 +54,29 @@ const QUERIES: &[&str] = &[
      PATTERN (A B) DEFINE B AS B.k > A.k)",
 ];
 
-/// One row per second.
-fn write_table(path: &Path, rows: u64) {
+/// These run on many small batches, which exposes work that is repeated for each batch.
+const BATCHED_QUERIES: &[&str] = &[
+    "SELECT AVG(CAST(k AS DOUBLE)) OVER (PARTITION BY few ORDER BY id ROWS BETWEEN 2 PRECEDING AND 1 FOLLOWING) v FROM t",
+    "SELECT LEAD(s, 2) OVER (ORDER BY k DESC, id) v FROM updates",
+    "SELECT LAG(id) OVER (PARTITION BY few ORDER BY k) v FROM t",
+    "SELECT SUM(k) OVER (PARTITION BY few ORDER BY id / 7) v FROM t",
+    "SELECT ROW_NUMBER() OVER (ORDER BY id / 7, id) v FROM t",
+    "SELECT id FROM (SELECT *, RANK() OVER (ORDER BY few) r FROM t) WHERE r <= 3",
+    "SELECT id FROM (SELECT *, DENSE_RANK() OVER (ORDER BY few) r FROM updates) WHERE r <= 3",
+];
+const SMALL_BATCH_ROWS: u64 = 20;
+
+/// One row per second. A batch holds rows of one file only.
+fn write_table(directory: &Path, rows: u64, rows_per_file: u64) {
     let (mut random, mut text) = (Random(7), String::new());
+    std::fs::create_dir(directory).unwrap();
     for id in 0..rows {
         let (k, few, ts) = (random.below(rows / 2), random.below(2), at(id as i64 * 1000).replace('T', " "));
         writeln!(text, "{id},{k},{few},{id},{ts}").unwrap();
+        if (id + 1) % rows_per_file == 0 || id + 1 == rows {
+            std::fs::write(directory.join(format!("{id:06}.csv")), std::mem::take(&mut text)).unwrap();
+        }
     }
-    std::fs::write(path, text).unwrap();
 }
 
 fn steps_of(path: &Path, rows: u64, query: &str) -> u64 {
@@ -75,12 +96,12 @@ fn steps_of(path: &Path, rows: u64, query: &str) -> u64 {
     steps() - before
 }
 
-fn check_all() {
+fn check_growth(queries: &[&str], rows_per_file: u64) {
     let directory = tempfile::tempdir().unwrap();
-    let tables = [ROWS, FACTOR * ROWS].map(|rows| (directory.path().join(format!("{rows}.csv")), rows));
-    tables.iter().for_each(|(path, rows)| write_table(path, *rows));
+    let tables = [ROWS, FACTOR * ROWS].map(|rows| (directory.path().join(rows.to_string()), rows));
+    tables.iter().for_each(|(path, rows)| write_table(path, *rows, rows_per_file));
     let mut superlinear = String::new();
-    for query in QUERIES {
+    for query in queries {
         let [small, large] = tables.each_ref().map(|(path, rows)| steps_of(path, *rows, query));
         assert!(small >= ROWS / 2, "only {small} steps were counted in {query}");
         // A logarithmic factor passes.
@@ -89,10 +110,17 @@ fn check_all() {
         }
     }
     assert!(superlinear.is_empty(), "{superlinear}");
+}
 
-    let (path, rows) = &tables[0];
+fn check_all() {
+    check_growth(QUERIES, u64::MAX);
+    check_growth(BATCHED_QUERIES, SMALL_BATCH_ROWS);
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("t");
+    write_table(&path, ROWS, u64::MAX);
     let three = "SELECT JSON_VALUE(s, '$.a') a, JSON_VALUE(s, '$.b') b, JSON_EXISTS(s, '$[0]') c FROM t";
-    assert_eq!(steps_of(path, *rows, three), *rows, "each row is parsed once");
+    assert_eq!(steps_of(&path, ROWS, three), ROWS, "each row is parsed once");
 }
 
 #[test]

@@ -1,0 +1,37 @@
+//! Finds the aggregations that emit one net change per batch even without `table.exec.mini-batch.enabled`.
+//!
+//! In `x > (SELECT AVG(x) FROM t)`, each update of the average retracts and repeats the join with all rows of the
+//! other input. `INTERSECT ALL` and `EXCEPT ALL` likewise repeat all copies of a row for each update of its count.
+//!
+//! Invariant: an aggregation whose changelog has any other consumer is left as it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::digest::digest;
+use crate::expr::ScalarExpr;
+use crate::plan::join::classify;
+use crate::plan::join_keys::computed_keys;
+use crate::plan::{Node, Plan};
+
+/// The digests of the aggregations whose updates are amplified by all their consumers.
+pub(super) fn amplified_aggregations<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> BTreeSet<String> {
+    let mut found = BTreeMap::new();
+    plans.into_iter().for_each(|plan| visit(plan, false, &mut found));
+    found.into_iter().filter(|(_, is_amplified)| *is_amplified).map(|(digest, _)| digest).collect()
+}
+
+fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
+    let amplifies = match &plan.node {
+        Node::Aggregate { .. } => {
+            *found.entry(digest(plan)).or_insert(true) &= is_amplified;
+            false
+        }
+        Node::Calc { filter: None, .. } => is_amplified,
+        Node::Join { .. } => {
+            classify(plan).is_some_and(|join| join.left_keys.is_empty()) && computed_keys(plan).is_none()
+        }
+        Node::Unnest { collection: ScalarExpr::Call { function: "$REPEATED", .. }, .. } => true,
+        _ => false,
+    };
+    plan.inputs().into_iter().for_each(|input| visit(input, amplifies, found));
+}
