@@ -7,7 +7,7 @@
 //! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over its
 //! frame. A batch updates each result at most once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,7 @@ const OUTPUT_ROWS: usize = 8192;
 const FIRST_ARRIVAL: i64 = 1 << 32;
 /// Approximate size of a row's tree entry, including its sort key.
 const SORTED_ENTRY_BYTES: usize = 128;
+const CONTENT_ENTRY_BYTES: usize = 56;
 
 /// Operator that keeps the results of an OVER aggregation up to date.
 pub type SortedOver = KeyedOperator<SortedOverState>;
@@ -65,6 +66,9 @@ pub struct SortedOverState {
     held: KeyedRows,
     /// By key.
     sorted: Vec<Partition>,
+    /// The content hash and the sequence number of each row, so that a retraction need not search its peers.
+    /// Empty for insert-only input.
+    by_content: BTreeSet<(u128, i64)>,
     /// Of all rows of each key.
     aggregates: Aggregates,
     converter: Option<RowConverter>,
@@ -158,6 +162,7 @@ impl SortedOverState {
             keys: no_keys(),
             held: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
             sorted: Vec::new(),
+            by_content: BTreeSet::new(),
             aggregates: Aggregates::default(),
             calls: spec.aggregates.clone(),
             recomputed: None,
@@ -257,13 +262,15 @@ impl SortedOverState {
                 self.arrivals += 1;
                 let position = (order, self.arrivals);
                 partition.insert(position.clone(), (slot, content));
+                self.by_content.extend(self.changelog.then_some((content, self.arrivals)));
                 edits.push(Edit { key, position, slot, is_insert: true });
                 continue;
             }
-            let mut peers = partition.range((order.clone(), i64::MIN)..=(order, i64::MAX));
-            if let Some((position, (slot, _))) = peers.find(|(_, (_, stored))| *stored == content) {
-                let (position, slot) = (position.clone(), *slot);
-                partition.remove(&position);
+            let oldest = self.by_content.range((content, i64::MIN)..=(content, i64::MAX)).next().copied();
+            if let Some((position, (slot, _))) =
+                oldest.and_then(|(_, arrival)| partition.remove_entry(&(order, arrival)))
+            {
+                self.by_content.remove(&(content, position.1));
                 edits.push(Edit { key, position, slot, is_insert: false });
             }
         }
@@ -374,7 +381,7 @@ impl KeyedLogic for SortedOverState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.keys = GroupTable::new(&key_types(&self.held.columns, &self.held.keys))?;
-        self.sorted = Vec::new();
+        (self.sorted, self.by_content) = Default::default();
         self.aggregates = Aggregates::new(&self.calls, false)?;
         if self.converter.is_none() {
             let fields = self.order.iter().map(|&SortKey { column, descending, nulls_first }| {
@@ -408,6 +415,7 @@ impl KeyedLogic for SortedOverState {
             + vector_bytes(&self.sorted, keys)
             + self.held.bytes()
             + self.held.rows.len() * SORTED_ENTRY_BYTES
+            + self.by_content.len() * CONTENT_ENTRY_BYTES
             + self.aggregates.bytes(keys)
     }
 
@@ -440,6 +448,7 @@ impl KeyedLogic for SortedOverState {
             let place = (order.of(row).into(), i64::from(places[row]));
             let content = content.get(row).copied().unwrap_or_default();
             self.sorted[keys[row] as usize].insert(place, (slot, content));
+            self.by_content.extend(self.changelog.then_some((content, i64::from(places[row]))));
         }
         if self.recomputed.is_some() {
             return Ok(());
@@ -460,7 +469,10 @@ impl KeyedLogic for SortedOverState {
         self.aggregates.grow(self.keys.capacity());
         for id in ids {
             let rows = std::mem::take(&mut self.sorted[*id as usize]);
-            rows.values().for_each(|(slot, _)| self.held.rows.remove(*slot));
+            for ((_, arrival), (slot, content)) in rows {
+                self.held.rows.remove(slot);
+                self.by_content.remove(&(content, arrival));
+            }
             self.aggregates.reset(*id);
         }
         self.keys.remove_all(ids);
@@ -478,6 +490,8 @@ impl KeyedLogic for SortedOverState {
         self.aggregates.grow(self.sorted.len());
         self.aggregates.renumber(keys)?;
         keys.apply(&mut self.sorted);
+        let rows = self.sorted.iter().filter(|_| self.changelog).flatten();
+        self.by_content = rows.map(|((_, arrival), (_, content))| (*content, *arrival)).collect();
         let slots = self.sorted.iter_mut().flat_map(BTreeMap::values_mut).map(|(slot, _)| slot);
         self.held.rows.keep(slots).map(drop)
     }
