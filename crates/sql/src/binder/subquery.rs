@@ -16,8 +16,8 @@ use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
 use crate::plan::correlated::{
-    DecorrelatedPlan, EmptyGroup, Requirements, as_correlated, attached, computed_row, decorrelate, entered,
-    equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
+    DecorrelatedPlan, EmptyGroup, OUTER_PREFIX, Requirements, as_correlated, attached, computed_row,
+    decorrelate, entered, equalities, has_one_row, is_correlated, is_correlated_plan, is_null_literal,
 };
 use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, all_columns, column};
@@ -364,7 +364,7 @@ fn grouped(
     let first = aggregates.len();
     let order = aggregates.into_iter().chain(keys);
     let projection = order.map(|at| column(&plan.schema, at)).collect::<Vec<_>>();
-    let names = (0..projection.len()).map(|at| format!("$outer{at}")).collect();
+    let names = (0..projection.len()).map(|at| format!("{OUTER_PREFIX}{at}")).collect();
     let plan = plan.calc(None, projection, names);
     let on = outer.into_iter().enumerate();
     let on = on.map(|(at, outer)| apply("=", vec![column(&plan.schema, first + at), outer], span));

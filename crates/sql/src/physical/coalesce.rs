@@ -1,7 +1,8 @@
 //! Finds the aggregations that emit one net change per batch even without `table.exec.mini-batch.enabled`.
 //!
 //! In `x > (SELECT AVG(x) FROM t)`, each update of the average retracts and repeats the join with all rows of the
-//! other input. `INTERSECT ALL` and `EXCEPT ALL` likewise repeat all copies of a row for each update of its count.
+//! other input; in a correlated subquery, with all rows of its key.
+//! `INTERSECT ALL` and `EXCEPT ALL` likewise repeat all copies of a row for each update of its count.
 //!
 //! Invariant: an aggregation whose changelog has any other consumer is left as it is.
 
@@ -9,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::digest::digest;
 use crate::expr::ScalarExpr;
+use crate::plan::correlated::OUTER_PREFIX;
 use crate::plan::join::classify;
 use crate::plan::join_keys::computed_keys;
+use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan};
 
 /// The digests of the aggregations whose updates are amplified by all their consumers.
@@ -20,6 +23,10 @@ pub(super) fn amplified_aggregations<'a>(plans: impl IntoIterator<Item = &'a Pla
     found.into_iter().filter(|(_, is_amplified)| *is_amplified).map(|(digest, _)| digest).collect()
 }
 
+fn is_subquery(plan: &Plan) -> bool {
+    plan.schema.iter().any(|column| column.name.starts_with(OUTER_PREFIX))
+}
+
 fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
     let amplifies = match &plan.node {
         Node::Aggregate { .. } => {
@@ -27,6 +34,10 @@ fn visit(plan: &Plan, is_amplified: bool, found: &mut BTreeMap<String, bool>) {
             false
         }
         Node::Calc { filter: None, .. } => is_amplified,
+        Node::Join { left, right, kind: JoinKind::Left, .. } if is_subquery(right) => {
+            visit(left, false, found);
+            return visit(right, true, found);
+        }
         Node::Join { .. } => {
             classify(plan).is_some_and(|join| join.left_keys.is_empty()) && computed_keys(plan).is_none()
         }

@@ -29,6 +29,8 @@ const QUERIES: &[&str] = &[
     "SELECT a.id FROM t a JOIN t b ON (a.id = b.id AND a.few = 1) OR (b.id = a.id AND b.k > 9)",
     "SELECT id FROM t WHERE k IN (SELECT id FROM t)",
     "SELECT id, id IN (SELECT k FROM t) v FROM t",
+    "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
+    "SELECT id, (SELECT COUNT(*) FROM t b WHERE b.few = a.few) v FROM t a",
     "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
     "SELECT id FROM (SELECT id, id * 0.5 d FROM t) WHERE d NOT IN (SELECT id * 0.5 FROM t WHERE few = 1)",
     "SELECT few FROM t INTERSECT ALL SELECT few FROM t WHERE k > 9",
@@ -58,6 +60,7 @@ const QUERIES: &[&str] = &[
 const BATCHED_QUERIES: &[&str] = &[
     "SELECT AVG(CAST(k AS DOUBLE)) OVER (PARTITION BY few ORDER BY id ROWS BETWEEN 2 PRECEDING AND 1 FOLLOWING) v FROM t",
     "SELECT LEAD(s, 2) OVER (ORDER BY k DESC, id) v FROM updates",
+    "SELECT LEAD(id) OVER (ORDER BY few) v FROM updates",
     "SELECT LAG(id) OVER (PARTITION BY few ORDER BY k) v FROM t",
     "SELECT SUM(k) OVER (PARTITION BY few ORDER BY id / 7) v FROM t",
     "SELECT ROW_NUMBER() OVER (ORDER BY id / 7, id) v FROM t",

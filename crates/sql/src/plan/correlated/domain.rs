@@ -36,7 +36,9 @@ impl<'a> Domain<'a> {
     pub(super) fn schema(&self) -> Schema {
         let of_left = self.columns.iter().map(|at| &self.left.schema[*at]);
         of_left
-            .map(|column| Column::new(format!("$outer_{}", column.name), column.data_type.clone()))
+            .map(|column| {
+                Column::new(format!("{}_{}", super::OUTER_PREFIX, column.name), column.data_type.clone())
+            })
             .collect()
     }
 

@@ -31,6 +31,9 @@ use super::{Node, Plan, column};
 use crate::error::SqlError;
 use crate::expr::{EvalContext, FunctionError, ScalarExpr};
 
+/// The prefix of the columns that exist to join a subquery with its outer query.
+pub(crate) const OUTER_PREFIX: &str = "$outer";
+
 /// A subquery plan without correlated references, and the conditions that join it to the outer query.
 pub(crate) struct DecorrelatedPlan {
     pub(crate) plan: Plan,

@@ -170,7 +170,7 @@ impl Decorrelator<'_> {
                 for needed in on.iter().flat_map(ScalarExpr::columns) {
                     positions.entry(needed).or_insert_with(|| {
                         projection.push(column(&input.plan.schema, needed));
-                        names.push(format!("$outer{}", projection.len()));
+                        names.push(format!("{}{}", super::OUTER_PREFIX, projection.len()));
                         projection.len() - 1
                     });
                 }
