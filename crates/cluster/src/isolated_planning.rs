@@ -149,9 +149,9 @@ mod tests {
     use super::*;
 
     /// Does what a job's name says.
-    struct Odd(Mutex<Receiver<()>>);
+    struct ScriptedPlanner(Mutex<Receiver<()>>);
 
-    impl Planner for Odd {
+    impl Planner for ScriptedPlanner {
         fn plan(&self, spec: &JobSpec) -> Result<JobPlan, PlanError> {
             match spec.name.as_str() {
                 "panic" => panic!("at the {}", "disco"),
@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn a_planner_that_panics_or_hangs_takes_nobody_along() {
         let (go_on, waits) = channel();
-        let mut aside = IsolatedPlanner::patient(Arc::new(Odd(Mutex::new(waits))), PLANNING_TIMEOUT);
+        let mut aside =
+            IsolatedPlanner::patient(Arc::new(ScriptedPlanner(Mutex::new(waits))), PLANNING_TIMEOUT);
         let plan = |aside: &IsolatedPlanner, name: &str| {
             let planned = aside.plan(&JobSpec { name: name.into(), ..JobSpec::default() });
             let error = planned.err().expect("there is no plan");

@@ -38,9 +38,9 @@ mod tests {
     use crate::StreamExecutionEnvironment;
 
     #[derive(Clone, Default)]
-    struct Noted(Rc<RefCell<Vec<(String, usize)>>>);
+    struct RecordingExecutor(Rc<RefCell<Vec<(String, usize)>>>);
 
-    impl PipelineExecutor for Noted {
+    impl PipelineExecutor for RecordingExecutor {
         fn execute(&self, job: StreamGraph) -> Result<JobStatus, Error> {
             self.0.borrow_mut().push((job.name, job.graph.vertices.len()));
             Ok(JobStatus::Suspended)
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn an_executor_is_given_what_can_run_elsewhere_and_nothing_else() {
-        let noted = Noted::default();
+        let noted = RecordingExecutor::default();
         let env = StreamExecutionEnvironment::new();
         env.set_executor(noted.clone());
         env.from_sequence(0, 3).discard();

@@ -48,7 +48,7 @@ pub(crate) enum ValueContext {
 
 /// The timestamp format of a JSON file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Times {
+pub(crate) enum JsonTimestampFormat {
     /// All in one of the forms of Flink.
     As(TimestampFormat),
     /// Each in its own, or with an offset.
@@ -142,13 +142,13 @@ impl TypeCandidates {
     }
 
     /// The type of a column of JSON whose times are written so.
-    pub(crate) fn json_type(&self, times: Times) -> DataType {
+    pub(crate) fn json_type(&self, times: JsonTimestampFormat) -> DataType {
         match times {
-            Times::As(format) => self.data_type(format),
-            Times::Any if self.any && self.any_form != 0 => {
+            JsonTimestampFormat::As(format) => self.data_type(format),
+            JsonTimestampFormat::Any if self.any && self.any_form != 0 => {
                 Self { types: self.any_form, ..self.clone() }.data_type(TimestampFormat::Sql)
             }
-            Times::Any => self.data_type(TimestampFormat::Sql),
+            JsonTimestampFormat::Any => self.data_type(TimestampFormat::Sql),
         }
     }
 
@@ -471,9 +471,9 @@ mod tests {
             seen.add(text.as_bytes(), place);
             let [_, iso, any] = seen.times();
             let times = match (iso, any) {
-                (true, _) => Times::As(TimestampFormat::Iso8601),
-                (_, true) => Times::Any,
-                _ => Times::As(TimestampFormat::Sql),
+                (true, _) => JsonTimestampFormat::As(TimestampFormat::Iso8601),
+                (_, true) => JsonTimestampFormat::Any,
+                _ => JsonTimestampFormat::As(TimestampFormat::Sql),
             };
             seen.json_type(times).to_string()
         };

@@ -28,9 +28,9 @@ fn a_text_is_the_same_however_it_was_saved() {
 }
 
 /// Gives one byte at a time.
-struct Slowly<'a>(&'a [u8]);
+struct OneByteReader<'a>(&'a [u8]);
 
-impl Read for Slowly<'_> {
+impl Read for OneByteReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         let most = into.len().min(1);
         self.0.read(&mut into[..most])
@@ -42,7 +42,7 @@ fn characters_come_whole_out_of_any_portions() {
     let bytes = utf16("a🦀é", false, u16::to_le_bytes);
     let read = |bytes: &[u8]| {
         let mut text = String::new();
-        Utf16Reader::new(Slowly(bytes), Encoding::Utf16Le).read_to_string(&mut text).expect("text");
+        Utf16Reader::new(OneByteReader(bytes), Encoding::Utf16Le).read_to_string(&mut text).expect("text");
         text
     };
     assert_eq!(read(&bytes), "a🦀é");

@@ -10,13 +10,13 @@ fn place_of(key: i64) -> u64 {
 }
 
 /// Rows as they are, and as they should be.
-struct Both {
+struct RowsWithModel {
     spilled: SpilledRows,
     expected: BTreeMap<i64, Vec<u8>>,
     memory: usize,
 }
 
-impl Both {
+impl RowsWithModel {
     fn new(memory: usize) -> Self {
         Self { spilled: SpilledRows::new(&std::env::temp_dir(), false), expected: BTreeMap::new(), memory }
     }
@@ -72,7 +72,7 @@ impl Both {
 fn rows_come_back_once_whatever_was_merged_meanwhile() {
     // With filters, and without.
     for memory in [1 << 30, 0] {
-        let mut both = Both::new(memory);
+        let mut both = RowsWithModel::new(memory);
         let mut random = 7u64;
         let mut next = |below: i64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -121,7 +121,7 @@ fn a_place_is_taken_out_of_the_latest_run_that_has_it_or_of_all_that_are_being_m
 
 #[test]
 fn key_groups_that_go_take_their_rows_along() {
-    let mut both = Both::new(0);
+    let mut both = RowsWithModel::new(0);
     both.add(0..9_000, "a");
     both.add(9_000..10_000, "b");
     both.spilled.retain(&(10..40)).expect("readable");
@@ -142,7 +142,7 @@ fn what_cannot_be_kept_is_told_with_what_helps() {
 
 #[test]
 fn runs_that_cannot_be_merged_keep_their_rows() {
-    let mut both = Both::new(0);
+    let mut both = RowsWithModel::new(0);
     both.add(0..1_000, "a");
     both.add(1_000..2_000, "b");
     let from = both.spilled.runs.iter().map(|kept| kept.run.clone()).collect();
@@ -172,7 +172,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
 #[test]
 fn filters_have_a_part_of_the_memory_together() {
     let part = BloomFilter::bytes_for(10_000) * 5 / 2;
-    let mut both = Both::new(part * FILTER_MEMORY_DIVISOR);
+    let mut both = RowsWithModel::new(part * FILTER_MEMORY_DIVISOR);
     for run in 0..5 {
         both.add(run * 10_000..(run + 1) * 10_000, "a");
         let filters: Vec<usize> = both.spilled.runs.iter().map(|kept| kept.run.filter().bytes()).collect();
@@ -187,9 +187,10 @@ fn filters_have_a_part_of_the_memory_together() {
 
 #[test]
 fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merged() {
-    let mut both = Both::new(1 << 30);
-    let add =
-        |both: &mut Both, run: usize| both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a");
+    let mut both = RowsWithModel::new(1 << 30);
+    let add = |both: &mut RowsWithModel, run: usize| {
+        both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a")
+    };
     (1..MERGE_FAN_IN).for_each(|run| add(&mut both, run));
     let (before, snapshot) = (both.spilled.bytes(), both.spilled.snapshot(None));
     add(&mut both, MERGE_FAN_IN);
@@ -223,7 +224,7 @@ fn a_merge_counts_before_it_begins() {
 
 #[test]
 fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
-    let (mut both, each) = (Both::new(1 << 30), MAX_MARKED_ROWS as i64 / 4);
+    let (mut both, each) = (RowsWithModel::new(1 << 30), MAX_MARKED_ROWS as i64 / 4);
     (0..MERGE_FAN_IN as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
     both.take(0..5 * each);
     both.add(0..each, "b");
@@ -256,7 +257,7 @@ fn runs_of_about_one_size_are_merged() {
 
 #[test]
 fn a_damaged_block_is_found_when_it_is_read() {
-    let mut both = Both::new(0);
+    let mut both = RowsWithModel::new(0);
     both.add(0..5_000, "a");
     let run = &both.spilled.runs[0].run;
     run.file().corrupt(run.file_bytes() / 2);
@@ -301,8 +302,9 @@ fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
 #[test]
 fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors() {
     let directory = tempfile::tempdir().expect("a directory");
-    let pane = |_| Both { spilled: SpilledRows::new(directory.path(), false), ..Both::new(0) };
-    let (mut panes, mut snapshots): (Vec<Both>, _) = ((0..300).map(pane).collect(), Vec::new());
+    let pane =
+        |_| RowsWithModel { spilled: SpilledRows::new(directory.path(), false), ..RowsWithModel::new(0) };
+    let (mut panes, mut snapshots): (Vec<RowsWithModel>, _) = ((0..300).map(pane).collect(), Vec::new());
     for run in 0..=MERGE_FAN_IN as i64 {
         for (number, pane) in panes.iter_mut().enumerate() {
             pane.add(run * 5..(run + 1) * 5, &number.to_string());
@@ -314,5 +316,5 @@ fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors()
     assert_eq!(paths.filter(|path| path.starts_with(directory.path())).count(), directory::MAX_FILES);
     drop(snapshots);
     panes.truncate(150);
-    panes.iter().for_each(Both::check);
+    panes.iter().for_each(RowsWithModel::check);
 }

@@ -25,7 +25,7 @@ use crate::task_input::{FromPorts, FromTwo, Upstream, fuse};
 pub(super) type Route<B> = Arc<dyn Fn(&B) -> OperatorResult<Option<u64>>>;
 
 /// The operators and input routing of a harness.
-pub(super) struct Harnessed<B, O> {
+pub(super) struct HarnessOperators<B, O> {
     pub(super) uid: String,
     pub(super) factory: OperatorFactory<B, Records<O>>,
     pub(super) inputs: usize,
@@ -105,7 +105,7 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
         let route = Arc::new(route(&stream.pipeline.begin().upstreams));
         let OperatorNode { uid, factory, .. } = operators(stream, &["input"])?;
         Self::open(
-            Harnessed { uid, factory, inputs: 1, route },
+            HarnessOperators { uid, factory, inputs: 1, route },
             &HarnessSnapshot::default(),
             0,
             1,
@@ -161,7 +161,7 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
         });
         let OperatorNode { uid, factory, .. } = operators(stream, &["first", "second"])?;
         Self::open(
-            Harnessed { uid, factory, inputs: 2, route },
+            HarnessOperators { uid, factory, inputs: 2, route },
             &HarnessSnapshot::default(),
             0,
             1,

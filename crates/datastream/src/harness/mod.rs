@@ -99,13 +99,13 @@ pub struct OperatorHarness<B, O> {
 
 impl<B: Feed, O: Data> OperatorHarness<B, O> {
     fn open(
-        operator: input::Harnessed<B, O>,
+        operator: input::HarnessOperators<B, O>,
         snapshot: &HarnessSnapshot,
         subtask: usize,
         parallelism: usize,
         (now_ms, memory): (Timestamp, Arc<StateMemory>),
     ) -> Result<Self, Error> {
-        let input::Harnessed { uid, factory, inputs, route } = operator;
+        let input::HarnessOperators { uid, factory, inputs, route } = operator;
         checked_range(subtask, parallelism)?;
         let clock = Arc::new(ManualClock::new(now_ms));
         let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
@@ -136,7 +136,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         subtask: usize,
         parallelism: usize,
     ) -> Result<Self, Error> {
-        let operator = input::Harnessed {
+        let operator = input::HarnessOperators {
             uid: self.uid.clone(),
             factory: self.factory.clone(),
             inputs: self.inputs.len(),

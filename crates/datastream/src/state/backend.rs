@@ -21,7 +21,7 @@ use super::slots::{KeySlot, Keys};
 use super::spill::{MAX_LOAD_KEYS, Spillable, Spiller, decode_key, entry_of};
 use super::table::{Restore, Table};
 use super::timers::{TIMER, TimeDomain, Timers};
-use super::ttl::{Lifetimes, StateDescriptor};
+use super::ttl::{ExpiryGranularity, StateDescriptor};
 use crate::Data;
 use crate::key::{CurrentKey, Key};
 
@@ -139,7 +139,7 @@ impl<K: Key + Sync> StateBackend<K> {
     }
 
     /// Adds a state, with what the checkpoint has of it.
-    pub(crate) fn register<V: Data, L: Lifetimes<V>>(
+    pub(crate) fn register<V: Data, L: ExpiryGranularity<V>>(
         &mut self,
         kind: &str,
         descriptor: impl Into<StateDescriptor>,

@@ -22,7 +22,7 @@ const TYPES: (&str, &str) = ("$types", "types v1");
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Layout {
     text: String,
-    pieces: Vec<Piece>,
+    pieces: Vec<LayoutToken>,
     /// Fingerprints that do not say all, with their schemas.
     unsaid: Vec<(String, Schema)>,
     /// A fingerprint covers only part of its type, which can therefore change under the same text.
@@ -30,7 +30,7 @@ pub(crate) struct Layout {
 }
 
 #[derive(Debug, Clone)]
-enum Piece {
+enum LayoutToken {
     Words(String),
     Type,
 }
@@ -46,7 +46,7 @@ impl Layout {
     /// Adds words.
     pub(crate) fn words(mut self, words: &str) -> Self {
         self.text.push_str(words);
-        self.pieces.push(Piece::Words(words.to_owned()));
+        self.pieces.push(LayoutToken::Words(words.to_owned()));
         self
     }
 
@@ -55,7 +55,7 @@ impl Layout {
         let (text, is_whole) = describe::<T>();
         self.is_partial |= !is_whole;
         self.text.push_str(&text);
-        self.pieces.push(Piece::Type);
+        self.pieces.push(LayoutToken::Type);
         if let Some(schema) = schema::<T>()
             && parse(&text).is_none_or(|(said, rest)| said != schema || !rest.is_empty())
         {
@@ -122,8 +122,8 @@ impl Layout {
         let (mut rest, mut schemas) = (written, Vec::new());
         for piece in &self.pieces {
             match piece {
-                Piece::Words(words) => rest = rest.strip_prefix(words.as_str())?,
-                Piece::Type => {
+                LayoutToken::Words(words) => rest = rest.strip_prefix(words.as_str())?,
+                LayoutToken::Type => {
                     let named = known.iter().filter(|(text, _)| rest.starts_with(text.as_str()));
                     let (schema, after) = match named.max_by_key(|(text, _)| text.len()) {
                         Some((text, schema)) => {

@@ -20,10 +20,12 @@ use crate::state::layout::StateDecoder;
 use crate::state::migration::Migration;
 use crate::state::slots::{KeySlot, Keys, Slots};
 use crate::state::spill::{ExpiryFilter, SpillBatch, decode, heap_bytes};
-use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, WholeValueExpiry};
+use crate::state::ttl::{
+    Expiry, ExpiryGranularity, StateTtlConfig, StateVisibility, UpdateType, WholeValueExpiry,
+};
 
 /// A column of values, shared by its handle and the backend.
-pub(crate) struct Table<V, L: Lifetimes<V> = WholeValueExpiry> {
+pub(crate) struct Table<V, L: ExpiryGranularity<V> = WholeValueExpiry> {
     values: RefCell<Vec<Option<V>>>,
     slots: Rc<Slots>,
     ttl: Option<StateTtlConfig>,
@@ -33,7 +35,7 @@ pub(crate) struct Table<V, L: Lifetimes<V> = WholeValueExpiry> {
 /// The stamps of a value being updated, the current time and the TTL configuration, or `None` without a TTL.
 pub(crate) type TtlUpdate<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
 
-impl<V, L: Lifetimes<V>> Table<V, L> {
+impl<V, L: ExpiryGranularity<V>> Table<V, L> {
     pub(crate) fn new(slots: Rc<Slots>, ttl: Option<StateTtlConfig>) -> Self {
         Self { values: RefCell::new(Vec::new()), slots, ttl, stamps: RefCell::new(Vec::new()) }
     }
@@ -199,9 +201,9 @@ pub(crate) struct Restore<'a> {
 }
 
 /// A restored value with its stamps. They are `None` if it has none, or its TTL restarts.
-pub(crate) type Restored<V, L> = (V, Option<<L as Lifetimes<V>>::Stamps>);
+pub(crate) type Restored<V, L> = (V, Option<<L as ExpiryGranularity<V>>::Stamps>);
 
-impl<V: Data, L: Lifetimes<V>> Table<V, L> {
+impl<V: Data, L: ExpiryGranularity<V>> Table<V, L> {
     /// The keys of one frame of a checkpoint, with their values.
     pub(crate) fn entries<K: Key>(
         &self,
@@ -282,7 +284,7 @@ pub(crate) trait AnyTable<K> {
     fn unexpired(&self) -> Option<ExpiryFilter>;
 }
 
-impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
+impl<K: Key, V: Data, L: ExpiryGranularity<V>> AnyTable<K> for Table<V, L> {
     fn as_any(&self) -> &dyn Any {
         self
     }

@@ -178,7 +178,7 @@ impl Expiry {
 }
 
 /// Defines which parts of a `V` expire individually.
-pub(crate) trait Lifetimes<V>: 'static {
+pub(crate) trait ExpiryGranularity<V>: 'static {
     /// The stamps of one value.
     type Stamps: Data + Default;
 
@@ -209,7 +209,7 @@ pub(crate) trait Lifetimes<V>: 'static {
 /// The whole value expires at once.
 pub(crate) struct WholeValueExpiry;
 
-impl<V> Lifetimes<V> for WholeValueExpiry {
+impl<V> ExpiryGranularity<V> for WholeValueExpiry {
     type Stamps = Timestamp;
 
     fn stamp(_: &V, now: Timestamp) -> Timestamp {
@@ -238,7 +238,7 @@ impl<V> Lifetimes<V> for WholeValueExpiry {
 /// List elements expire individually.
 pub(crate) struct Elements;
 
-impl<V: Data> Lifetimes<Vec<V>> for Elements {
+impl<V: Data> ExpiryGranularity<Vec<V>> for Elements {
     type Stamps = Vec<Timestamp>;
 
     fn stamp(list: &Vec<V>, now: Timestamp) -> Vec<Timestamp> {
@@ -255,7 +255,7 @@ impl<V: Data> Lifetimes<Vec<V>> for Elements {
     }
 
     fn renew(stamps: &mut Vec<Timestamp>, expiry: Expiry) {
-        stamps.iter_mut().for_each(|stamp| <WholeValueExpiry as Lifetimes<V>>::renew(stamp, expiry));
+        stamps.iter_mut().for_each(|stamp| <WholeValueExpiry as ExpiryGranularity<V>>::renew(stamp, expiry));
     }
 
     fn last(stamps: &Vec<Timestamp>) -> Timestamp {
@@ -270,7 +270,7 @@ impl<V: Data> Lifetimes<Vec<V>> for Elements {
 /// Map entries expire individually.
 pub(crate) struct Entries;
 
-impl<K, V, H> Lifetimes<HashMap<K, V, H>> for Entries
+impl<K, V, H> ExpiryGranularity<HashMap<K, V, H>> for Entries
 where
     K: Data + Eq + Hash,
     V: Data,
@@ -294,7 +294,9 @@ where
     }
 
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry) {
-        stamps.values_mut().for_each(|stamp| <WholeValueExpiry as Lifetimes<V>>::renew(stamp, expiry));
+        stamps
+            .values_mut()
+            .for_each(|stamp| <WholeValueExpiry as ExpiryGranularity<V>>::renew(stamp, expiry));
     }
 
     fn last(stamps: &Self::Stamps) -> Timestamp {

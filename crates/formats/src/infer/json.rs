@@ -4,7 +4,7 @@ use streamkeeper_types::text::time::TimestampFormat;
 
 use super::{InferredFormat, Sample};
 use crate::json::Shape;
-use crate::value_types::Times;
+use crate::value_types::JsonTimestampFormat;
 
 /// Infers the schema from the samples, and from up to `scan_budget` bytes of their files.
 pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<InferredFormat, String> {
@@ -30,9 +30,9 @@ pub(super) fn infer(samples: &[Sample], mut scan_budget: u64) -> Result<Inferred
     }
     let mut options = vec![("format", "json".to_owned())];
     let times = match times {
-        Times::As(TimestampFormat::Sql) => None,
-        Times::As(TimestampFormat::Iso8601) => Some("ISO-8601"),
-        Times::Any => Some("ANY"),
+        JsonTimestampFormat::As(TimestampFormat::Sql) => None,
+        JsonTimestampFormat::As(TimestampFormat::Iso8601) => Some("ISO-8601"),
+        JsonTimestampFormat::Any => Some("ANY"),
     };
     options.extend(times.map(|times| ("json.timestamp-format.standard", times.to_owned())));
     if multi_line {

@@ -8,7 +8,7 @@ use super::fast::FastPath;
 use super::parser::Parser;
 use super::{JsonOptions, advice};
 use crate::codec::ParseWarnings;
-use crate::value_types::{Times, TypeCandidates, ValueContext};
+use crate::value_types::{JsonTimestampFormat, TypeCandidates, ValueContext};
 
 /// An object with more field names than this uses data as names, and is kept as text.
 const MAX_FIELDS: usize = 1_000;
@@ -156,12 +156,12 @@ impl Shape {
     }
 
     /// How the columns with times write them: in one of Flink's forms if that is all of them.
-    pub(crate) fn times(&self) -> Times {
+    pub(crate) fn times(&self) -> JsonTimestampFormat {
         let [sql, iso, any] = self.count_times();
         match (sql.max(iso) < any, iso > sql) {
-            (true, _) => Times::Any,
-            (_, true) => Times::As(TimestampFormat::Iso8601),
-            _ => Times::As(TimestampFormat::Sql),
+            (true, _) => JsonTimestampFormat::Any,
+            (_, true) => JsonTimestampFormat::As(TimestampFormat::Iso8601),
+            _ => JsonTimestampFormat::As(TimestampFormat::Sql),
         }
     }
 
@@ -177,11 +177,11 @@ impl Shape {
     }
 
     /// The columns of records; `None`: there are too many.
-    pub(crate) fn columns(&self, times: Times) -> Option<Vec<Field>> {
+    pub(crate) fn columns(&self, times: JsonTimestampFormat) -> Option<Vec<Field>> {
         (self.fields.len() <= MAX_FIELDS).then(|| self.row(times, 1))
     }
 
-    fn row(&self, times: Times, depth: usize) -> Vec<Field> {
+    fn row(&self, times: JsonTimestampFormat, depth: usize) -> Vec<Field> {
         self.fields
             .iter()
             .map(|(name, shape)| Field::new(name.clone(), shape.data_type(times, depth)))
@@ -189,7 +189,7 @@ impl Shape {
     }
 
     /// STRING holds the text of any value.
-    fn data_type(&self, times: Times, depth: usize) -> DataType {
+    fn data_type(&self, times: JsonTimestampFormat, depth: usize) -> DataType {
         match (self.text || self.number, self.boolean, self.object, self.array) {
             (true, false, false, false) if self.text != self.number => self.scalars.json_type(times),
             (false, true, false, false) => TypeKind::Boolean.into(),

@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ProtobufOptions;
 use super::plan::{Item, Plan, Scalar, ScalarEncoding, Shape, Slot};
-use super::wire::{Input, Raw, SIZED};
+use super::wire::{Input, RawField, SIZED};
 use crate::codec::{Decoder, ParseWarning, ParseWarnings, RecordError};
 use crate::column::Column;
 
@@ -35,7 +35,7 @@ struct FieldOccurrence {
     member: usize,
     /// Later ones have higher numbers.
     order: usize,
-    raw: Raw,
+    raw: RawField,
 }
 
 impl ProtobufDecoder {
@@ -61,7 +61,7 @@ impl Decoder for ProtobufDecoder {
         self.found.push(FieldOccurrence {
             member: 0,
             order: 0,
-            raw: Raw { wire_type: SIZED, number: 0, bytes: 0..bytes.len() },
+            raw: RawField { wire_type: SIZED, number: 0, bytes: 0..bytes.len() },
         });
         let mut reader = Reader { bytes, found: &mut self.found, reads_defaults: self.reads_defaults };
         match reader.message(&self.plan, 0..1, &mut self.columns) {
@@ -267,7 +267,7 @@ impl Reader<'_> {
 
 impl Scalar {
     /// Whether it is one of its values. Others are passed over, as fields that are not known.
-    fn has(&self, raw: &Raw) -> bool {
+    fn has(&self, raw: &RawField) -> bool {
         let is_known = match &self.form {
             ScalarEncoding::Enum { names, is_closed: true } => {
                 names.iter().any(|(number, _)| *number == raw.number as i32)

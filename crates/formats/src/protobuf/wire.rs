@@ -17,7 +17,7 @@ pub(super) fn zigzag(number: i64) -> u64 {
 
 /// An undecoded field value: a number, or the range of its bytes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Raw {
+pub(super) struct RawField {
     pub(super) wire_type: u8,
     pub(super) number: u64,
     pub(super) bytes: Range<usize>,
@@ -60,7 +60,7 @@ impl<'a> Input<'a> {
         Ok(self.at - count as usize..self.at)
     }
 
-    pub(super) fn value(&mut self, wire_type: u8) -> Result<Raw, &'static str> {
+    pub(super) fn value(&mut self, wire_type: u8) -> Result<RawField, &'static str> {
         let (number, bytes) = match wire_type {
             VARINT => (self.varint()?, 0..0),
             FIXED32 | FIXED64 => {
@@ -70,11 +70,11 @@ impl<'a> Input<'a> {
             SIZED => (0, self.varint().and_then(|length| self.take(length))?),
             _ => return Err("a field has an unknown wire type"),
         };
-        Ok(Raw { wire_type, number, bytes })
+        Ok(RawField { wire_type, number, bytes })
     }
 
     /// The next field's number and value. Groups are passed over.
-    pub(super) fn field(&mut self) -> Result<Option<(u32, Raw)>, &'static str> {
+    pub(super) fn field(&mut self) -> Result<Option<(u32, RawField)>, &'static str> {
         let mut groups = 0usize;
         while !self.is_empty() {
             let tag = u32::try_from(self.varint()?).map_err(|_| "a field number is too large")?;

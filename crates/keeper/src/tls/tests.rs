@@ -11,7 +11,7 @@ use super::*;
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 
 /// A certificate and its key.
-struct Own {
+struct TestIdentity {
     certificate: CertificateDer<'static>,
     certificate_pem: String,
     key_pem: String,
@@ -32,14 +32,14 @@ fn authority(name: &str) -> Issuer {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn own(name: &str, names: &[&str], issuer: Option<&Issuer>) -> Own {
+fn own(name: &str, names: &[&str], issuer: Option<&Issuer>) -> TestIdentity {
     let key = KeyPair::generate().unwrap();
     let params = params(name, names);
     let certificate = match issuer {
         Some(issuer) => params.signed_by(&key, issuer).unwrap(),
         None => params.self_signed(&key).unwrap(),
     };
-    Own {
+    TestIdentity {
         certificate: certificate.der().clone(),
         certificate_pem: certificate.pem(),
         key_pem: key.serialize_pem(),
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Shakes hands in memory, with a client that has this certificate. The server's connection, or its error.
-    fn connect(&self, client: Option<&Own>) -> Result<ServerConnection, rustls::Error> {
+    fn connect(&self, client: Option<&TestIdentity>) -> Result<ServerConnection, rustls::Error> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().clone()).unwrap();
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -199,7 +199,7 @@ fn who_must_show_a_certificate_and_whose_counts() {
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
-        let alone = Own {
+        let alone = TestIdentity {
             certificate: certificate.der().clone(),
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),

@@ -8,10 +8,10 @@ const HOUR: i64 = 3600;
 /// Offsets in seconds.
 pub(super) struct Rule {
     standard: i64,
-    summer: Option<Summer>,
+    summer: Option<DaylightSavingRule>,
 }
 
-struct Summer {
+struct DaylightSavingRule {
     offset: i64,
     start: Change,
     end: Change,
@@ -43,7 +43,7 @@ impl Rule {
         name(&mut rest)?;
         let offset = if rest.starts_with(',') { standard + HOUR } else { -time(&mut rest)? };
         let (start, end) = (change(&mut rest)?, change(&mut rest)?);
-        rest.is_empty().then_some(Self { standard, summer: Some(Summer { offset, start, end }) })
+        rest.is_empty().then_some(Self { standard, summer: Some(DaylightSavingRule { offset, start, end }) })
     }
 
     /// The changes of a year: instants and the offsets from then on, in milliseconds, ascending.

@@ -26,7 +26,7 @@ fn row(random: &mut Random, now: i64) -> (Row, Timestamp) {
 
 /// States of all kinds, of which some are cleared, and timers of both clocks, of which some are deleted.
 #[derive(Clone, Default)]
-struct Busy {
+struct AllStatesAndTimers {
     /// Not in any checkpoint: a new subtask begins at 0.
     seen: u64,
     subtask: usize,
@@ -34,7 +34,7 @@ struct Busy {
 
 type BusyState = (ValueState<i64>, ListState<i64>, MapState<i64, u64>, ValueState<u32>);
 
-impl KeyedProcessFunction<u32, Row> for Busy {
+impl KeyedProcessFunction<u32, Row> for AllStatesAndTimers {
     type Out = String;
     type State = BusyState;
 
@@ -107,7 +107,9 @@ impl KeyedProcessFunction<u32, Row> for Busy {
 
 #[test]
 fn keyed_functions_keep_states_and_timers_and_nothing_else() {
-    let harness = OperatorHarness::new(|rows| rows.key_by(|(key, _): &Row| *key).process(Busy::default()));
+    let harness = OperatorHarness::new(|rows| {
+        rows.key_by(|(key, _): &Row| *key).process(AllStatesAndTimers::default())
+    });
     check("keyed process", harness.expect("opens"), row, only);
 }
 
@@ -160,7 +162,7 @@ impl ProcessFunction<i64> for PairsOf {
 fn each_operator_of_a_chain_keeps_its_own_or_is_opened_again() {
     let harness = OperatorHarness::new(|rows| {
         rows.key_by(|(key, _): &Row| *key)
-            .process(Busy::default())
+            .process(AllStatesAndTimers::default())
             .map(|text| text.len() as i64)
             .process(PairsOf::default())
             .assign_timestamps_and_watermarks(
@@ -174,9 +176,9 @@ fn each_operator_of_a_chain_keeps_its_own_or_is_opened_again() {
 
 /// Holds a record of either side until one of the other comes.
 #[derive(Clone)]
-struct Meet;
+struct PairingFunction;
 
-impl KeyedCoProcessFunction<u32, Row, Row> for Meet {
+impl KeyedCoProcessFunction<u32, Row, Row> for PairingFunction {
     type Out = (u32, i64, i64);
     type State = (ValueState<i64>, ListState<i64>);
 
@@ -254,7 +256,7 @@ fn second(random: &mut Random) -> Row {
 fn functions_of_two_inputs_keep_states_and_timers() {
     let harness = OperatorHarness::two_inputs(|left, right| {
         let right = right.key_by(|(key, _): &Row| *key);
-        left.key_by(|(key, _): &Row| *key).connect(right).process(Meet)
+        left.key_by(|(key, _): &Row| *key).connect(right).process(PairingFunction)
     });
     check("co-process", harness.expect("opens"), either(second), two);
 }

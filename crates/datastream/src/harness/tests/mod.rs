@@ -15,7 +15,7 @@ use std::fmt::Debug;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
 
-use self::on_disk::Together;
+use self::on_disk::ConcatBatches;
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::{Data, chain::Feed};
 
@@ -98,7 +98,7 @@ fn output<B: Feed, O: Data + Debug>(
 }
 
 /// Checks operators by rows that `row` makes at about a time, and `make` makes a batch of: as the module says, and [on disk](on_disk).
-fn check<B: Together, O: Data + Debug, R: Clone>(
+fn check<B: ConcatBatches, O: Data + Debug, R: Clone>(
     name: &str,
     template: OperatorHarness<B, O>,
     row: impl Fn(&mut Random, i64) -> R,

@@ -22,19 +22,19 @@ use crate::{Collector, Data, KeyedContext, KeyedProcessFunction, OpenContext, Re
 const SEEDS: u64 = 4;
 
 /// Batches that can be one.
-pub(super) trait Together: Feed + Clone {
+pub(super) trait ConcatBatches: Feed + Clone {
     /// Adds the records of `other`, which is for the same input.
     fn append(&mut self, other: Self);
 }
 
-impl<T: Data> Together for Records<T> {
+impl<T: Data> ConcatBatches for Records<T> {
     fn append(&mut self, other: Self) {
         self.values.extend(other.values);
         self.timestamps.extend(other.timestamps);
     }
 }
 
-impl<A: Data, B: Data> Together for Either<Records<A>, Records<B>> {
+impl<A: Data, B: Data> ConcatBatches for Either<Records<A>, Records<B>> {
     fn append(&mut self, other: Self) {
         match (self, other) {
             (Self::First(this), Self::First(other)) => this.append(other),
@@ -76,7 +76,7 @@ fn output<B: Feed, O: Data + Debug>(
 
 /// Checks operators by batches of one record, which `next` makes at about a time for one of the inputs. `is_in_order`: what timers of one time
 /// emit has one event time, so that the order of keys does not show.
-pub(super) fn check<B: Together, O: Data + Debug>(
+pub(super) fn check<B: ConcatBatches, O: Data + Debug>(
     name: &str,
     of: &OperatorHarness<B, O>,
     is_in_order: bool,
@@ -139,7 +139,7 @@ pub(super) fn check<B: Together, O: Data + Debug>(
 }
 
 /// Gives a subtask the records that are its own, in as few batches as their inputs allow.
-fn push<B: Together, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
+fn push<B: ConcatBatches, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
     let own: Vec<_> = records.iter().filter(|(_, record)| task.routes(record).expect("has a key")).collect();
     for of_input in own.chunk_by(|a, b| a.0 == b.0) {
         let (input, mut batch) = of_input[0].clone();

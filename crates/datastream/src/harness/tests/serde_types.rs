@@ -153,9 +153,9 @@ fn keyed_state_timers_and_windows_spill_and_restore() {
 
 /// Stores its input in both kinds of operator state, and emits what it has restored.
 #[derive(Clone)]
-struct Remember<V>(Vec<V>, Vec<V>);
+struct OperatorStateEcho<V>(Vec<V>, Vec<V>);
 
-impl<V: Data + Sync> ProcessFunction<V> for Remember<V> {
+impl<V: Data + Sync> ProcessFunction<V> for OperatorStateEcho<V> {
     type Out = V;
 
     fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
@@ -176,7 +176,7 @@ impl<V: Data + Sync> ProcessFunction<V> for Remember<V> {
 }
 
 fn remember<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
-    OperatorHarness::new(|values| values.process(Remember(Vec::new(), Vec::new()))).expect("opens")
+    OperatorHarness::new(|values| values.process(OperatorStateEcho(Vec::new(), Vec::new()))).expect("opens")
 }
 
 #[test]

@@ -90,9 +90,9 @@ fn global_windows_keep_their_records() {
 
 /// Emits how often the window was emitted, and the sum of all that was of the key.
 #[derive(Clone)]
-struct Remembers;
+struct StatefulWindowFunction;
 
-impl ProcessWindowFunction<String, TimeWindow, Row> for Remembers {
+impl ProcessWindowFunction<String, TimeWindow, Row> for StatefulWindowFunction {
     type Out = (String, u32, i64);
 
     fn declare_state(&mut self, states: &mut WindowStates<'_, String, TimeWindow>) -> Result {
@@ -121,7 +121,7 @@ fn functions_of_windows_keep_their_states() {
         rows.key_by_ref(|(key, _): &Row| key.as_str())
             .window(SlidingEventTimeWindows::of(ms(20), ms(10)))
             .allowed_lateness(ms(15))
-            .process(Remembers)
+            .process(StatefulWindowFunction)
     });
     check("with state", harness.expect("opens"), row, only);
 }

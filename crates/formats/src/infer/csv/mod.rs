@@ -21,7 +21,7 @@ use std::path::Path;
 use columns::{ColumnSummary, StrayWords};
 use layout::{filled, usual};
 use remainder::{Remainder, Scanner};
-use spelling::Spelling;
+use spelling::InferredNotation;
 use streamkeeper_types::schema::{DataType, Field};
 use streamkeeper_types::text::notation::Notation;
 use streamkeeper_types::text::number::trim;
@@ -258,7 +258,7 @@ impl<'a> SampledTable<'a> {
 /// A table with the notation and the summary of each column.
 struct TypedTable<'a> {
     sampled: SampledTable<'a>,
-    spelling: Spelling,
+    spelling: InferredNotation,
     notations: Vec<Notation>,
     columns: Vec<ColumnSummary>,
 }

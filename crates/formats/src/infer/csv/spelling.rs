@@ -57,7 +57,7 @@ impl Column {
 
 /// The inferred notation of a table, with remarks for the user.
 #[derive(Default)]
-pub(super) struct Spelling {
+pub(super) struct InferredNotation {
     pub(super) written: Notation,
     /// For a person: what could be read in another way.
     pub(super) remarks: Vec<String>,
@@ -65,7 +65,7 @@ pub(super) struct Spelling {
     clear: Vec<(String, u8)>,
 }
 
-impl Spelling {
+impl InferredNotation {
     /// The columns whose decimal separator is not the table's.
     pub(super) fn others(&self) -> Vec<String> {
         let others = self
@@ -94,7 +94,7 @@ pub(super) fn find(
     seen: &[TypeCandidates],
     delimiter: Option<u8>,
     values: impl Fn(usize, &mut dyn FnMut(&[u8]) -> bool),
-) -> Spelling {
+) -> InferredNotation {
     let mut columns = Vec::new();
     for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_any()) {
         // A column of plain numbers speaks for the point if it has one.
@@ -137,13 +137,13 @@ pub(super) fn find(
             columns.push((at, column));
         }
     }
-    let mut spelling = Spelling::default();
+    let mut spelling = InferredNotation::default();
     dates(names, &columns, &mut spelling);
     numbers(names, seen, &columns, delimiter, &mut spelling);
     spelling
 }
 
-fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut Spelling) {
+fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut InferredNotation) {
     let dates = || columns.iter().filter(|(_, column)| column.ways & DATES != 0);
     let clear =
         |way: u8| dates().any(|(_, column)| column.ways & way != 0 && column.ways & (DMY | MDY) == way);
@@ -177,7 +177,7 @@ fn numbers(
     seen: &[TypeCandidates],
     columns: &[(usize, Column)],
     delimiter: Option<u8>,
-    spelling: &mut Spelling,
+    spelling: &mut InferredNotation,
 ) {
     let numbers =
         || columns.iter().filter(|(_, column)| column.ways & NUMBERS != 0 && column.ways & DATES == 0);

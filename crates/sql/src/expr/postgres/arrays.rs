@@ -13,7 +13,7 @@ use streamkeeper_types::schema::TypeKind;
 use super::interval::Interval;
 use super::kernel::{Input, Numeric, Output, Result, element_type, fail, granted};
 use super::output::texts;
-use super::table::{BOOLEAN, FIRST, INTEGER, INTERVAL, Overload, Returns, TEXT, overload};
+use super::table::{BOOLEAN, FIRST, INTEGER, INTERVAL, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of, decimal, digits, kind_of};
 use crate::expr::eval::Args;
 use crate::expr::functions::lists::{ListArg, gather, pick};
@@ -22,7 +22,7 @@ use crate::expr::{ScalarExpr, budget};
 /// The memory that an element of `generate_series` takes while the array is built.
 pub(super) const SERIES_ELEMENT_BYTES: usize = 32;
 
-const ELEMENT: Returns = Returns::Derived(|args| element_kind(kind_of(&args[0])));
+const ELEMENT: ResultTypeRule = ResultTypeRule::Derived(|args| element_kind(kind_of(&args[0])));
 
 pub(super) const TABLE: &[Overload] = &[
     overload("cardinality", "R", INTEGER, strict!(|a, list: Rows| list.0.len() as i64)),
@@ -47,14 +47,14 @@ pub(super) const TABLE: &[Overload] = &[
     overload("$position", "RA", INTEGER, position),
     overload("$remove", "RA", FIRST, remove),
     overload("$quantified", "RASB", BOOLEAN, quantified),
-    overload("$sorted", "RS", Returns::Derived(|args| array_of(first_field_kind(args))), sorted),
+    overload("$sorted", "RS", ResultTypeRule::Derived(|args| array_of(first_field_kind(args))), sorted),
     overload("$percentile_disc", "RD", ELEMENT, percentile_disc),
     overload("$percentile_cont", "RD", INTERVAL, percentile_cont),
     overload("$mode", "R", ELEMENT, mode),
     overload(
         "$series.integer",
         "III",
-        Returns::Derived(|args| {
+        ResultTypeRule::Derived(|args| {
             array_of(args.iter().map(PgType::of_expr).fold(PgType::Integer, PgType::max).kind())
         }),
         series,
@@ -63,7 +63,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload(
         "$series.numeric",
         "NNN",
-        Returns::Derived(|args| {
+        ResultTypeRule::Derived(|args| {
             let [start, stop, step] = [0, 1, 2].map(|at| digits(&args[at]));
             array_of(decimal(start.0.max(stop.0) + 1, start.1.max(step.1)))
         }),

@@ -9,18 +9,18 @@ use streamkeeper_types::schema::TypeKind;
 use super::input::{self, date_of, span};
 use super::interval::{Interval, whole};
 use super::kernel::{DAY, HOUR, Input, MINUTE, Numeric, Result, SECOND, fail, granted, out_of_range, parsed};
-use super::table::{INTEGER, INTERVAL, Overload, Returns, overload};
+use super::table::{INTEGER, INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::{PgType, array_of, decimal, kind_of, literal_text};
 use crate::expr::temporal::{add_months, civil, days_in_month, days_of};
 use crate::expr::{EvalError, ScalarExpr, budget};
 use crate::zone::Zone;
 
-const DATE: Returns = Returns::Type(PgType::Date);
-const TIME: Returns = Returns::Type(PgType::Time);
-const TIMESTAMP: Returns = Returns::Type(PgType::Timestamp);
-const TIMESTAMPTZ: Returns = Returns::Type(PgType::TimestampTz);
-const SECOND_ARGUMENT: Returns = Returns::Argument(1);
-const FIELD: Returns = Returns::Derived(field_kind);
+const DATE: ResultTypeRule = ResultTypeRule::Type(PgType::Date);
+const TIME: ResultTypeRule = ResultTypeRule::Type(PgType::Time);
+const TIMESTAMP: ResultTypeRule = ResultTypeRule::Type(PgType::Timestamp);
+const TIMESTAMPTZ: ResultTypeRule = ResultTypeRule::Type(PgType::TimestampTz);
+const SECOND_ARGUMENT: ResultTypeRule = ResultTypeRule::Argument(1);
+const FIELD: ResultTypeRule = ResultTypeRule::Derived(field_kind);
 
 pub(super) const TABLE: &[Overload] = &[
     overload("+.date", "dI", DATE, strict!(|a, date: i64, days: i64| date.saturating_add(days))),
@@ -163,12 +163,18 @@ pub(super) const TABLE: &[Overload] = &[
             make_date(year, month, day)? * DAY + make_time(hour, minute, second)?
         }),
     ),
-    overload("$series.timestamp", "TTV", Returns::Derived(|_| array_of(TypeKind::Timestamp(6))), |a| {
-        series(a, Zone::UTC)
-    }),
-    overload("$series.timestamptz", "ZZV", Returns::Derived(|_| array_of(TypeKind::TimestampLtz(6))), |a| {
-        series(a, a.ctx.time_zone)
-    }),
+    overload(
+        "$series.timestamp",
+        "TTV",
+        ResultTypeRule::Derived(|_| array_of(TypeKind::Timestamp(6))),
+        |a| series(a, Zone::UTC),
+    ),
+    overload(
+        "$series.timestamptz",
+        "ZZV",
+        ResultTypeRule::Derived(|_| array_of(TypeKind::TimestampLtz(6))),
+        |a| series(a, a.ctx.time_zone),
+    ),
 ];
 
 /// A field of `extract` and `date_trunc`, or a unit of an interval. Units of time are in ascending order.

@@ -10,7 +10,7 @@ use super::datetime::{instant, iso_week, iso_weekday, offset_at};
 use super::input::{date_of, field_out_of_range, span};
 use super::interval::Interval;
 use super::kernel::{DAY, HOUR, Input, MINUTE, Result, SECOND, fail, parsed};
-use super::table::{Overload, Returns, TEXT, overload};
+use super::table::{Overload, ResultTypeRule, TEXT, overload};
 use super::types::PgType;
 use crate::expr::EvalError;
 use crate::expr::temporal::{civil, days_of};
@@ -45,7 +45,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload(
         "to_timestamp.text",
         "SS",
-        Returns::Type(PgType::TimestampTz),
+        ResultTypeRule::Type(PgType::TimestampTz),
         strict!(|a, text: &str, template: Template| match template.parse(text)? {
             (wall, Some(offset)) => wall - offset,
             (wall, None) => instant(a.ctx.time_zone, wall),
@@ -54,7 +54,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload(
         "to_date",
         "SS",
-        Returns::Type(PgType::Date),
+        ResultTypeRule::Type(PgType::Date),
         strict!(|a, text: &str, template: Template| template.parse(text)?.0.div_euclid(DAY)),
     ),
 ];

@@ -185,7 +185,7 @@ pub(super) fn offset(text: &str) -> Option<i64> {
 }
 
 /// A date or timestamp as it is written.
-pub(super) struct Written {
+pub(super) struct TimestampFields {
     pub(super) days: i64,
     pub(super) time: i64,
     zone: Option<WrittenZone>,
@@ -196,7 +196,7 @@ enum WrittenZone {
     Named(Zone),
 }
 
-impl Written {
+impl TimestampFields {
     pub(super) fn local(&self) -> i64 {
         self.days * DAY + self.time
     }
@@ -229,11 +229,11 @@ fn date_fields(text: &str) -> Option<([i64; 3], &str)> {
 }
 
 /// A date, timestamp or time, which may have more parts than `pg_type` needs.
-pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<Written> {
+pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<TimestampFields> {
     let wrong = || malformed(text, pg_type);
     let trimmed = text.trim();
     if trimmed.eq_ignore_ascii_case("epoch") {
-        return Ok(Written { days: 0, time: 0, zone: Some(WrittenZone::Offset(0)) });
+        return Ok(TimestampFields { days: 0, time: 0, zone: Some(WrittenZone::Offset(0)) });
     }
     let (is_bc, trimmed) = trimmed.strip_suffix(" BC").map_or((false, trimmed), |rest| (true, rest));
     let ([year, month, day], rest) = match date_fields(trimmed) {
@@ -258,7 +258,7 @@ pub(super) fn datetime(text: &str, pg_type: PgType) -> Result<Written> {
     let time = hours * HOUR + minutes * MINUTE + micros;
     let is_valid = year > 0 && minutes < 60 && micros <= MINUTE && time <= DAY;
     let days = date_of(if is_bc { 1 - year } else { year }, month, day).filter(|_| is_valid);
-    Ok(Written { days: days.ok_or_else(|| field_out_of_range(text))?, time, zone })
+    Ok(TimestampFields { days: days.ok_or_else(|| field_out_of_range(text))?, time, zone })
 }
 
 /// `1 day 2.5 hours`, `5m`, `1-2`, `3 04:05:06`, `P1DT2H` and the like. A number without a unit counts `bare` units.

@@ -13,7 +13,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::kernel::{DAY, HOUR, Input, MINUTE, Output, Result, SECOND, fail, out_of_range};
 use super::output::write_time;
-use super::table::{INTERVAL, Overload, Returns, overload};
+use super::table::{INTERVAL, Overload, ResultTypeRule, overload};
 use super::types::PgType;
 use crate::expr::{EvalError, ScalarExpr, literal_interval_day_time, literal_interval_year_month};
 
@@ -25,7 +25,7 @@ const FIELDS: [(&str, TypeKind); 4] = [
     ("$micros", TypeKind::BigInt),
 ];
 
-const BIGINT: Returns = Returns::Type(PgType::BigInt);
+const BIGINT: ResultTypeRule = ResultTypeRule::Type(PgType::BigInt);
 
 pub(super) const TABLE: &[Overload] = &[
     overload("+.interval", "VV", INTERVAL, strict!(|a, x: Interval, y: Interval| x.plus(y)?)),

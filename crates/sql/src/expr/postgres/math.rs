@@ -8,7 +8,7 @@ use arrow::array::ArrayRef;
 use streamkeeper_types::schema::TypeKind;
 
 use super::kernel::{Numeric, Result, fail, out_of_range, overflow};
-use super::table::{DOUBLE, FIRST, INTEGER, Overload, Returns, overload};
+use super::table::{DOUBLE, FIRST, INTEGER, Overload, ResultTypeRule, overload};
 use super::types::{MIN_SCALE, PgType, decimal, digits, literal_integer};
 use crate::expr::ScalarExpr;
 use crate::expr::decimal::{apply, divide, pow10};
@@ -18,16 +18,19 @@ use crate::expr::types::exact_digits;
 /// The decimal places of a quotient, where its integer digits leave room for them.
 const QUOTIENT_SCALE: u32 = 20;
 
-const WIDEST_INTEGER: Returns =
-    Returns::Derived(|args| args.iter().map(PgType::of_expr).max().unwrap_or(PgType::Integer).kind());
-const SUM: Returns = Returns::Derived(|args| of_operands(args, |a, b| (a.0.max(b.0) + 1, a.1.max(b.1))));
-const PRODUCT: Returns = Returns::Derived(|args| of_operands(args, |a, b| (a.0 + b.0, a.1 + b.1)));
-const REMAINDER: Returns = Returns::Derived(|args| of_operands(args, |a, b| (a.0.min(b.0), a.1.max(b.1))));
-const QUOTIENT: Returns =
-    Returns::Derived(|args| of_operands(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1))));
-const MEAN: Returns = Returns::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
-const WHOLE: Returns = Returns::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
-const ROUNDED: Returns = Returns::Derived(|args| {
+const WIDEST_INTEGER: ResultTypeRule =
+    ResultTypeRule::Derived(|args| args.iter().map(PgType::of_expr).max().unwrap_or(PgType::Integer).kind());
+const SUM: ResultTypeRule =
+    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0.max(b.0) + 1, a.1.max(b.1))));
+const PRODUCT: ResultTypeRule =
+    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0 + b.0, a.1 + b.1)));
+const REMAINDER: ResultTypeRule =
+    ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0.min(b.0), a.1.max(b.1))));
+const QUOTIENT: ResultTypeRule =
+    ResultTypeRule::Derived(|args| of_operands(args, |a, b| ((a.0 + b.1).min(20), QUOTIENT_SCALE.max(a.1))));
+const MEAN: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(38, digits(&args[0]).1.max(MIN_SCALE)));
+const WHOLE: ResultTypeRule = ResultTypeRule::Derived(|args| decimal(digits(&args[0]).0 + 1, 0));
+const ROUNDED: ResultTypeRule = ResultTypeRule::Derived(|args| {
     let (whole, scale) = digits(&args[0]);
     let places = literal_integer(&args[1]).map_or(scale, |places| places.clamp(0, 38) as u32);
     decimal((whole + 1).min(38 - places), places)
@@ -89,7 +92,7 @@ pub(super) const TABLE: &[Overload] = &[
     overload(
         "div",
         "NN",
-        Returns::Derived(|args| of_operands(args, |a, b| (a.0 + b.1, 0))),
+        ResultTypeRule::Derived(|args| of_operands(args, |a, b| (a.0 + b.1, 0))),
         strict!(|a, x: Numeric, y: Numeric| {
             let scale = x.scale.max(y.scale);
             Numeric::new(x.rescaled(scale)?.unscaled / divisor(y.rescaled(scale)?.unscaled)?, 0)

@@ -7,12 +7,12 @@ use streamkeeper_text::base64;
 use super::input::unhex;
 use super::kernel::{Bytes, Result, fail, granted};
 use super::output::hex;
-use super::table::{BOOLEAN, INTEGER, Overload, Returns, TEXT, overload};
+use super::table::{BOOLEAN, INTEGER, Overload, ResultTypeRule, TEXT, overload};
 use super::types::{PgType, array_of};
 use crate::expr::budget;
 
-const BYTEA: Returns = Returns::Type(PgType::Bytea);
-pub(super) const TEXTS: Returns = Returns::Derived(|_| array_of(PgType::Text.kind()));
+const BYTEA: ResultTypeRule = ResultTypeRule::Type(PgType::Bytea);
+pub(super) const TEXTS: ResultTypeRule = ResultTypeRule::Derived(|_| array_of(PgType::Text.kind()));
 
 pub(super) const TABLE: &[Overload] = &[
     overload("length", "S", INTEGER, strict!(|a, s: &str| length(s))),

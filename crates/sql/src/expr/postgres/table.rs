@@ -31,7 +31,7 @@ const TABLES: [&[Overload]; 9] = [
 
 /// How the result type is derived.
 #[derive(Clone, Copy)]
-pub(super) enum Returns {
+pub(super) enum ResultTypeRule {
     Type(PgType),
     /// The type of the argument at this position.
     Argument(usize),
@@ -39,12 +39,12 @@ pub(super) enum Returns {
     Derived(fn(&[ScalarExpr]) -> TypeKind),
 }
 
-pub(super) const BOOLEAN: Returns = Returns::Type(PgType::Boolean);
-pub(super) const INTEGER: Returns = Returns::Type(PgType::Integer);
-pub(super) const DOUBLE: Returns = Returns::Type(PgType::Double);
-pub(super) const TEXT: Returns = Returns::Type(PgType::Text);
-pub(super) const INTERVAL: Returns = Returns::Type(PgType::Interval);
-pub(super) const FIRST: Returns = Returns::Argument(0);
+pub(super) const BOOLEAN: ResultTypeRule = ResultTypeRule::Type(PgType::Boolean);
+pub(super) const INTEGER: ResultTypeRule = ResultTypeRule::Type(PgType::Integer);
+pub(super) const DOUBLE: ResultTypeRule = ResultTypeRule::Type(PgType::Double);
+pub(super) const TEXT: ResultTypeRule = ResultTypeRule::Type(PgType::Text);
+pub(super) const INTERVAL: ResultTypeRule = ResultTypeRule::Type(PgType::Interval);
+pub(super) const FIRST: ResultTypeRule = ResultTypeRule::Argument(0);
 
 /// One signature of a function or operator.
 pub(super) struct Overload {
@@ -53,14 +53,14 @@ pub(super) struct Overload {
     parameters: &'static str,
     /// The values of the last parameters, if their arguments are omitted.
     defaults: &'static [&'static str],
-    returns: Returns,
+    returns: ResultTypeRule,
     kernel: Kernel,
 }
 
 pub(super) const fn overload(
     id: &'static str,
     parameters: &'static str,
-    returns: Returns,
+    returns: ResultTypeRule,
     kernel: Kernel,
 ) -> Overload {
     Overload { id, parameters, defaults: &[], returns, kernel }
@@ -128,9 +128,9 @@ impl Overload {
         let args: Vec<_> =
             args.into_iter().zip(self.parameters.bytes()).map(convert).collect::<Result<_, _>>()?;
         let kind = match self.returns {
-            Returns::Type(pg_type) => pg_type.kind(),
-            Returns::Argument(at) => args[at].data_type().kind.clone(),
-            Returns::Derived(derive) => derive(&args),
+            ResultTypeRule::Type(pg_type) => pg_type.kind(),
+            ResultTypeRule::Argument(at) => args[at].data_type().kind.clone(),
+            ResultTypeRule::Derived(derive) => derive(&args),
         };
         Ok(built(self.id, args, kind.into()))
     }

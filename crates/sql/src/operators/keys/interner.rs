@@ -215,20 +215,20 @@ mod tests {
 
     /// All of these have the same hash.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-    struct Alike(usize);
+    struct CollidingKey(usize);
 
-    impl Hash for Alike {
+    impl Hash for CollidingKey {
         fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
     }
 
     #[test]
     fn keys_with_the_same_hash_are_told_apart() {
-        let (mut numbered, mut ids) = (KeyInterner::<Vec<Alike>>::default(), [0; 2 * PREFETCH_ROWS]);
+        let (mut numbered, mut ids) = (KeyInterner::<Vec<CollidingKey>>::default(), [0; 2 * PREFETCH_ROWS]);
         let next = &mut IdAllocator { free: &mut Vec::new(), end: &mut 0 };
-        numbered.intern(|row| Some(Alike(row % 7)), |_, _, _| NO_GROUP, next, &mut ids);
+        numbered.intern(|row| Some(CollidingKey(row % 7)), |_, _, _| NO_GROUP, next, &mut ids);
         assert!(ids.iter().copied().eq((0..7).cycle().take(2 * PREFETCH_ROWS)));
         numbered.hide_all(&[0, 4]);
-        numbered.lookup(|row| Some(Alike(row)), |_| None, &mut ids[..8]);
+        numbered.lookup(|row| Some(CollidingKey(row)), |_| None, &mut ids[..8]);
         assert_eq!(ids[..8], [NO_GROUP, 1, 2, 3, NO_GROUP, 5, 6, NO_GROUP]);
     }
 }

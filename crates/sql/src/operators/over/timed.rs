@@ -42,7 +42,7 @@ pub type TimedOver = KeyedOperator<TimedOverState>;
 
 /// How far back a frame extends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum FrameExtent {
     /// To the first row. `equals`: rows of the same time are in one frame.
     All { equals: bool },
     /// So many rows before.
@@ -61,7 +61,7 @@ pub struct TimedOverState {
     stamps: bool,
     clock: Option<Arc<dyn Clock>>,
     metrics: Arc<TaskMetrics>,
-    reach: Reach,
+    reach: FrameExtent,
     columns: Vec<Field>,
     keys: GroupTable,
     aggregates: Aggregates,
@@ -124,11 +124,11 @@ impl TimedOver {
         let stamps = spec.order.is_none() && by_distance;
         let reach = match spec.frame.start {
             // In the order of arrival no row has an equal.
-            Bound::Unbounded => Reach::All { equals: !spec.frame.rows && spec.order.is_some() },
+            Bound::Unbounded => FrameExtent::All { equals: !spec.frame.rows && spec.order.is_some() },
             Bound::Offset(offset) if spec.frame.rows => {
-                Reach::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
+                FrameExtent::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
             }
-            Bound::Offset(offset) => Reach::Time(offset.saturating_neg()),
+            Bound::Offset(offset) => FrameExtent::Time(offset.saturating_neg()),
         };
         let mut columns = spec.input.clone();
         if stamps {
@@ -158,14 +158,14 @@ impl TimedOver {
     /// time interval, whose rows are dropped when the interval has passed.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        if matches!(self.held.state.reach, Reach::Time(_)) { self } else { self.living([ttl]) }
+        if matches!(self.held.state.reach, FrameExtent::Time(_)) { self } else { self.living([ttl]) }
     }
 }
 
 impl TimedOverState {
     /// Frames have an end on the left, so that rows leave them.
     fn slides(&self) -> bool {
-        !matches!(self.reach, Reach::All { .. })
+        !matches!(self.reach, FrameExtent::All { .. })
     }
 
     /// Gives the rows that are due at `now`, and forgets what is over by then.
@@ -193,7 +193,7 @@ impl TimedOverState {
         let mut keys = self.keys_of(&batch)?;
         used.touch(0, &keys);
         let is_late = |(time, key): (&Timestamp, &u32)| match self.reach {
-            Reach::All { .. } => *time <= self.watermark,
+            FrameExtent::All { .. } => *time <= self.watermark,
             _ => *time <= self.frames[*key as usize].last,
         };
         let late: Vec<bool> = times.iter().zip(&keys).map(is_late).collect();
@@ -209,7 +209,7 @@ impl TimedOverState {
         let slots = self.rows.add(batch)?;
         for ((time, key), slot) in times.into_iter().zip(keys).zip(slots) {
             self.pending.push(time, key, slot);
-            if let Reach::Time(reach) = self.reach {
+            if let FrameExtent::Time(reach) = self.reach {
                 self.keep_until(key, time, reach);
             }
         }
@@ -245,16 +245,16 @@ impl TimedOverState {
 
     /// Rows of the same time enter the frames of their partitions.
     fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], turn: &mut FrameUpdates) {
-        let equals = matches!(self.reach, Reach::All { equals: true } | Reach::Time(_));
+        let equals = matches!(self.reach, FrameExtent::All { equals: true } | FrameExtent::Time(_));
         let first = turn.given.len();
         for (key, slot) in rows {
             if let Some(held) = self.frames.get_mut(*key as usize) {
                 let is_out = |held: &FrameRows| match self.reach {
-                    Reach::Rows(before) => held.rows.len() > before,
-                    Reach::Time(reach) => {
+                    FrameExtent::Rows(before) => held.rows.len() > before,
+                    FrameExtent::Time(reach) => {
                         held.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > reach)
                     }
-                    Reach::All { .. } => false,
+                    FrameExtent::All { .. } => false,
                 };
                 while is_out(held)
                     && let Some((_, left)) = held.rows.pop_front()
@@ -265,7 +265,7 @@ impl TimedOverState {
                 held.last = time;
             }
             let at = turn.push(*key, *slot, false);
-            if matches!(self.reach, Reach::All { .. }) {
+            if matches!(self.reach, FrameExtent::All { .. }) {
                 turn.dead.push(*slot);
             }
             turn.given.push((at, at));

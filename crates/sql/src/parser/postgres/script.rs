@@ -6,7 +6,7 @@
 use sqlparser::tokenizer::{Location, Span, Token, TokenWithSpan};
 
 use super::lexer::{Kind, Lexeme, lexemes};
-use super::statement::{Rewritten, rewrite};
+use super::statement::{CanonicalStatement, rewrite};
 use super::{DIALECT_KEY, Dialect, KEYWORD, shifted_span};
 use crate::error::SqlError;
 use crate::parser::cursor::Result;
@@ -50,13 +50,15 @@ pub(in crate::parser) fn tokens(text: &str, initial: Dialect) -> Result<Vec<Toke
     for statement in lexemes(text).split(|lexeme| lexeme.is(";")) {
         let (Some(first), Some(last)) = (statement.first(), statement.last()) else { continue };
         let start = locator.advance(first.start);
-        let Rewritten { head, query, tail } = match dialect {
+        let CanonicalStatement { head, query, tail } = match dialect {
             Dialect::Postgres => {
                 rewrite(text, statement, &|_| None).map_err(|e| e.at(Span::new(start, start)))?
             }
-            Dialect::Flink => {
-                Rewritten { head: text[first.start..last.end()].to_owned(), query: None, tail: String::new() }
-            }
+            Dialect::Flink => CanonicalStatement {
+                head: text[first.start..last.end()].to_owned(),
+                query: None,
+                tail: String::new(),
+            },
         };
         tokens.extend(tokens_at(&head, start)?);
         let query = query.map(|(source, offset)| (source, locator.advance(offset)));

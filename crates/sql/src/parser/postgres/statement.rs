@@ -19,7 +19,7 @@ use crate::planning::bounded;
 pub(super) type Spelling<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
 
 /// The parts of a statement in canonical form.
-pub(super) struct Rewritten {
+pub(super) struct CanonicalStatement {
     /// Flink SQL.
     pub(super) head: String,
     /// A query in the PostgreSQL dialect, with its byte offset.
@@ -34,21 +34,21 @@ pub(super) struct Rewritten {
 /// # Errors
 /// When the statement has a clause that is not supported.
 pub fn canonical_statement(text: &str, spelling: &(dyn Fn(&str) -> Option<String> + Sync)) -> Result<String> {
-    let Rewritten { head, query, tail } = bounded(|| rewrite(text, &lexemes(text), spelling))??;
+    let CanonicalStatement { head, query, tail } = bounded(|| rewrite(text, &lexemes(text), spelling))??;
     let query = query.map(|(query, _)| canonical_query(&query)).unwrap_or_default();
     Ok(format!("{head}{query} {tail}").trim_end().to_owned())
 }
 
-pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) -> Result<Rewritten> {
+pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) -> Result<CanonicalStatement> {
     let all = without_data_clause(all)?;
     if let Some(name) = after(all, &["refresh", "materialized", "view"]) {
         let name = after(name, &["concurrently"]).unwrap_or(name);
         let head = format!("ALTER MATERIALIZED TABLE {} REFRESH", flink_text(text, name, Some(0), spelling));
-        return Ok(Rewritten { head, query: None, tail: String::new() });
+        return Ok(CanonicalStatement { head, query: None, tail: String::new() });
     }
     let existing = existing_name(all);
     let Some(range) = query_range(all).filter(|range| is_postgres(text, &all[range.clone()])) else {
-        return Ok(Rewritten {
+        return Ok(CanonicalStatement {
             head: flink_text(text, all, existing, spelling),
             query: None,
             tail: String::new(),
@@ -61,7 +61,7 @@ pub(super) fn rewrite(text: &str, all: &[Lexeme<'_>], spelling: Spelling<'_>) ->
         head.drain(columns);
     }
     let head = flink_text(text, &head, existing, spelling);
-    Ok(Rewritten {
+    Ok(CanonicalStatement {
         head: if head.is_empty() { head } else { head + " " },
         query: Some((source, query[0].start)),
         tail: flink_text(text, &all[range.end..], None, spelling),
