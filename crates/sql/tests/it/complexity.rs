@@ -28,10 +28,6 @@ const QUERIES: &[&str] = &[
     "SELECT a.id FROM t a JOIN t b ON a.s = b.s OR (a.s IS NULL AND b.s IS NULL)",
     "SELECT a.id FROM t a JOIN t b ON (a.id = b.id AND a.few = 1) OR (b.id = a.id AND b.k > 9)",
     "SELECT id FROM t WHERE k IN (SELECT id FROM t)",
-    "SELECT id, id IN (SELECT k FROM t) v FROM t",
-    "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
-    "SELECT id, (SELECT COUNT(*) FROM t b WHERE b.few = a.few) v FROM t a",
-    "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
     "SELECT id FROM (SELECT id, id * 0.5 d FROM t) WHERE d NOT IN (SELECT id * 0.5 FROM t WHERE few = 1)",
     "SELECT few FROM t INTERSECT ALL SELECT few FROM t WHERE k > 9",
     "SELECT id FROM t WHERE few IN (SELECT few FROM updates)",
@@ -55,6 +51,17 @@ const QUERIES: &[&str] = &[
     "SELECT a FROM t MATCH_RECOGNIZE (PARTITION BY few ORDER BY ts MEASURES A.id AS a \
      PATTERN (A B) DEFINE B AS B.k > A.k)",
 ];
+
+/// These repeat their outer rows once per batch of the subquery. The steps depend on which input of each join
+/// arrives first, so they are compared with a bound, and not with another run.
+const COALESCED_QUERIES: &[&str] = &[
+    "SELECT id, id IN (SELECT k FROM t) v FROM t",
+    "SELECT id, EXISTS (SELECT 1 FROM t b WHERE b.few = a.few) v FROM t a",
+    "SELECT id, (SELECT COUNT(*) FROM t b WHERE b.few = a.few) v FROM t a",
+    "SELECT id FROM t WHERE k >= ALL (SELECT k FROM t)",
+];
+/// A repetition for each row of the subquery would take thousands.
+const MAX_COALESCED_STEPS_PER_ROW: u64 = 300;
 
 /// These run on many small batches, which exposes work that is repeated for each batch.
 const BATCHED_QUERIES: &[&str] = &[
@@ -121,9 +128,15 @@ fn check_all() {
 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("t");
-    write_table(&path, ROWS, u64::MAX);
+    let rows = FACTOR * ROWS;
+    write_table(&path, rows, u64::MAX);
+    for query in COALESCED_QUERIES {
+        let steps = steps_of(&path, rows, query);
+        assert!(steps <= MAX_COALESCED_STEPS_PER_ROW * rows, "{steps} steps for {rows} rows: {query}");
+    }
+
     let three = "SELECT JSON_VALUE(s, '$.a') a, JSON_VALUE(s, '$.b') b, JSON_EXISTS(s, '$[0]') c FROM t";
-    assert_eq!(steps_of(&path, ROWS, three), ROWS, "each row is parsed once");
+    assert_eq!(steps_of(&path, rows, three), rows, "each row is parsed once");
 }
 
 #[test]
