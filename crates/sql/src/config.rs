@@ -198,8 +198,8 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(
         PLAN_VERSION,
-        Kind::Integer(1, 2),
-        "2",
+        Kind::Integer(1, 3),
+        "3",
         "the [plan version](upgrading.md#plan-versions) of a new job; `1` plans it as the previous release does",
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),

@@ -68,6 +68,7 @@ use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
+use crate::plan::features::PlanFeatures;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
@@ -105,6 +106,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) state_ttl: Duration,
     /// `table.plan.version`. A change to the graph of a query that a release could plan needs a new version.
     pub(crate) plan_version: i64,
+    pub(crate) features: PlanFeatures,
     /// Takes what a person should know of the tables that are used.
     pub(crate) warnings: Warnings,
     /// The servers of `zookeeper` tables that name none. They are no part of any uid.

@@ -11,6 +11,7 @@ pub(crate) mod changelog;
 pub(crate) mod columns;
 pub(crate) mod correlated;
 pub(crate) mod describe;
+pub(crate) mod features;
 pub(crate) mod join;
 pub(crate) mod join_keys;
 pub(crate) mod pattern;

@@ -653,6 +653,7 @@ impl Session {
             batch: config::is_batch(&self.config),
             state_ttl: config::state_ttl(&self.config),
             plan_version: config::plan_version(&self.config),
+            features: crate::plan::features::PlanFeatures::of_version(config::plan_version(&self.config)),
             warnings: self.of_tables.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             refresh_job: self.refresh_job.clone(),
