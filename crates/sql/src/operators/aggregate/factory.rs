@@ -82,7 +82,7 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::BitmapXorCardinality => {
             Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
         }
-        F::SingleValue => in_order(new, ordered::OrderedResult::Only),
+        F::SingleValue => in_order(new, ordered::OrderedResult::Only { can_retract: retract }),
         F::RowNumber | F::Rank | F::DenseRank => numbered(new),
         F::Lag => Ok(Box::new(lag::LagAccumulator::new(new.argument()?)?)),
         F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(new),

@@ -14,6 +14,8 @@ use super::values::{ResultBuffer, ValueCodec, ValueList};
 use super::{Accumulator, BOX_OVERHEAD_BYTES, RESULTS, ResultSize};
 use crate::batch_size;
 
+const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one row";
+
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderedResult {
@@ -21,8 +23,8 @@ pub(super) enum OrderedResult {
     First,
     /// The last.
     Last,
-    /// The only one; more are an error.
-    Only,
+    /// The only one. A second value is an error at once, unless values can be retracted.
+    Only { can_retract: bool },
     /// All texts, joined by the separator.
     Joined,
     /// All values, as a list; NULL of none.
@@ -179,7 +181,7 @@ impl OrderedAccumulator {
     ) -> OperatorResult<()> {
         self.learn_separator(args);
         let values = self.codec.encode(&args[0])?;
-        let counts_nulls = matches!(self.pick, OrderedResult::Only | OrderedResult::All);
+        let counts_nulls = matches!(self.pick, OrderedResult::Only { .. } | OrderedResult::All);
         for (row, group) in groups.iter().enumerate() {
             let list = &mut self.groups[*group as usize];
             self.heap -= list.heap();
@@ -190,8 +192,8 @@ impl OrderedAccumulator {
                 _ => {}
             }
             self.heap += list.heap();
-            if self.pick == OrderedResult::Only && list.len() > 1 {
-                return Err(OperatorError::fatal("a scalar subquery returned more than one row"));
+            if self.pick == (OrderedResult::Only { can_retract: false }) && list.len() > 1 {
+                return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
             }
             after(self, *group)?;
         }
@@ -212,6 +214,9 @@ impl OrderedAccumulator {
 
     /// Appends the current result of a group.
     fn write(&self, group: u32, results: &mut OrderedResults) -> OperatorResult<()> {
+        if matches!(self.pick, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1 {
+            return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
+        }
         if self.result_size() != ResultSize::AllValues {
             return results.values.push(self.picked(group));
         }
@@ -296,7 +301,7 @@ impl Accumulator for OrderedAccumulator {
 
     fn result_size(&self) -> ResultSize {
         match self.pick {
-            OrderedResult::First | OrderedResult::Last | OrderedResult::Only => {
+            OrderedResult::First | OrderedResult::Last | OrderedResult::Only { .. } => {
                 ResultSize::one_of(&self.codec.data_type)
             }
             OrderedResult::Joined
