@@ -35,6 +35,8 @@ pub mod fault;
 mod gate;
 pub mod graph;
 pub mod hot_key;
+#[doc(hidden)]
+pub mod idle_time;
 pub mod in_flight;
 pub mod interrupt;
 pub mod job;

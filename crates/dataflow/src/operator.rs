@@ -227,6 +227,14 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
+    /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at each
+    /// barrier after `flush`. A declined checkpoint is aborted without a restart, so the operator must bound
+    /// how long it declines.
+    #[doc(hidden)]
+    fn declines_checkpoint(&self) -> bool {
+        false
+    }
+
     /// The next [`Operator::snapshot`] may leave out what has not changed since this checkpoint, which is complete, and say so by
     /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker); 0: there is none, but later ones may leave out what the next one has. Not called where
     /// a snapshot has to stand by itself.

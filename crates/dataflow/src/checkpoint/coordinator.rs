@@ -124,6 +124,11 @@ const IDLE_CHECKPOINT_INTERVAL_MS: i64 = 300_000;
 /// The delay of the first checkpoint after an idle period, so that a burst of rows shares one checkpoint.
 const WAKE_UP_DELAY_MS: i64 = 50;
 
+/// The reason for aborting a checkpoint that a task has declined.
+#[doc(hidden)]
+pub const DECLINED: &str =
+    "it was declined by a task that waits for a failed row to be retracted; retry later";
+
 /// The state machine that triggers, completes and aborts a job's checkpoints.
 #[derive(Debug)]
 pub struct CheckpointCoordinator {
@@ -338,6 +343,18 @@ impl CheckpointCoordinator {
         effects
     }
 
+    /// Aborts a checkpoint that a task has declined. It does not count as a failure.
+    pub(crate) fn decline(&mut self, checkpoint: CheckpointId, now_ms: Timestamp) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        if let Some(flight) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint && !f.writing) {
+            self.is_idle = false;
+            self.pause(&flight, now_ms);
+            give_up(&flight, DECLINED, &mut effects);
+            effects.extend(self.step(Event::Tick, now_ms));
+        }
+        effects
+    }
+
     fn trigger(&mut self, kind: BarrierKind, request: Option<Request>, now_ms: Timestamp) -> Effect {
         debug_assert!(self.in_flight.is_none() && !self.suspended && !self.done);
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();
@@ -469,6 +486,15 @@ mod tests {
         assert_eq!(c.step(Event::Tick, 1000), [], "a write in progress does not time out here");
         assert_eq!(c.step(Event::Written(1), 1001), [Effect::Completed(first)]);
         assert_eq!(c.next_tick(), Some(1011), "min-pause after the end");
+    }
+
+    #[test]
+    fn declined_checkpoint_is_not_a_failure() {
+        let mut c = coordinator(0);
+        c.step(Event::Tick, 100);
+        assert!(matches!(c.decline(1, 110)[..], [Effect::Aborted(1, _)]));
+        assert!(matches!(c.step(Event::Tick, 200)[..], [Effect::Trigger(_)]));
+        assert_eq!(c.decline(1, 201), [], "a second task declines late");
     }
 
     #[test]

@@ -485,7 +485,16 @@ impl ExecutorLoop {
                 hosted.unchanged_since = None;
                 self.end_idle();
             }
-            TaskEvent::Snapshot { task, checkpoint, passage, savepoint, state, stands, has_backlog } => {
+            TaskEvent::Snapshot {
+                task,
+                checkpoint,
+                passage,
+                savepoint,
+                state,
+                stands,
+                has_backlog,
+                is_declined,
+            } => {
                 let closed = self.snapshots.closed();
                 if self.current(task).is_some() {
                     self.report(Report::Passed(task, checkpoint, passage));
@@ -501,6 +510,13 @@ impl ExecutorLoop {
                     }
                 }
                 self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
+                if is_declined {
+                    return self.report(Report::Snapshot {
+                        checkpoint,
+                        tasks: Vec::new(),
+                        states: Vec::new(),
+                    });
+                }
                 self.snapshots.add(checkpoint, task, state, savepoint);
                 let missing = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))

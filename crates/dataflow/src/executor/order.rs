@@ -97,7 +97,7 @@ pub enum Report {
     Snapshot {
         /// The checkpoint.
         checkpoint: CheckpointId,
-        /// The tasks.
+        /// The tasks. Empty if a task declines the checkpoint; a master of an earlier release lets it time out.
         tasks: Vec<TaskId>,
         /// Where their state is.
         states: Vec<StateEntry>,

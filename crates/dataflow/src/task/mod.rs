@@ -80,6 +80,8 @@ pub(crate) enum TaskEvent {
         stands: Option<BTreeSet<String>>,
         /// The task is a source that has input left to catch up on.
         has_backlog: bool,
+        /// An operator has declined the checkpoint.
+        is_declined: bool,
     },
     /// The task's state has changed for the first time since its last barrier.
     Changed(TaskId),

@@ -11,6 +11,7 @@ use crate::chain::{Chain, ChainLink};
 use crate::element::{Barrier, BarrierKind, Control};
 use crate::error::OperatorResult;
 use crate::graph::OperatorNode;
+use crate::idle_time::MeteredTask;
 use crate::live_config::ConfigSnapshot;
 use crate::mailbox::Mailbox;
 use crate::metrics::{TaskActivity, TaskMetrics};
@@ -67,6 +68,7 @@ pub(super) struct TaskCore<I, O> {
     pub(super) mailbox: Arc<Mailbox>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Arc<TaskMetrics>,
+    pub(super) metered: MeteredTask,
     pub(super) finished: bool,
     pub(super) waits: WaitTracker,
     /// Set by a source before each barrier, and reported with its snapshot.
@@ -115,6 +117,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             mailbox: setup.mailbox.clone(),
             clock: setup.clock.clone(),
             metrics: setup.metrics.clone(),
+            metered: MeteredTask::register(&setup.lineage, setup.metrics.clone()),
             finished: false,
             waits: WaitTracker::default(),
             has_backlog: false,
@@ -347,6 +350,8 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         }
         self.head.operator.flush(&mut self.chain.tail(&mut self.out))?;
         self.chain.flush(&mut self.out)?;
+        let is_declined = self.head.operator.declines_checkpoint()
+            || self.chain.0.iter().any(|link| link.operator.declines_checkpoint());
         if let Some(latest) = barrier.builds_on {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);
@@ -364,7 +369,16 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         let stands = (barrier.kind == BarrierKind::Rescale).then_some(keeps);
         self.out.broadcast(&Control::Barrier(barrier))?;
         let (task, has_backlog) = (self.id, self.has_backlog);
-        self.tell(TaskEvent::Snapshot { task, checkpoint, passage, savepoint, state, stands, has_backlog });
+        self.tell(TaskEvent::Snapshot {
+            task,
+            checkpoint,
+            passage,
+            savepoint,
+            state,
+            stands,
+            has_backlog,
+            is_declined,
+        });
         self.is_unchanged = self.tracks_activity;
         if !Arc::ptr_eq(&config, &self.config) && config != self.config {
             self.head.operator.on_config(&config)?;

@@ -432,8 +432,10 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 self.shared.flush()?;
             }
             Poll::WaitUntil(due) => {
+                let has_unread = self.splits.ids().any(|split| self.reader.has_unread(split));
+                self.shared.metered.set_fetching(has_unread);
                 if let Some(tracker) = &mut self.catch_up
-                    && !self.splits.ids().any(|split| self.reader.has_unread(split))
+                    && !has_unread
                 {
                     tracker.on_wait(monotonic::now());
                 }
@@ -470,6 +472,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
     fn step(&mut self) -> OperatorResult<Step> {
         self.shared.resume();
+        self.shared.metered.set_fetching(false);
         if let Some(tracker) = &mut self.catch_up {
             tracker.on_step(monotonic::now);
         }

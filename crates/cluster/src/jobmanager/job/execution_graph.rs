@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
+use streamkeeper_dataflow::checkpoint::coordinator::{DECLINED, Subtask};
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::executor::order::{Report, TaskState, WorkerId};
 use streamkeeper_dataflow::graph::VertexId;
@@ -77,6 +77,9 @@ impl ExecutionGraph {
             Report::Passed(task, checkpoint, passage) => {
                 let subtask = (task.vertex, task.subtask);
                 Arc::make_mut(&mut self.checkpoints).passed(*checkpoint, subtask, *passage, now.unix_ms);
+            }
+            Report::Snapshot { checkpoint, tasks, .. } if tasks.is_empty() => {
+                Arc::make_mut(&mut self.checkpoints).aborted(*checkpoint, DECLINED, now.unix_ms);
             }
             Report::Snapshot { checkpoint, tasks, states } => {
                 let mut subtasks: BTreeMap<VertexId, Vec<Subtask>> = BTreeMap::new();

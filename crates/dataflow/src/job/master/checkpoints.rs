@@ -125,6 +125,11 @@ impl Master {
         tasks: &[TaskId],
         states: Vec<StateEntry>,
     ) -> Option<StopReason> {
+        if tasks.is_empty() {
+            let now = self.clock.steady_ms();
+            let effects = self.coordinator.decline(checkpoint, now);
+            return self.apply(effects, now);
+        }
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
         }
