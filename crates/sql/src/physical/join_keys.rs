@@ -15,12 +15,10 @@ use crate::operators::calc::Calc;
 use crate::operators::join::StoredKeys;
 use crate::operators::project::Project;
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
 use crate::plan::join_keys::{JoinKeys, computed_keys};
 use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec};
 use crate::plan::{Plan, all_columns, fields};
-
-/// The plan version that introduced computed keys.
-pub(super) const COMPUTED_KEYS_VERSION: u32 = 2;
 
 /// A join whose inputs have a column for each key.
 pub(super) struct KeyedJoin {
@@ -41,7 +39,7 @@ impl KeyedJoin {
 impl Builder<'_> {
     /// The keys of a join, if any is computed and the plan version has such keys.
     pub(super) fn computed_keys(&self, plan: &Plan) -> Option<JoinKeys> {
-        computed_keys(plan).filter(|_| self.config.plan_version >= COMPUTED_KEYS_VERSION.into())
+        computed_keys(plan).filter(|_| self.config.features.has(Feature::ComputedJoinKeys))
     }
 
     pub(super) fn keyed_join(

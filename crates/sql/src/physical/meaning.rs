@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::checkpoint::inherit::StateSemantics;
+use streamkeeper_types::schema::Field;
 
 use super::digest::{
     columns as positions, expression, expressions, fields_text, frame_text, kind_name, list, pattern_text,
@@ -15,8 +16,10 @@ use super::digest::{
 };
 use super::fingerprint;
 use crate::expr::ScalarExpr;
+use crate::parser::OnConflict;
 use crate::plan::describe::{describe, function};
 use crate::plan::join::{JoinStrategy, classify};
+use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
 use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 
@@ -45,15 +48,56 @@ pub(super) fn of_source(table: &Table) -> StateSemantics {
 }
 
 /// The semantics of the rows of `input`, stored with values of the live configuration as these `columns`.
-pub(super) fn of_pinned_config(
-    input: &Plan,
-    columns: &[streamkeeper_types::schema::Field],
-) -> StateSemantics {
+pub(super) fn of_pinned_config(input: &Plan, columns: &[Field]) -> StateSemantics {
     let Relation { exact, place, columns: origins, .. } = relation(input);
     let layout = format!("{} {}", list(origins.into_iter()), fields_text(columns));
     let ids = [exact, place].map(|rows| hash("PinConfig", &[layout.clone(), rows])).into();
     let what = short(format!("CONFIG values of {}", describe(input)));
     StateSemantics { ids, what, ..StateSemantics::default() }
+}
+
+/// The semantics of the last row of each key of a source, with these `columns`.
+pub(super) fn of_normalized_source(table: &Table, columns: &[Field], keys: &[usize]) -> StateSemantics {
+    let column =
+        |field: &Field| format!("{} {}", quoted(&field.name), field.data_type.clone().with_nullable(true));
+    let mut parts = of_source(table).ids;
+    parts.extend([list(columns.iter().map(column)), positions(keys)]);
+    StateSemantics {
+        ids: vec![hash("ChangelogNormalize", &parts)],
+        what: format!("ChangelogNormalize(table=[{}])", table.name()),
+        ..StateSemantics::default()
+    }
+}
+
+/// The semantics of the rows that a materializer stores for each primary key of its sink.
+///
+/// They mirror the sink's contents, so they outlive a changed filter, and a changed expression in any column that
+/// retractions are not matched by.
+pub(super) fn of_materializer(
+    sink: &SinkPlan,
+    on_conflict: OnConflict,
+    primary_key: &[usize],
+    match_columns: Option<&[usize]>,
+) -> StateSemantics {
+    let Relation { columns, exact, place } = relation(&sink.plan);
+    let all: Vec<usize> = (0..columns.len()).collect();
+    let origins = |indices: &[usize]| list(indices.iter().map(|at| format!("{at} {}", columns[*at])));
+    let layout = format!("{on_conflict:?} {} {}", types(&sink.plan, &all), origins(primary_key));
+    let whole_rows = origins(&all);
+    let matched = origins(match_columns.unwrap_or(&all));
+
+    let name = quoted(&sink.table.name());
+    let levels = [
+        format!("{whole_rows} {name} {exact}"),
+        format!("{whole_rows} {name} {place}"),
+        format!("{matched} {name}"),
+        matched,
+    ];
+    StateSemantics {
+        ids: levels.map(|level| hash("SinkMaterializer", &[layout.clone(), level])).into(),
+        what: format!("SinkMaterializer(table=[{}])", sink.table.name()),
+        ..StateSemantics::default()
+    }
 }
 
 /// Of constant rows.

@@ -22,6 +22,7 @@ mod over;
 mod predict;
 mod pushdown;
 mod rank_limit;
+mod restore;
 mod share;
 mod sink;
 mod sort;
@@ -68,7 +69,7 @@ use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
-use crate::plan::features::PlanFeatures;
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
@@ -104,8 +105,7 @@ pub(crate) struct PhysicalConfig {
     pub(crate) batch: bool,
     /// `table.exec.state.ttl`. Operators take theirs from [`PhysicalConfig::ttl`].
     pub(crate) state_ttl: Duration,
-    /// `table.plan.version`. A change to the graph of a query that a release could plan needs a new version.
-    pub(crate) plan_version: i64,
+    /// A change to the graph or the state of a query that a release could plan needs a feature.
     pub(crate) features: PlanFeatures,
     /// Takes what a person should know of the tables that are used.
     pub(crate) warnings: Warnings,
@@ -195,8 +195,10 @@ pub(crate) fn plan_sinks(
     let planned = PlannedSinks { config_documents, bounded: builder.endless.is_empty(), changelog };
     merging.mark(graph, late_rows);
     // A process of an earlier release would read the slot that the table declares, so it must not share the job.
-    if config.plan_version >= 2 && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot) {
-        graph.set_plan_version(0, 2);
+    if config.features.has(Feature::ExclusiveSlots)
+        && config.refresh_job.as_ref().is_some_and(RefreshJobSources::has_own_slot)
+    {
+        graph.set_plan_version(0, Feature::ExclusiveSlots.since());
     }
     graph.validate().map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
     Ok(planned)
@@ -549,6 +551,7 @@ impl Builder<'_> {
         let (ttl, count) = (self.config.ttl(None), read.len());
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
         self.merging.note("ChangelogNormalize", &uid);
+        self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
         let make = {
             let (keys, deduplicates) = (keys.clone(), !table.gives_upserts());
             move || -> Box<dyn SqlOperator> {

@@ -147,6 +147,7 @@ impl Builder<'_> {
         if let Some(does) = on_conflict {
             let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
             let (columns, keys) = (columns.clone(), descriptor.primary_key.clone());
+            self.declare_materializer(&uid, sink, does, &keys, None);
             let make = {
                 let (keys, ttl) = (keys.clone(), self.config.ttl(None));
                 move || -> Box<dyn SqlOperator> {

@@ -13,6 +13,7 @@ use super::node::BatchNode;
 use crate::operators::keys::HashKeys;
 use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
 
 /// The start of a chain.
 pub(crate) enum ChainHead {
@@ -72,7 +73,7 @@ impl Builder<'_> {
                 let has_computed_keys = self.joins_by_computed_keys.remove(&node.uid);
                 let port = self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest);
                 if has_computed_keys {
-                    self.graph.set_plan_version(port.vertex(), super::join_keys::COMPUTED_KEYS_VERSION);
+                    self.graph.set_plan_version(port.vertex(), Feature::ComputedJoinKeys.since());
                 }
                 if let Some(keys) = stored_keys {
                     self.graph

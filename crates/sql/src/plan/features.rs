@@ -3,37 +3,81 @@
 //!
 //! A plan version names a set of features. A job keeps the version that its state was written with, so a new rule
 //! never has to accept old state: it asks [`PlanFeatures::has`], and is switched off for older jobs.
+//!
+//! Invariant: the features of a released version never change.
 
-/// A planner rule that older jobs go without.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Feature {
-    /// Keyed sinks get a materializer where they need one, and rows are retracted by key.
-    UpsertKeys,
+/// The plan version of new jobs.
+pub(crate) const LATEST_VERSION: u32 = 3;
+
+/// Declares each feature as `Name since VERSION: "description",`.
+macro_rules! features {
+    ($($name:ident since $version:literal: $description:literal,)*) => {
+        /// A planner rule that older jobs go without.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub(crate) enum Feature {
+            $(#[doc = $description] $name,)*
+        }
+
+        impl Feature {
+            const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// The first plan version that has the feature.
+            pub(crate) fn since(self) -> u32 {
+                match self {
+                    $(Self::$name => $version,)*
+                }
+            }
+
+            /// A noun phrase, which `EXPLAIN` and `info` list for a job that lacks the feature.
+            pub(crate) fn description(self) -> &'static str {
+                match self {
+                    $(Self::$name => $description,)*
+                }
+            }
+        }
+    };
 }
 
-impl Feature {
-    /// The first plan version that has the feature.
-    fn since(self) -> i64 {
-        match self {
-            Self::UpsertKeys => 3,
-        }
-    }
+features! {
+    WindowFiring since 1: "early and late firing of group windows (table.exec.emit.*)",
+    GroupByWindowTime since 1: "one group for each processing-time window in GROUP BY window_time",
+    ParsedTimestampPrecision since 1: "fractions of a millisecond in TO_TIMESTAMP_LTZ with a pattern",
+    ComputedJoinKeys since 2: "hash joins on computed keys",
+    TableReadsByKey since 2: "key lookups in batch queries of materialized tables",
+    ExclusiveSlots since 2: "fencing of older processes from a materialized table's replication slot",
+    UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
 }
 
 /// The features that a job is planned with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlanFeatures {
-    version: i64,
+    version: u32,
+}
+
+impl Default for PlanFeatures {
+    fn default() -> Self {
+        Self::of_version(LATEST_VERSION)
+    }
 }
 
 impl PlanFeatures {
     /// The features of a plan version.
-    pub(crate) fn of_version(version: i64) -> Self {
+    pub(crate) fn of_version(version: u32) -> Self {
         Self { version }
+    }
+
+    /// The version that names this set. Rules ask [`Self::has`] instead.
+    pub(crate) fn version(self) -> u32 {
+        self.version
     }
 
     /// Whether the rule applies.
     pub(crate) fn has(self, feature: Feature) -> bool {
         self.version >= feature.since()
+    }
+
+    /// The features of new jobs that this set lacks.
+    pub(crate) fn withheld(self) -> impl Iterator<Item = Feature> {
+        Feature::ALL.iter().copied().filter(move |feature| !self.has(*feature))
     }
 }

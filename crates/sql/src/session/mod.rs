@@ -69,6 +69,7 @@ use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, S
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
 use crate::plan::Plan;
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
@@ -633,11 +634,15 @@ impl Session {
         if !config::is_batch(&self.config) {
             return keep_first_rows(rank_by_variable_bounds(plan), &self.base_dir);
         }
-        finalize(if config::plan_version(&self.config) >= 2 {
+        finalize(if self.features().has(Feature::TableReadsByKey) {
             crate::physical::read_by_key(plan)
         } else {
             plan
         })
+    }
+
+    fn features(&self) -> PlanFeatures {
+        PlanFeatures::of_version(config::plan_version(&self.config) as u32)
     }
 
     fn physical(&self) -> PhysicalConfig {
@@ -652,8 +657,7 @@ impl Session {
             base_dir: self.base_dir.clone(),
             batch: config::is_batch(&self.config),
             state_ttl: config::state_ttl(&self.config),
-            plan_version: config::plan_version(&self.config),
-            features: crate::plan::features::PlanFeatures::of_version(config::plan_version(&self.config)),
+            features: self.features(),
             warnings: self.of_tables.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             refresh_job: self.refresh_job.clone(),
