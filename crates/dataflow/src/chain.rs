@@ -203,6 +203,13 @@ impl<O: Batch> Chain<O> {
         })
     }
 
+    pub(crate) fn before_stop(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        self.each(out, |link, tail| {
+            link.enter(CallPurpose::Checkpoint);
+            link.operator.before_stop(tail)
+        })
+    }
+
     pub(crate) fn finish(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
         self.each(out, |link, tail| {
             link.enter(CallPurpose::Time);

@@ -235,6 +235,16 @@ pub trait Operator<I, O> {
         false
     }
 
+    /// Called after `flush` at the barrier of a stop with a savepoint. If that savepoint completes, the operator
+    /// cannot emit again, so it must now emit the rows that wait for a checkpoint. Otherwise the job continues.
+    ///
+    /// # Errors
+    /// When the rows cannot be emitted.
+    fn before_stop(&mut self, out: &mut dyn Output<O>) -> OperatorResult<()> {
+        let _ = out;
+        Ok(())
+    }
+
     /// The next [`Operator::snapshot`] may leave out what has not changed since this checkpoint, which is complete, and say so by
     /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker); 0: there is none, but later ones may leave out what the next one has. Not called where
     /// a snapshot has to stand by itself.

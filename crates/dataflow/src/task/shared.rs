@@ -352,6 +352,10 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         self.chain.flush(&mut self.out)?;
         let is_declined = self.head.operator.declines_checkpoint()
             || self.chain.0.iter().any(|link| link.operator.declines_checkpoint());
+        if matches!(barrier.kind, BarrierKind::Stop { .. }) {
+            self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;
+            self.chain.before_stop(&mut self.out)?;
+        }
         if let Some(latest) = barrier.builds_on {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);

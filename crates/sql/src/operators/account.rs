@@ -184,6 +184,10 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.release(out, |inner, out| inner.flush(out))
     }
 
+    fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.before_stop(out))
+    }
+
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         self.inner.builds_on(checkpoint);
     }
