@@ -48,6 +48,7 @@ mod registry;
 mod sigv4;
 mod split_queue;
 pub mod table;
+mod upsert;
 pub mod zookeeper;
 
 pub use api::lookup;

@@ -20,7 +20,9 @@ pub use crate::api::table::{
 };
 use crate::full_cache::ReloadingLookupSource;
 use crate::registry::{feature_disabled, feature_of, find, names};
-use crate::zookeeper;
+#[doc(hidden)]
+pub use crate::upsert::merging_updates;
+use crate::{elasticsearch, zookeeper};
 
 /// The type of what a connector knows of a row beside what is in it, by its key in `METADATA FROM`; `None`: it knows no such thing.
 pub fn metadata_type(connector: &str, key: &str) -> Option<DataType> {
@@ -146,6 +148,13 @@ pub fn earlier_output(table: &TableDescriptor) -> Option<String> {
 /// not.
 pub fn sink_keys(table: &TableDescriptor) -> Option<Vec<usize>> {
     (find(table.options.get("connector")?)?.sink?.keys)(table)
+}
+
+/// Whether an upsert sink stores a row at a location that depends on a column outside the primary key, as
+/// Elasticsearch does with a dynamic index. An update then needs its old row, to delete it from the old location.
+#[doc(hidden)]
+pub fn sink_moves_rows(table: &TableDescriptor) -> bool {
+    elasticsearch::moves_documents(table)
 }
 
 /// The connector that a table names. `can`: which ones are told when there is none of that name.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use arrow::datatypes::SchemaRef;
 use streamkeeper_connectors::lookup::LookupSource;
-use streamkeeper_connectors::table::{ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor};
+use streamkeeper_connectors::table::{
+    ChangelogSupport, ScanTable, SinkRequest, SinkTable, TableDescriptor, merging_updates,
+};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
@@ -109,7 +111,8 @@ pub struct JarTable {
     blueprint: Blueprint,
     /// Names the table, and says why it needs a JVM.
     subject: String,
-    primary_key: Vec<String>,
+    /// Positions among the physical columns.
+    primary_key: Vec<usize>,
     /// `None` if the table cannot be read; creating its source says why.
     readable_metadata: Option<Vec<(String, String)>>,
     produces: Changes,
@@ -150,7 +153,8 @@ impl JarTable {
         let (readable_metadata, produces, consumes) = describe().map_err(|error: OperatorError| {
             ConnectorError::invalid(format!("cannot load {subject}: {error}"))
         })?;
-        let primary_key = definition.primary_key;
+        let position = |name: &String| definition.columns.iter().position(|column| column.name == *name);
+        let primary_key = definition.primary_key.iter().filter_map(position).collect();
         Ok(Some(Self { blueprint, subject, primary_key, readable_metadata, produces, consumes }))
     }
 
@@ -258,7 +262,11 @@ impl JarTable {
         });
         let commits = blueprint.plan(tag::CHECK_SINK).and_then(|response| response.fields().flag());
         let sink = JarSink::new(blueprint, commits.map_err(|cause| self.error("write", cause))?);
-        Ok(SinkTable { sink: Arc::new(sink), writers: None, accepts, description: self.subject.clone() })
+        let sink = match accepts {
+            ChangelogSupport::Upsert => merging_updates(Arc::new(sink), &self.primary_key, request),
+            ChangelogSupport::InsertOnly | ChangelogSupport::All => Arc::new(sink),
+        };
+        Ok(SinkTable { sink, writers: None, accepts, description: self.subject.clone() })
     }
 }
 

@@ -29,6 +29,7 @@ use self::sink::{RetryPolicy, SearchSink};
 use self::target::DocumentTarget;
 use crate::api::connector::{Connector, SinkConnector};
 use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::upsert::merging_updates;
 use streamkeeper_tls::client_settings::{SslMode, TlsClientSettings};
 
 /// All speak the same `_bulk`.
@@ -125,6 +126,21 @@ static OPTIONS: [OptionSpec; 30] = [
     needless("sink.bulk-flush.max-in-flight-actions"),
 ];
 
+/// Whether the table is a search index whose name depends on a column outside the primary key.
+pub(crate) fn moves_documents(table: &TableDescriptor) -> bool {
+    let option = |name: &str| table.options.get(name).map_or("", String::as_str);
+    if !["elasticsearch", "opensearch"].iter().any(|name| option("connector").starts_with(name)) {
+        return false;
+    }
+
+    let column_name = match option("index").split_once('{') {
+        Some((_, placeholder)) => placeholder.split(['|', '}']).next().unwrap_or_default(),
+        None => option("index.suffix.field.name"),
+    };
+    let column = table.columns.iter().position(|column| column.name == column_name);
+    column.is_some_and(|column| !table.primary_key.contains(&column))
+}
+
 fn table_sink(
     table: &TableDescriptor,
     request: &SinkRequest,
@@ -173,7 +189,10 @@ fn table_sink(
         hosts.join(";"),
         options.required("index")?
     );
-    Ok((Arc::new(sink), description))
+    if moves_documents(table) {
+        return Ok((Arc::new(sink), description));
+    }
+    Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
 }
 
 fn backoff(options: &Options<'_>) -> Result<RetryPolicy, ConnectorError> {

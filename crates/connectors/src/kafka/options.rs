@@ -24,6 +24,7 @@ use super::splits::{OffsetSpec, Topics};
 use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::sigv4::Signer;
+use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, PLAIN_OPTIONS, columns::OPTIONS],
@@ -290,6 +291,21 @@ fn warn_beside(options: &Options<'_>, name: &str, other: &str) {
     }
 }
 
+/// Warns if the changes of one primary key can reach different partitions, between which Kafka keeps no order.
+fn warn_of_reordering(options: &Options<'_>, partitioner: Partitioner, columns: &Columns) {
+    if partitioner == Partitioner::Fixed {
+        options.warn(format_args!(
+            "with 'sink.partitioner' = 'fixed', rescaling moves keys to other partitions, so consumers can \
+             read their changes out of order: partition by key with 'default'"
+        ));
+    } else if columns.key.is_none() {
+        options.warn(format_args!(
+            "records without a key are spread over the topic's partitions, so consumers can read the changes \
+             of a row out of order: set 'key.format', and 'key.fields' to the primary key"
+        ));
+    }
+}
+
 fn sink(
     table: &TableDescriptor,
     request: &SinkRequest,
@@ -310,7 +326,14 @@ fn sink(
     let partitioner = match options.get("sink.partitioner").unwrap_or("default") {
         "default" => Partitioner::Default,
         "fixed" => Partitioner::Fixed,
-        "round-robin" if columns.key.is_some() && !is_upsert => {
+        "round-robin" if is_upsert => {
+            options.warn(format_args!(
+                "'sink.partitioner' = 'round-robin' would reorder the changes of a key, so records are \
+                 partitioned by key: remove the option"
+            ));
+            Partitioner::Default
+        }
+        "round-robin" if columns.key.is_some() => {
             return Err(ConnectorError::invalid(format!(
                 "Currently 'round-robin' partitioner only works when option 'key.fields' is not specified (table `{}`).",
                 table.name
@@ -321,6 +344,9 @@ fn sink(
             return Err(options.invalid("sink.partitioner", other, "one of default, fixed, round-robin"));
         }
     };
+    if is_upsert || (request.changelog && !table.primary_key.is_empty()) {
+        warn_of_reordering(options, partitioner, &columns);
+    }
     let guarantee =
         options.get("sink.delivery-guarantee").or(options.get("sink.semantic")).unwrap_or("at-least-once");
     let transactions = match guarantee {
@@ -367,6 +393,9 @@ fn sink(
         uid: request.uid.clone(),
         spare: Arc::default(),
     };
+    if is_upsert {
+        return Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description));
+    }
     Ok((Arc::new(sink), description))
 }
 

@@ -39,6 +39,7 @@ const CONNECTORS: &[&str] = &[
     "full_cache",
     "sigv4",
     "split_queue",
+    "upsert",
     // The connectors.
     "blackhole",
     "collect",

@@ -43,6 +43,7 @@ mod statements;
 mod time_queries;
 mod ttl;
 mod upgrade;
+mod upsert_writer;
 mod wide_keys;
 mod window;
 mod window_sliding;

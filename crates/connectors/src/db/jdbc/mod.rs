@@ -47,6 +47,7 @@ use self::sink::JdbcSink;
 use self::source::JdbcSource;
 use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::upsert::merging_updates;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, lookup::OPTIONS],
@@ -149,5 +150,5 @@ fn table_sink(
     let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
     let description = format!("jdbc {} ({})", database.place, database.table);
     let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries));
-    Ok((Arc::new(sink), description))
+    Ok((merging_updates(Arc::new(sink), &table.primary_key, request), description))
 }
