@@ -38,10 +38,24 @@ impl<'a> Footprint<'a> {
     }
 }
 
+/// What the plan determines about state TTL, besides an operator's own TTL.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TtlOptions {
+    /// Whether the rows and values of a key expire individually. Older plan versions expire only whole keys.
+    pub(crate) expires_entries: bool,
+    /// Whether upstream state expires, so that retractions may not match earlier rows.
+    pub(crate) has_upstream_ttl: bool,
+}
+
 /// An operator that the planner can put into a job.
 pub(crate) trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     /// What the operator retains now. Called after every batch, so it must be cheap.
     fn footprint(&self) -> Footprint<'_>;
+
+    /// Called before the operator is opened. An operator that wraps a keyed operator must forward it.
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        let _ = options;
+    }
 }
 
 /// Runs an operator, and charges its [`Footprint`].

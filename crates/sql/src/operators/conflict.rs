@@ -13,13 +13,13 @@ use arrow::compute::{interleave, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
 use streamkeeper_types::schema::Field;
 
 use super::calc::changelog_schema;
-use super::join::keyed_rows::KeyedRows;
+use super::join::keyed_rows::{KeyedRows, LoadedRows};
 use super::join::row_store::CapturedChunk;
 use super::join::{key_types, no_keys};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -119,9 +119,9 @@ impl KeyedLogic for ConflictState {
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (rows, numbers) = self.held.split(rows)?;
+        let LoadedRows { rows, slots, numbers } = self.held.load(rows)?;
         let (keys, contents) = (self.of(&rows)?, self.held.content(&rows)?);
-        let slots = self.held.add(rows)?;
+        self.held.reserve_slots();
         for (((slot, key), content), number) in slots.into_iter().zip(&keys).zip(contents).zip(numbers) {
             self.held.link_in_order(slot, *key, content, number);
         }
@@ -150,6 +150,36 @@ impl KeyedLogic for ConflictState {
 
     fn is_bound(&self, id: u32) -> bool {
         self.unchecked.contains(&id)
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // Several rows of a key are an error then, which expiry must not hide.
+        if self.does == OnConflict::Error {
+            return false;
+        }
+        self.held.track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for &key in ids {
+            // The row that the sink has expires only with its key.
+            if let (Some(shown), Some(times)) = (self.shown(key), &mut self.held.rows.write_times) {
+                times.set(shown, times.get(shown).max(cutoff));
+            }
+            self.held.expire(key, cutoff);
+        }
+        Ok(())
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.held.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

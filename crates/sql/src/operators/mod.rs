@@ -39,10 +39,12 @@ pub mod rank;
 pub mod sink_kinds;
 pub mod sort;
 pub(crate) mod temporal_filter;
+mod unmatched;
 pub mod unnest;
 pub mod window;
 pub mod window_rank;
 mod window_rows;
+mod write_times;
 
 pub use crate::plan::spec;
 

@@ -14,13 +14,14 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::{from_here, places, read_ahead_by};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
 use self::ranked::{ContentHash, RankEntry, RankPosition, RankedRows};
 use super::calc::{changelog_schema, missing_row_kind};
-use super::join::keyed_rows::KeyedRows;
+use super::join::keyed_rows::{KeyedRows, LoadedRows};
 use super::join::row_store::{CapturedChunk, NO_ROW, numbers};
 use super::join::{key_types, no_keys};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -28,6 +29,7 @@ use super::keys::{GroupTable, key_columns};
 use crate::integer_columns::widen;
 use crate::plan::spec::SortKey;
 
+mod expiry;
 mod ranked;
 #[cfg(test)]
 mod tests;
@@ -174,8 +176,8 @@ impl Rank {
         })
     }
 
-    /// Sets the state TTL of partitions. Zero disables it. As in Flink, a row that is discarded because it
-    /// ranks too low, such as a duplicate, does not renew it.
+    /// Sets the state TTL of rows. Zero disables it. As in Flink, a row that is discarded because it ranks
+    /// too low, such as a duplicate, renews nothing.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.living([ttl])
@@ -316,10 +318,13 @@ impl RankState {
         let shows_ranks = self.shows_ranks();
         let partition = &mut self.partitions[key as usize];
         if let Some((_, gone)) = partition.take_from_rest(|rest| rest.remove(order, content)) {
-            pending.dead.push(gone.slot);
+            self.discard_retracted(gone.slot, pending);
             return;
         }
-        let Some((place, gone)) = partition.first.remove(order, content) else { return };
+        let Some((place, gone)) = partition.first.remove(order, content) else {
+            self.held.unmatched_retractions += 1;
+            return;
+        };
         let entering = partition.take_from_rest(RankedRows::pop_first);
         let next = entering.as_ref().map(|(_, kept)| kept.slot);
         if shows_ranks {
@@ -345,7 +350,22 @@ impl RankState {
         if let Some((place, kept)) = entering {
             partition.first.insert(place, kept);
         }
-        pending.dead.push(gone.slot);
+        self.discard_retracted(gone.slot, pending);
+    }
+
+    /// Registers a row of a changelog, so that the retraction of a duplicate can renew it.
+    fn index_write_time(&mut self, slot: u32, content: Option<&u128>) {
+        if let (Some(times), Some(content)) = (&mut self.held.rows.write_times, content) {
+            times.index(slot, *content);
+        }
+    }
+
+    /// Frees a retracted row once the pending changes are emitted.
+    fn discard_retracted(&mut self, slot: u32, pending: &mut PendingRankOutput) {
+        if let Some(times) = &mut self.held.rows.write_times {
+            times.retract(slot);
+        }
+        pending.dead.push(slot);
     }
 
     fn emit(
@@ -455,11 +475,12 @@ impl KeyedLogic for RankState {
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (rows, places) = self.held.split(rows)?;
+        let LoadedRows { rows, slots, numbers: places } = self.held.load(rows)?;
         let (keys, order) = (self.keys_of(&rows)?, self.ordered(&rows)?);
         let content = self.held.content(&rows)?;
         self.raise_limits(&rows, &keys)?;
-        for (row, slot) in self.held.rows.add(rows)?.into_iter().enumerate() {
+        for (row, slot) in slots.into_iter().enumerate() {
+            self.index_write_time(slot, content.get(row));
             let place = (order_of(&order, row).into(), i64::from(places[row]));
             let kept = RankEntry { slot, content: content_of(&content, row) };
             let last = self.last_rank(keys[row]);
@@ -490,6 +511,36 @@ impl KeyedLogic for RankState {
 
     fn is_passive(&self) -> bool {
         true
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // The only row of a partition expires with its key.
+        if self.last == 1 && !self.keeps_rest() {
+            return false;
+        }
+        self.held.track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let mut pending = PendingRankOutput::default();
+        for &key in ids {
+            self.expire_rows(key, cutoff, &mut pending);
+            if pending.slots.len() >= OUTPUT_ROWS {
+                self.emit(&mut pending, out)?;
+            }
+        }
+        self.emit(&mut pending, out)
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.held.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -545,11 +596,13 @@ impl KeyedLogic for RankState {
             if self.keeps_rest() {
                 self.prefetch(&keys, row);
             }
+            let hash = content.get(row);
             let (order, content) = (order_of(&order, row), content_of(&content, row));
             if !is_new(row) {
                 self.remove(*key, order, content, &mut pending);
                 emptied.push(*key);
             } else if slots[row] != NO_ROW {
+                self.index_write_time(slots[row], hash);
                 self.insert(*key, order, RankEntry { slot: slots[row], content }, &mut pending);
             }
             if pending.slots.len() >= OUTPUT_ROWS {

@@ -113,10 +113,15 @@ impl Builder<'_> {
     }
 
     /// Ends a stream in the table. `is_by_key`: its rows are in the subtasks of their keys already.
-    pub(super) fn keep_rows(&mut self, table: &Table, stream: Stream, is_by_key: bool) {
+    pub(super) fn keep_rows(&mut self, table: &Table, plan: &Plan, stream: Stream, is_by_key: bool) {
         let (shape, kept) = (shape(table), shape(table));
         let followed = self.table_reads.followed.clone();
-        let make = move || ShardWriter::new(kept.clone(), followed.clone());
+        let ttl_options = self.config.ttl_options(plan);
+        let make = move || {
+            let mut writer = ShardWriter::new(kept.clone(), followed.clone());
+            writer.set_ttl_options(ttl_options);
+            writer
+        };
         let node = self.of_rows("MaterializedTable", table, &shape, make);
         let stream = if is_by_key {
             self.chain(stream, node)

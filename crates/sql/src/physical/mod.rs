@@ -26,6 +26,7 @@ mod restore;
 mod share;
 mod sink;
 mod sort;
+mod state_ttl;
 mod stream;
 mod temporal;
 mod times;

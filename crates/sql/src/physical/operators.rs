@@ -217,7 +217,7 @@ impl Builder<'_> {
         let meaning = meaning::of_operator(plan, kind, &self.inserts_into);
         self.graph.meanings.extend(meaning.map(|meaning| (uid.clone(), meaning)));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
-        BatchNode::new(uid, kind, make)
+        BatchNode::new(uid, kind, self.config.with_ttl_options(plan, make))
     }
 
     pub(super) fn window_zone(&self, window: Option<Window>) -> Option<String> {

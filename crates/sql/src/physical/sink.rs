@@ -154,11 +154,12 @@ impl Builder<'_> {
                     Box::new(ConflictResolver::new(&columns, &keys, does).with_ttl(ttl))
                 }
             };
-            let node = BatchNode::new(uid, "SinkMaterializer", make);
+            let node =
+                BatchNode::new(uid, "SinkMaterializer", self.config.with_ttl_options(&sink.plan, make));
             stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
         }
         if kept.is_some() {
-            self.keep_rows(&sink.table, stream, on_conflict.is_some());
+            self.keep_rows(&sink.table, &sink.plan, stream, on_conflict.is_some());
             return Ok(());
         }
         let uid = self.uid("Sink", &table_text(&sink.table), &[&stream.uid]);

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::read_ahead::read_ahead;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::group_lists::GroupLists;
@@ -31,6 +32,10 @@ pub(super) struct DistinctValues {
     /// How often each pair occurs, call by call.
     counts: Vec<i64>,
     calls: usize,
+    /// Set if values [expire](super::expiry).
+    clock: Option<Arc<dyn Clock>>,
+    /// By pair: when it last occurred. Empty unless values expire.
+    write_times: Vec<Timestamp>,
     by_group: GroupLists,
     groups: usize,
     /// The pairs of the rows that are being taken in.
@@ -46,6 +51,8 @@ pub(super) struct GroupedDistinctValues {
     /// How often each occurs, call by call.
     pub(super) counts: Vec<i64>,
     pub(super) calls: usize,
+    /// When each last occurred, if values expire.
+    pub(super) write_times: Option<Vec<Timestamp>>,
 }
 
 impl DistinctValues {
@@ -55,6 +62,8 @@ impl DistinctValues {
             pairs: pairs_of(args)?,
             counts: Vec::new(),
             calls: 0,
+            clock: None,
+            write_times: Vec::new(),
             by_group: GroupLists::default(),
             groups: 0,
             rows: Vec::new(),
@@ -68,6 +77,11 @@ impl DistinctValues {
         self.calls - 1
     }
 
+    /// Records when each value last occurred. There must be no values yet.
+    pub(super) fn track_write_times(&mut self, clock: &Arc<dyn Clock>) {
+        self.clock = Some(Arc::clone(clock));
+    }
+
     pub(super) fn grow(&mut self, groups: usize) {
         self.groups = self.groups.max(groups);
     }
@@ -78,6 +92,7 @@ impl DistinctValues {
         let pairs = self.pairs.capacity_with(more);
         self.pairs.bytes(more)
             + vector_bytes(&self.counts, pairs * self.calls)
+            + vector_bytes(&self.write_times, self.write_times.len())
             + self.by_group.bytes(groups, pairs)
             + self.wide.bytes()
     }
@@ -87,24 +102,73 @@ impl DistinctValues {
         let mut rows = std::mem::take(&mut self.rows);
         self.intern(groups, args, &mut rows)?;
         self.rows = rows;
-        if self.wide.is_empty() {
-            return Ok(());
+        if !self.wide.is_empty() {
+            let mut hashes = Vec::new();
+            hash_columns(args, groups.len(), &mut hashes)?;
+            let is_new = |row: &usize| self.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
+            let wanted: Vec<_> =
+                (0..groups.len()).filter(is_new).map(|row| (groups[row], hashes[row])).collect();
+            self.reload(wanted.into_iter())?;
         }
-        let mut hashes = Vec::new();
-        hash_columns(args, groups.len(), &mut hashes)?;
-        let is_new = |row: &usize| self.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
-        let wanted: Vec<_> = (0..groups.len()).filter(is_new).map(|row| (groups[row], hashes[row])).collect();
-        let (owners, entries) = self.wide.take(wanted.into_iter())?;
+
+        if let Some(clock) = &self.clock {
+            let now = clock.now_ms();
+            self.rows.iter().for_each(|pair| self.write_times[*pair as usize] = now);
+        }
+        Ok(())
+    }
+
+    /// Sets the write times of the rows that were just taken in.
+    pub(super) fn restore_write_times(&mut self, times: &[Timestamp]) {
+        for (pair, time) in self.rows.iter().zip(times) {
+            self.write_times[*pair as usize] = *time;
+        }
+    }
+
+    /// Reloads spilled values by their groups and hashes, and returns their pairs.
+    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<Vec<u32>> {
+        let mut pairs = Vec::new();
+        let (owners, entries) = self.wide.take(wanted)?;
         if owners.is_empty() {
-            return Ok(());
+            return Ok(pairs);
         }
-        let ((args, counts), mut pairs) = (self.format()?.read(&entries)?, Vec::new());
+
+        let format = self.format()?;
+        let (args, counts) = format.read(&entries)?;
         self.intern(&owners, &args, &mut pairs)?;
-        for ((pair, group), counts) in pairs.into_iter().zip(owners).zip(counts.chunks(self.calls)) {
+        for ((&pair, group), counts) in pairs.iter().zip(owners).zip(counts.chunks(self.calls)) {
             self.counts[pair as usize * self.calls..][..self.calls].copy_from_slice(counts);
             self.by_group.add(group, pair);
         }
-        Ok(())
+        if self.clock.is_some() {
+            for (pair, entry) in pairs.iter().zip(entries.iter()) {
+                self.write_times[*pair as usize] = format.write_time(entry);
+            }
+        }
+        Ok(pairs)
+    }
+
+    /// Drops the values of a group that last occurred before `cutoff`, in memory and spilled.
+    pub(super) fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        if self.clock.is_none() {
+            return Ok(());
+        }
+        let expired = self.by_group.of(group).filter(|pair| self.write_times[*pair as usize] < cutoff);
+        self.drop_all(expired.collect());
+
+        if !self.wide.has(group) {
+            return Ok(());
+        }
+        let format = self.format()?;
+        format.read_expired(self.wide.snapshot(&[group]), cutoff, |expired| {
+            let mut hashes = Vec::new();
+            hash_columns(&format.read(expired)?.0, expired.len(), &mut hashes)?;
+            let mut pairs = self.reload(hashes.into_iter().map(|hash| (group, hash)))?;
+            // A hash collision also reloads unexpired values.
+            pairs.retain(|pair| self.write_times[*pair as usize] < cutoff);
+            self.drop_all(pairs);
+            Ok(())
+        })
     }
 
     fn intern(&mut self, groups: &[u32], args: &[ArrayRef], pairs: &mut Vec<u32>) -> OperatorResult<()> {
@@ -113,6 +177,9 @@ impl DistinctValues {
         keys.extend_from_slice(args);
         self.pairs.intern(&keys, groups.len(), pairs)?;
         self.counts.resize(self.pairs.capacity() * self.calls, 0);
+        if self.clock.is_some() {
+            self.write_times.resize(self.pairs.capacity(), 0);
+        }
         read_ahead(&self.counts, pairs.iter().map(|pair| *pair as usize * self.calls));
         self.by_group.grow(self.groups, self.pairs.capacity());
         Ok(())
@@ -120,7 +187,7 @@ impl DistinctValues {
 
     /// How its values are written to disk.
     pub(super) fn format(&self) -> OperatorResult<SpilledValueFormat> {
-        SpilledValueFormat::new(&self.args, self.calls)
+        SpilledValueFormat::new(&self.args, self.calls, self.clock.is_some())
     }
 
     /// Puts the values of wide groups on disk, if they are a good part of all. Their order is lost by that.
@@ -143,18 +210,14 @@ impl DistinctValues {
                 groups.zip(&hashes).zip(pairs).map(|((group, hash), pair)| (*group as u32, *hash, *pair)),
             );
         }
-        let (format, calls, mut counts) = (self.format()?, self.calls, Vec::new());
+        let (format, calls, mut header) = (self.format()?, self.calls, Vec::new());
         self.wide.prepare(room);
         self.wide.put(entries, |pairs, out| {
             let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
             for (pair, value) in pairs.iter().zip(&values) {
-                counts.clear();
-                counts.extend(
-                    self.counts[*pair as usize * calls..][..calls]
-                        .iter()
-                        .flat_map(|count| count.to_le_bytes()),
-                );
-                out.push_both(&counts, value.data());
+                let time = self.write_times.get(*pair as usize).copied().unwrap_or_default();
+                format.write_header(&self.counts[*pair as usize * calls..][..calls], time, &mut header);
+                out.push_both(&header, value.data());
             }
             Ok(())
         })?;
@@ -224,6 +287,7 @@ impl DistinctValues {
         let mut pairs = pairs_of(&self.args)?;
         let mut by_group = GroupLists::default();
         let (mut counts, mut new) = (Vec::new(), Vec::new());
+        let mut write_times = Vec::new();
         // In the order of their groups, so that those of a group stay in theirs.
         let ids = (0..self.groups as u32).flat_map(|group| self.by_group.of(group)).collect::<Vec<_>>();
         for ids in ids.chunks(RENUMBER_CHUNK_PAIRS) {
@@ -233,6 +297,9 @@ impl DistinctValues {
             let stays = (0u32..).zip(&owners).filter(|(_, owner)| owner.is_some()).map(|(row, _)| row);
             let stays = stays.collect::<Vec<_>>();
             stays.iter().for_each(|row| counts.extend_from_slice(self.occurrences(ids[*row as usize])));
+            if self.clock.is_some() {
+                write_times.extend(stays.iter().map(|row| self.write_times[ids[*row as usize] as usize]));
+            }
             let owners = owners.into_iter().flatten().collect::<Vec<_>>();
             let owner_keys: ArrayRef = Arc::new(owners.iter().map(|o| i64::from(*o)).collect::<Int64Array>());
             let args = take_all(&keys.split_off(1), stays)?;
@@ -241,6 +308,7 @@ impl DistinctValues {
             by_group.grow(groups.len(), pairs.capacity());
             owners.iter().zip(&new).for_each(|(owner, pair)| by_group.add(*owner, *pair));
         }
+        self.write_times = write_times;
         (self.pairs, self.counts, self.by_group, self.groups) = (pairs, counts, by_group, groups.len());
         Ok(())
     }
@@ -248,6 +316,9 @@ impl DistinctValues {
     pub(super) fn state_types(&self) -> Vec<ArrowType> {
         let mut types = self.args.iter().map(list_type).collect::<Vec<_>>();
         types.push(list_type(&ArrowType::Int64));
+        if self.clock.is_some() {
+            types.push(list_type(&ArrowType::Int64));
+        }
         types
     }
 
@@ -256,7 +327,9 @@ impl DistinctValues {
         let (pairs, ends) = self.by_group.of_all(groups);
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
+        let write_times = pairs.iter().map(|pair| self.write_times[*pair as usize]);
         Ok(GroupedDistinctValues {
+            write_times: self.clock.is_some().then(|| write_times.collect()),
             ends,
             args: self.pairs.key_columns_from(1, &pairs)?,
             counts,
@@ -277,12 +350,17 @@ impl GroupedDistinctValues {
             lengths.push(rows.len() - before);
         }
         let counts = rows.iter().map(|row| count(*row as usize)).collect::<Int64Array>();
+        let write_times: Option<Int64Array> =
+            self.write_times.as_ref().map(|times| rows.iter().map(|row| times[*row as usize]).collect());
         let args = if rows.len() == begin { self.args.clone() } else { take_all(&self.args, rows)? };
         let mut columns = Vec::with_capacity(args.len() + 1);
         for values in args {
             columns.push(list(values, lengths.iter().copied())?);
         }
-        columns.push(list(Arc::new(counts), lengths.into_iter())?);
+        columns.push(list(Arc::new(counts), lengths.iter().copied())?);
+        if let Some(times) = write_times {
+            columns.push(list(Arc::new(times), lengths.into_iter())?);
+        }
         Ok(columns)
     }
 }

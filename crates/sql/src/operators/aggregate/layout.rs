@@ -3,22 +3,29 @@
 //! Invariant: the description stored with the state identifies each function by its inputs. After functions
 //! are added or removed, an aggregation restores the state of those that remain, and no function receives
 //! another's state.
+//!
+//! The columns that [expiry](super::expiry) appends to a function's state are recognized by their names. The
+//! description does not count them, so a function is also found after a TTL was set or removed.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::take;
 use arrow::datatypes::{Schema, SchemaRef};
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::{Aggregates, fingerprint};
+use crate::operators::write_times::{timed_fingerprint, untimed_fingerprint};
 use crate::plan::spec::AggregateCall;
 
 /// Starts the list of the functions' inputs in the description. Older checkpoints lack it, and only an
 /// unchanged operator can restore them.
 const FROM: &str = "; from ";
+
+/// Starts the names of the columns that expiry appends to a function's state.
+const EXPIRY_COLUMN_PREFIX: &str = "$expiry";
 
 /// A lazy iterator over the rows of a checkpoint.
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = OperatorResult<RecordBatch>> + 'a>;
@@ -31,7 +38,7 @@ pub(crate) struct Layout {
     pub(crate) fingerprint: String,
     /// All columns.
     pub(crate) schema: SchemaRef,
-    /// Those of each call, and a row of an empty group.
+    /// The columns of each call, not counting those of expiry, and its whole state for an empty group.
     calls: Vec<(Range<usize>, Vec<ArrayRef>)>,
 }
 
@@ -64,6 +71,25 @@ impl Layout {
         Ok(Self { head, fingerprint: text, schema: Arc::new(Schema::new(before)), calls: ranges })
     }
 
+    /// The layout of the same calls if their values expire. `aggregates` are empty, and track write times.
+    pub(crate) fn with_write_times(mut self, mut aggregates: Aggregates) -> OperatorResult<Self> {
+        aggregates.grow(1);
+        let mut fields = self.schema.fields()[..self.before()].to_vec();
+        let mut state_fields = aggregates.state_fields().into_iter();
+        for ((columns, empty), timed_empty) in self.calls.iter_mut().zip(aggregates.states(&[0])?) {
+            fields.extend(state_fields.by_ref().take(columns.len()).map(Arc::new));
+            for field in state_fields.by_ref().take(timed_empty.len() - columns.len()) {
+                fields.push(Arc::new(field.with_name(format!("{EXPIRY_COLUMN_PREFIX}{}", fields.len()))));
+            }
+            *empty = timed_empty;
+        }
+        Ok(Self {
+            fingerprint: timed_fingerprint(&self.fingerprint),
+            schema: Arc::new(Schema::new(fields)),
+            ..self
+        })
+    }
+
     /// The rows of the state `name`, as this layout has them.
     pub(crate) fn read<'a>(&self, restored: &'a RestoredState, name: &str) -> OperatorResult<Batches<'a>> {
         let Some(written) = restored.written_as(name, StateKind::Keyed) else {
@@ -73,11 +99,10 @@ impl Layout {
         let ((theirs, their_calls), (ours, our_calls)) = (parts(written), parts(&self.fingerprint));
         let known = their_calls.is_some() && our_calls.is_some();
         if theirs == ours && (!known || their_calls == our_calls) {
-            // Other types than expected are refused here.
-            let typed = move |rows: OperatorResult<RecordBatch>| {
-                Ok(RecordBatch::try_new(layout.schema.clone(), rows?.columns().to_vec())?)
-            };
-            return Ok(Box::new(restored.rows(name, written)?.map(typed)));
+            let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();
+            return Ok(Box::new(
+                restored.rows(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
+            ));
         }
         let same_groups = theirs.starts_with(&without_positions(&self.head));
         let (Some(their_calls), Some(our_calls), true) = (their_calls, our_calls, same_groups) else {
@@ -87,15 +112,33 @@ impl Layout {
         let found: Vec<Option<Range<usize>>> =
             our_calls.iter().map(|call| find(&their_calls, call, self.before())).collect();
         Ok(Box::new(
-            restored
-                .rows::<RecordBatch>(name, written)?
-                .map(move |rows| layout.adapt(rows?.columns(), &found)),
+            restored.rows::<RecordBatch>(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
         ))
     }
 
     /// How many columns come before those of the functions.
     fn before(&self) -> usize {
         self.calls.first().map_or(self.schema.fields().len(), |(columns, _)| columns.start)
+    }
+
+    /// As [`Self::adapt`], for positions that do not count the columns of expiry.
+    fn adapt_stored(
+        &self,
+        rows: &RecordBatch,
+        found: &[Option<Range<usize>>],
+    ) -> OperatorResult<RecordBatch> {
+        let is_counted = |at: &usize| !rows.schema_ref().field(*at).name().starts_with(EXPIRY_COLUMN_PREFIX);
+        let positions: Vec<usize> =
+            (0..rows.num_columns()).filter(is_counted).chain([rows.num_columns()]).collect();
+
+        let mut stored = Vec::with_capacity(found.len());
+        for columns in found {
+            if columns.as_ref().is_some_and(|columns| columns.end >= positions.len()) {
+                return Err(OperatorError::fatal("corrupt aggregate state: a row has too few columns"));
+            }
+            stored.push(columns.as_ref().map(|columns| positions[columns.start]..positions[columns.end]));
+        }
+        self.adapt(rows.columns(), &stored)
     }
 
     /// Rows of another layout; `found` are the columns there of each call, of which a new one begins empty.
@@ -106,14 +149,22 @@ impl Layout {
     ) -> OperatorResult<RecordBatch> {
         let mut columns = rows[..self.before().min(rows.len())].to_vec();
         let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
-        for ((_, empty), found) in self.calls.iter().zip(found) {
-            match found.clone().and_then(|found| rows.get(found)) {
-                Some(known) => columns.extend_from_slice(known),
-                None => {
-                    for column in empty {
-                        columns.push(take(column, &first, None)?);
-                    }
-                }
+        for ((own, empty), found) in self.calls.iter().zip(found) {
+            let known = found.clone().and_then(|found| rows.get(found)).unwrap_or_default();
+            // More than the write times is dropped: the accumulator of a DISTINCT call.
+            if known.len() > empty.len() + 1 {
+                notice::warn(
+                    "the state TTL of an aggregation was removed, so its DISTINCT results are recomputed without \
+                     the values that have expired. To retain the results, restore with a very long TTL instead",
+                );
+            }
+            for (at, empty) in empty.iter().enumerate() {
+                columns.push(match known.get(at) {
+                    Some(column) => Arc::clone(column),
+                    // The values were stored without write times.
+                    None if at == own.len() => new_null_array(empty.data_type(), first.len()),
+                    None => take(empty, &first, None)?,
+                });
             }
         }
         Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
@@ -122,6 +173,7 @@ impl Layout {
 
 /// The description without positions, and what the functions are computed from, if it says so.
 fn parts(fingerprint: &str) -> (String, Option<Vec<&str>>) {
+    let fingerprint = untimed_fingerprint(fingerprint);
     match fingerprint.rsplit_once(FROM) {
         Some((text, calls)) => (without_positions(text), Some(calls.split_whitespace().collect())),
         None => (without_positions(fingerprint), None),

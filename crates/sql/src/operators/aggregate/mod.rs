@@ -11,7 +11,7 @@
 //!   that pass a call's FILTER
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
 //! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
-//! - [`result_size`]: estimates the size of results
+//! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
 //! Invariant: the state of a group is a set of Arrow rows ([`Accumulator::state`]), and merging them into an
@@ -21,6 +21,7 @@
 mod bitmap;
 mod counted_values;
 mod distinct;
+mod expiry;
 mod factory;
 mod group_lists;
 mod lag;
@@ -50,10 +51,12 @@ use arrow::compute::{SortOptions, concat, take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
+use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use self::distinct::DistinctValues;
+pub(crate) use self::expiry::{has_expiring_values, retains_all_values};
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 use self::selection::Selection;
@@ -83,6 +86,12 @@ pub(crate) trait Accumulator: Send {
 
     /// Empties a group.
     fn reset(&mut self, group: u32);
+
+    /// Drops the values of a group that have a write time before `cutoff`, without changing its result.
+    fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        let _ = (group, cutoff);
+        Ok(())
+    }
 
     /// Keeps the groups that stay, under their new ids.
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()>;
@@ -181,6 +190,8 @@ struct Call {
     /// DISTINCT: which of the values, and the number of the call there.
     distinct: Option<(usize, usize)>,
     state_columns: usize,
+    /// The number of further state columns if its values [expire](expiry).
+    expiry_columns: usize,
     /// It counts rows, or values that are not NULL.
     counts: bool,
 }
@@ -229,7 +240,15 @@ impl Aggregates {
             };
             let counts = call.function == AggregateFunction::Count;
             let args = call.args.clone();
-            all.calls.push(Call { accumulator, args, filter, distinct, state_columns, counts });
+            all.calls.push(Call {
+                accumulator,
+                args,
+                filter,
+                distinct,
+                state_columns,
+                expiry_columns: 0,
+                counts,
+            });
         }
         Ok(all)
     }
@@ -446,7 +465,8 @@ impl Aggregates {
         let held = held.collect::<OperatorResult<Vec<_>>>()?;
         let state = |call: &Call| match call.distinct {
             None => call.accumulator.state(groups),
-            Some((at, number)) => held[at].state(number),
+            Some((at, number)) if call.expiry_columns == 0 => held[at].state(number),
+            Some((at, number)) => Ok([held[at].state(number)?, call.accumulator.state(groups)?].concat()),
         };
         self.calls.iter().map(state).collect()
     }
@@ -463,19 +483,14 @@ impl Aggregates {
         self.grow(capacity);
         let mut at = 0;
         for call in &mut self.calls {
-            let columns = state.get(at..at + call.state_columns);
+            let columns = state.get(at..at + call.state_columns + call.expiry_columns);
             let columns = columns
                 .ok_or_else(|| OperatorError::fatal("corrupt aggregate state: a row has too few columns"))?;
-            at += call.state_columns;
+            at += columns.len();
             match call.distinct {
                 None => call.accumulator.merge(groups, columns)?,
                 Some((values, number)) => {
-                    let (groups, args, counts) = distinct::read(groups, columns)?;
-                    let values = &mut self.distinct[values].values;
-                    values.take_in(&groups, &args)?;
-                    let steps = values.count(number, &groups, None, |row| counts.value(row));
-                    call.step(&groups, &args, &steps)?;
-                    values.forget();
+                    call.merge_distinct(&mut self.distinct[values].values, number, groups, columns)?;
                 }
             }
         }
@@ -486,7 +501,10 @@ impl Aggregates {
     fn state_fields(&self) -> Vec<ArrowField> {
         let types = self.calls.iter().flat_map(|call| match call.distinct {
             None => call.accumulator.state_types(),
-            Some((values, _)) => self.distinct[values].values.state_types(),
+            Some((values, _)) if call.expiry_columns == 0 => self.distinct[values].values.state_types(),
+            Some((values, _)) => {
+                [self.distinct[values].values.state_types(), call.accumulator.state_types()].concat()
+            }
         });
         types.enumerate().map(|(i, t)| ArrowField::new(format!("$state{i}"), t, true)).collect()
     }

@@ -17,14 +17,17 @@ use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, is_good_part};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
-use super::counted_values::CountedValues;
+use super::counted_values::{CountedValues, WriteTime};
+use super::expiry::read_write_times;
 use super::rows::{RowCodec, list, list_type, unlist};
 use super::values::ResultBuffer;
 use super::wide::SpilledValueFormat;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize, TREE_ENTRY_BYTES};
 use crate::expr::equality::in_order;
+use crate::operators::keys::EncodedSortKey;
 
 /// The result to compute from the value counts.
 pub(super) enum ValueCountResult {
@@ -37,13 +40,15 @@ pub(super) enum ValueCountResult {
 }
 
 /// Finds the minimum or maximum value of a group.
-type FindExtreme = fn(&ValueCountAccumulator, u32) -> Option<&[u8]>;
+type FindExtreme<T> = fn(&ValueCountAccumulator<T>, u32) -> Option<&[u8]>;
 
 /// The values of each group, with their counts. A negative count records a retraction that arrived before its
 /// insert.
-pub(super) struct ValueCountAccumulator {
+pub(super) struct ValueCountAccumulator<T = ()> {
     codec: RowCodec,
-    groups: Vec<CountedValues>,
+    groups: Vec<CountedValues<T>>,
+    /// Set if values have write times.
+    clock: Option<Arc<dyn Clock>>,
     /// Bytes that the values have on the heap.
     heap: usize,
     give: ValueCountResult,
@@ -63,15 +68,42 @@ fn heap_of(value: &[u8]) -> usize {
 
 impl ValueCountAccumulator {
     pub(super) fn new(argument: &ArrowType, give: ValueCountResult) -> OperatorResult<Self> {
+        Self::empty(argument, give, None)
+    }
+}
+
+impl ValueCountAccumulator<Timestamp> {
+    /// An accumulator whose values can [expire](Accumulator::expire).
+    pub(super) fn with_write_times(
+        argument: &ArrowType,
+        give: ValueCountResult,
+        clock: &Arc<dyn Clock>,
+    ) -> OperatorResult<Self> {
+        Self::empty(argument, give, Some(Arc::clone(clock)))
+    }
+}
+
+impl<T: WriteTime> ValueCountAccumulator<T> {
+    fn empty(
+        argument: &ArrowType,
+        give: ValueCountResult,
+        clock: Option<Arc<dyn Clock>>,
+    ) -> OperatorResult<Self> {
         Ok(Self {
             codec: RowCodec::new(argument)?,
             groups: Vec::new(),
             heap: 0,
             give,
             wide: WideKeyStore::default(),
-            format: SpilledValueFormat::new(std::slice::from_ref(argument), 1)?,
+            format: SpilledValueFormat::new(std::slice::from_ref(argument), 1, clock.is_some())?,
+            clock,
             bounds: BTreeMap::new(),
         })
+    }
+
+    /// The write time of new values.
+    fn now(&self) -> Timestamp {
+        self.clock.as_ref().map_or(0, |clock| clock.now_ms())
     }
 
     /// Encodes values, and has in memory how often their groups have them.
@@ -85,10 +117,18 @@ impl ValueCountAccumulator {
 
     /// Brings back values by their groups and hashes.
     fn bring(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
+        self.reload(wanted, Timestamp::MIN)
+    }
+
+    /// As [`Self::bring`], but drops the values that were written before `cutoff`.
+    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>, cutoff: Timestamp) -> OperatorResult<()> {
         let (owners, entries) = self.wide.take(wanted)?;
         for (group, entry) in owners.into_iter().zip(entries.iter()) {
             let (counts, value) = self.format.parts(entry);
-            self.step(group, value, counts.sum());
+            let time = self.format.write_time(entry);
+            if time >= cutoff {
+                self.step(group, value, counts.sum(), time);
+            }
         }
         Ok(())
     }
@@ -129,23 +169,31 @@ impl ValueCountAccumulator {
         self.bring(near.iter().map(|value| (group, hash_bytes(value))))
     }
 
-    fn add(&mut self, groups: &[u32], values: &ArrayRef, count: impl Fn(usize) -> i64) -> OperatorResult<()> {
+    fn add(
+        &mut self,
+        groups: &[u32],
+        values: &ArrayRef,
+        count: impl Fn(usize) -> i64,
+        write_times: Option<&Int64Array>,
+    ) -> OperatorResult<()> {
+        let now = self.now();
         let rows = self.prepare(groups, values)?;
         for (row, group) in groups.iter().enumerate() {
             if values.is_valid(row) {
-                self.step(*group, rows.row(row).data(), count(row));
+                let time = write_times.map_or(now, |times| times.value(row));
+                self.step(*group, rows.row(row).data(), count(row), time);
             }
         }
         if self.bounds.is_empty() { Ok(()) } else { groups.iter().try_for_each(|group| self.refill(*group)) }
     }
 
-    fn step(&mut self, group: u32, value: &[u8], count: i64) {
-        let change = self.groups[group as usize].add(value, count);
+    fn step(&mut self, group: u32, value: &[u8], count: i64, time: Timestamp) {
+        let change = self.groups[group as usize].add(value, count, time);
         self.heap = self.heap.saturating_add_signed(change * heap_of(value) as isize);
     }
 
     /// The value that MIN or MAX gives; `None` where all are asked for.
-    fn extreme(&self) -> Option<FindExtreme> {
+    fn extreme(&self) -> Option<FindExtreme<T>> {
         match self.give {
             ValueCountResult::Min => Some(|held, group| held.present(group).next().map(|entry| entry.0)),
             ValueCountResult::Max => Some(|held, group| held.present(group).next_back().map(|entry| entry.0)),
@@ -191,7 +239,7 @@ struct Multisets {
     lengths: Vec<usize>,
 }
 
-impl Accumulator for ValueCountAccumulator {
+impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
     fn grow(&mut self, groups: usize) {
         if groups > self.groups.len() {
             self.groups.resize_with(groups, CountedValues::default);
@@ -199,11 +247,11 @@ impl Accumulator for ValueCountAccumulator {
     }
 
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.add(groups, &args[0], |_| 1)
+        self.add(groups, &args[0], |_| 1, None)
     }
 
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
-        self.add(groups, &args[0], |_| -1)
+        self.add(groups, &args[0], |_| -1, None)
     }
 
     fn reset(&mut self, group: u32) {
@@ -211,6 +259,31 @@ impl Accumulator for ValueCountAccumulator {
         self.bounds.remove(&group);
         let gone = std::mem::take(&mut self.groups[group as usize]);
         self.heap -= gone.iter().map(|(value, _)| heap_of(value)).sum::<usize>();
+    }
+
+    fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        let (Some(_), Some(extreme)) = (&self.clock, self.extreme()) else { return Ok(()) };
+        let result = extreme(self, group).map(EncodedSortKey::from);
+        self.groups[group as usize].retain(|value, time| {
+            if time.timestamp() >= cutoff {
+                return true;
+            }
+            // The current result expires only with its group.
+            if result.as_deref() == Some(value) {
+                *time = T::from_timestamp(cutoff);
+                return true;
+            }
+            self.heap -= heap_of(value);
+            false
+        });
+
+        if !self.wide.has(group) {
+            return Ok(());
+        }
+        let format = self.format.clone();
+        format.read_expired(self.wide.snapshot(&[group]), cutoff, |expired| {
+            self.reload(expired.iter().map(|entry| (group, hash_bytes(format.parts(entry).1))), cutoff)
+        })
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
@@ -244,8 +317,12 @@ impl Accumulator for ValueCountAccumulator {
                 _ => present.take(stay).last(),
             };
             let Some((last, _)) = last else { continue };
-            let far = held.iter().filter(|(value, _)| self.nearness(value, last).is_gt());
-            entries.extend(far.map(|(value, count)| (group, hash_bytes(value), (value, count))));
+            let far = held
+                .iter()
+                .zip(held.write_times())
+                .filter(|((value, _), _)| self.nearness(value, last).is_gt());
+            entries
+                .extend(far.map(|((value, count), time)| (group, hash_bytes(value), (value, count, time))));
             cuts.push((group, Box::<[u8]>::from(last)));
         }
         if !is_good_part(entries.len(), all) {
@@ -253,13 +330,17 @@ impl Accumulator for ValueCountAccumulator {
         }
         self.wide.prepare(room);
         self.wide.put(entries, |values, out| {
-            values.iter().for_each(|(value, count)| out.push_both(&count.to_le_bytes(), value));
+            let mut header = Vec::new();
+            for (value, count, time) in values {
+                self.format.write_header(&[*count], time.timestamp(), &mut header);
+                out.push_both(&header, value);
+            }
             Ok(())
         })?;
         for (group, last) in cuts {
             let mut held = std::mem::take(&mut self.groups[group as usize]);
             let mut freed = 0;
-            held.retain(|value| {
+            held.retain(|value, _| {
                 let stays = self.nearness(value, &last).is_le();
                 freed += if stays { 0 } else { heap_of(value) };
                 stays
@@ -303,7 +384,11 @@ impl Accumulator for ValueCountAccumulator {
     }
 
     fn state_types(&self) -> Vec<ArrowType> {
-        vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)]
+        let mut types = vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)];
+        if self.clock.is_some() {
+            types.push(list_type(&ArrowType::Int64));
+        }
+        types
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
@@ -311,7 +396,12 @@ impl Accumulator for ValueCountAccumulator {
         let entries = || groups.iter().flat_map(|group| self.groups[*group as usize].iter());
         let values = self.codec.decode(entries().map(|entry| Some(entry.0)))?;
         let counts = Int64Array::from_iter_values(entries().map(|entry| entry.1));
-        Ok(vec![list(values, lengths())?, list(Arc::new(counts), lengths())?])
+        let mut columns = vec![list(values, lengths())?, list(Arc::new(counts), lengths())?];
+        if self.clock.is_some() {
+            let times = groups.iter().flat_map(|group| self.groups[*group as usize].write_times());
+            columns.push(list(Arc::new(Int64Array::from_iter_values(times.map(T::timestamp))), lengths())?);
+        }
+        Ok(columns)
     }
 
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
@@ -324,7 +414,11 @@ impl Accumulator for ValueCountAccumulator {
             ));
         }
         let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
-        self.add(&owners, &values, |row| counts[row])
+        let times = match state.get(2) {
+            Some(column) => read_write_times(column, groups, owners.len())?,
+            None => None,
+        };
+        self.add(&owners, &values, |row| counts[row], times.as_ref())
     }
 
     fn running(
@@ -335,11 +429,12 @@ impl Accumulator for ValueCountAccumulator {
     ) -> OperatorResult<ArrayRef> {
         let (values, extreme) = (&args[0], self.extreme());
         let rows = self.prepare(groups, values)?;
+        let now = self.now();
         let (mut results, mut multisets) = (ResultBuffer::default(), Multisets::default());
         for (row, group) in groups.iter().enumerate() {
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {
-                self.step(*group, rows.row(row).data(), i64::from(step));
+                self.step(*group, rows.row(row).data(), i64::from(step), now);
                 self.refill(*group)?;
             }
             match extreme {

@@ -1,7 +1,7 @@
 //! Spills the values of very large ("wide") groups, for COUNT(DISTINCT) and for MIN and MAX with retraction.
 //!
-//! An entry holds the value's count for each call (`i64`, little endian), followed by the value in Arrow's
-//! row format.
+//! An entry holds the value's count for each call (`i64`, little endian), its write time if values expire,
+//! and the value in Arrow's row format.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::RowBytes;
-use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
+use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore, WideSnapshot};
 use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::distinct::GroupedDistinctValues;
 use super::{Aggregates, Layout};
@@ -22,18 +23,55 @@ use super::{Aggregates, Layout};
 pub(crate) struct SpilledValueFormat {
     pub(super) converter: Arc<RowConverter>,
     pub(super) calls: usize,
+    has_write_times: bool,
 }
 
 impl SpilledValueFormat {
-    pub(super) fn new(args: &[ArrowType], calls: usize) -> OperatorResult<Self> {
+    pub(super) fn new(args: &[ArrowType], calls: usize, has_write_times: bool) -> OperatorResult<Self> {
         let converter = RowConverter::new(args.iter().cloned().map(SortField::new).collect())?;
-        Ok(Self { converter: Arc::new(converter), calls })
+        Ok(Self { converter: Arc::new(converter), calls, has_write_times })
     }
 
     /// The counts of an entry, and its value.
     pub(super) fn parts<'a>(&self, entry: &'a [u8]) -> (impl Iterator<Item = i64> + use<'a>, &'a [u8]) {
         let (counts, value) = entry.split_at(self.calls * size_of::<i64>());
+        let value = if self.has_write_times { &value[size_of::<Timestamp>()..] } else { value };
         (counts.as_chunks().0.iter().map(|count| i64::from_le_bytes(*count)), value)
+    }
+
+    /// Replaces `header` by the bytes that precede the value in an entry.
+    pub(super) fn write_header(&self, counts: &[i64], write_time: Timestamp, header: &mut Vec<u8>) {
+        header.clear();
+        header.extend(counts.iter().flat_map(|count| count.to_le_bytes()));
+        if self.has_write_times {
+            header.extend(write_time.to_le_bytes());
+        }
+    }
+
+    /// The write time of an entry. An entry without one never expires.
+    pub(super) fn write_time(&self, entry: &[u8]) -> Timestamp {
+        match entry[self.calls * size_of::<i64>()..].first_chunk() {
+            Some(bytes) if self.has_write_times => Timestamp::from_le_bytes(*bytes),
+            _ => Timestamp::MAX,
+        }
+    }
+
+    /// Passes the entries that were written before `cutoff` to `each`, in chunks of bounded size.
+    pub(super) fn read_expired(
+        &self,
+        snapshot: Option<WideSnapshot>,
+        cutoff: Timestamp,
+        mut each: impl FnMut(&RowBytes) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let Some(snapshot) = snapshot else { return Ok(()) };
+        snapshot.read(|_, entries| {
+            interrupt::check()?;
+            let mut expired = RowBytes::default();
+            for entry in entries.iter().filter(|entry| self.write_time(entry) < cutoff) {
+                expired.push(entry);
+            }
+            if expired.is_empty() { Ok(()) } else { each(&expired) }
+        })
     }
 
     /// The values of entries, and their counts, call by call.
@@ -59,7 +97,15 @@ impl SpilledValueFormat {
                     *end += values.len();
                     Some(*end)
                 });
-                let held = GroupedDistinctValues { ends: ends.collect(), args, counts, calls: format.calls };
+                let times = entries.iter().map(|entry| format.write_time(entry));
+                let write_times = format.has_write_times.then(|| times.collect());
+                let held = GroupedDistinctValues {
+                    ends: ends.collect(),
+                    args,
+                    counts,
+                    write_times,
+                    calls: format.calls,
+                };
                 let states = (0..format.calls).map(|call| held.state(call));
                 let states = states.collect::<OperatorResult<Vec<_>>>()?.concat();
                 each((of_groups().map(|owners| owners[0]).collect(), states))
@@ -106,8 +152,9 @@ impl Aggregates {
             |wide: &WideKeyStore, format: SpilledValueFormat, number: &dyn Fn(usize) -> Option<usize>| {
                 let Some(parts) = format.states(wide, groups) else { return };
                 let columns = |(at, call): (usize, &super::Call)| {
-                    let first = before.len() + number(at)? * call.state_columns;
-                    Some(first..first + call.state_columns)
+                    let width = call.state_columns + usize::from(format.has_write_times);
+                    let first = before.len() + number(at)? * width;
+                    Some(first..first + width)
                 };
                 let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
                 let (before, layout) = (before.to_vec(), layout.clone());

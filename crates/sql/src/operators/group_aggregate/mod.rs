@@ -17,11 +17,12 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
 use streamkeeper_dataflow::store::{ChunkReader, KeyedShare};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::ROW_KIND;
-use super::aggregate::{Aggregates, Layout, RunningResults, keep_equal};
+use super::aggregate::{Aggregates, Layout, RunningResults, has_expiring_values, keep_equal};
 use super::calc::changelog_schema;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, no_keys};
@@ -49,6 +50,10 @@ pub struct GroupAggregateState {
     table: GroupTable,
     aggregates: Aggregates,
     rows: GroupRows,
+    /// Set if the values of a group expire individually.
+    write_clock: Option<Arc<dyn Clock>>,
+    /// The number of retractions for absent groups, until they are reported.
+    unmatched_retractions: u64,
 }
 
 impl GroupAggregate {
@@ -91,6 +96,8 @@ impl GroupAggregateState {
             table: no_keys(),
             aggregates: Aggregates::default(),
             rows: GroupRows::new(spec.input_changelog),
+            write_clock: None,
+            unmatched_retractions: 0,
             spec,
         }
     }
@@ -114,6 +121,7 @@ impl GroupAggregateState {
         let changes = self.rows.count(ids, Some(&retractions(batch)?));
         let known = (0u32..).zip(changes).filter(|(_, change)| *change != GroupChange::Ignored);
         let known = UInt32Array::from_iter_values(known.map(|(row, _)| row));
+        self.unmatched_retractions += (ids.len() - known.len()) as u64;
         let ids: Vec<u32> = known.values().iter().map(|row| ids[*row as usize]).collect();
         let batch = arrow::compute::take_record_batch(batch, &known)?;
         self.aggregates.update_changes(capacity, &ids, &batch, row_kinds(&batch)?)
@@ -188,6 +196,10 @@ impl GroupAggregateState {
     ) -> OperatorResult<()> {
         let keys = key_columns(batch, &self.spec.keys)?;
         let changes = self.rows.count(ids, retract);
+        if retract.is_some() {
+            let ignored = changes.iter().filter(|change| **change == GroupChange::Ignored);
+            self.unmatched_retractions += ignored.count() as u64;
+        }
         if self.spec.aggregates.is_empty() {
             let picked = |(row, change): (usize, &GroupChange)| match change {
                 GroupChange::Created => Some((row as u32, INSERT)),
@@ -319,7 +331,20 @@ impl GroupAggregateState {
         state.push(ArrowField::new("$rows", ArrowType::Int64, true));
         let changelog = if self.spec.input_changelog { " of a changelog" } else { "" };
         let head = format!("groups{changelog} by {types:?}:");
-        Layout::new(head, state, &self.spec.aggregates, self.spec.input_changelog)
+        let layout = Layout::new(head, state, &self.spec.aggregates, self.spec.input_changelog)?;
+        if self.write_clock.is_some() {
+            layout.with_write_times(self.empty_aggregates()?)
+        } else {
+            Ok(layout)
+        }
+    }
+
+    fn empty_aggregates(&self) -> OperatorResult<Aggregates> {
+        let mut aggregates = Aggregates::new(&self.spec.aggregates, self.spec.input_changelog)?;
+        if let Some(clock) = &self.write_clock {
+            aggregates.track_write_times(&self.spec.aggregates, self.spec.input_changelog, clock)?;
+        }
+        Ok(aggregates)
     }
 
     /// What the state has of some groups before their aggregates: the keys, and how many rows they have.
@@ -344,7 +369,7 @@ impl KeyedLogic for GroupAggregateState {
 
     fn clear(&mut self) -> OperatorResult<()> {
         self.table = GroupTable::new(&key_types(&self.spec.input, &self.spec.keys))?;
-        self.aggregates = Aggregates::new(&self.spec.aggregates, self.spec.input_changelog)?;
+        self.aggregates = self.empty_aggregates()?;
         self.rows = GroupRows::new(self.spec.input_changelog);
         Ok(())
     }
@@ -405,6 +430,27 @@ impl KeyedLogic for GroupAggregateState {
 
     fn is_passive(&self) -> bool {
         !self.at_end
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        if self.spec.aggregates.iter().any(|call| has_expiring_values(call, self.spec.input_changelog)) {
+            self.write_clock = Some(Arc::clone(clock));
+        }
+        self.write_clock.is_some()
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        ids.iter().try_for_each(|id| self.aggregates.expire(*id, cutoff))
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

@@ -15,6 +15,7 @@ use hashbrown::HashTable;
 use streamkeeper_dataflow::read_ahead::{self, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
@@ -23,6 +24,7 @@ use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
 use crate::expr::equality::in_order;
 use crate::operators::keyed::KeyedStateDescriptor;
+use crate::operators::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
 /// Rows stored by key, such as those of one join input.
 pub(crate) struct KeyedRows {
@@ -36,6 +38,8 @@ pub(crate) struct KeyedRows {
     /// The input has a row-kind column.
     pub(crate) changelog: bool,
     pub(crate) rows: RowStore,
+    /// The number of retractions that found no row, until the operator reports them.
+    pub(crate) unmatched_retractions: u64,
     /// First and last row, by key.
     ends: Vec<(u32, u32)>,
     /// Previous and next row of the same key, by slot.
@@ -44,6 +48,14 @@ pub(crate) struct KeyedRows {
     associations: Vec<i32>,
     counts: bool,
     index: Option<ContentIndex>,
+}
+
+/// Rows from a checkpoint or a spill file that were added to the row store.
+pub(crate) struct LoadedRows {
+    pub(crate) rows: RecordBatch,
+    pub(crate) slots: Vec<u32>,
+    /// The number that was stored with each row, or 0.
+    pub(crate) numbers: Vec<i32>,
 }
 
 /// Finds rows by content.
@@ -75,12 +87,18 @@ impl KeyedRows {
             outer,
             changelog,
             rows: RowStore::new(&to_arrow_schema(columns)),
+            unmatched_retractions: 0,
             ends: Vec::new(),
             links: Vec::new(),
             associations: Vec::new(),
             counts,
             index: None,
         }
+    }
+
+    /// Stores a write time with each row. There must be no rows yet.
+    pub(crate) fn track_write_times(&mut self, clock: &Arc<dyn Clock>) {
+        self.rows.write_times = Some(WriteTimes::new(clock));
     }
 
     /// Prepares for retractions if there will be any.
@@ -122,7 +140,10 @@ impl KeyedRows {
     pub(crate) fn declared(&self) -> KeyedStateDescriptor {
         KeyedStateDescriptor {
             name: self.name,
-            fingerprint: self.fingerprint.clone(),
+            fingerprint: match self.rows.write_times {
+                Some(_) => timed_fingerprint(&self.fingerprint),
+                None => self.fingerprint.clone(),
+            },
             keys: self.keys.clone(),
             schema: self.stored_schema(),
             layout: None,
@@ -132,7 +153,8 @@ impl KeyedRows {
     /// The columns of these rows.
     pub(crate) fn stored_schema(&self) -> SchemaRef {
         let schema = to_arrow_schema(&self.columns);
-        if self.counts { RowStore::stored_schema(&schema) } else { schema }
+        let schema = if self.counts { RowStore::stored_schema(&schema) } else { schema };
+        if self.rows.write_times.is_some() { timed_schema(&schema) } else { schema }
     }
 
     /// Adds such rows behind those that their keys have; the answer is their slots.
@@ -141,9 +163,9 @@ impl KeyedRows {
         stored: RecordBatch,
         key: impl Fn(usize) -> u32,
     ) -> OperatorResult<Vec<u32>> {
-        let (rows, associations) = self.split(stored)?;
+        let LoadedRows { rows, slots, numbers: associations } = self.load(stored)?;
         let content = self.content(&rows)?;
-        let slots = self.add(rows)?;
+        self.reserve_slots();
         for (row, slot) in slots.iter().enumerate() {
             self.link(*slot, key(row), content.get(row).copied(), associations[row]);
         }
@@ -197,16 +219,27 @@ impl KeyedRows {
         if self.counts {
             columns.push(Arc::new(Int32Array::from(numbers())));
         }
+        if let Some(times) = &self.rows.write_times {
+            columns.push(Arc::new(times.column(slots)));
+        }
         Ok(columns)
     }
 
-    /// Rows of a checkpoint, and the number of each.
-    pub(crate) fn split(&self, stored: RecordBatch) -> OperatorResult<(RecordBatch, Vec<i32>)> {
-        if self.counts {
-            return split_extra(&stored);
+    /// Adds rows from a checkpoint or a spill file to the row store. To link them, call
+    /// [`KeyedRows::reserve_slots`] first.
+    pub(crate) fn load(&mut self, mut stored: RecordBatch) -> OperatorResult<LoadedRows> {
+        let stored_times = stored_write_times(&stored, self.columns.len()).cloned();
+        if stored_times.is_some() {
+            stored.remove_column(stored.num_columns() - 1);
         }
-        let numbers = vec![0; stored.num_rows()];
-        Ok((stored, numbers))
+        let row_count = stored.num_rows();
+        let (rows, numbers) = if self.counts { split_extra(&stored)? } else { (stored, vec![0; row_count]) };
+
+        let slots = self.rows.add(rows.clone())?;
+        if let (Some(times), Some(stored_times)) = (&mut self.rows.write_times, stored_times) {
+            slots.iter().zip(stored_times.values()).for_each(|(slot, time)| times.set(*slot, *time));
+        }
+        Ok(LoadedRows { rows, slots, numbers })
     }
 
     /// About how much memory the rows take, and what finds them.
@@ -224,7 +257,9 @@ impl KeyedRows {
 
     /// Begins without rows.
     pub(crate) fn clear(&mut self) -> OperatorResult<()> {
+        let write_times = self.rows.write_times.as_ref().map(WriteTimes::cleared);
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
+        self.rows.write_times = write_times;
         (self.ends, self.links, self.associations) = (Vec::new(), Vec::new(), Vec::new());
         self.open()
     }
@@ -281,6 +316,12 @@ impl KeyedRows {
     /// Keeps the rows of `batch`, which are found only once they are linked.
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         let slots = self.rows.add(batch)?;
+        self.reserve_slots();
+        Ok(slots)
+    }
+
+    /// Makes room to link every row of the row store.
+    pub(crate) fn reserve_slots(&mut self) {
         let capacity = self.rows.capacity();
         self.links.resize(capacity, (NO_ROW, NO_ROW));
         if self.counts {
@@ -289,7 +330,6 @@ impl KeyedRows {
         if let Some(index) = &mut self.index {
             index.reserve_slots(capacity);
         }
-        Ok(slots)
     }
 
     /// Makes a row known under its key.
@@ -307,6 +347,7 @@ impl KeyedRows {
         }
         if let (Some(index), Some(content)) = (&mut self.index, content) {
             index.insert(slot, content);
+            index.note_duplicate(slot, &mut self.rows);
         }
     }
 
@@ -329,6 +370,7 @@ impl KeyedRows {
         }
         if let Some(index) = &mut self.index {
             index.insert(slot, content);
+            index.note_duplicate(slot, &mut self.rows);
             index.sink(slot, content, &self.associations);
         }
     }
@@ -346,7 +388,30 @@ impl KeyedRows {
 
     /// Forgets a row of this key and content; the answer is the slot that it had, `None` when there is none.
     pub(crate) fn retract(&mut self, key: u32, content: u128) -> Option<u32> {
-        let slot = self.index.as_mut()?.pop(content)?;
+        let Some(slot) = self.index.as_mut()?.pop(content) else {
+            self.unmatched_retractions += 1;
+            return None;
+        };
+        if let Some(times) = &mut self.rows.write_times {
+            times.retract(slot);
+        }
+        self.unlink(key, slot);
+        Some(slot)
+    }
+
+    /// Drops the rows of a key that were written before `cutoff`. Returns whether there were any.
+    pub(crate) fn expire(&mut self, key: u32, cutoff: Timestamp) -> bool {
+        let is_expired = |slot: u32| self.rows.is_expired(slot, cutoff);
+        let expired: Vec<u32> = self.of_key(key).filter(|slot| is_expired(*slot)).collect();
+        if let Some(index) = &mut self.index {
+            index.remove_all(&expired, is_expired);
+        }
+        expired.iter().for_each(|slot| self.unlink(key, *slot));
+        !expired.is_empty()
+    }
+
+    /// Removes a row that is no longer indexed from its key's list and from the row store.
+    fn unlink(&mut self, key: u32, slot: u32) {
         let (previous, next) = self.links[slot as usize];
         match previous {
             NO_ROW => self.ends[key as usize].0 = next,
@@ -357,7 +422,6 @@ impl KeyedRows {
             _ => self.links[next as usize].0 = previous,
         }
         self.rows.remove(slot);
-        Some(slot)
     }
 
     /// Forgets the rows of a key.
@@ -423,6 +487,29 @@ impl ContentIndex {
             None => {
                 self.tops.insert_unique(content as u64, slot, |top| hashes[*top as usize] as u64);
             }
+        }
+    }
+
+    /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
+    fn note_duplicate(&self, slot: u32, rows: &mut RowStore) {
+        let Some(times) = &mut rows.write_times else { return };
+        let below = self.below[slot as usize];
+        if below != NO_ROW {
+            times.index(below, self.hashes[slot as usize]);
+            times.index(slot, self.hashes[slot as usize]);
+        }
+    }
+
+    /// Removes `slots`, which are the rows for which `is_removed` holds. Each stack is rebuilt once.
+    fn remove_all(&mut self, slots: &[u32], is_removed: impl Fn(u32) -> bool) {
+        let mut contents: Vec<u128> = slots.iter().map(|slot| self.hashes[*slot as usize]).collect();
+        contents.sort_unstable();
+        contents.dedup();
+
+        let mut survivors = Vec::new();
+        for content in contents {
+            survivors.extend(std::iter::from_fn(|| self.pop(content)).filter(|slot| !is_removed(*slot)));
+            survivors.drain(..).rev().for_each(|slot| self.insert(slot, content));
         }
     }
 

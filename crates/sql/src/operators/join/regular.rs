@@ -16,6 +16,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, is_good_part};
 use streamkeeper_dataflow::store::ChunkReader;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
 use streamkeeper_types::row_kind::INSERT;
 
@@ -82,7 +83,7 @@ impl RegularJoin {
         })
     }
 
-    /// Forgets rows of a side for whose key none has come there in its time; 0: none.
+    /// Sets the state TTL of each side's rows. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: [Duration; 2]) -> Self {
         self.living(ttl)
@@ -427,7 +428,8 @@ impl KeyedLogic for RegularJoinState {
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let mut columns = self.sides[state].rows_of(ids, owners)?;
-        if let Some(stored) = columns.last_mut().filter(|_| state == 0 && !self.counts.is_empty()) {
+        if state == 0 && !self.counts.is_empty() {
+            let stored = &mut columns[self.sides[0].columns.len()];
             let deferred = owners.iter().map(|owner| self.counts[ids[*owner as usize] as usize].deferred);
             let counts = stored.as_primitive::<Int32Type>().values().iter().zip(deferred).map(|(a, b)| a + b);
             *stored = Arc::new(Int32Array::from_iter_values(counts));
@@ -501,6 +503,37 @@ impl KeyedLogic for RegularJoinState {
 
     fn is_passive(&self) -> bool {
         true
+    }
+
+    fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
+        self.sides[state].track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        for &key in ids {
+            let has_expired = self.sides[state].expire(key, cutoff);
+            let is_wide = self.wide[state].wide.has(key);
+            if has_expired || is_wide {
+                self.not_in = None;
+                self.reset_counts(&[key]);
+            }
+            if is_wide {
+                self.wide[state].expire(&mut self.sides[state], key, cutoff)?;
+            }
+        }
+        self.wide[state].settle();
+        Ok(())
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        self.sides.iter_mut().map(|side| std::mem::take(&mut side.unmatched_retractions)).sum()
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

@@ -27,6 +27,7 @@ use crate::expr::ExprRef;
 use crate::operators::calc::failed;
 use crate::operators::keyed::DELETED_KEYS_STATE;
 use crate::operators::keys::{GroupTable, NO_GROUP, hash_columns, key_columns};
+use crate::operators::write_times::{WRITE_TIME_COLUMN, untimed_fingerprint};
 use crate::plan::spec::JoinSpec;
 
 /// The names of the states that hold the rows of each input.
@@ -88,6 +89,7 @@ impl StoredKeys {
     /// The key columns of a stored state, if it has the rows of an input under other keys.
     fn other_keys(&self, state: &str, fingerprint: &str) -> Option<Vec<usize>> {
         let side = &self.sides[STATES.iter().position(|name| *name == state)?];
+        let fingerprint = untimed_fingerprint(fingerprint);
         let rest = fingerprint.strip_prefix(&side.prefix).filter(|_| fingerprint != side.fingerprint)?;
         rest.split_once(']')?.0.split_terminator(", ").map(|key| key.parse().ok()).collect()
     }
@@ -144,7 +146,9 @@ impl StoredKeys {
                 Some(keys) => keys,
                 None => {
                     // Fails unless the state has this operator's layout.
-                    drop(layer.keyed(state, &self.sides[input].fingerprint)?);
+                    if untimed_fingerprint(written) != self.sides[input].fingerprint {
+                        drop(layer.keyed(state, &self.sides[input].fingerprint)?);
+                    }
                     self.sides[input].keys.clone()
                 }
             };
@@ -172,7 +176,8 @@ impl StoredKeys {
         }
         let mut fields = schema.fields().to_vec();
         let stored_schema = stored.schema();
-        if let Some((at, field)) = stored_schema.column_with_name(super::row_store::EXTRA_COLUMN) {
+        for name in [super::row_store::EXTRA_COLUMN, WRITE_TIME_COLUMN] {
+            let Some((at, field)) = stored_schema.column_with_name(name) else { continue };
             fields.push(Arc::new(field.clone()));
             columns.push(Arc::clone(stored.column(at)));
         }

@@ -7,7 +7,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array, new_null_array};
+use arrow::array::{
+    Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array, new_null_array,
+};
 use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
 use streamkeeper_dataflow::batch::Rows;
@@ -15,11 +17,13 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::store::RowSelection;
+use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
 pub(crate) use crate::gather::NO_ROW;
 use crate::gather::{WIDE_ROWS, retain_branchless, take};
+use crate::operators::write_times::{WriteTimes, timed_schema};
 
 /// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
 /// so batches of a few wide rows are left alone.
@@ -74,6 +78,8 @@ pub(crate) struct RowStore {
     widest: usize,
     /// Whether sparse batches are rewritten a few at a time.
     has_short_pauses: bool,
+    /// Set if rows expire individually.
+    pub(crate) write_times: Option<WriteTimes>,
 }
 
 /// The snapshot of a chunk for a checkpoint.
@@ -83,6 +89,8 @@ pub struct CapturedChunk {
     rows: Option<Vec<u32>>,
     /// A number for each row of the batch.
     extra: Option<Vec<i32>>,
+    /// The write time of each row of the batch.
+    write_times: Option<Int64Array>,
 }
 
 impl RowStore {
@@ -101,6 +109,7 @@ impl RowStore {
             bytes: 0,
             widest: 0,
             has_short_pauses: false,
+            write_times: None,
         }
     }
 
@@ -112,7 +121,8 @@ impl RowStore {
     /// About how much memory it takes.
     pub(crate) fn bytes(&self) -> usize {
         let slots = vector_bytes(&self.places, self.places.len()) + self.rows * size_of::<u32>();
-        self.bytes + slots + vector_bytes(&self.free_slots, self.free_slots.len())
+        let write_times = self.write_times.as_ref().map_or(0, WriteTimes::bytes);
+        self.bytes + slots + write_times + vector_bytes(&self.free_slots, self.free_slots.len())
     }
 
     /// One past the highest slot given out.
@@ -168,10 +178,18 @@ impl RowStore {
                 (self.places.len() - 1) as u32
             }));
         }
+        if let Some(times) = &mut self.write_times {
+            times.stamp(&slots, self.places.len());
+        }
         self.live += rows;
         self.widest = self.widest.max(widest_row(batch.columns()));
         self.put(batch, slots.clone());
         Ok(slots)
+    }
+
+    /// Whether a row has a write time before `cutoff`.
+    pub(crate) fn is_expired(&self, slot: u32, cutoff: Timestamp) -> bool {
+        self.write_times.as_ref().is_some_and(|times| times.get(slot) < cutoff)
     }
 
     /// Forgets a live row.
@@ -183,6 +201,9 @@ impl RowStore {
         chunk.live -= 1;
         self.live -= 1;
         self.free_slots.push(slot);
+        if let Some(times) = &mut self.write_times {
+            times.unindex(slot);
+        }
         if chunk.live == 0 {
             self.take_chunk(chunk_id);
         }
@@ -210,6 +231,9 @@ impl RowStore {
             }
         }
         slots.apply(&mut self.places);
+        if let Some(times) = &mut self.write_times {
+            times.renumber(&slots);
+        }
         self.free_slots = Vec::new();
         self.live = slots.len();
         self.tidy(usize::MAX)?;
@@ -313,7 +337,8 @@ impl RowStore {
             });
             let of_slot = |extra: &dyn Fn(u32) -> i32, slot| if slot == NO_ROW { 0 } else { extra(slot) };
             let extra = extra.map(|extra| chunk.slots.iter().map(|slot| of_slot(extra, *slot)).collect());
-            CapturedChunk { batch: chunk.batch.clone(), rows, extra }
+            let write_times = self.write_times.as_ref().map(|times| times.column(&chunk.slots));
+            CapturedChunk { batch: chunk.batch.clone(), rows, extra, write_times }
         };
         self.chunks.iter().flatten().map(chunk).collect()
     }
@@ -334,6 +359,7 @@ impl RowStore {
                 batch: chunk.batch.clone(),
                 rows: Some(rows),
                 extra: None,
+                write_times: None,
             })
         };
         self.chunks.iter().flatten().filter_map(capture).collect()
@@ -448,7 +474,7 @@ pub(crate) fn split_extra(stored: &RecordBatch) -> OperatorResult<(RecordBatch, 
 
 impl From<RecordBatch> for CapturedChunk {
     fn from(batch: RecordBatch) -> Self {
-        Self { batch, rows: None, extra: None }
+        Self { batch, rows: None, extra: None, write_times: None }
     }
 }
 
@@ -458,13 +484,18 @@ impl CapturedChunk {
         Ok(Self { batch: self.batch.project(columns)?, ..self })
     }
 
-    /// The rows, their numbers as the last column if they were asked for.
+    /// The rows, followed by the columns of their numbers and write times, if they have any.
     pub(crate) fn into_picked(self) -> OperatorResult<RowSelection<RecordBatch>> {
-        let Self { mut batch, rows, extra } = self;
+        let Self { mut batch, rows, extra, write_times } = self;
         if let Some(extra) = extra {
             let mut columns = batch.columns().to_vec();
             columns.push(Arc::new(Int32Array::from(extra)));
             batch = RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?;
+        }
+        if let Some(times) = write_times {
+            let mut columns = batch.columns().to_vec();
+            columns.push(Arc::new(times));
+            batch = RecordBatch::try_new(timed_schema(&batch.schema()), columns)?;
         }
         Ok(match rows {
             // The writer hashes the keys of whole batches.

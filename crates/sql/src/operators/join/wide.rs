@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use arrow::array::RecordBatch;
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::batch::Rows;
@@ -14,9 +15,11 @@ use streamkeeper_dataflow::spill::machine::{self, MemoryLimit};
 use streamkeeper_dataflow::spill::wide::{WideKeyBudget, WideKeyStore};
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
 use streamkeeper_dataflow::store::ChunkReader;
-use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt, notice};
 
 use super::keyed_rows::KeyedRows;
+use crate::operators::write_times::stored_write_times;
 
 /// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
 const RELOADED_MEMORY_DIVISOR: usize = 8;
@@ -104,12 +107,32 @@ impl WideRows {
         &mut self,
         side: &mut KeyedRows,
         key: u32,
+        each: impl FnMut(&mut KeyedRows, Vec<u32>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.reload(side, key, Timestamp::MIN, each)
+    }
+
+    /// Drops the spilled rows of a key that were written before `cutoff`.
+    pub(super) fn expire(&mut self, side: &mut KeyedRows, key: u32, cutoff: Timestamp) -> OperatorResult<()> {
+        self.reload(side, key, cutoff, |_, _| interrupt::check())
+    }
+
+    /// As [`Self::each_part`], but drops the spilled rows that were written before `cutoff`.
+    fn reload(
+        &mut self,
+        side: &mut KeyedRows,
+        key: u32,
+        cutoff: Timestamp,
         mut each: impl FnMut(&mut KeyedRows, Vec<u32>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let (format, later) = (SpilledRowFormat::of(side)?, side.detach(key));
         if let Some(mut rest) = self.wide.detach(key) {
             while let Some(page) = self.wide.next_page(&mut rest)? {
-                let rows = format.read(&page)?;
+                let mut rows = format.read(&page)?;
+                if let Some(times) = stored_write_times(&rows, side.columns.len()) {
+                    rows =
+                        filter_record_batch(&rows, &BooleanArray::from_unary(times, |time| time >= cutoff))?;
+                }
                 self.brought.0.push(key);
                 self.brought.1 += rows.num_bytes();
                 let slots = side.restore(rows, |_| key)?;

@@ -1,7 +1,7 @@
-//! Memory accounting for all operators with keyed state.
+//! Memory accounting and planner options for all operators with keyed state.
 
 use super::{KeyedLogic, KeyedOperator};
-use crate::operators::account::{Footprint, SqlOperator};
+use crate::operators::account::{Footprint, SqlOperator, TtlOptions};
 
 impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
     fn footprint(&self) -> Footprint<'_> {
@@ -10,5 +10,10 @@ impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
             // The state has a type that cannot spill, or its final results were emitted.
             None => Footprint::Resident(self.held.state.bytes(0)),
         }
+    }
+
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        self.held.used.ttls.expires_entries = options.expires_entries;
+        self.unmatched.is_explained_by_ttl |= options.has_upstream_ttl;
     }
 }

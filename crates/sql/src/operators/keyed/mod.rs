@@ -37,9 +37,9 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::wide::WideKeyBudget;
-use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
+use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
-use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 pub(crate) use self::cold::tell_of_disk;
 use self::incremental::IncrementalTracker;
@@ -52,6 +52,8 @@ use super::aggregate::{Batches, Layout};
 use super::join::row_store::CapturedChunk;
 use super::join::{StoredKeys, captured};
 use super::keys::{GroupTable, key_columns};
+use super::unmatched::UnmatchedRetractions;
+use super::write_times::untimed_fingerprint;
 
 /// Number of rows that are processed in one chunk.
 const CHUNK_ROWS: usize = 1 << 16;
@@ -78,10 +80,16 @@ pub struct KeyedStateDescriptor {
 
 impl KeyedStateDescriptor {
     fn read<'a>(&'a self, restored: &'a RestoredState) -> OperatorResult<Batches<'a>> {
-        match &self.layout {
-            Some(layout) => layout.read(restored, self.name),
-            None => Ok(Box::new(restored.rows(self.name, &self.fingerprint)?)),
+        if let Some(layout) = &self.layout {
+            return layout.read(restored, self.name);
         }
+        let fingerprint = match restored.written_as(self.name, StateKind::Keyed) {
+            Some(written) if untimed_fingerprint(written) == untimed_fingerprint(&self.fingerprint) => {
+                written
+            }
+            _ => &self.fingerprint,
+        };
+        Ok(Box::new(restored.rows(self.name, fingerprint)?))
     }
 }
 
@@ -169,6 +177,34 @@ pub trait KeyedLogic {
     fn expire(&mut self, state: usize, ids: &[u32]) {
         let _ = state;
         self.forget(ids);
+    }
+
+    /// Asks the operator to store a write time with each entry (a row or a value) of a state that has a TTL.
+    /// Returns whether it does. It is called before [`KeyedLogic::clear`] and [`KeyedLogic::states`].
+    fn track_write_times(&mut self, state: usize, clock: &Arc<dyn Clock>) -> bool {
+        let _ = (state, clock);
+        false
+    }
+
+    /// Drops the entries of these keys that were written before `cutoff`. The keys stay in the table: the next
+    /// batch has rows for them.
+    ///
+    /// # Errors
+    /// When spilled entries cannot be read, or output cannot be emitted.
+    fn expire_entries(
+        &mut self,
+        state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let _ = (state, ids, cutoff, out);
+        Ok(())
+    }
+
+    /// Returns the number of retractions since the last call that matched no stored row.
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        0
     }
 
     /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
@@ -321,6 +357,7 @@ pub struct KeyedOperator<S> {
     has_ended: bool,
     layers: IncrementalTracker,
     unread: Option<LazyRestore>,
+    unmatched: UnmatchedRetractions,
     /// Set by joins, which can restore rows that were stored under other keys.
     pub(super) stored_keys: Option<Arc<StoredKeys>>,
 }
@@ -334,6 +371,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
             has_ended: false,
             layers,
             unread: None,
+            unmatched: UnmatchedRetractions::default(),
             stored_keys: None,
         }
     }
@@ -342,6 +380,7 @@ impl<S: KeyedLogic> KeyedOperator<S> {
     #[must_use]
     pub(super) fn living<const N: usize>(mut self, ttl: [Duration; N]) -> Self {
         self.held.used = LastAccess::new(&ttl);
+        self.unmatched.is_explained_by_ttl = self.held.used.ttls.is_enabled();
         self
     }
 
@@ -500,6 +539,7 @@ fn rows_of(
 
 impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.unmatched.open(context);
         self.held.open(context, MemoryShare::new(context.memory.clone()))?;
         if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) {
             KeyedShare::open(self, &context.without_state())?;
@@ -517,6 +557,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         // What comes from others is in no checkpoint of this one.
         self.layers.end();
+        self.unmatched.open(context);
         self.held.state.adopt(context);
         self.held.used.ttls.open(&context.clock);
         KeyedShare::reassign(self, context)
@@ -533,6 +574,7 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
             self.read(|unread| unread.take_for(&keys, batch.num_rows()))?;
         }
         self.held.on_batch(input, batch, out)?;
+        self.unmatched.report(self.held.state.take_unmatched_retractions());
         let (table, used) = (self.held.state.table(), &self.held.used);
         if table.count_gone() + used.count_gone() > MAX_DELETED_KEYS.max(table.len()) {
             self.end_layers();

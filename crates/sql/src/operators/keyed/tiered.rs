@@ -36,6 +36,7 @@ impl<S: KeyedLogic> TieredState<S> {
     /// Begins without any key. `share`: of the memory that there is.
     pub(super) fn open(&mut self, context: &OperatorContext, share: MemoryShare) -> OperatorResult<()> {
         self.state.adopt(context);
+        self.used.ttls.track_write_times(&mut self.state, &context.clock);
         self.state.clear()?;
         self.states = self.state.states()?;
         self.max_parallelism = context.max_parallelism;
@@ -127,7 +128,7 @@ impl<S: KeyedLogic> TieredState<S> {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.prepare(input, &batch)?;
-        self.used.ttls.expire_keys_of(&mut self.state, input, &batch)?;
+        self.used.ttls.expire_keys_of(&mut self.state, input, &batch, out)?;
         self.state.on_batch(input, batch, &mut self.used, out)
     }
 

@@ -3,13 +3,20 @@
 //! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
 //! dropped when the next row of its key arrives, or by a periodic sweep.
 //!
-//! Invariants: no row sees expired state. A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
+//! The entries of a key, such as join rows or DISTINCT values, also [expire individually](KeyedLogic::expire_entries).
+//! Their cutoff advances in steps, and a key is scanned before its first row in each step. An entry is thus
+//! visited a constant number of times and needs no timer. Idle and spilled keys are not scanned: they do not grow,
+//! and expire as a whole.
+//!
+//! Invariants: no row sees an expired key, or an entry that was written before the cutoff.
+//! A key with [pending rows](KeyedLogic::has_pending_rows) does not expire.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 
@@ -18,10 +25,15 @@ use crate::operators::keys::{NO_GROUP, key_columns};
 
 const SWEEPS_PER_TTL: i64 = 4;
 
+/// An entry outlives its TTL by at most one of these steps.
+const CUTOFF_STEPS_PER_TTL: i64 = 8;
+
 /// The TTLs of an operator: either one for all its states, or one for each state.
 pub(super) struct Ttls {
     ttls: Vec<Ttl>,
     clock: Arc<dyn Clock>,
+    /// Whether the plan lets entries expire individually.
+    pub(super) expires_entries: bool,
 }
 
 /// One TTL, and the access time of each key in memory.
@@ -33,6 +45,10 @@ struct Ttl {
     /// The access time of ids that have not been written yet.
     opened: Timestamp,
     next_sweep: Timestamp,
+    /// Entries that were written before this time have expired. `None`: entries have no write times.
+    cutoff: Option<Timestamp>,
+    /// By key id: whether the key is known to have no entries from before the cutoff.
+    is_scanned: Vec<bool>,
 }
 
 impl Ttl {
@@ -55,6 +71,42 @@ impl Ttl {
             self.accessed.resize(id as usize, self.opened);
             self.accessed.push(time);
         }
+    }
+
+    /// Sets the access time of a key that was restored or reloaded, and may have expired entries.
+    fn set_loaded(&mut self, id: u32, time: Timestamp) {
+        self.set(id, time);
+        if let Some(is_scanned) = self.is_scanned.get_mut(id as usize) {
+            *is_scanned = false;
+        }
+    }
+
+    /// Drops the expired entries of those `ids` that were not scanned since the cutoff advanced.
+    fn expire_entries(
+        &mut self,
+        index: usize,
+        state: &mut impl KeyedLogic,
+        ids: &[u32],
+        now: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let step = (self.millis / CUTOFF_STEPS_PER_TTL).max(1);
+        let cutoff = now.saturating_sub(self.millis).div_euclid(step).saturating_mul(step);
+        if self.cutoff.replace(cutoff) != Some(cutoff) {
+            self.is_scanned.clear();
+        }
+        self.is_scanned.resize(state.table().capacity(), false);
+
+        let mut unscanned = Vec::new();
+        for &id in ids {
+            if id != NO_GROUP && !std::mem::replace(&mut self.is_scanned[id as usize], true) {
+                unscanned.push(id);
+            }
+        }
+        if unscanned.is_empty() {
+            return Ok(());
+        }
+        state.expire_entries(index, &unscanned, cutoff, out)
     }
 
     /// Drops the expired state of those `ids`. `index` is the position of this TTL. An id may be repeated.
@@ -80,8 +132,10 @@ impl Ttls {
             accessed: Vec::new(),
             opened: 0,
             next_sweep: Timestamp::MAX,
+            cutoff: None,
+            is_scanned: Vec::new(),
         };
-        Self { ttls: ttls.iter().map(ttl).collect(), clock: Arc::new(SystemClock) }
+        Self { ttls: ttls.iter().map(ttl).collect(), clock: Arc::new(SystemClock), expires_entries: true }
     }
 
     /// Whether any state expires.
@@ -102,6 +156,15 @@ impl Ttls {
     pub(super) fn index_of(&self, state: usize) -> Option<usize> {
         let index = state.min(self.ttls.len().checked_sub(1)?);
         self.ttls[index].is_enabled().then_some(index)
+    }
+
+    /// Enables the expiry of individual entries in the states that support it.
+    pub(super) fn track_write_times(&mut self, state: &mut impl KeyedLogic, clock: &Arc<dyn Clock>) {
+        for (index, ttl) in self.ttls.iter_mut().enumerate() {
+            if self.expires_entries && ttl.is_enabled() && state.track_write_times(index, clock) {
+                ttl.cutoff = Some(Timestamp::MIN);
+            }
+        }
     }
 
     /// The subtask starts or is reassigned. A sweep that is already scheduled is not postponed.
@@ -125,7 +188,7 @@ impl Ttls {
         let (ttl, now) = (&mut self.ttls[index], self.clock.now_ms());
         for (id, time) in keys {
             let time = time.unwrap_or(now);
-            ttl.set(id, time);
+            ttl.set_loaded(id, time);
             ttl.next_sweep = ttl.next_sweep.min(time.saturating_add(ttl.millis));
         }
     }
@@ -150,7 +213,7 @@ impl Ttls {
     pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
         let Some(index) = self.index_of(state) else { return };
         let ttl = &mut self.ttls[index];
-        keys.for_each(|(id, expiry)| ttl.set(id, expiry.saturating_sub(ttl.millis)));
+        keys.for_each(|(id, expiry)| ttl.set_loaded(id, expiry.saturating_sub(ttl.millis)));
     }
 
     /// Drops the expired state of the keys of a batch, which must be in memory.
@@ -159,6 +222,7 @@ impl Ttls {
         state: &mut impl KeyedLogic,
         input: usize,
         batch: &RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if !self.is_enabled() {
             return Ok(());
@@ -172,6 +236,13 @@ impl Ttls {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }
             ttl.expire(index, state, &ids, now);
+        }
+
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.cutoff.is_some()) {
+            if looked_up_with.replace(state.table().len()) != Some(state.table().len()) {
+                state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
+            }
+            ttl.expire_entries(index, state, &ids, now, out)?;
         }
         Ok(())
     }
@@ -196,11 +267,15 @@ impl Ttls {
         let bytes = |ttl: &Ttl| {
             ttl.accessed.capacity() * size_of::<Timestamp>()
                 + ttl.accessed.len() * size_of::<(u64, Timestamp)>()
+                + ttl.is_scanned.capacity()
         };
         self.ttls.iter().map(bytes).sum()
     }
 
     pub(super) fn renumber(&mut self, keys: &Renumbering) {
-        self.ttls.iter_mut().for_each(|ttl| keys.apply(&mut ttl.accessed));
+        for ttl in &mut self.ttls {
+            keys.apply(&mut ttl.accessed);
+            keys.apply(&mut ttl.is_scanned);
+        }
     }
 }

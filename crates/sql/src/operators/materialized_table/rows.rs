@@ -62,6 +62,8 @@ pub(super) struct TableRows {
     pub(super) epoch: Epoch,
     /// The sum of all counts.
     pub(super) total: i64,
+    /// The growth of the negative counts in this epoch: retractions whose rows have not arrived.
+    pub(super) unmatched_retractions: i64,
     /// By the last batch.
     pub(super) changed: Option<EpochChanges>,
 }
@@ -106,6 +108,7 @@ impl KeyedOperator<TableRows> {
             slots,
             epoch: 0,
             total: 0,
+            unmatched_retractions: 0,
             changed: None,
         });
         rows.open(context)?;
@@ -268,6 +271,7 @@ impl KeyedLogic for TableRows {
             let before = if is_there { counts.value(at) } else { 0 };
             let count = if self.adds { before + count } else { *count };
             self.total += count - before;
+            self.unmatched_retractions += before.min(0) - count.min(0);
             if !is_there || epochs.value(at) < self.epoch {
                 first.push(*row);
                 replaced.extend(is_there.then_some(old[at]));

@@ -22,8 +22,9 @@ use super::history::{Barrier, History};
 use super::inputs::FollowedTables;
 use super::rows::counted;
 use super::shard::{Shard, ShardHandle, ShardState};
-use crate::operators::account::{Footprint, SqlOperator};
+use crate::operators::account::{Footprint, SqlOperator, TtlOptions};
 use crate::operators::keyed::KeyedOperator;
+use crate::operators::unmatched::UnmatchedRetractions;
 
 /// The memory that a shard may use for earlier versions: 1/N of the state memory, within these bounds.
 const RETENTION_MEMORY_DIVISOR: usize = 16;
@@ -42,6 +43,7 @@ pub(crate) struct ShardWriter {
     open: Option<OpenShard>,
     builds_on: Option<CheckpointId>,
     has_ended: bool,
+    unmatched: UnmatchedRetractions,
 }
 
 struct OpenShard {
@@ -60,7 +62,15 @@ impl Drop for OpenShard {
 impl ShardWriter {
     pub(crate) fn new(shape: Shape, followed: Arc<FollowedTables>) -> Self {
         let schema = to_arrow_schema(&counted(&shape.columns));
-        Self { shape, schema, followed, open: None, builds_on: None, has_ended: false }
+        Self {
+            shape,
+            schema,
+            followed,
+            open: None,
+            builds_on: None,
+            has_ended: false,
+            unmatched: UnmatchedRetractions::default(),
+        }
     }
 
     fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
@@ -89,10 +99,15 @@ impl SqlOperator for ShardWriter {
     fn footprint(&self) -> Footprint<'_> {
         Footprint::managed(self.open.as_ref().map(|open| &open.memory))
     }
+
+    fn set_ttl_options(&mut self, options: TtlOptions) {
+        self.unmatched.is_explained_by_ttl = options.has_upstream_ttl;
+    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.unmatched.open(context);
         let rows = KeyedOperator::restored(
             &self.shape.columns,
             self.shape.kept_by(),
@@ -153,6 +168,11 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        // A retraction may overtake its row, but not across a barrier.
+        let unmatched =
+            self.with(|kept| Ok(std::mem::take(&mut kept.rows.held.state.unmatched_retractions)))?;
+        self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
+
         let (builds_on, has_ended) = (self.builds_on.take(), self.has_ended);
         let inputs = self.followed.at(checkpoint);
         self.with(|kept| {

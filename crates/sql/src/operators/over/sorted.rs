@@ -20,6 +20,7 @@ use foldhash::HashMap;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
 
@@ -31,7 +32,7 @@ use super::stored_peers::StoredPeers;
 use super::top_ranks::{RankChanges, TopRanks, evict_after};
 use crate::operators::aggregate::Aggregates;
 use crate::operators::calc::{changelog_schema, missing_row_kind};
-use crate::operators::join::keyed_rows::KeyedRows;
+use crate::operators::join::keyed_rows::{KeyedRows, LoadedRows};
 use crate::operators::join::row_store::{CapturedChunk, numbers};
 use crate::operators::join::{key_types, no_keys};
 use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -272,6 +273,8 @@ impl SortedOverState {
             {
                 self.by_content.remove(&(content, position.1));
                 edits.push(Edit { key, position, slot, is_insert: false });
+            } else {
+                self.held.unmatched_retractions += 1;
             }
         }
         edits.sort_unstable();
@@ -362,6 +365,64 @@ impl SortedOverState {
         Ok(changes.finish())
     }
 
+    /// Recomputes the running aggregates of some partitions from their rows.
+    fn rebuild_aggregates(&mut self, mut keys: Vec<u32>) -> OperatorResult<()> {
+        if self.recomputed.is_some() {
+            return Ok(());
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        let mut aggregates = std::mem::replace(&mut self.aggregates, Aggregates::new(&self.calls, false)?);
+        aggregates.grow(self.keys.capacity());
+        keys.iter().for_each(|key| aggregates.reset(*key));
+        for keys in keys.chunks(OUTPUT_ROWS) {
+            self.results(&mut aggregates, &self.rows_of(keys))?;
+        }
+        self.aggregates = aggregates;
+        Ok(())
+    }
+
+    /// Emits the difference between old and new results.
+    fn emit(
+        &self,
+        before: &Results,
+        after: &Results,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let PendingOverOutput { kinds, slots, results } = changes(before, after)?;
+        for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
+            let rows = start..kinds.len().min(start + OUTPUT_ROWS);
+            let mut columns = self.held.rows.gather(&slots[rows.clone()])?;
+            for (call, value) in after.values.iter().enumerate() {
+                let old = before.values.get(call).unwrap_or(value);
+                columns.push(interleave(&[old.as_ref(), value.as_ref()], &results[rows.clone()])?);
+            }
+            if after.values.is_empty() {
+                // All rows are gone.
+                for value in &before.values {
+                    columns.push(interleave(&[value.as_ref()], &results[rows.clone()])?);
+                }
+            }
+            columns.push(Arc::new(Int8Array::from(kinds[rows].to_vec())));
+            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the rows of a partition that were written before `cutoff`. Returns whether there were any.
+    fn expire_rows(&mut self, key: u32, cutoff: Timestamp) -> bool {
+        let rows_before = self.held.rows.len();
+        self.sorted[key as usize].retain(|(_, arrival), (slot, content)| {
+            let is_expired = self.held.rows.is_expired(*slot, cutoff);
+            if is_expired {
+                self.held.rows.remove(*slot);
+                self.by_content.remove(&(*content, *arrival));
+            }
+            !is_expired
+        });
+        self.held.rows.len() < rows_before
+    }
+
     fn forget_empty_partitions(&mut self, keys: &[u32]) {
         let empty = keys.iter().copied().filter(|key| self.sorted[*key as usize].is_empty());
         self.forget(&sorted_distinct(empty.collect()));
@@ -441,28 +502,16 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (rows, places) = self.held.split(rows)?;
-        let (mut keys, order) = (self.register(&rows)?, self.order_of(&rows)?);
+        let LoadedRows { rows, slots, numbers: places } = self.held.load(rows)?;
+        let (keys, order) = (self.register(&rows)?, self.order_of(&rows)?);
         let content = self.held.content(&rows)?;
-        for (row, slot) in self.held.rows.add(rows)?.into_iter().enumerate() {
+        for (row, slot) in slots.into_iter().enumerate() {
             let place = (order.of(row).into(), i64::from(places[row]));
             let content = content.get(row).copied().unwrap_or_default();
             self.sorted[keys[row] as usize].insert(place, (slot, content));
             self.by_content.extend(self.changelog.then_some((content, i64::from(places[row]))));
         }
-        if self.recomputed.is_some() {
-            return Ok(());
-        }
-        keys.sort_unstable();
-        keys.dedup();
-        let mut aggregates = std::mem::replace(&mut self.aggregates, Aggregates::new(&self.calls, false)?);
-        aggregates.grow(self.keys.capacity());
-        keys.iter().for_each(|key| aggregates.reset(*key));
-        for keys in keys.chunks(OUTPUT_ROWS) {
-            self.results(&mut aggregates, &self.rows_of(keys))?;
-        }
-        self.aggregates = aggregates;
-        Ok(())
+        self.rebuild_aggregates(keys)
     }
 
     fn forget(&mut self, ids: &[u32]) {
@@ -484,6 +533,49 @@ impl KeyedLogic for SortedOverState {
 
     fn is_passive(&self) -> bool {
         true
+    }
+
+    fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
+        // An unbounded frame needs all rows of its partition: a running total must not drop.
+        if self.top_ranks.is_none() && self.reach.is_none() {
+            return false;
+        }
+        self.held.track_write_times(clock);
+        true
+    }
+
+    fn expire_entries(
+        &mut self,
+        _state: usize,
+        ids: &[u32],
+        cutoff: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let Some(top) = self.top_ranks else {
+            let changed = ids.iter().copied().filter(|key| self.expire_rows(*key, cutoff)).collect();
+            return self.rebuild_aggregates(changed);
+        };
+
+        // Expired rows are not retracted, but the rows that move up are emitted.
+        let mut changes = RankChanges::default();
+        let mut old_groups = Vec::new();
+        let mut new_groups = Vec::new();
+        for &key in ids {
+            old_groups.clear();
+            top.groups(&self.sorted[key as usize], &mut old_groups);
+            if self.expire_rows(key, cutoff) {
+                let partition = &self.sorted[key as usize];
+                new_groups.clear();
+                top.groups(partition, &mut new_groups);
+                changes.add(partition, &[], [&old_groups, &new_groups], self.arrivals + 1);
+            }
+        }
+        let [before, after] = changes.finish();
+        self.emit(&before, &after, out)
+    }
+
+    fn take_unmatched_retractions(&mut self) -> u64 {
+        std::mem::take(&mut self.held.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -510,23 +602,7 @@ impl KeyedLogic for SortedOverState {
             None => self.apply(&input, &mut removed)?,
         };
         self.forget_empty_partitions(&input.keys);
-        let PendingOverOutput { kinds, slots, results } = changes(&before, &after)?;
-        for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
-            let rows = start..kinds.len().min(start + OUTPUT_ROWS);
-            let mut columns = self.held.rows.gather(&slots[rows.clone()])?;
-            for (call, value) in after.values.iter().enumerate() {
-                let old = before.values.get(call).unwrap_or(value);
-                columns.push(interleave(&[old.as_ref(), value.as_ref()], &results[rows.clone()])?);
-            }
-            if after.values.is_empty() {
-                // All rows are gone.
-                for value in &before.values {
-                    columns.push(interleave(&[value.as_ref()], &results[rows.clone()])?);
-                }
-            }
-            columns.push(Arc::new(Int8Array::from(kinds[rows].to_vec())));
-            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
-        }
+        self.emit(&before, &after, out)?;
         removed.into_iter().for_each(|slot| self.held.rows.remove(slot));
         Ok(())
     }

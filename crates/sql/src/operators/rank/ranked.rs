@@ -167,6 +167,19 @@ impl RankedRows {
         }
     }
 
+    /// Retains the rows for whose slot `keep` holds.
+    pub(super) fn retain(&mut self, keep: impl Fn(u32) -> bool) {
+        match self {
+            RankedRows::One(_, entry) if !keep(entry.slot) => *self = RankedRows::Empty,
+            RankedRows::Empty | RankedRows::One(..) => {}
+            RankedRows::Few(rows) => rows.retain(|(_, entry)| keep(entry.slot)),
+            RankedRows::More(tree) => {
+                tree.rows.retain(|_, entry| keep(entry.slot));
+                tree.by_content = None;
+            }
+        }
+    }
+
     fn take_one(&mut self) -> Option<(RankPosition, RankEntry)> {
         match std::mem::take(self) {
             RankedRows::One(place, kept) => Some((place, kept)),

@@ -1,8 +1,10 @@
 //! State TTL: `table.exec.state.ttl` and the `STATE_TTL` hint.
 
+mod entries;
 mod hints;
 mod model;
 mod planner;
+mod unmatched;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,6 +34,12 @@ const SEEDS: u64 = 2;
 const STEPS: i64 = 90;
 const KEYS: u64 = 40;
 
+/// Entries that were written before this time have expired. It advances in eighths of the TTL.
+pub(super) fn cutoff(now: i64, ttl_ms: i64) -> i64 {
+    let exact = now - ttl_ms;
+    exact - exact % (ttl_ms / 8)
+}
+
 /// Which rows renew the TTL of what.
 #[derive(Clone, Copy, PartialEq)]
 enum Renewal {
@@ -41,7 +47,8 @@ enum Renewal {
     EveryRow,
     /// Only a row that is emitted does.
     EmittedRows,
-    /// Every row renews the state of its input. The second input has twice the TTL of the first.
+    /// Every row renews its input's side of the key, and expires by itself. The second input has twice the
+    /// TTL of the first.
     ByInput,
 }
 
@@ -60,6 +67,8 @@ struct Log {
     /// The step, which is also the event time; the input; the row.
     rows: Vec<(i64, usize, RecordBatch)>,
     renewed: [i64; 2],
+    /// The processing time of each step.
+    times: BTreeMap<i64, i64>,
 }
 
 impl Log {
@@ -75,6 +84,11 @@ impl Log {
         let (renewed, before, ttl) = (self.renewed, self.rows.len(), ttl_of(row.1));
         self.rows
             .retain(|(_, input, _)| now < renewed[ttl_of(*input)] + TTL_MS * (1 + ttl_of(*input) as i64));
+        if case.renewal == Renewal::ByInput {
+            self.times.insert(row.0, now);
+            self.rows
+                .retain(|(step, input, _)| self.times[step] >= cutoff(now, TTL_MS * (1 + *input as i64)));
+        }
         let has_expired = self.rows.len() < before;
         self.rows.push(row);
         let mut emitted = Vec::new();
@@ -91,16 +105,16 @@ impl Log {
 }
 
 /// The subtasks of the operator under test.
-struct Job<F> {
-    make: F,
-    clock: Arc<ManualClock>,
-    memory: Arc<StateMemory>,
-    tasks: Vec<Harness>,
+pub(super) struct Job<F> {
+    pub(super) make: F,
+    pub(super) clock: Arc<ManualClock>,
+    pub(super) memory: Arc<StateMemory>,
+    pub(super) tasks: Vec<Harness>,
 }
 
 impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<F> {
     /// Restarts from `state`. With `reassigns`, the subtasks that exist keep their key groups instead.
-    fn restart(&mut self, state: &[StateSegment], parallelism: usize, reassigns: bool) {
+    pub(super) fn restart(&mut self, state: &[StateSegment], parallelism: usize, reassigns: bool) {
         self.tasks.truncate(if reassigns { parallelism } else { 0 });
         for (subtask, task) in self.tasks.iter_mut().enumerate() {
             task.reassign(state, subtask, parallelism).unwrap();
@@ -116,7 +130,7 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
         self.tasks.iter_mut().flat_map(|task| task.checkpoint(completes).unwrap()).collect()
     }
 
-    fn fire_timers(&mut self) {
+    pub(super) fn fire_timers(&mut self) {
         let now = self.clock.now_ms();
         for task in &mut self.tasks {
             if task.next_processing_time().is_some_and(|due| due <= now) {
@@ -125,8 +139,27 @@ impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<
         }
     }
 
+    /// May checkpoint, restart or rescale. Returns whether an incremental checkpoint was restored.
+    pub(super) fn disturb(&mut self, random: &mut Random) -> bool {
+        let parallelism = 1 + random.below(2) as usize;
+        match random.below(20) {
+            0 => {
+                let state: Vec<_> = self.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect();
+                self.restart(&state, parallelism, true);
+            }
+            1..=2 => {
+                let state = self.checkpoint(true);
+                self.restart(&state, parallelism, false);
+                return state.iter().any(|segment| segment.layer > 0);
+            }
+            3..=12 => drop(self.checkpoint(random.below(4) > 0)),
+            _ => {}
+        }
+        false
+    }
+
     /// Processes rows and then a watermark, and returns the output.
-    fn process(&mut self, input: usize, rows: RecordBatch, watermark: i64) -> Vec<String> {
+    pub(super) fn process(&mut self, input: usize, rows: RecordBatch, watermark: i64) -> Vec<String> {
         let (mut hashes, parallelism) = (Vec::new(), self.tasks.len());
         HashKeys::new(vec![0]).hash(&rows, &mut hashes).unwrap();
         let groups = hashes.iter().map(|hash| key_group(*hash, DEFAULT_MAX_PARALLELISM));
@@ -173,21 +206,7 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl
             }
             let emitted = job.process(input, batch(&columns(), case.changelog, &lines(&rows)).unwrap(), step);
             assert_eq!(sorted(emitted), sorted(expected), "seed {seed}, step {step}");
-            let parallelism = 1 + random.below(2) as usize;
-            match random.below(20) {
-                0 => {
-                    let state: Vec<_> =
-                        job.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect();
-                    job.restart(&state, parallelism, true);
-                }
-                1..=2 => {
-                    let state = job.checkpoint(true);
-                    incremental += u32::from(state.iter().any(|segment| segment.layer > 0));
-                    job.restart(&state, parallelism, false);
-                }
-                3..=12 => drop(job.checkpoint(random.below(4) > 0)),
-                _ => {}
-            }
+            incremental += u32::from(job.disturb(random));
         }
         // Restarts that come more often than the TTL must not keep idle keys alive.
         let mut state = job.checkpoint(true);
@@ -228,10 +247,11 @@ fn temporal_join_versions() {
     check(Case { inputs: 2, ..PLAIN }, temporal_join);
 }
 
+/// Partitions of several rows are modelled in [`super::entries`].
 #[test]
-fn top_n_and_deduplication() {
+fn top_1_and_deduplication() {
     let by_value = vec![SortKey { column: 2, descending: true, nulls_first: false }];
-    for (order, last, newest_first) in [(by_value, 2, false), (Vec::new(), 1, false), (Vec::new(), 1, true)] {
+    for (order, last, newest_first) in [(by_value, 1, false), (Vec::new(), 1, false), (Vec::new(), 1, true)] {
         let top = rank::top(1, last, false, newest_first, false);
         let spec = RankSpec { input: columns(), output: columns(), order, ..top };
         check(Case { renewal: Renewal::EmittedRows, ..PLAIN }, |ttl| Rank::new(spec.clone()).with_ttl(ttl));

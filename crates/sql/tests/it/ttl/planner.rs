@@ -1,5 +1,6 @@
 //! Which queries have a TTL. The expectations are those of Flink 2.3's `StreamExec*` nodes.
 
+use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::job::{self, new_lineage};
 use streamkeeper_sql::config;
@@ -18,8 +19,8 @@ CREATE TABLE o (k BIGINT, n BIGINT) WITH ('connector' = 'blackhole');
 CREATE TABLE keyed (k BIGINT, n BIGINT, PRIMARY KEY (k) NOT ENFORCED) WITH ('connector' = 'blackhole');
 ";
 
-/// Runs a job, and returns the states that have access times in its final checkpoint.
-fn states_with_ttl(statements: &str) -> String {
+/// Runs a job, and returns the manifest of its final checkpoint.
+fn final_manifest(statements: &str) -> Manifest {
     let (directory, lineage) = (tempfile::tempdir().unwrap(), new_lineage());
     let (mut session, text) = (Session::new(config::new()), format!("{SETUP} {statements}"));
     for statement in parse_script(&text).unwrap() {
@@ -29,7 +30,12 @@ fn states_with_ttl(statements: &str) -> String {
             run_job_on(*job, storage, lineage.clone());
         }
     }
-    let (_, manifest) = job::open(directory.path()).unwrap();
+    job::open(directory.path()).unwrap().1
+}
+
+/// The states of a job that have access times.
+fn states_with_ttl(statements: &str) -> String {
+    let manifest = final_manifest(statements);
     let mut names: Vec<&str> =
         manifest.states.iter().filter_map(|state| state.name.strip_suffix("-access-times")).collect();
     names.sort_unstable();
@@ -78,4 +84,30 @@ fn the_ttl_applies_where_flink_applies_it() {
 fn nothing_expires_in_batch_mode() {
     let batch = "SET 'execution.runtime-mode' = 'batch'; INSERT INTO o SELECT /*+ STATE_TTL('a' = '1h') */";
     assert_eq!(states_with_ttl(&format!("{batch} {JOIN}")), "");
+}
+
+#[test]
+fn write_times_are_stored_only_with_a_ttl_and_not_at_released_plan_versions() {
+    let top = |function: &str| {
+        format!("o SELECT k, n FROM (SELECT *, {function}() OVER (ORDER BY n) rn FROM a) WHERE rn <= 2")
+    };
+    let inserts = [
+        format!("o SELECT {JOIN}"),
+        top("ROW_NUMBER"),
+        top("RANK"),
+        "o SELECT k, COUNT(DISTINCT n) FROM a GROUP BY k".to_owned(),
+        "keyed SELECT k, n FROM a ON CONFLICT DO DEDUPLICATE".to_owned(),
+    ];
+    let settings = [
+        ("", true),
+        ("SET 'table.plan.version' = '2';", false),
+        ("SET 'table.exec.state.ttl' = '0';", false),
+    ];
+    for insert in inserts {
+        for (setting, expected) in settings {
+            let manifest = final_manifest(&format!("{setting} INSERT INTO {insert}"));
+            let is_timed = manifest.states.iter().any(|state| state.fingerprint.starts_with("timed "));
+            assert_eq!(is_timed, expected, "{setting} {insert}");
+        }
+    }
 }

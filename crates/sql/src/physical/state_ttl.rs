@@ -1,0 +1,56 @@
+//! Plans state TTL: the options of operators, and warnings about state that a TTL does not bound.
+
+use std::time::Duration;
+
+use super::PhysicalConfig;
+use crate::operators::account::{SqlOperator, TtlOptions};
+use crate::plan::features::Feature;
+use crate::plan::{Node, Plan};
+
+impl PhysicalConfig {
+    /// Passes the [`TtlOptions`] to each operator that `make` creates to compute or consume `plan`.
+    pub(super) fn with_ttl_options<F>(
+        &self,
+        plan: &Plan,
+        make: F,
+    ) -> impl Fn() -> Box<dyn SqlOperator> + use<F>
+    where
+        F: Fn() -> Box<dyn SqlOperator>,
+    {
+        let options = self.ttl_options(plan);
+        move || {
+            let mut operator = make();
+            operator.set_ttl_options(options);
+            operator
+        }
+    }
+
+    /// The options of an operator that computes or consumes `plan`.
+    pub(super) fn ttl_options(&self, plan: &Plan) -> TtlOptions {
+        TtlOptions {
+            expires_entries: self.features.has(Feature::EntryTtl),
+            has_upstream_ttl: self.has_ttl(plan),
+        }
+    }
+
+    /// Whether the job has a TTL, or a hint sets one anywhere in `plan`.
+    fn has_ttl(&self, plan: &Plan) -> bool {
+        let hints = match &plan.node {
+            Node::Join { ttl, .. } => *ttl,
+            Node::Aggregate { ttl, .. } => [*ttl; 2],
+            _ => [None; 2],
+        };
+        hints.into_iter().any(|hint| !self.ttl(hint).is_zero())
+            || plan.inputs().into_iter().any(|input| self.has_ttl(input))
+    }
+
+    /// Warns, if there is a TTL, that the state of `subject` expires only with its key.
+    pub(super) fn warn_of_whole_key_ttl(&self, ttl: Duration, subject: &str) {
+        if !ttl.is_zero() {
+            self.warnings.add(format!(
+                "the state TTL does not bound {subject}: its state expires only when a key is idle, and grows \
+                 while the key receives rows. Add a time period, such as the date, to the key"
+            ));
+        }
+    }
+}
