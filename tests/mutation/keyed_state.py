@@ -11,6 +11,7 @@ MUTATIONS = [
     ("a layer lacks the keys that are gone", "mod.rs", "held.used.gone_since(since);", "held.used.gone_since(since).take(0);"),
     ("a key is taken for another with its hash", "cold.rs", "shared.retain(|place| is_found(*place));", "shared.retain(|place| is_found(*place) && rows == 0);"),
     ("a restore renews the TTL", "ttl.rs", "let time = time.unwrap_or(now);", "let time = time.map_or(now, |_| now);"),
+    ("the entries of a busy key never expire", "ttl.rs", "self.is_scanned.clear();", "self.is_scanned.shrink_to_fit();"),
     ("a key with pending rows expires", "ttl.rs", "(!state.has_pending_rows(id)).then_some(id)", "Some(id)"),
     ("all state is restored before any is spilled", "restore.rs", "if slices.len() <= 1 {", "if slices.len() <= 999 {"),
 ]

@@ -1,5 +1,7 @@
 //! The incremental strategies of the updating OVER operator emit the same rows as recomputing each partition.
 
+use std::time::Duration;
+
 use proptest::prelude::*;
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -83,6 +85,19 @@ fn assert_same_changelog(make: impl Fn() -> SortedOver, batches: &[(Vec<Change>,
 }
 
 const RUNNING: Frame = Frame { rows: false, start: Bound::Unbounded, end: Bound::Offset(0) };
+
+#[test]
+fn expired_rows_of_a_top_n_by_rank_are_not_retracted_and_the_others_move_up() {
+    let spec = spec(RUNNING, vec![number_call(F::Rank)]);
+    let top = SortedOver::recomputing(&spec, &[ORDER], 0, true).with_last_rank(Some(2));
+    let mut task = Harness::open(top.with_ttl(Duration::from_secs(8))).unwrap();
+    for (now, order) in [(0, 1), (5_000, 2), (5_000, 3), (9_000, 4)] {
+        task.take();
+        task.set_time(now);
+        task.push(0, batch(&input(), true, &[&format!("+I|0|{order}|0|0.5|0")]).unwrap()).unwrap();
+    }
+    assert_eq!(task.take(), ["-U[0, 2, 0, 0.5, 0, 2]", "+U[0, 2, 0, 0.5, 0, 1]", "+I[0, 3, 0, 0.5, 0, 2]"]);
+}
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
