@@ -78,6 +78,11 @@ def test_flinks_file_source_returns_the_rows_of_the_built_in_one(binary: str, di
     assert JsonRunner(binary, settings(forced="filesystem")).lines(script) == expected
 
 
+def test_each_reader_has_its_own_copy_of_the_source(binary: str, directory: str) -> None:
+    sql = SqlRunner(binary, settings(compile_ledger(Path(directory))))
+    sql.rows(table("t", "n BIGINT", "unshared") + "SELECT n FROM t;", ["1", "2", "3", "4"])
+
+
 def test_a_sink_with_its_own_operators_is_rejected_by_name(binary: str, directory: str) -> None:
     script = files("t", "n INT", directory) + "INSERT INTO t VALUES (1);"
     SqlRunner(binary, settings(forced="filesystem")).fails(script, "needs more of Flink's runtime", "StreamingFileWriter", "default_database.t")

@@ -5,15 +5,20 @@ import java.nio.charset.StandardCharsets;
 import java.nio.file.*;
 import java.util.*;
 import org.apache.flink.api.common.serialization.*;
-import org.apache.flink.api.common.typeutils.base.*;
 import org.apache.flink.api.common.typeinfo.TypeInformation;
+import org.apache.flink.api.common.typeutils.base.*;
+import org.apache.flink.api.connector.source.SourceReaderContext;
 import org.apache.flink.configuration.*;
+import org.apache.flink.connector.datagen.source.DataGeneratorSource;
+import org.apache.flink.connector.datagen.source.GeneratorFunction;
 import org.apache.flink.streaming.api.functions.sink.legacy.TwoPhaseCommitSinkFunction;
 import org.apache.flink.table.connector.ChangelogMode;
 import org.apache.flink.table.connector.format.DecodingFormat;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.sink.legacy.SinkFunctionProvider;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.connector.source.ScanTableSource;
+import org.apache.flink.table.connector.source.SourceProvider;
 import org.apache.flink.table.data.*;
 import org.apache.flink.table.factories.*;
 import org.apache.flink.table.types.DataType;
@@ -63,6 +68,32 @@ public class Ledger implements DynamicTableSinkFactory {
 
         protected void commit(String transaction) { new java.io.File(transaction + ".pending").renameTo(new java.io.File(transaction + ".done")); }
         protected void abort(String transaction) { new java.io.File(transaction + ".pending").delete(); }
+    }
+
+    /** The connector 'unshared': the numbers 1 to 4, from two readers. It fails if they share an object. */
+    public static class Unshared implements DynamicTableSourceFactory, ScanTableSource {
+        public String factoryIdentifier() { return "unshared"; }
+        public Set<ConfigOption<?>> requiredOptions() { return Set.of(); }
+        public Set<ConfigOption<?>> optionalOptions() { return Set.of(); }
+        public DynamicTableSource createDynamicTableSource(DynamicTableFactory.Context context) { return this; }
+        public ChangelogMode getChangelogMode() { return ChangelogMode.insertOnly(); }
+        public DynamicTableSource copy() { return this; }
+        public String asSummaryString() { return "unshared"; }
+
+        public ScanRuntimeProvider getScanRuntimeProvider(ScanContext context) {
+            return SourceProvider.of(new DataGeneratorSource<>(new Numbers(), 4, TypeInformation.of(RowData.class)), 2);
+        }
+    }
+
+    static class Numbers implements GeneratorFunction<Long, RowData> {
+        boolean isOpen;
+
+        public synchronized void open(SourceReaderContext context) {
+            if (isOpen) throw new IllegalStateException("two readers share one function");
+            isOpen = true;
+        }
+
+        public RowData map(Long index) { return GenericRowData.of(index + 1); }
     }
 
     /** The format 'reversed': one string column with the message's text backwards. */

@@ -4,6 +4,7 @@ import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
+import org.apache.flink.api.connector.source.Source;
 import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SourceReader;
 import org.apache.flink.api.connector.source.SourceReaderContext;
@@ -22,6 +23,8 @@ final class ReaderHost implements SourceReaderContext {
     static final String HOST_NAME = "localhost";
 
     private final SourceHost host;
+    /** This reader's own copy of the source. */
+    private final Source<RowData, SourceSplit, Object> factory;
     private final int index;
     private final Thread thread;
     private final Mailbox mailbox;
@@ -39,6 +42,7 @@ final class ReaderHost implements SourceReaderContext {
     ReaderHost(SourceHost host, int index) {
         this.host = host;
         this.index = index;
+        factory = Copies.of(host.plan.source, host.userClasses);
         thread = new Thread(this::run, "source-reader-" + index);
         mailbox = new Mailbox(thread);
         output = new SplitOutputs(host.channel, host.plan.projection.newWriter(), host.plan.isChangelog, index);
@@ -88,7 +92,7 @@ final class ReaderHost implements SourceReaderContext {
         }
         post(source -> {
             output.flush();
-            splits.complete(Versioned.write(host.plan.source.getSplitSerializer(), source.snapshotState(id)));
+            splits.complete(Versioned.write(factory.getSplitSerializer(), source.snapshotState(id)));
             sent.await();
         });
         return splits;
@@ -104,7 +108,7 @@ final class ReaderHost implements SourceReaderContext {
 
     private void run() {
         try {
-            reader = host.plan.source.createReader(this);
+            reader = factory.createReader(this);
             while (!isClosed) {
                 if (isReading && isAvailable && !mailbox.shouldInterrupt()) {
                     poll();
@@ -183,7 +187,8 @@ final class ReaderHost implements SourceReaderContext {
 
     @Override
     public void sendSourceEventToCoordinator(SourceEvent event) {
-        host.mailbox.post(() -> host.enumerator.handleSourceEvent(index, event));
+        SourceEvent copy = Copies.of(event, host.userClasses);
+        host.mailbox.post(() -> host.enumerator.handleSourceEvent(index, copy));
     }
 
     @Override

@@ -25,7 +25,8 @@ final class SinkHost implements Role {
         this.mailbox = mailbox;
         plan = new SinkPlan(in);
         TaskContext context = writes ? new TaskContext(in) : new TaskContext();
-        commits = plan.runtime instanceof SupportsCommitter ? new Commits(plan.runtime, context) : null;
+        commits = plan.runtime instanceof SupportsCommitter
+                ? new Commits(Copies.of(plan.sinkV2(), TableDefinition.classLoader()), context) : null;
         writer = writes ? createWriter(context, in) : null;
         channel.send(Tag.DONE);
     }

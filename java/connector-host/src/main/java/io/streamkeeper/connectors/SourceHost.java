@@ -40,6 +40,7 @@ final class SourceHost implements Role, SplitEnumeratorContext<SourceSplit> {
     private static final String REASSIGNS = "org.apache.flink.api.connector.source.SupportsSplitReassignmentOnRecovery";
 
     final ScanPlan plan;
+    final ClassLoader userClasses = TableDefinition.classLoader();
     final Channel channel;
     final Mailbox mailbox;
     final SplitEnumerator<SourceSplit, Object> enumerator;
@@ -162,7 +163,8 @@ final class SourceHost implements Role, SplitEnumeratorContext<SourceSplit> {
 
     @Override
     public void sendEventToSourceReader(int reader, SourceEvent event) {
-        readers.get(reader).post(source -> source.handleSourceEvents(event));
+        SourceEvent copy = Copies.of(event, userClasses);
+        readers.get(reader).post(source -> source.handleSourceEvents(copy));
     }
 
     @Override

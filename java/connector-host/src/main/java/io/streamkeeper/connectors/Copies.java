@@ -1,0 +1,23 @@
+package io.streamkeeper.connectors;
+
+import java.io.IOException;
+import java.io.Serializable;
+import org.apache.flink.util.InstantiationUtil;
+
+/**
+ * Copies a connector's objects where Flink sends them to another operator or subtask.
+ *
+ * <p>Connectors rely on that: a source's deserializer, for example, has mutable fields and no locks.
+ */
+final class Copies {
+    private Copies() {}
+
+    static <T extends Serializable> T of(T object, ClassLoader userClasses) {
+        try {
+            return InstantiationUtil.clone(object, userClasses);
+        } catch (IOException | ClassNotFoundException e) {
+            throw new IllegalStateException(
+                    "cannot copy " + object.getClass().getName() + ", which must be serializable as in Flink", e);
+        }
+    }
+}
