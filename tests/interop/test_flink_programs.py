@@ -114,9 +114,11 @@ def cancel(binary, cluster, job):
 
 
 def test_a_program_runs_in_an_embedded_cluster(binary, directory):
-    out, _ = finish(start(binary, directory, "--embedded", "-c", "Checks", compile_jar("Checks", directory), "changelog", "statement set"))
-    assert check_lines(out) == [
+    checks = ["changelog", "register and read", "statement set"]
+    out, _ = finish(start(binary, directory, "--embedded", "-c", "Checks", compile_jar("Checks", directory), *checks))
+    assert sorted(check_lines(out)) == [
         "check changelog: [+I[ann, 3], +I[bo, 5], -U[ann, 3], +U[ann, 10], +I[cy, 2], -U[bo, 5], +U[bo, 14]]",
+        "check register and read: [[32]]",
         "check statement set: [[ann, 30], [ann, 3], [ann, 70], [bo, 50], [bo, 90], [cy, 20], [cy, 2]]",
     ]
 

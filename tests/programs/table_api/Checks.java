@@ -7,6 +7,8 @@ import java.nio.file.*;
 import java.time.*;
 import java.util.*;
 import java.util.concurrent.Callable;
+import java.util.function.Consumer;
+import java.util.function.Function;
 import org.apache.flink.core.execution.JobClient;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.flink.table.annotation.*;
@@ -135,6 +137,32 @@ public class Checks {
         return TableDescriptor.forConnector("filesystem").format("csv").option("path", directory.resolve(name).toString());
     }
 
+    /** Reads each kind of catalog entry in each way, and counts the results. */
+    static Table registerAndRead() {
+        Schema schema = Schema.newBuilder().column("who", "STRING").column("what", "STRING").column("n", "BIGINT").column("ts", "STRING").build();
+        List<Consumer<String>> registrations = List.of(
+                name -> t.createTemporaryView(name, t.sqlQuery("SELECT n FROM sales")),
+                name -> t.createTemporaryView(name, sales.select($("n"))),
+                name -> t.createTemporaryView(name, t.from("entry0")),
+                name -> t.createTemporaryView(name, t.fromValues(9L).as("n")),
+                name -> t.executeSql("CREATE TEMPORARY VIEW " + name + " AS SELECT n FROM entry1"),
+                name -> t.executeSql("CREATE VIEW " + name + " AS SELECT n FROM sales"),
+                name -> t.createTemporaryTable(name, descriptor("sales.csv").schema(schema).build()),
+                name -> t.createTable(name, descriptor("sales.csv").schema(schema).build()));
+        List<Function<String, Table>> reads = List.of(
+                name -> t.from(name),
+                name -> t.from("default_catalog.default_database." + name),
+                name -> t.sqlQuery("SELECT * FROM " + name),
+                name -> t.sqlQuery("SELECT * FROM " + t.from(name)));
+        List<Table> results = new ArrayList<>();
+        for (int i = 0; i < registrations.size(); i++) {
+            String name = "entry" + i;
+            registrations.get(i).accept(name);
+            results.add(reads.stream().map(read -> read.apply(name).select($("n"))).reduce(Table::unionAll).get());
+        }
+        return results.stream().reduce(Table::unionAll).get().where($("n").isEqual(9)).select($("n").count());
+    }
+
     public static void main(String[] args) throws Exception {
         selected = List.of(args);
         directory = Files.createTempDirectory(Path.of("").toAbsolutePath(), "checks");
@@ -214,6 +242,7 @@ public class Checks {
             t.createTemporaryView("big", sales.where($("n").isGreater(4)));
             return t.sqlQuery("SELECT COUNT(*) FROM big JOIN " + towns + " ON who = name");
         });
+        check("register and read", Checks::registerAndRead);
         check("replace a view by a query on it", () -> {
             t.executeSql("CREATE TEMPORARY VIEW step AS SELECT n FROM sales");
             for (int i = 0; i < 2; i++) {

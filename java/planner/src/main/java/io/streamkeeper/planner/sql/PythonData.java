@@ -17,6 +17,7 @@ import org.apache.flink.api.python.shaded.org.apache.arrow.vector.ipc.message.Ar
 import org.apache.flink.api.python.shaded.org.apache.arrow.vector.ipc.message.MessageSerializer;
 import org.apache.flink.core.io.InputSplit;
 import org.apache.flink.table.api.TableException;
+import org.apache.flink.table.catalog.CatalogBaseTable;
 import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.operations.QueryOperation;
 import org.apache.flink.table.operations.SourceQueryOperation;
@@ -32,9 +33,7 @@ final class PythonData {
 
     /** The rows as SQL literals, if the operation is such a source. */
     static Optional<List<List<String>>> rows(QueryOperation operation) {
-        Map<String, String> options = operation instanceof SourceQueryOperation
-                ? ((SourceQueryOperation) operation).getContextResolvedTable().getResolvedTable().getOptions()
-                : Map.of();
+        Map<String, String> options = connectorOptions(operation);
         String connector = options.getOrDefault("connector", "");
         try {
             if (connector.equals("python-input-format")) {
@@ -59,6 +58,15 @@ final class PythonData {
         } catch (ReflectiveOperationException e) {
             throw Reflection.unsupportedVersion("ByteArrayUtils", e);
         }
+    }
+
+    /** The options of the table that the operation scans. A view has none, and may throw if it is asked. */
+    private static Map<String, String> connectorOptions(QueryOperation operation) {
+        if (!(operation instanceof SourceQueryOperation)) {
+            return Map.of();
+        }
+        CatalogBaseTable table = ((SourceQueryOperation) operation).getContextResolvedTable().getResolvedTable();
+        return table.getTableKind() == CatalogBaseTable.TableKind.TABLE ? table.getOptions() : Map.of();
     }
 
     /** Uses classes of {@code flink-python}, which only PyFlink's JVM has. */
