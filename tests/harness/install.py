@@ -246,6 +246,13 @@ def pgjdbc() -> None:
     maven_jar(FOREIGN / "postgres", f"org.postgresql:postgresql:{PGJDBC_VERSION}")
 
 
+def postgres18() -> None:
+    conda("postgres18", "postgresql=18")
+    # Under root the server runs as another user, which cannot reach a directory such as /root.
+    if os.getuid() == 0:
+        run("runuser", "-u", "nobody", "--", FOREIGN / "postgres18/bin/postgres", "--version", attempts=1)
+
+
 def node_postgres() -> None:
     debian("npm", "nodejs", "npm")
     if not (FOREIGN / "postgres/node_modules/pg").exists():
@@ -304,6 +311,7 @@ COMPONENTS: dict[str, Callable[[], None]] = {
     "pgbouncer": lambda: debian("pgbouncer", "pgbouncer"),
     "pgjdbc": pgjdbc,
     "postgres": lambda: debian("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
+    "postgres18": postgres18,
     "psql": lambda: debian("psql", "postgresql-client"),
     "pyflink-dependencies": pyflink_dependencies,
     "rest-clients": lambda: run(REST_SCRIPTS / "setup.sh", "clients", attempts=1),

@@ -1,4 +1,4 @@
-"""A local PostgreSQL server from Debian's package. Under root it runs as the user `postgres`."""
+"""A local PostgreSQL server, by default from Debian's package. Under root it runs as the user `postgres`."""
 
 import copy
 import glob
@@ -12,8 +12,8 @@ from server import free_port
 class Postgres:
     user = "postgres"
 
-    def __init__(self, directory):
-        self.programs = max(glob.glob("/usr/lib/postgresql/*/bin"))
+    def __init__(self, directory, programs=None):
+        self.programs = programs or max(glob.glob("/usr/lib/postgresql/*/bin"))
         self.directory, self.port = directory, free_port()
         self.url = f"jdbc:postgresql://127.0.0.1:{self.port}/postgres"
         if os.getuid() == 0:

@@ -6,7 +6,6 @@ use streamkeeper_dataflow::OperatorResult;
 use super::Settings;
 use super::identity::Server;
 use super::progress::Table;
-use super::setup::one;
 use crate::db::postgres::client::{Connection, literal};
 
 /// The first PostgreSQL version that can publish generated columns.
@@ -22,10 +21,6 @@ pub(super) struct Column {
     name: String,
     /// By what it is computed; `None`: its values are those of inserts and updates.
     generated: Option<String>,
-}
-
-pub(super) fn has_generated(columns: &[Column]) -> bool {
-    columns.iter().any(|column| column.generated.is_some())
 }
 
 impl Settings {
@@ -78,11 +73,9 @@ impl Settings {
     ) -> OperatorResult<()> {
         let publication = literal(&self.publication);
         let failed = self.failed("cannot query the publication");
-        let has_generated = server.version >= WITH_GENERATED && {
-            let query = format!("SELECT pubgencols = 's' FROM pg_publication WHERE pubname = {publication}");
-            one(&connection.query(&query).map_err(&failed)?) == Some("t")
-        };
-        if let Some(column) = columns.iter().find(|column| column.generated.is_some() && !has_generated) {
+        if let Some(column) = columns.iter().find(|column| column.generated.is_some())
+            && server.version < WITH_GENERATED
+        {
             return Err(self.fatal(without(column, server.version, &self.publication)));
         }
         if server.version < WITH_COLUMN_LISTS {
@@ -97,8 +90,11 @@ impl Settings {
             let row = [schema, table, name];
             published.iter().any(|found| found.iter().map(Option::as_ref).eq(row.map(Some)))
         };
-        match columns.iter().find(|column| column.generated.is_none() && !is_there(column)) {
+        match columns.iter().find(|column| !is_there(column)) {
             None => Ok(()),
+            Some(column) if column.generated.is_some() => {
+                Err(self.fatal(without(column, server.version, &self.publication)))
+            }
             Some(Column { schema, table, name, .. }) => Err(self.fatal(format!(
                 "the column list of publication '{}' for table {schema}.{table} does not include \
                  `{name}`: omit the column, or publish the whole table",

@@ -157,7 +157,7 @@ impl Settings {
             let slot = self.slot(connection)?;
             return Err(self.fatal(self.gone(&why, slot.as_ref())));
         }
-        Ok(())
+        self.warn_of_new_tables(connection, &left)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The `postgres-cdc` connector: a snapshot of PostgreSQL tables, followed by their changes. It takes the
 //! options of Flink CDC.
 //!
-//! - `setup`: checks or creates the prerequisites: the tables and their `columns`, the publication, the
+//! - `setup`: checks or creates the prerequisites: the tables and their `columns`, the `publication`, the
 //!   `slot`; `identity`: detects a different server or table
 //! - `follow`: reads the snapshot, and then the WAL; `progress`: the checkpointed position
 //! - `snapshot`: reads tables as of the start LSN; `rewind`: undoes later changes of the transactions that
@@ -22,6 +22,7 @@ mod options;
 pub mod orphaned_slots;
 mod pgoutput;
 mod progress;
+mod publication;
 mod relations;
 mod rewind;
 mod rows;

@@ -3,15 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::columns::{WITH_GENERATED, has_generated};
 use super::pgoutput::{Lsn, lsn_of, shown};
 use super::progress::{KeyColumn, Order, Progress, Table, TransactionSnapshot};
 use super::relations::{Mode, no_old_rows};
-use super::{PostgresStartupMode, Publication, Settings};
+use super::{PostgresStartupMode, Settings};
 use crate::db::DatabaseError;
-use crate::db::postgres::client::{Connection, literal, quoted};
+use crate::db::postgres::client::{Connection, literal};
 
 /// The OIDs of PostgreSQL's integer types.
 const INTEGER_TYPE_OIDS: [&str; 3] = ["20", "21", "23"];
@@ -57,9 +56,9 @@ impl Settings {
             }
         }
         let columns = self.columns(connection, &tables)?;
-        let is_new =
-            self.publish(connection, &tables, server.version >= WITH_GENERATED && has_generated(&columns))?;
+        let is_new = self.publish(connection, &server, &tables)?;
         self.check_columns(connection, &server, &columns)?;
+        self.warn_of_partitions(connection, &tables)?;
         let end = self.end_of_log(connection)?;
         let slot = self.free_slot(connection, is_first)?;
         let next = match slot.map(|slot| slot.confirmed) {
@@ -100,19 +99,14 @@ impl Settings {
         connection: &mut Connection,
         is_read: bool,
     ) -> OperatorResult<(Vec<Table>, Vec<String>)> {
-        let matches = |column: &str, name: &str| {
-            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
-        };
         let query = format!(
             "SELECT n.nspname, c.relname, c.relkind, c.relreplident, c.oid, a.attname, a.atttypid \
              FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
              LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary \
              LEFT JOIN LATERAL unnest(i.indkey::int2[]) WITH ORDINALITY AS k (number, place) ON TRUE \
              LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.number \
-             WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
-             AND {} AND {} ORDER BY n.nspname, c.relname, k.place",
-            matches("n.nspname", &self.schema),
-            matches("c.relname", &self.table)
+             WHERE c.relkind IN ('r', 'p') AND {} ORDER BY n.nspname, c.relname, k.place",
+            self.table_condition()
         );
         let rows = connection.query(&query).map_err(self.failed("cannot list tables"))?;
         let (mut tables, mut identities): (Vec<Table>, Vec<String>) = (Vec::new(), Vec::new());
@@ -153,71 +147,60 @@ impl Settings {
         }
     }
 
-    /// Those of the tables whose changes the log does not have, and whether there is a publication at all.
-    pub(super) fn unpublished(
-        &self,
-        connection: &mut Connection,
-        tables: &[Table],
-    ) -> OperatorResult<(Vec<String>, bool)> {
+    /// Warns that the set of captured partitions is fixed.
+    fn warn_of_partitions(&self, connection: &mut Connection, tables: &[Table]) -> OperatorResult<()> {
+        let oids: Vec<String> = tables.iter().map(|table| table.oid.to_string()).collect();
         let query = format!(
-            "SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = {0} \
-             UNION ALL SELECT NULL, NULL FROM pg_publication WHERE pubname = {0}",
-            literal(&self.publication)
+            "SELECT pg_partition_root(oid) FROM pg_class WHERE relispartition AND oid IN ({}) AND relname <> {}",
+            oids.join(", "),
+            literal(&self.table)
         );
-        let published = connection.query(&query).map_err(self.failed("cannot query the publication"))?;
-        let has = |table: &&Table| {
-            let is_it =
-                |row: &Vec<Option<String>>| *row == [Some(table.schema.clone()), Some(table.name.clone())];
-            published.iter().any(is_it)
-        };
-        let path = |table: &Table| format!("{}.{}", quoted(&table.schema), quoted(&table.name));
-        Ok((tables.iter().filter(|table| !has(table)).map(path).collect(), !published.is_empty()))
+        let roots = connection.query(&query).map_err(self.failed("cannot list partitions"))?;
+        if let Some(root) = one(&roots) {
+            notice::warn(format_args!(
+                "{}: partitions of table {root} that are created later are not captured: create them before \
+                 the job starts, or read them with another job",
+                self.place()
+            ));
+        }
+        Ok(())
     }
 
-    /// Sees to it that the log has the changes of these tables. Answers whether it had them not.
-    fn publish(
+    /// Warns of the tables that match the pattern now, and did not when the job started.
+    pub(super) fn warn_of_new_tables(
         &self,
         connection: &mut Connection,
-        tables: &[Table],
-        with_generated: bool,
-    ) -> OperatorResult<bool> {
-        let options = if with_generated { " WITH (publish_generated_columns = stored)" } else { "" };
-        let (mut is_new, mut attempts) = (false, 0);
-        loop {
-            let (missing, is_there) = self.unpublished(connection, tables)?;
-            if missing.is_empty() {
-                return Ok(is_new);
-            }
-            is_new = true;
-            let name = quoted(&self.publication);
-            let statement = match (is_there, self.create) {
-                (false, Publication::All) => format!("CREATE PUBLICATION {name} FOR ALL TABLES{options}"),
-                (false, _) => format!("CREATE PUBLICATION {name} FOR TABLE {}{options}", missing.join(", ")),
-                (true, _) => format!("ALTER PUBLICATION {name} ADD TABLE {}", missing.join(", ")),
-            };
-            if self.create == Publication::Given {
-                let what = format!("the table's changes are not published. Run {statement}");
-                return Err(self.fatal(what));
-            }
-            let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
-            match other.query(&statement) {
-                Ok(_) => tracing::info!("{}: {statement}", self.place()),
-                // Others of the job do the same at the same time: it is there already, or was changed meanwhile.
-                Err(failure) if (failure.is("42710") || failure.is("XX000")) && attempts < 50 => {
-                    attempts += 1;
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-                Err(failure) if failure.is_transient => {
-                    return Err(self.failed("cannot create the publication")(failure));
-                }
-                Err(failure) => {
-                    let said = failure.message;
-                    return Err(self.fatal(format!(
-                        "{said}. Ask a user with the required privileges to run {statement}"
-                    )));
-                }
-            }
+        captured: &[Table],
+    ) -> OperatorResult<()> {
+        let query = format!(
+            "SELECT n.nspname || '.' || c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+             WHERE c.relkind = 'r' AND {} AND c.oid NOT IN ({}) ORDER BY 1",
+            self.table_condition(),
+            captured.iter().map(|table| table.oid.to_string()).collect::<Vec<_>>().join(", ")
+        );
+        let rows = connection.query(&query).map_err(self.failed("cannot list tables"))?;
+        let names: Vec<String> = rows.into_iter().flatten().flatten().collect();
+        if !names.is_empty() {
+            notice::warn(format_args!(
+                "{}: these tables match 'table-name', but are not captured, because they did not when the job \
+                 started; read them with another job: {}",
+                self.place(),
+                names.join(", ")
+            ));
         }
+        Ok(())
+    }
+
+    /// The SQL condition on `pg_class c` and `pg_namespace n` that selects the tables to capture.
+    fn table_condition(&self) -> String {
+        let matches = |column: &str, name: &str| {
+            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
+        };
+        format!(
+            "c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND {} AND {}",
+            matches("n.nspname", &self.schema),
+            matches("c.relname", &self.table)
+        )
     }
 
     /// Whether the log can be read on from where a checkpoint has left it.
