@@ -22,6 +22,7 @@
 //! connector needs are re-exported here.
 
 mod api;
+mod at_least_once;
 mod blackhole;
 pub mod catalog;
 #[doc(hidden)]

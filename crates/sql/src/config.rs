@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Kind, Setting, ignored, setting};
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
-use streamkeeper_dataflow::config::{Kind, Setting, ignored, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 use streamkeeper_flink_connectors::JarSettings;
 
@@ -456,6 +456,11 @@ pub fn source_idle_timeout(config: &Config) -> Option<Duration> {
 /// `pipeline.auto-watermark-interval`.
 pub fn watermark_interval(config: &Config) -> Duration {
     config.duration("pipeline.auto-watermark-interval")
+}
+
+/// The checkpoint interval, if it is set. Zero disables checkpoints.
+pub(crate) fn checkpoint_interval(config: &Config) -> Option<Duration> {
+    config.get(CHECKPOINT_INTERVAL).map(|_| config.duration(CHECKPOINT_INTERVAL))
 }
 
 /// `table.exec.sink.not-null-enforcer` is DROP.

@@ -56,6 +56,9 @@ pub(super) struct SearchSink {
 
 impl Sink<RecordBatch> for SearchSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        if !self.target.has_ids() {
+            crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
+        }
         Ok(Box::new(Writer {
             sink: Arc::new(self.clone()),
             encoder: JsonEncoder::new(self.json.clone(), &self.columns),

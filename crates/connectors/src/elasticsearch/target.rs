@@ -91,6 +91,9 @@ impl DocumentTarget {
                  an update would not find its document"
             )));
         }
+        if !table.primary_key.is_empty() {
+            warn_of_stale_documents(table, &part, options);
+        }
         let document_type = match options.is_of("elasticsearch-6") {
             true => Some(options.required("document-type")?.to_owned()),
             false => {
@@ -131,6 +134,34 @@ impl DocumentTarget {
         };
         let keys = self.keys.iter().map(column).collect::<OperatorResult<_>>()?;
         Ok(DocumentTargetEncoder { target: self, part, keys, now_ms, text: Vec::new(), time: String::new() })
+    }
+}
+
+/// Warns of the upserts that do not replace all of the previous row.
+fn warn_of_stale_documents(table: &TableDescriptor, part: &DynamicIndexPart, options: &Options<'_>) {
+    if let DynamicIndexPart::Value(at, _) | DynamicIndexPart::Time(at, _) = part
+        && !table.primary_key.contains(at)
+    {
+        options.warn(format_args!(
+            "if column `{}` changes, the document remains in its old index: add the column to the PRIMARY KEY",
+            table.columns[*at].name
+        ));
+    }
+    for column in table.columns.iter().filter(|column| has_merged_map(&column.data_type.kind)) {
+        options.warn(format_args!(
+            "an upsert merges objects, so keys that are removed from column `{}` remain in the document: write \
+             its entries as an ARRAY",
+            column.name
+        ));
+    }
+}
+
+/// Whether the type has a map that the server merges. The server replaces arrays as a whole.
+fn has_merged_map(kind: &TypeKind) -> bool {
+    match kind {
+        TypeKind::Map(..) | TypeKind::Multiset(..) => true,
+        TypeKind::Row(fields) => fields.iter().any(|field| has_merged_map(&field.data_type.kind)),
+        _ => false,
     }
 }
 

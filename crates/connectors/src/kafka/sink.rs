@@ -61,6 +61,12 @@ pub(super) struct KafkaSink {
 
 impl Sink<RecordBatch> for KafkaSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        if self.transactions.is_none() && !self.is_upsert {
+            crate::at_least_once::warn_after_restart(
+                context,
+                "set 'sink.delivery-guarantee' = 'exactly-once'",
+            );
+        }
         let client = Client::new(self.settings.clone()).on_wait(|reason| notice::warn(reason));
         let producer = Producer::of(client, &self.topic).map_err(failure)?;
         let transactions = self.transactions.as_deref().map(|prefix| {

@@ -44,6 +44,11 @@ fn shape(table: &Table) -> Shape {
     Shape { columns: table.physical.clone(), key }
 }
 
+/// Whether a materialized table has a declared or derived key.
+pub(super) fn has_key(table: &Table) -> bool {
+    !shape(table).key.is_empty()
+}
+
 fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
     Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
 }

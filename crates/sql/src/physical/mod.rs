@@ -9,6 +9,7 @@ mod coalesce;
 mod digest;
 pub(crate) mod distribution;
 mod event_time;
+mod hazards;
 mod in_order;
 mod join_keys;
 mod live_config;
@@ -91,6 +92,8 @@ pub(crate) struct PlannedSinks {
 pub(crate) struct PhysicalConfig {
     pub(crate) parallelism: usize,
     pub(crate) idle_timeout: Option<Duration>,
+    /// `execution.checkpointing.interval`, if the session sets it.
+    pub(crate) checkpoint_interval: Option<Duration>,
     /// A watermark follows a row that moves it on by more than this.
     pub(crate) watermark_interval: Duration,
     pub(crate) sinks: SinkSettings,
@@ -191,6 +194,7 @@ pub(crate) fn plan_sinks(
     for sink in &sinks {
         builder.sink(sink)?;
     }
+    sinks.iter().for_each(|sink| builder.warn_of_hazards(sink));
     let (config_documents, merging) = (builder.config_documents, builder.merging);
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.endless.is_empty(), changelog };

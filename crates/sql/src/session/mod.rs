@@ -649,6 +649,7 @@ impl Session {
         PhysicalConfig {
             parallelism: config::parallelism(&self.config),
             idle_timeout: config::source_idle_timeout(&self.config),
+            checkpoint_interval: config::checkpoint_interval(&self.config),
             watermark_interval: config::watermark_interval(&self.config),
             sinks: config::sink_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),

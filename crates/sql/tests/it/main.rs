@@ -12,6 +12,7 @@ mod expanding_queries;
 mod fast_paths;
 mod files;
 mod functions;
+mod hazards;
 mod join_interval;
 mod join_lookup;
 mod join_regular;

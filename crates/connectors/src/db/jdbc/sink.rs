@@ -73,6 +73,9 @@ impl JdbcSink {
 
 impl Sink<RecordBatch> for JdbcSink {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        if self.keys.is_empty() {
+            crate::at_least_once::warn_after_restart(context, "declare a PRIMARY KEY");
+        }
         let session = self.database.connect_to_write();
         Ok(Box::new(Writer {
             session: Some(session.map_err(|e| self.database.failure("cannot connect", e))?),

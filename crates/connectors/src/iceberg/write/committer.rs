@@ -37,6 +37,9 @@ const RECENT: Duration = Duration::from_secs(60);
 
 /// The metadata size at which the first warning is raised: about 10,000 snapshots.
 const METADATA_WARNING_BYTES: usize = 8 << 20;
+/// The number of delete files, or of old metadata files, at which a warning is raised.
+const FILE_WARNING_COUNT: i64 = 1_000;
+const DELETE_OLD_METADATA: &str = "write.metadata.delete-after-commit.enabled";
 
 pub(super) struct IcebergCommitter {
     pub(super) target: Arc<IcebergWriteTarget>,
@@ -54,6 +57,40 @@ struct CommitterState {
     last_snapshot: Option<(i64, i64)>,
     /// The metadata size that the last warning named.
     warned_bytes: usize,
+    /// The number of delete files that the last warning named.
+    warned_delete_files: i64,
+    has_warned_of_metadata_files: bool,
+}
+
+impl CommitterState {
+    /// Warns of the files that accumulate even if snapshots expire.
+    fn warn_of_file_growth(&mut self, table: &Table, draft: &PendingSnapshot) {
+        let name = &table.name;
+        let total = draft.snapshot.summary.get("total-delete-files");
+        let delete_files: i64 = total.and_then(|count| count.parse().ok()).unwrap_or(0);
+        if delete_files >= FILE_WARNING_COUNT.max(self.warned_delete_files.saturating_mul(2)) {
+            self.warned_delete_files = delete_files;
+            notice::warn(format_args!(
+                "Iceberg table `{name}` has {delete_files} delete files, which accumulate and slow every query \
+                 down. Compact the table regularly (rewrite_data_files)"
+            ));
+        }
+
+        let deletes_metadata = table
+            .metadata
+            .property(DELETE_OLD_METADATA)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        if draft.snapshot.sequence >= FILE_WARNING_COUNT
+            && !deletes_metadata
+            && !self.has_warned_of_metadata_files
+        {
+            self.has_warned_of_metadata_files = true;
+            notice::warn(format_args!(
+                "Iceberg table `{name}` retains the metadata file of every commit. To delete old ones, set \
+                 '{DELETE_OLD_METADATA}' = 'true'"
+            ));
+        }
+    }
 }
 
 impl IcebergCommitter {
@@ -204,6 +241,7 @@ impl IcebergCommitter {
                 metadata_bytes >> 20
             ));
         }
+        state.warn_of_file_growth(&base, draft);
         // The expiry loads the table again, and its metadata may be large.
         drop((state, base));
         if expires && let Err(error) = expire_snapshots(&self.target.place, options) {

@@ -154,6 +154,7 @@ impl Settings {
         if self.start != MySqlStartupMode::Snapshot {
             check_logged(tables, server)?;
         }
+        tables.iter().for_each(warn_of_lossy_labels);
         let zone = server.variable("time_zone").to_owned();
         if zone.parse::<Zone>().is_ok() {
             return Ok(zone);
@@ -273,6 +274,21 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
         }
     }
     Ok(())
+}
+
+/// Warns of ENUM and SET labels that the server's catalog may have mangled: it shows an emoji as `?`.
+fn warn_of_lossy_labels(table: &Table) {
+    for column in &table.layout.columns {
+        if let Kind::Enum(labels) | Kind::Set(labels) = &column.kind
+            && labels.iter().any(|label| label.contains('?'))
+        {
+            notice::warn(format_args!(
+                "a label of column `{}` in table {} is read with a `?`: if that stands for an emoji, change the \
+                 column to VARCHAR",
+                column.name, table.name
+            ));
+        }
+    }
 }
 
 /// After a failover, the offsets of assumed layouts mean nothing. `read` is how far the previous server was read.

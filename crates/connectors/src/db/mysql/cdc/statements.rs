@@ -355,6 +355,13 @@ impl DdlApplier<'_> {
                 Ok(())
             };
         }
+        if clauses.iter().any(|clause| { *clause }.take_any(&["CHANGE", "MODIFY", "CONVERT TO"])) {
+            notice::warn(format_args!(
+                "ALTER TABLE redefined columns of table {}: if it rounded or converted stored values, those \
+                 changes are not captured, because the binlog does not contain them",
+                table.name
+            ));
+        }
         let altered = table.layout.altered(clauses, self.statement.syntax.is_mariadb);
         let (layout, assumed) = match self.resolve(altered, &table.name.database)? {
             Some(layout) => (layout, None),

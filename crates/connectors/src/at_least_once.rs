@@ -1,0 +1,15 @@
+//! Reports that a sink without transactions or keys may write rows twice.
+
+use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::operator::OperatorContext;
+
+/// Warns if the writer replaces one of an earlier attempt, whose last rows may be replayed.
+pub(crate) fn warn_after_restart(context: &OperatorContext, remedy: &str) {
+    if context.attempt > 0 && context.subtask == 0 {
+        notice::warn(format_args!(
+            "{} is at-least-once and has restarted: any rows that it wrote after the last checkpoint are \
+             duplicated. To avoid that, {remedy}",
+            context.name
+        ));
+    }
+}

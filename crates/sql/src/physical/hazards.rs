@@ -1,0 +1,293 @@
+//! Warns of valid streaming plans that can lose or miscount rows, or whose state grows without bound.
+//!
+//! A warning needs evidence in the plan. State that grows with the number of keys raises none, because that
+//! number is unknown; the operator reports it when it starts to spill.
+
+use std::time::Duration;
+
+use super::digest::table_text;
+use super::{Builder, materialized};
+use crate::plan::join::{JoinStrategy, classify};
+use crate::plan::sink::SinkPlan;
+use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
+use crate::plan::{Column, Node, Plan, Table, Window, changelog};
+
+/// The tables that expose a relation's consumers to each hazard.
+#[derive(Default, Clone, Copy)]
+struct Exposure<'a> {
+    /// An unbounded table.
+    unbounded: Option<&'a Table>,
+    /// An unbounded table that keeps adding rows to the relation, and deletes none.
+    growing: Option<&'a Table>,
+    /// A table of change events that may be delivered twice, and are not deduplicated.
+    redelivered: Option<&'a Table>,
+    /// A table that retains WAL on its server until a checkpoint completes.
+    retains_wal: Option<&'a Table>,
+}
+
+impl Exposure<'_> {
+    fn merge(self, other: &Self) -> Self {
+        Self {
+            unbounded: self.unbounded.or(other.unbounded),
+            growing: self.growing.or(other.growing),
+            redelivered: self.redelivered.or(other.redelivered),
+            retains_wal: self.retains_wal.or(other.retains_wal),
+        }
+    }
+}
+
+impl Builder<'_> {
+    /// Adds the warnings of a sink whose sources have been planned.
+    pub(super) fn warn_of_hazards(&self, sink: &SinkPlan) {
+        if self.config.batch {
+            return;
+        }
+        let exposure = self.check_hazards(&sink.plan);
+
+        if sink.table.is_materialized() {
+            if let Some(table) = exposure.growing.filter(|_| !materialized::has_key(&sink.table)) {
+                self.config.warnings.add(format!(
+                    "materialized table `{}` has no key, and grows without bound with the rows of `{}`: \
+                     declare a PRIMARY KEY, aggregate, or use a materialized view with a temporal filter",
+                    sink.table.name(),
+                    table.name()
+                ));
+            }
+            return;
+        }
+
+        let takes_checkpoints = match self.config.checkpoint_interval {
+            Some(interval) => !interval.is_zero(),
+            None => self.graph.needs_checkpoints(),
+        };
+        if takes_checkpoints || sink.collect.is_some() {
+            return;
+        }
+        if let Some(table) = exposure.retains_wal {
+            self.config.warnings.add(format!(
+                "without checkpoints, the replication slot of `{}` retains all WAL until the server's disk is \
+                 full: set 'execution.checkpointing.interval', unless the cluster sets it",
+                table.name()
+            ));
+        }
+        if self.graph.needs_checkpoints() {
+            self.config.warnings.add(
+                "checkpoints are disabled, so this unbounded job accumulates output that it commits only \
+                 on request: set 'execution.checkpointing.interval' above 0",
+            );
+        }
+    }
+
+    fn check_hazards<'p>(&self, plan: &'p Plan) -> Exposure<'p> {
+        if let Node::Scan { table, .. } = &plan.node {
+            return self.table_exposure(table);
+        }
+        let inputs: Vec<_> = plan.inputs().into_iter().map(|input| self.check_hazards(input)).collect();
+        let mut exposure = inputs.iter().fold(Exposure::default(), Exposure::merge);
+
+        self.check_state_growth(plan, &inputs);
+        self.check_results(plan, exposure);
+
+        match &plan.node {
+            Node::Aggregate { input, keys, .. } if has_time_key(&input.schema, keys) => {}
+            Node::Join { kind: JoinKind::Semi | JoinKind::Anti, .. } | Node::TemporalJoin { .. } => {
+                exposure.growing = inputs[0].growing;
+            }
+            Node::WindowAggregate { .. } => exposure.growing = exposure.unbounded,
+            Node::ChangeCodes { .. } if !changelog::is_changelog(plan) => {
+                exposure.growing = exposure.unbounded;
+            }
+            Node::Aggregate { .. }
+            | Node::Rank { .. }
+            | Node::Deduplicate { .. }
+            | Node::TemporalFilter { .. }
+            | Node::ChangeCodes { .. }
+            | Node::Sort { fetch: Some(_), .. } => exposure.growing = None,
+            Node::Over { calls, .. } if may_be_top_n(calls) => exposure.growing = None,
+            _ => {}
+        }
+        if !changelog::is_changelog(plan) {
+            exposure.redelivered = None;
+        }
+        exposure
+    }
+
+    fn table_exposure<'p>(&self, table: &'p Table) -> Exposure<'p> {
+        // A registered stream may be bounded: the planner cannot tell.
+        let is_unbounded = self.endless.contains(&table_text(table));
+        let is_growing = is_unbounded && !table.is_changelog() && table.stream.is_none();
+        let has_change_events = table.connector() == "kafka" && table.is_changelog();
+        Exposure {
+            unbounded: is_unbounded.then_some(table),
+            growing: is_growing.then_some(table),
+            redelivered: (has_change_events && !self.config.duplicate_cdc_events).then_some(table),
+            retains_wal: (is_unbounded && table.connector() == "postgres-cdc").then_some(table),
+        }
+    }
+
+    fn check_state_growth(&self, plan: &Plan, inputs: &[Exposure<'_>]) {
+        const SET_TTL: &str = "set 'table.exec.state.ttl'";
+        let never_expires = |hint: Option<Duration>| self.config.ttl(hint).is_zero();
+        let warn = |input: &Exposure<'_>, operator: &str, remedy: &str| {
+            if let Some(table) = input.growing {
+                self.config.warnings.add(format!(
+                    "the state of {operator} can grow without bound with the rows of `{}`: {remedy}",
+                    table.name()
+                ));
+            }
+        };
+
+        match &plan.node {
+            Node::Join { ttl, .. } if join_strategy(plan) == Some(JoinStrategy::Regular) => {
+                for (input, _) in inputs.iter().zip(ttl).filter(|(_, hint)| never_expires(**hint)) {
+                    warn(input, "a regular join", &format!("{SET_TTL}, or use an interval or lookup join"));
+                }
+            }
+            Node::Aggregate { input, keys, ttl, .. } if has_time_key(&input.schema, keys) => {
+                if never_expires(*ttl) {
+                    let remedy = format!("{SET_TTL}, or group by both window_start and window_end");
+                    warn(&inputs[0], "a GROUP BY on a time", &remedy);
+                }
+            }
+            Node::Aggregate { calls, .. } => {
+                for call in calls.iter().filter(|call| stores_every_value(call)) {
+                    warn(
+                        &inputs[0],
+                        call.function.sql_name(),
+                        "aggregate in windows; a TTL expires only idle groups",
+                    );
+                }
+            }
+            Node::Rank { input, rank_end, .. }
+                if never_expires(None) && (*rank_end == u64::MAX || changelog::is_changelog(input)) =>
+            {
+                warn(&inputs[0], "a Top-N with a variable N or updating input", SET_TTL);
+            }
+            Node::Over { input, order, frame, calls, .. }
+                if !changelog::is_timed(input, order, *frame) && !may_be_top_n(calls) =>
+            {
+                warn(&inputs[0], "an OVER window", "order it by time; a TTL expires only idle partitions");
+            }
+            Node::Match { pattern, .. }
+                if pattern.within_ms.is_none()
+                    && pattern.elements.iter().any(|element| element.most.is_none()) =>
+            {
+                warn(&inputs[0], "an open-ended MATCH_RECOGNIZE pattern", "add WITHIN");
+            }
+            _ => {}
+        }
+    }
+
+    fn check_results(&self, plan: &Plan, exposure: Exposure<'_>) {
+        let warnings = &self.config.warnings;
+        if exposure.unbounded.is_none() && emits_by_clock(plan) {
+            warnings.add(
+                "a processing-time window or outer join on bounded input drops the results that are pending \
+                 when the input ends: use event time",
+            );
+        }
+        if let Some(table) = exposure.redelivered.filter(|_| counts_rows(&plan.node)) {
+            warnings.add(format!(
+                "a change event that is delivered twice to `{}` corrupts this query's result: unless its \
+                 producer is exactly-once, declare its PRIMARY KEY, set \
+                 'table.exec.source.cdc-events-duplicate' = 'true', and start the job from scratch",
+                table.name()
+            ));
+        }
+
+        match &plan.node {
+            Node::WindowAggregate { input, .. }
+                if exposure.unbounded.is_some() && changelog::is_changelog(input) =>
+            {
+                warnings.add(
+                    "a window over updating input is not corrected by updates and deletes that arrive after it \
+                     has closed: to apply them, GROUP BY a truncated time instead",
+                );
+            }
+            Node::Join { left, right, .. } if join_strategy(plan) == Some(JoinStrategy::Regular) => {
+                for table in [left, right].into_iter().filter_map(|side| scanned_table(side)) {
+                    if !table.primary_key.is_empty() && self.table_exposure(table).growing.is_some() {
+                        warnings.add(format!(
+                            "table `{}` is insert-only, so a join matches every row that repeats its PRIMARY \
+                             KEY, not only the last as in Flink: if keys repeat, deduplicate it first",
+                            table.name()
+                        ));
+                    }
+                }
+            }
+            Node::LookupJoin { table, .. } if self.config.duplicate_cdc_events => {
+                let has_change_events =
+                    |table: &&Table| table.connector() == "filesystem" && table.is_changelog();
+                if let Some(table) = scanned_table(table).filter(has_change_events) {
+                    warnings.add(format!(
+                        "'table.exec.source.cdc-events-duplicate' does not apply to the lookup table `{}`: if \
+                         its events repeat, use a regular or temporal join",
+                        table.name()
+                    ));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn join_strategy(plan: &Plan) -> Option<JoinStrategy> {
+    classify(plan).map(|join| join.strategy)
+}
+
+/// The table that a plan reads through projections and filters only.
+fn scanned_table(plan: &Plan) -> Option<&Table> {
+    match &plan.node {
+        Node::Scan { table, .. } => Some(table),
+        Node::Calc { input, .. } => scanned_table(input),
+        _ => None,
+    }
+}
+
+fn has_time_key(schema: &[Column], keys: &[usize]) -> bool {
+    keys.iter()
+        .map(|key| &schema[*key])
+        .any(|key| key.is_event_time() || key.proctime || key.window.is_some())
+}
+
+fn stores_every_value(call: &AggregateCall) -> bool {
+    use AggregateFunction::{ArrayAgg, JsonArrayAgg, ListAgg};
+    !call.distinct && call.of_user.is_none() && matches!(call.function, ListAgg | ArrayAgg | JsonArrayAgg)
+}
+
+/// Whether a filter on the rank may bound the rows of an OVER window.
+fn may_be_top_n(calls: &[AggregateCall]) -> bool {
+    matches!(calls, [call] if matches!(call.function, AggregateFunction::Rank | AggregateFunction::DenseRank))
+}
+
+/// Whether a repeated insert or retraction changes the operator's result.
+fn counts_rows(node: &Node) -> bool {
+    matches!(
+        node,
+        Node::Aggregate { .. }
+            | Node::WindowAggregate { .. }
+            | Node::Join { .. }
+            | Node::Rank { .. }
+            | Node::Over { .. }
+    )
+}
+
+/// Whether the operator holds results back until a processing time.
+fn emits_by_clock(plan: &Plan) -> bool {
+    let is_clock_window = |column: &Column| column.window.is_some_and(|(_, window)| window.proctime);
+    match &plan.node {
+        Node::WindowAggregate { window, .. } => window.proctime,
+        Node::WindowTvf { window: Window { kind: WindowKind::Session { .. }, proctime, .. }, .. } => {
+            *proctime
+        }
+        Node::WindowRank { input, start, .. } => is_clock_window(&input.schema[*start]),
+        Node::Join { left, kind, .. } => match join_strategy(plan) {
+            Some(JoinStrategy::Window { left: (start, _), .. }) => is_clock_window(&left.schema[start]),
+            Some(JoinStrategy::Interval { left_time, .. }) => {
+                *kind != JoinKind::Inner && left.schema[left_time].proctime
+            }
+            _ => false,
+        },
+        _ => false,
+    }
+}
