@@ -140,9 +140,10 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         UPSERT_MATERIALIZE,
         Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
-        "NONE",
-        "when an upsert sink gets [`ON CONFLICT DO DEDUPLICATE`](sql-changelogs.md#on-conflict) without the clause",
-    ),
+        "",
+        "when a keyed sink gets a [materializer](sql-changelogs.md#keyed-sinks)",
+    )
+    .otherwise("AUTO; NONE before plan version 3"),
     setting(
         REQUIRE_ON_CONFLICT,
         Kind::Boolean,
@@ -493,9 +494,10 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
             _ => NestedEnforcer::Ignore,
         },
         upsert_materialize: match upper(UPSERT_MATERIALIZE).as_str() {
-            "AUTO" => UpsertMaterialize::Auto,
-            "FORCE" => UpsertMaterialize::Force,
-            _ => UpsertMaterialize::None,
+            "NONE" => Some(UpsertMaterialize::None),
+            "AUTO" => Some(UpsertMaterialize::Auto),
+            "FORCE" => Some(UpsertMaterialize::Force),
+            _ => None,
         },
         requires_on_conflict: is(config, REQUIRE_ON_CONFLICT, "true"),
     }

@@ -1,5 +1,12 @@
-//! Implements `ON CONFLICT`: when a query produces several rows for one primary key, the sink receives only
-//! one.
+//! The sink materializer, which implements `ON CONFLICT`: when a query has several rows for one primary key, the sink
+//! receives only one. That also happens briefly when the new row of an update overtakes the old row's retraction:
+//!
+//! ```text
+//! input         stored for key 7    output
+//! +I (7, a)     a                   +I (7, a)
+//! +U (7, b)     a, b                +U (7, b)
+//! -U (7, a)     b
+//! ```
 //!
 //! Invariant: the emitted changelog materializes to exactly one row for each key that has any: the latest or
 //! the earliest.
@@ -8,17 +15,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array};
-use arrow::compute::{interleave, take_record_batch};
-use arrow::datatypes::{Int8Type, SchemaRef};
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use streamkeeper_types::schema::Field;
 
 use super::calc::changelog_schema;
+use super::change_buffer::{ChangeBuffer, RowLocation, is_retraction, split_kinds};
 use super::join::keyed_rows::{KeyedRows, LoadedRows};
 use super::join::row_store::CapturedChunk;
 use super::join::{key_types, no_keys};
@@ -26,6 +33,7 @@ use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use super::keys::{GroupTable, key_columns};
 use crate::expr::shown;
 use crate::parser::OnConflict;
+use crate::plan::retractions::{Multiplicity, RowIdentity};
 use crate::zone::Zone;
 
 const ROWS: &str = "on-conflict";
@@ -39,8 +47,21 @@ pub struct ConflictState {
     table: GroupTable,
     held: KeyedRows,
     does: OnConflict,
+    options: MaterializerOptions,
     /// The keys with new rows since the last watermark, where several are an error.
     unchecked: BTreeSet<u32>,
+}
+
+/// How a [`ConflictResolver`] treats retractions. Its stored state does not depend on this.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct MaterializerOptions {
+    /// How retractions are matched. `None`: by whole rows.
+    pub(crate) identity: Option<RowIdentity>,
+    /// The sink needs the old row of each update.
+    pub(crate) emits_update_before: bool,
+    /// A retraction for a key without rows deletes it. The sink can have a row that has expired here, or that was
+    /// written before the job began.
+    pub(crate) deletes_unknown_keys: bool,
 }
 
 impl ConflictResolver {
@@ -51,6 +72,7 @@ impl ConflictResolver {
             table: no_keys(),
             held: KeyedRows::new(ROWS, columns, keys, false, true, true),
             does,
+            options: MaterializerOptions::default(),
             unchecked: BTreeSet::new(),
         })
     }
@@ -60,6 +82,14 @@ impl ConflictResolver {
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.living([ttl])
     }
+
+    pub(crate) fn with_options(mut self, options: MaterializerOptions) -> Self {
+        if let Some(identity) = &options.identity {
+            self.held.state.held.identify_by(&identity.columns);
+        }
+        self.held.state.options = options;
+        self
+    }
 }
 
 impl ConflictState {
@@ -68,6 +98,21 @@ impl ConflictState {
         match self.does {
             OnConflict::Nothing => self.held.of_key(key).next(),
             OnConflict::Deduplicate | OnConflict::Error => self.held.last_of_key(key),
+        }
+    }
+
+    /// Buffers what turns the sink's row of a key from `old` into `new`.
+    fn replace(&self, old: Option<u32>, new: Option<u32>, changes: &mut ChangeBuffer) {
+        match (old, new) {
+            (None, Some(new)) => changes.push(INSERT, RowLocation::Stored(new)),
+            (Some(old), None) => changes.push(DELETE, RowLocation::Stored(old)),
+            (Some(old), Some(new)) if old != new => {
+                if self.options.emits_update_before {
+                    changes.push(UPDATE_BEFORE, RowLocation::Stored(old));
+                }
+                changes.push(UPDATE_AFTER, RowLocation::Stored(new));
+            }
+            _ => {}
         }
     }
 
@@ -194,70 +239,55 @@ impl KeyedLogic for ConflictState {
         used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let width = self.schema.fields().len() - 1;
-        let kinds = batch.columns().get(width).map(|kinds| kinds.as_primitive::<Int8Type>().clone());
-        let is_new =
-            |row: usize| kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER));
-        let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
-        let (keys, contents) = (self.of(&rows)?, self.held.content(&rows)?);
+        let inserts = vec![INSERT; batch.num_rows()];
+        let (rows, kinds) = match batch.num_columns() > self.held.columns.len() {
+            true => split_kinds(&batch, "a sink materializer")?,
+            false => (batch.clone(), inserts.as_slice()),
+        };
+        let mut keys = self.of(&rows)?;
         used.touch(0, &keys);
-        let new: Vec<u32> = (0..keys.len()).filter(|row| is_new(*row)).map(|row| row as u32).collect();
-        let added = take_record_batch(&rows, &UInt32Array::from(new))?;
-        let mut slots = self.held.add(added)?.into_iter();
-        // The rows of the batch, and rows that came before it and are shown again.
-        let mut parts = vec![rows.columns().to_vec()];
-        let (mut picked, mut changes, mut emptied) = (Vec::new(), Vec::new(), Vec::new());
-        for (row, (key, content)) in keys.into_iter().zip(contents).enumerate() {
-            let shown = self.shown(key);
-            if is_new(row) {
-                let Some(slot) = slots.next() else { break };
+        let identities = self.held.content(&rows)?;
+        let slots = self.held.add_additions(&rows, kinds)?;
+
+        let multiplicity = self.options.identity.as_ref().map(|identity| identity.multiplicity);
+        let mut changes = ChangeBuffer::default();
+        let mut retracted = Vec::new();
+        for (row, (&key, &identity)) in keys.iter().zip(&identities).enumerate() {
+            let old = self.shown(key);
+            if !is_retraction(kinds[row]) {
+                if multiplicity == Some(Multiplicity::One) {
+                    retracted.extend(self.held.take(key, identity));
+                }
                 let number = self.held.next_number(key);
-                self.held.link_in_order(slot, key, content, number);
+                self.held.link_in_order(slots[row], key, identity, number);
                 if self.does == OnConflict::Error {
                     self.unchecked.insert(key);
                 }
-                if self.shown(key) == Some(slot) {
-                    picked.push((0, row));
-                    changes.push(if shown.is_none() { INSERT } else { UPDATE_AFTER });
+                self.replace(old, self.shown(key), &mut changes);
+            } else if let Some(slot) = self.held.take(key, identity) {
+                retracted.push(slot);
+                let new = self.shown(key);
+                let is_equal =
+                    multiplicity.is_none() && new.and_then(|new| self.held.content_of(new)) == Some(identity);
+                if !is_equal {
+                    self.replace(old, new, &mut changes);
                 }
-                continue;
-            }
-            let gone = self.held.retract(key, content);
-            emptied.extend((!self.held.has_rows(key)).then_some(key));
-            if gone.is_none() || gone != shown {
-                continue;
-            }
-            match self.shown(key) {
-                // An equal row takes its place.
-                Some(slot) if self.held.content_of(slot) == Some(content) => {}
-                Some(slot) => {
-                    picked.push((parts.len(), 0));
-                    changes.push(UPDATE_AFTER);
-                    parts.push(self.held.rows.gather(&[slot])?);
-                }
-                None => {
-                    picked.push((0, row));
-                    changes.push(DELETE);
+            } else {
+                self.held.unmatched_retractions += 1;
+                if old.is_none() && self.options.deletes_unknown_keys {
+                    changes.push(DELETE, RowLocation::Input(row));
                 }
             }
         }
-        emptied.sort_unstable();
-        emptied.dedup();
-        // Some have new rows again.
-        for key in emptied.into_iter().filter(|key| !self.held.has_rows(*key)) {
-            self.unchecked.remove(&key);
-            self.table.remove(key);
-        }
-        if changes.is_empty() {
-            return Ok(());
-        }
-        let column = |at: usize| {
-            let parts: Vec<&dyn Array> = parts.iter().map(|columns| columns[at].as_ref()).collect();
-            interleave(&parts, &picked)
-        };
-        let mut columns = (0..width).map(column).collect::<Result<Vec<_>, _>>()?;
-        columns.push(Arc::new(Int8Array::from(changes)));
-        out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)
+        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.held.rows)?;
+
+        retracted.into_iter().for_each(|slot| self.held.rows.remove(slot));
+        keys.retain(|key| !self.held.has_rows(*key));
+        keys.sort_unstable();
+        keys.dedup();
+        self.forget(&keys);
+
+        if changes.num_rows() == 0 { Ok(()) } else { out.emit(changes) }
     }
 
     fn on_watermark(

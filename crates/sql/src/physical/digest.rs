@@ -103,6 +103,7 @@ fn own(node: &Node) -> String {
                 expression(&condition.bound)
             )
         }
+        Node::ExactRetractions { identity, .. } => format!("ExactRetractions {}", columns(&identity.columns)),
         Node::Shared { .. } => "Shared".to_owned(),
         Node::Union { .. } => "Union".to_owned(),
         Node::Sort { order, offset, fetch, .. } => format!("Sort {} {offset} {fetch:?}", sort_keys(order)),

@@ -153,7 +153,7 @@ fn gives_older_rows(plan: &Plan) -> bool {
     match &plan.node {
         Node::Scan { table, .. } => table.gives_upserts(),
         Node::Deduplicate { first, .. } => !first,
-        Node::Rank { .. } | Node::Over { .. } => is_changelog(plan),
+        Node::Rank { .. } | Node::Over { .. } | Node::ExactRetractions { .. } => is_changelog(plan),
         _ => false,
     }
 }

@@ -31,7 +31,7 @@ impl MergingOperators {
         match kind {
             "Union" => self.unions.insert(uid.to_owned()),
             "TemporalJoin" => self.joins.insert(uid.to_owned()) && self.passing.insert(uid.to_owned()),
-            "Rank" | "GroupAggregate" | "OverAggregate" | "ChangelogNormalize" => {
+            "Rank" | "GroupAggregate" | "OverAggregate" | "ChangelogNormalize" | "ExactRetractions" => {
                 self.passing.insert(uid.to_owned())
             }
             // The watermark that they hold back comes when their rows have ended.

@@ -21,8 +21,7 @@ use crate::operators::materialized_table::{
     FollowedTables, MaterializedLookupTable, QuerySnapshot, ReadMode, Reader, Shape, ShardWriter,
     TableChangelogOperator, TableSource,
 };
-use crate::plan::versions::row_key;
-use crate::plan::{Plan, Table, changelog};
+use crate::plan::{Plan, Table};
 
 /// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
 const MAX_LOOKUP_KEYS: usize = 1 << 16;
@@ -34,7 +33,7 @@ pub(super) struct TableReads {
     followed: Arc<FollowedTables>,
 }
 
-fn shape(table: &Table) -> Shape {
+pub(super) fn shape(table: &Table) -> Shape {
     let key = match table.options.get(KEY) {
         Some(key) if table.primary_key.is_empty() => {
             key_positions(key, table.physical.len()).unwrap_or_default()
@@ -51,25 +50,6 @@ pub(super) fn has_key(table: &Table) -> bool {
 
 fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
     Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
-}
-
-/// What a materialized table requires of its query's changelog.
-pub(super) struct ChangelogRequirements {
-    /// The old rows of updates: a new one may have another key.
-    pub(super) old_rows: bool,
-    /// Several rows may have its key, and the changes of a key may overtake one another on their ways.
-    pub(super) one_row_a_key: bool,
-}
-
-pub(super) fn needs(table: &Table, plan: &Plan) -> ChangelogRequirements {
-    let (key, own) = (shape(table).key, row_key(plan));
-    let is_within = own.as_ref().is_some_and(|own| own.iter().all(|at| key.contains(at)));
-    ChangelogRequirements {
-        old_rows: key.is_empty()
-            || !is_within
-            || own.is_some_and(|own| !key.iter().all(|at| own.contains(at))),
-        one_row_a_key: !table.primary_key.is_empty() && !is_within && changelog::is_changelog(plan),
-    }
 }
 
 /// All keys that rows can have whose columns have one of the listed values; `None`: any.

@@ -244,6 +244,9 @@ fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             let bound = expressions(std::slice::from_ref(&condition.bound));
             Some(format!("{} {} {} {bound}", rows(input, &inputs[0]), condition.column, condition.operator))
         }
+        Node::ExactRetractions { input, identity } => {
+            Some(format!("{} {}", rows(input, &inputs[0]), positions(&identity.columns)))
+        }
         Node::Predict { how, .. } => Some(quoted(&how.model.name)),
         _ => None,
     }
@@ -417,7 +420,7 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             let bound = term(&condition.bound, &columns);
             (format!("{} {} {bound}", columns[condition.column], condition.operator), String::new())
         }
-        Node::Shared { .. } => (String::new(), String::new()),
+        Node::Shared { .. } | Node::ExactRetractions { .. } => (String::new(), String::new()),
         Node::Union { .. } => {
             let of = |at: usize| list(inputs.iter().map(|input| input.columns[at].clone()));
             columns = (0..columns.len()).map(|at| hash("Union", &[of(at)])).collect();
@@ -457,6 +460,7 @@ fn kind(node: &Node) -> &'static str {
         Node::ChangeCodes { .. } => "ChangeCodes",
         Node::TemporalFilter { .. } => "TemporalFilter",
         Node::Shared { .. } => "Shared",
+        Node::ExactRetractions { .. } => "ExactRetractions",
         Node::Union { .. } => "Union",
         Node::Sort { .. } => "Sort",
     }

@@ -6,11 +6,13 @@
 //! job are computed once, so each table is read once.
 
 mod coalesce;
+mod delivery;
 mod digest;
 pub(crate) mod distribution;
 mod event_time;
 mod hazards;
 mod in_order;
+mod join_changes;
 mod join_keys;
 mod live_config;
 mod match_recognize;
@@ -51,6 +53,7 @@ use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 
+pub(crate) use self::delivery::Delivery;
 use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
 use self::in_order::MergingOperators;
@@ -72,6 +75,7 @@ use crate::operators::project::Project;
 use crate::plan::batch::final_rows;
 use crate::plan::describe::describe;
 use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::retractions::RetractionAnalysis;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
@@ -147,18 +151,20 @@ impl PhysicalConfig {
     fn ttl(&self, hint: Option<Duration>) -> Duration {
         if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
     }
+
+    fn retraction_analysis(&self) -> RetractionAnalysis {
+        RetractionAnalysis { normalizes_sources: self.duplicate_cdc_events }
+    }
 }
 
-/// Adds what runs all of `sinks` to a graph.
+/// Adapts optimized plans to their sinks and to each other, and decides how each sink receives its rows.
 ///
 /// # Errors
-/// When a plan cannot be executed, or a connector refuses its options; the graph is of no use then.
-pub(crate) fn plan_sinks(
+/// When a plan cannot be executed, or a table cannot be written.
+pub(crate) fn prepare_sinks(
     mut sinks: Vec<SinkPlan>,
-    graph: &mut JobGraph,
     config: &PhysicalConfig,
-    ctx: &EvalContext,
-) -> Result<PlannedSinks, SqlError> {
+) -> Result<Vec<(SinkPlan, Delivery)>, SqlError> {
     for sink in &mut sinks {
         if config.batch {
             sort::refuse_in_batch(&sink.plan, &config.base_dir).map_err(|e| e.at(sink.span))?;
@@ -177,7 +183,24 @@ pub(crate) fn plan_sinks(
             sink.plan = final_rows(sink.plan.clone());
         }
     }
+    if config.features.has(Feature::UpsertKeys) {
+        sinks.iter_mut().try_for_each(|sink| delivery::make_retractions_match(sink, config))?;
+    }
     share::widen_scans(&mut sinks.iter_mut().map(|sink| &mut sink.plan).collect::<Vec<_>>());
+    sinks.into_iter().map(|sink| Delivery::of(&sink, config).map(|delivery| (sink, delivery))).collect()
+}
+
+/// Adds what runs all of `sinks` to a graph.
+///
+/// # Errors
+/// When a plan cannot be executed, or a connector refuses its options; the graph is of no use then.
+pub(crate) fn plan_sinks(
+    sinks: Vec<SinkPlan>,
+    graph: &mut JobGraph,
+    config: &PhysicalConfig,
+    ctx: &EvalContext,
+) -> Result<PlannedSinks, SqlError> {
+    let (sinks, deliveries): (Vec<_>, Vec<_>) = prepare_sinks(sinks, config)?.into_iter().unzip();
     let uses = share::count_uses(sinks.iter().map(|sink| &sink.plan));
     let event_time = event_time::uses(sinks.iter().map(|sink| &sink.plan), EventTimeUse::None);
     let late_rows = event_time.values().any(|used_for| *used_for != EventTimeUse::None);
@@ -191,8 +214,11 @@ pub(crate) fn plan_sinks(
             .is_some_and(|trigger| trigger == "partition-time")
     };
     builder.waits = sinks.iter().any(|sink| event_time::waits(&sink.plan) || commits(sink));
-    for sink in &sinks {
-        builder.sink(sink)?;
+    for (sink, delivery) in sinks.iter().zip(&deliveries) {
+        builder.join_consumers.add(&sink.plan, delivery.shows_intermediate_changes(sink));
+    }
+    for (sink, delivery) in sinks.iter().zip(&deliveries) {
+        builder.sink(sink, delivery)?;
     }
     sinks.iter().for_each(|sink| builder.warn_of_hazards(sink));
     let (config_documents, merging) = (builder.config_documents, builder.merging);
@@ -264,10 +290,14 @@ pub(crate) fn plan_query(
     ctx: &EvalContext,
 ) -> Result<PlannedQuery, SqlError> {
     let (mut plan, lost_times) = times::materialize(plan, false)?;
+    if config.features.has(Feature::UpsertKeys) {
+        config.retraction_analysis().protect_operators(&mut plan);
+    }
     share::widen_scans(&mut [&mut plan]);
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
     builder.waits = event_time::waits(&plan);
+    builder.join_consumers.add(&plan, true);
     let stream = builder.build(&plan, true)?;
     let uid = stream.uid.clone();
     let port = builder.close(stream);
@@ -339,6 +369,7 @@ pub(crate) struct Builder<'a> {
     taken: HashSet<String>,
     /// The table of the INSERT that is planned.
     inserts_into: String,
+    join_consumers: join_changes::JoinConsumers,
     merging: MergingOperators,
     table_reads: materialized::TableReads,
     /// The keys of the joins whose vertices are not in the graph yet, by uid.
@@ -379,6 +410,7 @@ impl<'a> Builder<'a> {
             endless: BTreeSet::new(),
             taken,
             inserts_into: String::new(),
+            join_consumers: join_changes::JoinConsumers::default(),
             merging: MergingOperators { idles: config.idle_timeout.is_some(), ..MergingOperators::default() },
             table_reads: materialized::TableReads::default(),
             stored_keys: HashMap::new(),

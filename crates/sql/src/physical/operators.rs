@@ -27,6 +27,7 @@ use crate::expr::{ColumnarValue, ScalarExpr};
 use crate::operators::account::SqlOperator;
 use crate::operators::calc::Calc;
 use crate::operators::changelog_functions::{FromChangelog, ToChangelog};
+use crate::operators::exact_retractions::ExactRetractions;
 use crate::operators::inserts::InsertsToChangelog;
 use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
 use crate::operators::processing_time::ProcessingTimeAdapter;
@@ -161,6 +162,16 @@ impl Builder<'_> {
                     _ => self.distribute(plan, vec![stream], node),
                 })
             }
+            Node::ExactRetractions { input, identity } => {
+                let stream = self.build(input, true)?;
+                let columns = fields(&plan.schema);
+                let identity = identity.clone();
+                let ttl = self.added_state_ttl();
+                let node = self.node(plan, "ExactRetractions", move || {
+                    Box::new(ExactRetractions::new(&columns, &identity, ttl))
+                });
+                Ok(self.distribute(plan, vec![stream], node))
+            }
             Node::Shared { input } => self.build(input, need_before),
             Node::Union { inputs } => self.union(plan, inputs, changes, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(
@@ -291,9 +302,12 @@ impl Builder<'_> {
                     output_changelog: changelog::is_changelog(plan),
                 };
                 let ttl = ttl.map(|hint| self.config.ttl(hint));
+                let handling = self.change_handling(plan);
                 self.node(plan, "Join", move || {
                     let join = RegularJoin::new(spec.clone()).with_not_in_columns(not_in);
-                    Box::new(join.with_ttl(ttl).with_stored_keys(&keys))
+                    Box::new(
+                        join.with_ttl(ttl).with_stored_keys(&keys).with_change_handling(handling.clone()),
+                    )
                 })
             }
         };

@@ -1,23 +1,27 @@
 //! Plans the sink of an INSERT: enforces the table's requirements on the rows, and adds the writer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::table::{ChangelogSupport, SinkRequest, create_sink, sink_keys};
+use streamkeeper_connectors::table::{SinkRequest, create_sink, sink_keys};
 use streamkeeper_dataflow::sink::Sink;
 
+use super::delivery::{Delivery, SinkKind};
 use super::digest::{fields_text, table_text};
 use super::node::BatchNode;
 use super::stream::{HashPartitioning, Stream};
-use super::{Builder, materialized, meaning, metadata_column, refuse_updates};
+use super::{Builder, meaning, metadata_column, refuse_updates};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
-use crate::operators::conflict::ConflictResolver;
+use crate::operators::conflict::{ConflictResolver, MaterializerOptions};
 use crate::operators::sink_kinds::{ConstraintEnforcer, NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use crate::operators::upserts::{ToUpserts, UpdateHalves};
 use crate::parser::OnConflict;
+use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
-use crate::plan::versions::upsert_key;
-use crate::plan::{Plan, changelog};
+use crate::plan::versions::projected_table;
+use crate::plan::{changelog, fields};
 
 /// The `table.exec.sink.…` keys.
 #[derive(Debug, Clone, Copy)]
@@ -25,49 +29,105 @@ pub(crate) struct SinkSettings {
     pub(crate) not_null: NotNullEnforcer,
     pub(crate) type_length: TypeLengthEnforcer,
     pub(crate) nested: NestedEnforcer,
-    pub(crate) upsert_materialize: UpsertMaterialize,
+    /// `None` if the key is not set: its default depends on the plan version.
+    pub(crate) upsert_materialize: Option<UpsertMaterialize>,
     pub(crate) requires_on_conflict: bool,
 }
 
-/// When an upsert sink without an ON CONFLICT clause receives only the latest row of each primary key.
+/// When a keyed sink without an ON CONFLICT clause gets a materializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UpsertMaterialize {
     None,
-    /// If the query updates its rows, by another key than the sink's.
+    /// If the query is updating, and the sink's key includes none of its upsert keys.
     Auto,
     Force,
 }
 
-/// Whether the query has at most one row for each primary key of the sink.
-fn is_unique_by(plan: &Plan, primary_key: &[usize]) -> bool {
-    upsert_key(plan).is_some_and(|key| key.iter().all(|column| primary_key.contains(column)))
-}
-
 impl Builder<'_> {
-    /// The conflict handling that the configuration implies for an upsert sink without the clause.
-    fn implied_on_conflict(
-        &self,
-        sink: &SinkPlan,
-        primary_key: &[usize],
-    ) -> Result<Option<OnConflict>, SqlError> {
-        if self.config.batch || primary_key.is_empty() {
-            return Ok(None);
-        }
-        let may_conflict = !is_unique_by(&sink.plan, primary_key);
-        if may_conflict && self.config.sinks.requires_on_conflict {
-            let message = format!(
-                "The query has an upsert key that differs from the primary key of the sink table '{}', and \
-                 'table.exec.sink.require-on-conflict' is set: add ON CONFLICT DO DEDUPLICATE, DO NOTHING or DO ERROR",
-                sink.table.name()
+    /// Reports the ways in which the sink can end up with other rows than the query has.
+    fn report_risks(&mut self, sink: &SinkPlan, delivery: &Delivery) {
+        let name = sink.table.name();
+        let has_upsert_keys = self.config.features.has(Feature::UpsertKeys);
+        if delivery.may_lose_rows {
+            let cause = format!(
+                "Sink '{name}' can lose rows: the changes of one primary key can reach it out of order, and it has \
+                 no materializer"
             );
-            return Err(SqlError::validation(message, sink.span));
+            if has_upsert_keys {
+                self.config
+                    .warnings
+                    .add(format!("{cause}. RESET 'table.exec.sink.upsert-materialize' to add one"));
+            } else {
+                self.report_lossy_plan(cause);
+            }
         }
-        let materializes = match self.config.sinks.upsert_materialize {
-            UpsertMaterialize::None => false,
-            UpsertMaterialize::Auto => may_conflict && changelog::is_changelog(&sink.plan),
-            UpsertMaterialize::Force => true,
+
+        if has_upsert_keys {
+            return;
+        }
+        let mut exposed = Vec::new();
+        self.config.retraction_analysis().find_exposed_operators(&sink.plan, &mut exposed);
+        if !exposed.is_empty() || (delivery.may_retain_rows && delivery.kind != SinkKind::Changelog) {
+            let operator = exposed.first().map_or("the sink", String::as_str);
+            self.report_lossy_plan(format!(
+                "Sink '{name}' can retain deleted rows: a metadata column, a lookup or a non-deterministic function \
+                 makes retractions miss their rows in {operator}"
+            ));
+        }
+    }
+
+    /// The TTL of state that the planner adds to a query, to which no `STATE_TTL` hint can refer.
+    pub(super) fn added_state_ttl(&self) -> Duration {
+        let ttl = self.config.ttl(None);
+        if ttl.is_zero() && self.join_consumers.has_ttl_hints && !self.config.batch {
+            self.config.warnings.add(
+                "STATE_TTL hints do not apply to SinkMaterializer and ExactRetractions, so the rows that this job \
+                 stores there never expire: also set 'table.exec.state.ttl'"
+                    .to_owned(),
+            );
+        }
+        ttl
+    }
+
+    /// Appends the operator that emits one row for each key of the sink.
+    fn materialize(
+        &mut self,
+        sink: &SinkPlan,
+        delivery: &Delivery,
+        does: OnConflict,
+        stream: Stream,
+    ) -> Stream {
+        let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
+        let match_columns = delivery.identity.as_ref().map(|identity| identity.columns.as_slice());
+        self.declare_materializer(&uid, sink, does, &delivery.key, match_columns);
+
+        let columns = fields(&sink.plan.schema);
+        let key = delivery.key.clone();
+        let ttl = self.added_state_ttl();
+        let options = MaterializerOptions {
+            identity: delivery.identity.clone(),
+            emits_update_before: delivery.kind == SinkKind::KeyedRetract,
+            deletes_unknown_keys: does == OnConflict::Deduplicate && delivery.kind != SinkKind::Changelog,
         };
-        Ok(materializes.then_some(OnConflict::Deduplicate))
+        let make = move || -> Box<dyn SqlOperator> {
+            Box::new(ConflictResolver::new(&columns, &key, does).with_ttl(ttl).with_options(options.clone()))
+        };
+        let node = BatchNode::new(uid, "SinkMaterializer", self.config.with_ttl_options(&sink.plan, make));
+        self.connect(vec![(stream, HashPartitioning(delivery.key.clone()))], node)
+    }
+
+    /// Appends the operator that merges the halves of each update. The stream keeps its uid, from which the sink's
+    /// is derived.
+    fn merge_updates(&mut self, sink: &SinkPlan, delivery: &Delivery, stream: Stream) -> Stream {
+        let is_copy = delivery.materializer.is_none() && projected_table(&sink.plan).is_some();
+        let halves = if is_copy { UpdateHalves::Adjacent } else { UpdateHalves::Apart };
+        let columns = fields(&sink.plan.schema);
+        let key = delivery.key.clone();
+        let make = move || -> Box<dyn SqlOperator> { Box::new(ToUpserts::new(&columns, &key, halves)) };
+
+        let uid = stream.uid.clone();
+        let node = BatchNode::new(self.uid("Upserts", "", &[&uid]), "Upserts", make);
+        Stream { uid, ..self.chain(stream, node) }
     }
 
     /// Appends the enforcer of the sink's constraints, if it has any.
@@ -96,72 +156,50 @@ impl Builder<'_> {
         Ok(self.chain(stream, BatchNode::new(uid, "ConstraintEnforcer", make)))
     }
 
-    pub(super) fn sink(&mut self, sink: &SinkPlan) -> Result<(), SqlError> {
+    pub(super) fn sink(&mut self, sink: &SinkPlan, delivery: &Delivery) -> Result<(), SqlError> {
         let descriptor = self.descriptor(&sink.table);
         let wrong =
             |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
-        let kept = sink.table.is_materialized().then(|| materialized::needs(&sink.table, &sink.plan));
-        let accepts = match &sink.collect {
-            Some(_) => ChangelogSupport::All,
-            None if kept.is_some() => ChangelogSupport::All,
-            None => super::sink_accepts(&sink.table, &descriptor).map_err(|e| wrong(&e))?,
-        };
-        let requested = match (sink.on_conflict, accepts) {
-            (None, ChangelogSupport::Upsert) => self.implied_on_conflict(sink, &descriptor.primary_key)?,
-            (declared, _) => declared,
-        };
-        let on_conflict = requested
-            .or(kept.as_ref().is_some_and(|needs| needs.one_row_a_key).then_some(OnConflict::Deduplicate));
         if sink.overwrites && !self.config.batch {
             return Err(SqlError::validation(
                 "Streaming mode not support overwrite: SET 'execution.runtime-mode' = 'batch' first",
                 sink.span,
             ));
         }
-        let changes = changelog::is_changelog(&sink.plan) || requested.is_some();
-        if changes && accepts == ChangelogSupport::InsertOnly {
+        let changes = changelog::is_changelog(&sink.plan) || delivery.materializer.is_some();
+        if changes && delivery.kind == SinkKind::InsertOnly {
             return Err(refuse_updates(
                 &format!("Table sink '{}'", sink.table.name()),
                 &sink.plan,
                 sink.span,
             ));
         }
-        let need_before = on_conflict.is_some()
-            || match accepts {
-                ChangelogSupport::All => {
-                    kept.as_ref().map_or_else(|| sink.table.needs_update_before(), |needs| needs.old_rows)
-                }
-                ChangelogSupport::InsertOnly => false,
-                // An old row with another key than the new one is not replaced by it.
-                ChangelogSupport::Upsert => !is_unique_by(&sink.plan, &descriptor.primary_key),
-            };
+        self.report_risks(sink, delivery);
+
         self.inserts_into = sink.table.name();
-        let stream = self.build(&sink.plan, need_before).map_err(|e| e.at(sink.span))?;
-        let columns = &sink.table.physical;
+        let stream = self.build(&sink.plan, delivery.needs_before).map_err(|e| e.at(sink.span))?;
         let query_uid = stream.uid.clone();
         let mut stream = self.enforce_constraints(sink, stream)?;
         if !sink.may_be_null {
             // The sink's state is known by the query where its types promise that no NULL comes.
             stream.uid = query_uid;
         }
-        if let Some(does) = on_conflict {
-            let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
-            let (columns, keys) = (columns.clone(), descriptor.primary_key.clone());
-            self.declare_materializer(&uid, sink, does, &keys, None);
-            let make = {
-                let (keys, ttl) = (keys.clone(), self.config.ttl(None));
-                move || -> Box<dyn SqlOperator> {
-                    Box::new(ConflictResolver::new(&columns, &keys, does).with_ttl(ttl))
-                }
-            };
-            let node =
-                BatchNode::new(uid, "SinkMaterializer", self.config.with_ttl_options(&sink.plan, make));
-            stream = self.connect(vec![(stream, HashPartitioning(keys))], node);
+        if let Some(does) = delivery.materializer {
+            stream = self.materialize(sink, delivery, does, stream);
         }
-        if kept.is_some() {
-            self.keep_rows(&sink.table, &sink.plan, stream, on_conflict.is_some());
+        if delivery.kind == SinkKind::Table {
+            self.keep_rows(&sink.table, &sink.plan, stream, delivery.materializer.is_some());
             return Ok(());
         }
+        // Changes that are out of order must not be delayed further.
+        if delivery.kind == SinkKind::Upsert
+            && changelog::is_changelog(&sink.plan)
+            && !delivery.may_lose_rows
+            && self.config.features.has(Feature::UpsertKeys)
+        {
+            stream = self.merge_updates(sink, delivery, stream);
+        }
+
         let uid = self.uid("Sink", &table_text(&sink.table), &[&stream.uid]);
         let mut writers = None;
         let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {

@@ -66,6 +66,8 @@ impl Builder<'_> {
             right_time: *right_time,
             last_rows: last_by.is_some(),
         };
+        // In an inner join, only the old row of an update may have a match.
+        let need_before = need_before || *kind == JoinKind::Inner;
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
         let ttl = self.config.ttl(None);
         let node = self.node(plan, "TemporalJoin", move || match is_processing_time {

@@ -67,6 +67,7 @@ impl Plan {
             | Node::Unnest { .. }
             | Node::Predict { .. }
             | Node::Shared { .. }
+            | Node::ExactRetractions { .. }
             | Node::Sort { .. } => {
                 let passed = self.node.operands().iter().map(|operand| operand.schema.len()).sum();
                 (0..passed).map(|at| vec![at]).collect()
@@ -180,6 +181,7 @@ impl Node {
             Self::Unnest { collection, .. } => vec![ColumnUse::Expression(collection)],
             Self::Predict { text, .. } => vec![ColumnUse::Column(0, text)],
             Self::ChangeCodes { .. } | Self::Shared { .. } => vec![ColumnUse::All],
+            Self::ExactRetractions { identity, .. } => columns(identity.columns.iter_mut()),
             Self::Sort { order, .. } => columns(sorted(order)),
         }
     }
@@ -209,6 +211,7 @@ impl Node {
             | Self::Rank { partition: keys, .. }
             | Self::WindowRank { partition: keys, .. }
             | Self::Match { partition: keys, .. } => RowDependency::Group(keys),
+            Self::ExactRetractions { identity, .. } => RowDependency::Group(&identity.columns),
             Self::Join { .. } | Self::TemporalJoin { .. } | Self::Sort { .. } => RowDependency::Any,
         }
     }

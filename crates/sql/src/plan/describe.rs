@@ -209,6 +209,9 @@ pub(crate) fn describe(plan: &Plan) -> String {
                 (false, false) => format!("SortLimit(orderBy=[{by}], {limits})"),
             }
         }
+        Node::ExactRetractions { identity, .. } => {
+            format!("ExactRetractions(by=[{}])", at(&plan.schema, &identity.columns))
+        }
         Node::Shared { .. } => format!("Shared(fields=[{}])", names(&plan.schema)),
         Node::Union { .. } => format!("Union(all=[true], union=[{}])", names(&plan.schema)),
     }

@@ -14,7 +14,9 @@ pub(crate) mod describe;
 pub(crate) mod features;
 pub(crate) mod join;
 pub(crate) mod join_keys;
+pub(crate) mod keys;
 pub(crate) mod pattern;
+pub(crate) mod retractions;
 pub(crate) mod sink;
 pub mod spec;
 pub(crate) mod table;
@@ -28,6 +30,7 @@ use std::time::Duration;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use self::pattern::Pattern;
+use self::retractions::RowIdentity;
 pub(crate) use self::table::Table;
 use self::temporal_filter::TemporalCondition;
 use crate::error::{ErrorKind, SqlError};
@@ -250,6 +253,9 @@ pub(crate) enum Node {
     /// The rows of the input, which the optimizer does not adapt to their consumer. All copies of the node
     /// therefore stay identical and are computed once, so they agree even if the input is nondeterministic.
     Shared { input: Box<Plan> },
+    /// The rows of the input, with each retraction replaced by the stored row that it retracts. It is added after
+    /// optimization, by [`retractions::rewrite`].
+    ExactRetractions { input: Box<Plan>, identity: RowIdentity },
     /// All rows of all inputs.
     Union { inputs: Vec<Plan> },
     /// The final rows, in order; without keys in that in which they come. Without keys and limits only event time waits for their end.
@@ -403,6 +409,7 @@ macro_rules! operands {
             | Node::Predict { input, .. }
             | Node::ChangeCodes { input, .. }
             | Node::Shared { input }
+            | Node::ExactRetractions { input, .. }
             | Node::Sort { input, .. } => vec![input],
             Node::Join { left, right, .. }
             | Node::TemporalJoin { left, right, .. }

@@ -103,6 +103,19 @@ impl Table {
         self.physical.iter().chain(self.metadata.iter().map(|metadata| &metadata.field))
     }
 
+    /// The table's key as positions in [`Table::scanned`]: its primary key, or that of a materialized table's query.
+    pub(crate) fn scanned_key(&self) -> Option<Vec<usize>> {
+        if self.primary_key.is_empty() {
+            let derived = if self.is_materialized() { self.options.get(materialized::KEY) } else { None };
+            return materialized::key_positions(derived?, self.physical.len());
+        }
+        let position = |key: &usize| match &self.columns[*key].value {
+            ScalarExpr::Column { index, .. } => Some(*index),
+            _ => None,
+        };
+        self.primary_key.iter().map(position).collect()
+    }
+
     /// What an INSERT writes, in the order in which the connector gets it: the physical columns, then the metadata that is not virtual. Each as
     /// it is declared.
     pub(crate) fn written(&self) -> Vec<&Field> {

@@ -1,5 +1,7 @@
-//! Derives the unique key of a relation, and how the versioned table of a temporal join produces its row
-//! versions.
+//! Derives how the versioned table of a temporal join produces its row versions, and the keys by which operators
+//! store rows.
+//!
+//! Invariant: released state is laid out by these keys, so they never change. [`super::keys`] finds all keys.
 
 use std::sync::Arc;
 
@@ -27,25 +29,25 @@ pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
     }
 }
 
-/// The columns by which a relation has one row at a time, so that a consumer that replaces rows by them needs none of the old ones.
-pub(crate) fn upsert_key(plan: &Plan) -> Option<Vec<usize>> {
+/// The columns in which the old and the new row of an update agree, so that a sink with exactly this key needs no old rows.
+pub(crate) fn update_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
         Node::Calc { input, projection, .. } => {
             let copy = |key: usize| projection.iter().position(|p| is_column(uncast(p), key));
-            upsert_key(input)?.into_iter().map(copy).collect()
+            update_key(input)?.into_iter().map(copy).collect()
         }
         Node::Aggregate { keys, .. } => Some((0..keys.len()).collect()),
         Node::Rank { partition, rank_end: 1, .. } => Some(partition.clone()),
         Node::Rank { input, partition, output_rank: true, .. } => {
             Some(partition.iter().copied().chain([input.schema.len()]).collect())
         }
-        Node::TemporalJoin { left, .. } => upsert_key(left),
+        Node::TemporalJoin { left, .. } => update_key(left),
         Node::WindowAggregate { window, .. } if window.firing.is_some() => row_key(plan),
         _ => unique_key(plan),
     }
 }
 
-/// The columns in which no two rows of a relation are equal at any time. Unlike an [`upsert_key`] it relies on no cast that may lose something, and on no
+/// The columns in which no two rows of a relation are equal at any time. Unlike an [`update_key`] it relies on no cast that may lose something, and on no
 /// promise of a table that only grows.
 pub(crate) fn row_key(plan: &Plan) -> Option<Vec<usize>> {
     match &plan.node {
@@ -64,7 +66,8 @@ pub(crate) fn row_key(plan: &Plan) -> Option<Vec<usize>> {
             };
             Some((0..keys.len()).chain(bounds).collect())
         }
-        Node::Aggregate { .. } | Node::Rank { .. } | Node::Deduplicate { .. } => upsert_key(plan),
+        Node::Aggregate { .. } | Node::Rank { .. } | Node::Deduplicate { .. } => update_key(plan),
+        Node::ExactRetractions { input, .. } => row_key(input),
         Node::Scan { table, .. } if table.is_changelog() => unique_key(plan),
         _ => None,
     }

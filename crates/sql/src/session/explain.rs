@@ -11,8 +11,9 @@ use streamkeeper_dataflow::max_parallelism;
 
 use super::{Result, Session, StatementResult, unsupported};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain::{explain, tasks};
+use crate::explain::{explain, keys_section, tasks};
 use crate::parser::{ExplainDetail, Statement};
+use crate::physical::prepare_sinks;
 use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan};
 
@@ -39,9 +40,13 @@ impl Session {
         if let Err(error) = self.plan(sinks.clone(), &mut graph) {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
         }
+        let optimized =
+            sinks.iter().cloned().map(|sink| SinkPlan { plan: self.optimized(sink.plan), ..sink });
+        // This fails only for a query that has fallen back to batch mode, where nothing is updated.
+        let keys = keys_section(&prepare_sinks(optimized.collect(), &self.physical()).unwrap_or_default());
         let shown = |sink: SinkPlan| (query.is_none().then_some(sink.table), sink.plan);
         let plans: Vec<_> = sinks.into_iter().map(shown).collect();
-        let mut text = explain(&plans, |plan| self.optimized(plan), details);
+        let mut text = explain(&plans, |plan| self.optimized(plan), details, &keys);
         if details.contains(&ExplainDetail::JsonExecutionPlan) {
             text += &format!("\n\n== Physical Execution Plan ==\n{}", tasks(&graph));
         }

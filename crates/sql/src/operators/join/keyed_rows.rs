@@ -1,8 +1,8 @@
 //! The state of one input of a regular join: its rows by key, with an index by content for retractions.
 //!
 //! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
-//! to its top. Rows are identified by a 128-bit hash of all their columns; the seeds are random per process,
-//! so input cannot be crafted to collide.
+//! to its top. Rows are identified by a 128-bit hash of all their columns, or of [some](KeyedRows::identify_by);
+//! the seeds are random per process, so input cannot be crafted to collide.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use super::output::OUTPUT_ROWS;
+use super::output::{OUTPUT_ROWS, key_types, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
 use crate::expr::equality::in_order;
+use crate::operators::change_buffer::is_retraction;
 use crate::operators::keyed::KeyedStateDescriptor;
 use crate::operators::write_times::{WriteTimes, stored_write_times, timed_fingerprint, timed_schema};
 
@@ -46,7 +47,9 @@ pub(crate) struct KeyedRows {
     links: Vec<(u32, u32)>,
     /// How many partners a row has, by slot; empty when nobody asks.
     associations: Vec<i32>,
-    counts: bool,
+    pub(super) counts: bool,
+    /// The columns whose hash identifies a row.
+    identity: Vec<usize>,
     index: Option<ContentIndex>,
 }
 
@@ -92,6 +95,7 @@ impl KeyedRows {
             links: Vec::new(),
             associations: Vec::new(),
             counts,
+            identity: (0..columns.len()).collect(),
             index: None,
         }
     }
@@ -101,10 +105,16 @@ impl KeyedRows {
         self.rows.write_times = Some(WriteTimes::new(clock));
     }
 
+    /// Makes rows count as equal if they agree in their keys and in these columns. There must be no rows yet.
+    pub(crate) fn identify_by(&mut self, columns: &[usize]) {
+        self.identity.retain(|column| columns.contains(column) || self.keys.contains(column));
+    }
+
     /// Prepares for retractions if there will be any.
     pub(crate) fn open(&mut self) -> OperatorResult<()> {
         if self.changelog {
-            let fields = self.columns.iter().map(|c| SortField::new(c.data_type.to_arrow())).collect();
+            let types = key_types(&self.columns, &self.identity);
+            let fields = types.into_iter().map(SortField::new).collect();
             let converter = RowConverter::new(fields).map_err(|e| {
                 OperatorError::fatal(format!("rows of the {} input cannot be compared: {e}", self.name))
             })?;
@@ -267,7 +277,11 @@ impl KeyedRows {
     /// One hash per row of `batch`, where rows can be retracted.
     pub(crate) fn content(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
         let Some(index) = &self.index else { return Ok(Vec::new()) };
-        let columns = batch.columns().iter().map(in_order).collect::<Result<Vec<_>, _>>()?;
+        if self.identity.is_empty() {
+            return Ok(vec![0; batch.num_rows()]);
+        }
+        let columns = self.identity.iter().map(|column| in_order(batch.column(*column)));
+        let columns = columns.collect::<Result<Vec<_>, _>>()?;
         let rows = index.converter.convert_columns(&columns)?;
         let hash = |bytes: &[u8]| {
             let [high, low] = index.seeds.each_ref().map(|seed| u128::from(seed.hash_one(bytes)));
@@ -317,6 +331,19 @@ impl KeyedRows {
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         let slots = self.rows.add(batch)?;
         self.reserve_slots();
+        Ok(slots)
+    }
+
+    /// [Adds](Self::add) the rows that are not retractions. Returns the slot of each row, or [`NO_ROW`].
+    pub(crate) fn add_additions(&mut self, rows: &RecordBatch, kinds: &[i8]) -> OperatorResult<Vec<u32>> {
+        let additions: Vec<u32> =
+            (0..kinds.len() as u32).filter(|row| !is_retraction(kinds[*row as usize])).collect();
+        let added = self.add(RecordBatch::try_new(rows.schema(), take_rows(rows.columns(), &additions)?)?)?;
+
+        let mut slots = vec![NO_ROW; kinds.len()];
+        for (row, slot) in additions.into_iter().zip(added) {
+            slots[row as usize] = slot;
+        }
         Ok(slots)
     }
 
@@ -386,12 +413,31 @@ impl KeyedRows {
         slots.len() as i32
     }
 
-    /// Forgets a row of this key and content; the answer is the slot that it had, `None` when there is none.
+    /// The slot of the row that a retraction with this content would remove.
+    pub(super) fn find(&self, content: u128) -> Option<u32> {
+        let index = self.index.as_ref()?;
+        index.tops.find(content as u64, |top| index.hashes[*top as usize] == content).copied()
+    }
+
+    /// The slot of the equal row that would be removed after the one in `slot`.
+    pub(super) fn find_next(&self, slot: u32) -> Option<u32> {
+        let below = self.index.as_ref()?.below[slot as usize];
+        (below != NO_ROW).then_some(below)
+    }
+
+    /// Removes a row of this key and content, and returns the slot that it had. A miss is counted.
     pub(crate) fn retract(&mut self, key: u32, content: u128) -> Option<u32> {
-        let Some(slot) = self.index.as_mut()?.pop(content) else {
-            self.unmatched_retractions += 1;
-            return None;
-        };
+        let slot = self.take(key, content);
+        match slot {
+            Some(slot) => self.rows.remove(slot),
+            None => self.unmatched_retractions += 1,
+        }
+        slot
+    }
+
+    /// Unlinks a row of this key and content. It stays in the row store, until the caller removes it.
+    pub(crate) fn take(&mut self, key: u32, content: u128) -> Option<u32> {
+        let slot = self.index.as_mut()?.pop(content)?;
         if let Some(times) = &mut self.rows.write_times {
             times.retract(slot);
         }
@@ -406,11 +452,14 @@ impl KeyedRows {
         if let Some(index) = &mut self.index {
             index.remove_all(&expired, is_expired);
         }
-        expired.iter().for_each(|slot| self.unlink(key, *slot));
+        for &slot in &expired {
+            self.unlink(key, slot);
+            self.rows.remove(slot);
+        }
         !expired.is_empty()
     }
 
-    /// Removes a row that is no longer indexed from its key's list and from the row store.
+    /// Removes a row that is no longer indexed from its key's list.
     fn unlink(&mut self, key: u32, slot: u32) {
         let (previous, next) = self.links[slot as usize];
         match previous {
@@ -421,7 +470,6 @@ impl KeyedRows {
             NO_ROW => self.ends[key as usize].1 = previous,
             _ => self.links[next as usize].0 = previous,
         }
-        self.rows.remove(slot);
     }
 
     /// Forgets the rows of a key.

@@ -10,6 +10,7 @@
 //! - [`row_store`]: row storage for one input; [`output`]: builds output batches
 //! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
 //! - [`match_counts`]: hot keys in semi and anti joins; [`not_in`]: an index for NOT IN on nullable values
+//! - [`matching`]: matches retractions to stored rows; [`netting`]: cancels opposite changes
 //! - [`rekey`]: restores rows that were stored under other keys
 
 mod final_versions;
@@ -18,6 +19,8 @@ pub(crate) mod keyed_rows;
 pub mod lookup;
 mod lookup_cache;
 mod match_counts;
+mod matching;
+mod netting;
 mod not_in;
 mod output;
 pub mod regular;
@@ -33,6 +36,8 @@ pub mod window;
 pub(crate) use final_versions::FinalVersionJoin;
 pub use interval::IntervalJoin;
 pub use lookup::LookupJoin;
+pub(crate) use matching::ChangeHandling;
+pub(crate) use netting::Netting;
 pub(crate) use output::{key_types, no_keys};
 pub use regular::RegularJoin;
 pub(crate) use rekey::StoredKeys;

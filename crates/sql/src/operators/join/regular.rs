@@ -22,13 +22,15 @@ use streamkeeper_types::row_kind::INSERT;
 
 use super::keyed_rows::KeyedRows;
 use super::match_counts::MatchCounts;
+use super::matching::ChangeHandling;
 use super::not_in::{NotInIndex, ValueHash, value_hashes};
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
 use super::rekey::StoredKeys;
 use super::row_store::{CapturedChunk, NO_ROW};
-use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, is_retraction};
+use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOutput, UpdateMatches};
 use super::wide::WideRows;
-use crate::operators::calc::missing_row_kind;
+use crate::operators::calc::{changelog_schema, missing_row_kind};
+use crate::operators::change_buffer::{is_retraction, split_kinds};
 use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, RegularJoinSpec};
@@ -42,6 +44,7 @@ pub type RegularJoin = KeyedOperator<RegularJoinState>;
 /// State and logic of a [`RegularJoin`].
 pub struct RegularJoinState {
     rules: JoinChangelogRules,
+    handling: ChangeHandling,
     keys: GroupTable,
     sides: [KeyedRows; 2],
     wide: [WideRows; 2],
@@ -64,6 +67,7 @@ impl RegularJoin {
         let right_keys = &join.right_keys;
         Self::of(RegularJoinState {
             rules: JoinChangelogRules::new(join, spec.output_changelog),
+            handling: ChangeHandling::default(),
             keys: no_keys(),
             sides: [
                 KeyedRows::new("left", &join.left, left_keys, left_outer, spec.left_changelog, left_counts),
@@ -93,6 +97,17 @@ impl RegularJoin {
     /// these columns differ and are not NULL.
     pub(crate) fn with_not_in_columns(mut self, columns: Option<[usize; 2]>) -> Self {
         self.held.state.not_in_columns = columns;
+        self
+    }
+
+    /// Sets how retractions are matched, and whether opposite changes cancel. The stored state is the same.
+    pub(crate) fn with_change_handling(mut self, handling: ChangeHandling) -> Self {
+        for (side, identity) in self.held.state.sides.iter_mut().zip(&handling.identities) {
+            if let Some(identity) = identity {
+                side.identify_by(&identity.columns);
+            }
+        }
+        self.held.state.handling = handling;
         self
     }
 
@@ -131,6 +146,29 @@ impl RegularJoinState {
             self.counts.resize(self.keys.capacity().max(self.counts.len()), MatchCounts::default());
         }
         Ok(keys)
+    }
+
+    /// Replaces the retractions of a changelog batch by the [rows that they retract](super::matching).
+    fn match_retractions(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+        let Some(matching) = self.handling.matching(input) else { return Ok(batch) };
+        let (rows, kinds) = split_kinds(&batch, "a join")?;
+        if !matching.is_unique && !kinds.iter().any(|kind| is_retraction(*kind)) {
+            return Ok(batch);
+        }
+
+        let side = &mut self.sides[input];
+        let identities = side.content(&rows)?;
+        if !self.wide[input].wide.is_empty() {
+            let mut keys = Vec::new();
+            self.keys.lookup(&key_columns(&rows, &side.keys)?, kinds.len(), &mut keys)?;
+            let sought = (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
+            self.not_in = None;
+            self.wide[input].fetch(side, sought.map(|row| (keys[row], identities[row])))?;
+        }
+
+        let matched = matching.apply(side, &rows, kinds, &identities)?;
+        side.unmatched_retractions += matched.dropped as u64;
+        matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)
     }
 
     /// Splits row kinds off, and stores the rows that are inserted.
@@ -211,7 +249,7 @@ impl RegularJoinState {
                 partners.slots.extend(other.of_key(*key));
             }
             partners.ends.push(partners.slots.len());
-            if partners.slots.len() >= MATCH_CHUNK_ROWS {
+            if partners.slots.len() >= MATCH_CHUNK_ROWS && !changes.begins_update(row) {
                 break;
             }
         }
@@ -325,6 +363,7 @@ impl RegularJoinState {
     ) -> OperatorResult<()> {
         let (input, mut pending) = (changes.input, PendingJoinOutput::default());
         let (values, mut row) = (self.not_in_values(changes)?, 0);
+        let mut update = UpdateMatches::default();
         while row < changes.keys.len() {
             // A semi or anti join can visit many partners without emitting.
             interrupt::check()?;
@@ -335,12 +374,22 @@ impl RegularJoinState {
             }
             let [own, other] = own_and_other(&mut self.sides, input);
             let mut start = 0;
-            for end in &partners.ends {
+            let mut ends_update = false;
+            for (index, end) in partners.ends.iter().enumerate() {
                 if let Some(keys) = from_here(&changes.keys, row) {
                     own.read_ahead(keys);
                 }
                 let change = changes.of(row);
-                self.rules.meet(&change, own.outer, other, &partners.slots[start..*end], &mut pending);
+                let mut matches = &partners.slots[start..*end];
+                if std::mem::take(&mut ends_update) {
+                    self.rules.update_matches(&change, &update.both, &mut pending);
+                    matches = &update.only_new;
+                } else if self.handling.netting.is_some() && changes.begins_update(row) {
+                    update.divide(matches, &partners.slots[*end..partners.ends[index + 1]], other);
+                    matches = &update.only_old;
+                    ends_update = true;
+                }
+                self.rules.meet(&change, own.outer, other, matches, &mut pending);
                 let retracted = self.rules.conclude(&change, own, *end - start, &mut pending);
                 match (&mut self.not_in, retracted, changes.slots[row]) {
                     (None, ..) | (_, None, NO_ROW) => {}
@@ -546,10 +595,17 @@ impl KeyedLogic for RegularJoinState {
     fn on_batch(
         &mut self,
         input: usize,
-        batch: RecordBatch,
+        mut batch: RecordBatch,
         used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if self.sides[input].changelog {
+            batch = self.match_retractions(input, batch)?;
+            if let Some(netting) = self.handling.netting {
+                batch = netting.apply(batch, &self.sides[input].keys)?;
+            }
+        }
+
         let changes = self.take_in(input, batch, used)?;
         match (self.rules.only_counts_matches(), input) {
             (true, 0) => self.count_left(&changes, out)?,

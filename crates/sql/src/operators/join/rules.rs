@@ -4,15 +4,17 @@
 //! first match, the other row's null-padded result is deleted before the match is inserted. When a retracted
 //! row was the last match, the match is deleted before the null-padded result is inserted again. Outer sides,
 //! and the left side of semi and anti joins, count the matches of each row to detect the first and the last.
+//! With [netting](super::netting), an update instead stays one update for each row that matches both its halves.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::keyed_rows::KeyedRows;
 use super::output::{JoinOutputBuilder, RowSource, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
+use crate::operators::change_buffer::is_retraction;
 use crate::operators::keys::NO_GROUP;
 use crate::plan::spec::{JoinKind, JoinSpec};
 
@@ -62,11 +64,46 @@ pub(super) struct PendingJoinOutput {
     other: Vec<u32>,
 }
 
-pub(super) fn is_retraction(kind: i8) -> bool {
-    kind == UPDATE_BEFORE || kind == DELETE
+/// The matches of an update that keeps its join key.
+#[derive(Default)]
+pub(super) struct UpdateMatches {
+    pub(super) only_old: Vec<u32>,
+    pub(super) both: Vec<u32>,
+    pub(super) only_new: Vec<u32>,
+    sorted_new: Vec<u32>,
+}
+
+impl UpdateMatches {
+    /// Divides the matches of the old and of the new row, which are slots of `other`.
+    pub(super) fn divide(&mut self, old: &[u32], new: &[u32], other: &KeyedRows) {
+        self.only_old.clear();
+        self.both.clear();
+        self.only_new.clear();
+        // A row that arrived after the old row had expired never met it.
+        let has_met = |slot: u32| !other.counts || other.associations(slot) > 0;
+        if old == new && old.iter().all(|slot| has_met(*slot)) {
+            return self.both.extend(old);
+        }
+
+        new.clone_into(&mut self.sorted_new);
+        self.sorted_new.sort_unstable();
+        for &slot in old.iter().filter(|slot| has_met(**slot)) {
+            let matches_new = self.sorted_new.binary_search(&slot).is_ok();
+            if matches_new { self.both.push(slot) } else { self.only_old.push(slot) }
+        }
+        self.both.sort_unstable();
+        self.only_new.extend(new.iter().filter(|slot| self.both.binary_search(slot).is_err()));
+    }
 }
 
 impl InputChanges {
+    /// Whether `row` and the next row are an update that keeps its join key.
+    #[inline]
+    pub(super) fn begins_update(&self, row: usize) -> bool {
+        self.kinds.as_ref().is_some_and(|kinds| kinds[row..].starts_with(&[UPDATE_BEFORE, UPDATE_AFTER]))
+            && self.keys[row] == self.keys[row + 1]
+    }
+
     #[inline]
     pub(super) fn of(&self, row: usize) -> InputChange {
         InputChange {
@@ -170,7 +207,19 @@ impl JoinChangelogRules {
         }
     }
 
-    /// The same for a change of the right of a semi or anti join.
+    /// Updates the results of the rows that match both halves of an update, whose second half is `new`. They keep
+    /// their number of matches, so none of them is padded with NULLs in between.
+    pub(super) fn update_matches(&self, new: &InputChange, matches: &[u32], pending: &mut PendingJoinOutput) {
+        if self.is_left_only() {
+            return;
+        }
+        for slot in matches {
+            pending.push(UPDATE_BEFORE, new.row - 1, *slot);
+            pending.push(UPDATE_AFTER, new.row, *slot);
+        }
+    }
+
+    /// [`Self::meet`] for a change of the right of a semi or anti join.
     fn meet_left(
         &self,
         change: &InputChange,

@@ -1,9 +1,12 @@
 //! Renders plans as text, in the format of Flink's EXPLAIN.
 
+mod keys;
+
 use std::fmt::Write as _;
 
 use streamkeeper_dataflow::graph::{JobGraph, Vertex};
 
+pub(crate) use self::keys::keys_section;
 use crate::expr::ScalarExpr;
 use crate::parser::ExplainDetail;
 use crate::physical::distribution::distribution;
@@ -112,6 +115,7 @@ pub(crate) fn explain(
     plans: &[(Option<std::sync::Arc<crate::plan::Table>>, Plan)],
     optimize: impl Fn(Plan) -> Plan,
     details: &[ExplainDetail],
+    keys_section: &str,
 ) -> String {
     let shows_changes = details.contains(&ExplainDetail::ChangelogMode);
     let mut texts = [String::new(), String::new(), String::new()];
@@ -149,7 +153,7 @@ pub(crate) fn explain(
         ("", String::new())
     };
     format!(
-        "== Abstract Syntax Tree ==\n{ast}== Optimized Physical Plan{with} ==\n{physical}{advice}== Optimized Execution Plan ==\n{}",
+        "== Abstract Syntax Tree ==\n{ast}== Optimized Physical Plan{with} ==\n{physical}{advice}{keys_section}== Optimized Execution Plan ==\n{}",
         execution.trim_end()
     )
 }

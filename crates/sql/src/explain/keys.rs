@@ -1,0 +1,78 @@
+//! Renders the section of EXPLAIN that shows the keys of an updating query, and what its sink needs.
+
+use std::fmt::Write as _;
+
+use crate::physical::Delivery;
+use crate::physical::distribution::distribution;
+use crate::plan::changelog::is_changelog;
+use crate::plan::describe::{at, describe};
+use crate::plan::keys::{Key, Keys, partition_columns};
+use crate::plan::sink::SinkPlan;
+use crate::plan::{Node, Plan};
+
+/// The section for the sinks of one job. It is empty if none of them receives updates.
+pub(crate) fn keys_section(sinks: &[(SinkPlan, Delivery)]) -> String {
+    if !sinks.iter().any(|(sink, delivery)| is_changelog(&sink.plan) || delivery.materializer.is_some()) {
+        return String::new();
+    }
+
+    let mut text = "== Optimized Plan Keys ==\n".to_owned();
+    for (sink, delivery) in sinks {
+        if sink.collect.is_some() {
+            write_node(&sink.plan, "", &mut text);
+        } else {
+            let key = at(&sink.plan.schema, &delivery.key);
+            let materializes =
+                if delivery.materializer.is_some() { ", upsertMaterialize=[true]" } else { "" };
+            let _ = write!(text, "Sink(table=[{}], key=[{key}]{materializes})\n+- ", sink.table.name());
+            write_node(&sink.plan, "   ", &mut text);
+        }
+        text.push('\n');
+    }
+    text
+}
+
+fn write_node(plan: &Plan, indent: &str, text: &mut String) {
+    let description = describe(plan);
+    let name = description.split('(').next().unwrap_or_default();
+    let table = match &plan.node {
+        Node::Scan { table, .. } => format!("table=[{}], ", table.path[2]),
+        _ => String::new(),
+    };
+    let keys = Keys::of(plan);
+    let unique = listed(plan, keys.unique());
+    let _ =
+        writeln!(text, "{name}({table}uniqueKeys=[{unique}], upsertKeys=[{}])", listed(plan, keys.upsert()));
+
+    let partitions = match plan.node {
+        Node::Join { .. } => partition_columns(plan).into(),
+        _ => distribution(plan).unwrap_or_default(),
+    };
+    let inputs = plan.inputs();
+    for (side, input) in inputs.iter().enumerate() {
+        let (branch, rest) = if side + 1 == inputs.len() { ("+- ", "   ") } else { (":- ", ":  ") };
+        let _ = write!(text, "{indent}{branch}");
+        let mut indent = format!("{indent}{rest}");
+        if let Some(partition) = partitions.get(side) {
+            let _ = write!(text, "{}\n{indent}+- ", exchange(input, partition));
+            indent.push_str("   ");
+        }
+        write_node(input, &indent, text);
+    }
+}
+
+fn exchange(input: &Plan, partition: &[usize]) -> String {
+    let before = Keys::of(input);
+    let after = before.clone().exchanged(partition);
+    let order = match before.upsert() {
+        [] => String::new(),
+        keys => format!(", preservesOrder=[{}]", keys == after.upsert()),
+    };
+    let by = at(&input.schema, partition);
+    format!("Exchange(by=[{by}], upsertKeys=[{}]{order})", listed(input, after.upsert()))
+}
+
+fn listed(plan: &Plan, keys: &[Key]) -> String {
+    let names = |key: &Key| format!("[{}]", at(&plan.schema, &Vec::from_iter(key.iter().copied())));
+    keys.iter().map(names).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,78 @@
+//! Assembles a changelog batch from rows of an input batch and stored rows.
+
+use std::sync::Arc;
+
+use arrow::array::{AsArray, Int8Array, RecordBatch};
+use arrow::datatypes::{Int8Type, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+
+use super::calc::missing_row_kind;
+use super::join::row_store::RowStore;
+use crate::gather::{gather_from, take_rows};
+
+pub(super) fn is_retraction(kind: i8) -> bool {
+    kind == UPDATE_BEFORE || kind == DELETE
+}
+
+/// Splits a changelog batch into its rows and their kinds. `operator` names the caller in the error.
+pub(super) fn split_kinds<'a>(
+    batch: &'a RecordBatch,
+    operator: &str,
+) -> OperatorResult<(RecordBatch, &'a [i8])> {
+    let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+    let kinds = kinds.ok_or_else(|| missing_row_kind(operator))?;
+    let rows = batch.project(&Vec::from_iter(0..batch.num_columns() - 1))?;
+    Ok((rows, kinds.values()))
+}
+
+/// Where the row of a change is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RowLocation {
+    /// At this index of the input batch.
+    Input(usize),
+    /// In this slot of the store.
+    Stored(u32),
+}
+
+/// Changes whose rows have not been copied yet. Their slots must stay allocated until [`Self::into_batch`].
+#[derive(Default)]
+pub(super) struct ChangeBuffer {
+    kinds: Vec<i8>,
+    /// By change: 0 and an index of the input batch, or 1 and an index of `slots`.
+    positions: Vec<(usize, usize)>,
+    slots: Vec<u32>,
+}
+
+impl ChangeBuffer {
+    pub(super) fn push(&mut self, kind: i8, location: RowLocation) {
+        self.kinds.push(kind);
+        match location {
+            RowLocation::Input(row) => self.positions.push((0, row)),
+            RowLocation::Stored(slot) => {
+                self.positions.push((1, self.slots.len()));
+                self.slots.push(slot);
+            }
+        }
+    }
+
+    /// Copies the rows. `schema` has the columns of `input`, and the row kind.
+    pub(super) fn into_batch(
+        self,
+        schema: SchemaRef,
+        input: &RecordBatch,
+        store: &RowStore,
+    ) -> OperatorResult<RecordBatch> {
+        let mut columns = store.gather(&self.slots)?;
+        if self.slots.is_empty() {
+            let rows: Vec<u32> = self.positions.iter().map(|(_, row)| *row as u32).collect();
+            columns = take_rows(input.columns(), &rows)?;
+        } else if self.slots.len() < self.kinds.len() {
+            for (stored, input) in columns.iter_mut().zip(input.columns()) {
+                *stored = gather_from(&[input, stored], &self.positions)?;
+            }
+        }
+        columns.push(Arc::new(Int8Array::from(self.kinds)));
+        Ok(RecordBatch::try_new(schema, columns)?)
+    }
+}

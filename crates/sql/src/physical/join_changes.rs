@@ -1,0 +1,62 @@
+//! Decides how a regular join treats the changes on its inputs: how it matches retractions, and whether opposite
+//! changes within a batch cancel.
+//!
+//! Invariant: without mini-batch, a join whose changes can be seen emits the same ones as Flink.
+
+use std::collections::BTreeMap;
+
+use super::Builder;
+use super::digest::digest;
+use crate::operators::join::{ChangeHandling, Netting};
+use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
+use crate::plan::keys::partition_columns;
+use crate::plan::{Node, Plan};
+
+/// What the consumers of a job's joins do with intermediate changes.
+#[derive(Debug, Default)]
+pub(super) struct JoinConsumers {
+    /// By the digest of a join: whether any consumer shows them.
+    is_visible: BTreeMap<String, bool>,
+    pub(super) has_ttl_hints: bool,
+}
+
+impl JoinConsumers {
+    /// Adds a consumer of `plan`.
+    pub(super) fn add(&mut self, plan: &Plan, mut is_visible: bool) {
+        match &plan.node {
+            Node::Join { ttl, .. } => {
+                *self.is_visible.entry(digest(plan)).or_default() |= is_visible;
+                self.has_ttl_hints |= ttl.iter().flatten().any(|ttl| !ttl.is_zero());
+            }
+            Node::Aggregate { ttl, .. } => self.has_ttl_hints |= ttl.is_some_and(|ttl| !ttl.is_zero()),
+            Node::ChangeCodes { .. } => is_visible = true,
+            Node::Sort { .. } => is_visible = false,
+            _ => {}
+        }
+        plan.inputs().into_iter().for_each(|input| self.add(input, is_visible));
+    }
+}
+
+impl Builder<'_> {
+    /// The handling of changes in the regular join `plan`.
+    pub(super) fn change_handling(&self, plan: &Plan) -> ChangeHandling {
+        let mut handling = ChangeHandling::default();
+        let inputs = plan.inputs();
+        if !self.config.features.has(Feature::UpsertKeys) || !inputs.iter().any(|input| is_changelog(input)) {
+            return handling;
+        }
+
+        for (side, partition) in partition_columns(plan).iter().enumerate() {
+            let retractions = self.config.retraction_analysis().of(inputs[side]);
+            handling.identities[side] = retractions.identity(inputs[side], partition);
+        }
+
+        let consumers = &self.join_consumers;
+        handling.has_ttl = consumers.has_ttl_hints || !self.config.ttl(None).is_zero();
+        if self.config.mini_batch || consumers.is_visible.get(&digest(plan)) == Some(&false) {
+            handling.netting = Some(if handling.has_ttl { Netting::TransientRows } else { Netting::All });
+        }
+        handling
+    }
+}
