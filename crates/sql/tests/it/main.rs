@@ -19,6 +19,7 @@ mod join_regular;
 mod join_support;
 mod join_temporal;
 mod join_window;
+mod keys;
 mod large;
 mod late_rows;
 mod layers;

@@ -1,0 +1,52 @@
+//! Keys and retractions: what the planner derives, and whether the changelogs keep its promises.
+
+mod changelogs;
+mod plans;
+
+use std::collections::BTreeMap;
+
+use crate::join_support::Random;
+use crate::script_support::{Scripts, debezium};
+
+const COLUMNS: &str = "id INT, n INT, p AS PROCTIME(), PRIMARY KEY (id) NOT ENFORCED";
+
+/// A row `(id, n)` before and after a change.
+type Event = [Option<(i32, i32)>; 2];
+
+/// Declares a CDC table with one file for each list of events. Its column `origin` is the name of that file.
+fn cdc_table(scripts: &mut Scripts, name: &str, files: &[&[Event]]) {
+    let directory = scripts.directory.path().join(name);
+    std::fs::create_dir(&directory).unwrap();
+    for (number, events) in files.iter().enumerate() {
+        std::fs::write(directory.join(format!("{number:03}")), debezium(events)).unwrap();
+    }
+    scripts.changes(&format!(
+        "CREATE TABLE {name} (origin STRING METADATA FROM 'file.name' VIRTUAL, {COLUMNS})
+         WITH ('connector' = 'filesystem', 'path' = '{name}', 'format' = 'debezium-json')"
+    ));
+}
+
+/// Declares a CDC table with a random history in `changing`, and a table of its final rows in `settled`.
+fn random_table(random: &mut Random, name: &str, changing: &mut Scripts, settled: &mut Scripts) {
+    const EVENTS_PER_FILE: usize = 15;
+    let mut rows: BTreeMap<i32, (i32, usize)> = BTreeMap::new();
+    let mut events: Vec<Event> = Vec::new();
+    for number in 0..90 {
+        let id = random.below(12) as i32;
+        let before = rows.remove(&id).map(|(n, _)| (id, n));
+        let after = (before.is_none() || random.below(5) > 0).then(|| (id, random.below(6) as i32));
+        rows.extend(after.map(|(id, n)| (id, (n, number / EVENTS_PER_FILE))));
+        events.push([before, after]);
+    }
+
+    cdc_table(changing, name, &Vec::from_iter(events.chunks(EVENTS_PER_FILE)));
+    let lines: Vec<String> = rows.iter().map(|(id, (n, file))| format!("{file:03},{id},{n}\n")).collect();
+    settled.table(name, &format!("origin STRING, {COLUMNS}"), "csv", &lines.concat());
+}
+
+/// The section of EXPLAIN that shows the keys.
+fn explain_keys(scripts: &mut Scripts, statement: &str) -> String {
+    let text = scripts.changes(&format!("EXPLAIN {statement}")).remove(0);
+    let section = text.split("== Optimized Plan Keys ==\n").nth(1).unwrap_or_default();
+    section.split("\n\n").next().unwrap().to_owned()
+}
