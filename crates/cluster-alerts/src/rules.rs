@@ -273,6 +273,19 @@ pub const ROWS_LOST: Rule = Rule {
     follows: &[],
 };
 
+/// A job's plan version can lose rows.
+pub const LOSSY_PLAN: Rule = Rule {
+    name: "lossy-plan",
+    severity: Severity::Warning,
+    when: "a job has an old plan version that can lose rows of its query",
+    threshold: None,
+    time: RuleTiming::For(2 * SECOND),
+    means: "the sink may lack rows or hold stale ones, and a restore keeps the old plan",
+    change: "once all processes are upgraded, stop the job, empty the sink, and run the job from the beginning \
+     of its input; refresh a materialized table",
+    follows: &[],
+};
+
 /// The cluster has no leader.
 pub const NO_LEADER: Rule = Rule {
     name: "no-leader",
@@ -489,6 +502,7 @@ pub const ALL_RULES: &[Rule] = &[
     LATE_ROWS,
     MALFORMED_ROWS,
     ROWS_LOST,
+    LOSSY_PLAN,
     SLOTS,
     TASKMANAGER_LOST,
     TASKMANAGERS_DIE,

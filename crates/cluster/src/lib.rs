@@ -38,6 +38,7 @@ pub mod job_files;
 pub mod jobmanager;
 mod lineage_owner;
 mod peer;
+mod plan_version;
 mod planner;
 pub mod rest;
 mod rpc;
@@ -62,6 +63,8 @@ pub use jobmanager::{
 };
 #[doc(hidden)]
 pub use placement::options::PlacementOptions;
+#[doc(hidden)]
+pub use plan_version::plan_record;
 #[doc(hidden)]
 pub use planner::PLAN_VERSION;
 pub use planner::{JobPlan, PlanError, Planner, QUERY};

@@ -28,7 +28,8 @@ pub(crate) fn is_query(details: &Value) -> bool {
 }
 
 /// The key, in the details of a spec, of the version of the planner's rules with which the job is planned. It is
-/// fixed at submission, so that later releases build the same graph. A spec without it has version 1.
+/// fixed at submission, so that later releases build the same graph. The details of a process hold its newest
+/// version under the same key.
 pub const PLAN_VERSION: &str = "plan_version";
 
 /// Part of the error of a TaskManager whose graph differs from the leader's. It is the same in every later release.

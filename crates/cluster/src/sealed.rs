@@ -19,6 +19,7 @@ use streamkeeper_dataflow::config::secret::{
 };
 
 use crate::job_files::{FILES, SCRIPT_DIRECTORY, STORE};
+use crate::plan_version::PLAN_DECISIONS;
 use crate::planner::PLAN_VERSION;
 use crate::spec_details::set_detail;
 
@@ -69,8 +70,8 @@ pub(crate) fn for_workers(spec: &JobSpec) -> Result<JobSpec, String> {
 pub(crate) fn is_same_job(one: &JobSpec, other: &JobSpec) -> bool {
     match (open_job(one), open_job(other)) {
         (Ok(mut one), Ok(mut other)) => {
-            // The cluster adds the first two, and earlier releases submitted none of them.
-            for key in [PLAN_VERSION, STORE, FILES, SCRIPT_DIRECTORY] {
+            // The cluster adds the first three, and earlier releases submitted none of them.
+            for key in [PLAN_VERSION, PLAN_DECISIONS, STORE, FILES, SCRIPT_DIRECTORY] {
                 let is_in_both = one.details.get(key).is_some() && other.details.get(key).is_some();
                 if key != FILES || !is_in_both {
                     [&mut one, &mut other].into_iter().for_each(|spec| set_detail(spec, key, Value::Null));

@@ -160,6 +160,26 @@ impl Cluster {
         follow(self.zookeeper(), self.layout().task_managers(), WatchMode::Recursive, TaskManagers::default())
             .await
     }
+
+    /// The `details` that each live JobManager and TaskManager has published, or null for one without any.
+    ///
+    /// # Errors
+    /// [`Error::ZooKeeper`].
+    #[doc(hidden)]
+    pub async fn member_details(&self) -> Result<Vec<Value>> {
+        let mut paths = Vec::new();
+        for parent in [self.layout().latches(), self.layout().task_managers()] {
+            match self.zookeeper().children(&parent).await {
+                Ok((names, _)) => paths.extend(names.iter().map(|name| format!("{parent}/{name}"))),
+                Err(ZkError::NoNode { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        let found = self.zookeeper().get_many(paths).await?;
+        let documents = found.iter().flatten().filter_map(|(text, _)| decode::<Value>(text).ok());
+        Ok(documents.map(|document| document["details"].clone()).collect())
+    }
 }
 
 /// Sees to it that the document is there.

@@ -23,6 +23,7 @@ use crate::key_group::MAX_MAX_PARALLELISM;
 use crate::metrics::TaskMetrics;
 use crate::operator::OperatorFactory;
 use crate::output::{SidePort, side_port};
+use crate::plan::{LAST_UNRECORDED_VERSION, PlanInfo};
 use crate::results::Results;
 pub use crate::scaling::Scaling;
 use crate::side_output::SideOutputs;
@@ -273,6 +274,8 @@ pub struct Vertex {
     pub(crate) shared_state: Option<StateFilter>,
     /// See [`JobGraph::set_plan_version`].
     plan_version: u32,
+    /// See [`JobGraph::plan_info`]. Only the first vertex has it.
+    plan_info: Option<Arc<PlanInfo>>,
     /// See [`JobGraph::keep_alive`].
     resources: Vec<Arc<dyn Send + Sync>>,
 }
@@ -300,6 +303,7 @@ impl Vertex {
             inputs: Vec::new(),
             shared_state: None,
             plan_version: 1,
+            plan_info: None,
             resources: Vec::new(),
             can_idle: false,
         }
@@ -502,6 +506,20 @@ impl JobGraph {
         self.vertices[vertex].plan_version = version;
     }
 
+    /// Describes how the graph was planned, if it has SQL operators.
+    #[doc(hidden)]
+    pub fn plan_info(&self) -> Option<&PlanInfo> {
+        self.vertices.first()?.plan_info.as_deref()
+    }
+
+    /// Sets [`Self::plan_info`] of a graph that has vertices.
+    #[doc(hidden)]
+    pub fn set_plan_info(&mut self, info: PlanInfo) {
+        if let Some(vertex) = self.vertices.first_mut() {
+            vertex.plan_info = Some(Arc::new(info));
+        }
+    }
+
     /// Holds something that the operators need, such as temporary files, until the graph and its clones are dropped.
     #[doc(hidden)]
     pub fn keep_alive(&mut self, resource: Arc<dyn Send + Sync>) {
@@ -578,6 +596,12 @@ impl JobGraph {
             if vertex.plan_version > 1 {
                 text.push_str(&format!(" plan version {}", vertex.plan_version));
             }
+        }
+        // The fingerprints of earlier versions must stay those of their releases.
+        if let Some(PlanInfo { record, .. }) = self.plan_info()
+            && record.version > LAST_UNRECORDED_VERSION
+        {
+            text.push_str(&format!("\nplan version {} {:?}", record.version, record.decisions));
         }
         if self.is_suspended {
             text.push_str("\nsuspended");

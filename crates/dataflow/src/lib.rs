@@ -54,6 +54,8 @@ pub mod network;
 pub mod notice;
 pub mod operator;
 mod output;
+#[doc(hidden)]
+pub mod plan;
 pub mod print;
 pub mod queryable;
 pub mod read_ahead;

@@ -257,8 +257,16 @@ impl StreamExecutionEnvironment {
 
     /// Restores the job from a savepoint or checkpoint: a `chk-<n>` directory, or the checkpoint directory
     /// that contains it.
+    ///
+    /// Call it before adding SQL to the job, because the state determines how SQL is planned.
     pub fn restore_from(&self, checkpoint: impl Into<PathBuf>) {
         *self.from_checkpoint.borrow_mut() = Some(checkpoint.into());
+    }
+
+    /// The savepoint or checkpoint from which the job will be restored.
+    #[doc(hidden)]
+    pub fn restore_path(&self) -> Option<PathBuf> {
+        self.from_checkpoint.borrow().clone().or_else(|| self.config.borrow().job().recovery_path)
     }
 
     /// Declares the live configuration documents that the job's functions read with

@@ -6,12 +6,14 @@ use std::time::Duration;
 use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Kind, Setting, ignored, setting};
 pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
+use streamkeeper_dataflow::plan::LATEST_VERSION;
 use streamkeeper_flink_connectors::JarSettings;
 
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::models::{MAX_CONCURRENCY, PredictOptions};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::physical::{SinkSettings, UpsertMaterialize};
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::udf::{java, python};
 use crate::zone::Zone;
 
@@ -199,9 +201,9 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(
         PLAN_VERSION,
-        Kind::Integer(1, 3),
+        Kind::Integer(0, LATEST_VERSION as i64),
         "3",
-        "the [plan version](upgrading.md#plan-versions) of a new job; `1` plans it as the previous release does",
+        "the [plan version](upgrading.md#plan-versions) of a job; if not set, a restored job keeps that of its state",
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
@@ -504,10 +506,10 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
 }
 
 /// The keys that change what a query means.
-pub(crate) fn query_settings(config: &Config) -> QuerySettings {
+pub(crate) fn query_settings(config: &Config, features: PlanFeatures) -> QuerySettings {
     let duration = |key| config.get(key).map(|_| config.duration(key));
     let phase = |enabled, delay| FirePhase {
-        enabled: is(config, enabled, "true") && !is_batch(config),
+        enabled: is(config, enabled, "true") && !is_batch(config) && features.has(Feature::WindowFiring),
         delay: duration(delay),
     };
     let excludes = |strategy: &str| {
@@ -515,6 +517,7 @@ pub(crate) fn query_settings(config: &Config) -> QuerySettings {
         set.any(|set| set.eq_ignore_ascii_case(strategy))
     };
     QuerySettings {
+        features,
         emit: EmitStrategy {
             early: phase(EARLY_FIRE_ENABLED, EARLY_FIRE_DELAY),
             late: phase(LATE_FIRE_ENABLED, LATE_FIRE_DELAY),
@@ -548,6 +551,12 @@ pub(crate) fn has_duplicate_cdc_events(config: &Config) -> bool {
 /// `table.exec.sort.default-limit`, if it is positive.
 pub(crate) fn default_sort_limit(config: &Config) -> Option<u64> {
     u64::try_from(config.integer(SORT_DEFAULT_LIMIT)).ok().filter(|limit| *limit > 0)
+}
+
+/// `table.plan.version`, if the user has set it.
+pub(crate) fn explicit_plan_version(config: &Config) -> Option<u32> {
+    config.entries().get(PLAN_VERSION)?;
+    u32::try_from(plan_version(config)).ok()
 }
 
 /// `table.plan.version`.

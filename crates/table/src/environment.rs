@@ -245,7 +245,7 @@ impl<'a> StreamTableEnvironment<'a> {
             ),
             _ => {
                 let mut session = self.session.borrow_mut();
-                self.follow_parallelism(&mut session)?;
+                self.follow_environment(&mut session)?;
                 if self.env.with_graph(|graph| session.add_inserts(statement, graph))? {
                     return Ok(StatementResult::Ok("Added to the job".to_owned()));
                 }
@@ -254,8 +254,9 @@ impl<'a> StreamTableEnvironment<'a> {
         }
     }
 
-    /// What is planned now has the parallelism that operators of `env` have now.
-    fn follow_parallelism(&self, session: &mut Session) -> Result<(), SqlError> {
+    /// Makes the session plan for the current parallelism of `env`, and for the state that it restores.
+    fn follow_environment(&self, session: &mut Session) -> Result<(), SqlError> {
+        session.set_restore_path(self.env.restore_path());
         session.set("parallelism.default", &self.env.config().parallelism().to_string()).map(drop)
     }
 }
@@ -300,8 +301,9 @@ impl Table<'_> {
     pub fn to_stream<T: TableRow + Data>(&self) -> Result<DataStream<T>, Error> {
         let env = self.tables.env;
         let mut session = self.tables.session.borrow_mut();
-        self.tables.follow_parallelism(&mut session).map_err(Error::sql)?;
+        self.tables.follow_environment(&mut session).map_err(Error::sql)?;
         let output = env.with_graph(|graph| add_query::<T>(&session, graph, &self.query));
+        session.take_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
         let output = output.map_err(|e| Error::sql_in(&self.text, e))?;
         Ok(env.from_port(output.port, output.uid))
     }

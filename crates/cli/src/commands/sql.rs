@@ -335,7 +335,7 @@ pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
         None => load_configuration(&args.set)?,
     };
     if let Some(path) = &args.from_checkpoint {
-        // For EXPLAIN.
+        // The state chooses the plan.
         set(&mut config, "execution.state-recovery.path", &path.display().to_string())?;
     }
     if let Some(parallelism) = args.parallelism {

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use streamkeeper_cluster_alerts::core::AlertCondition;
 use streamkeeper_cluster_alerts::rules::{
-    BACK_PRESSURE, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, MALFORMED_ROWS, ROWS_LOST,
-    Rule, SKEW, SLOTS, TASK_HANGS,
+    BACK_PRESSURE, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, LOSSY_PLAN, MALFORMED_ROWS,
+    ROWS_LOST, Rule, SKEW, SLOTS, TASK_HANGS,
 };
 use streamkeeper_cluster_alerts::settings::Settings;
 use streamkeeper_coordination::jobs::JobState;
@@ -132,6 +132,7 @@ impl JobObservations {
         causes.extend(jobs.iter().filter_map(|job| lost(job, settings, now)));
         causes.extend(live.values().filter_map(|job| deadlocked(job, settings, now)));
         for job in live.into_values() {
+            causes.extend(lossy_plan(job));
             causes.extend(checkpoints::files_lost(job, settings, now));
             let known = self.0.entry(job.id.clone()).or_insert_with(|| JobObservation {
                 since: now,
@@ -193,6 +194,16 @@ fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<AlertCondition> 
     let last = job.notices.iter().filter(of_late).max_by_key(|notice| notice.last_ms)?;
     let text = Some(format!("{}: {}", called(job), last.sentence()));
     Some(AlertCondition { happened: Some(last.last_ms), ..AlertCondition::new(&ROWS_LOST, &*job.id, text) })
+}
+
+/// Whether a job's plan can lose rows. That is unknown until this leader has planned the job.
+fn lossy_plan(job: &JobView) -> Option<AlertCondition> {
+    let text = match &job.notices.plan {
+        Some(plan) => Some(format!("{}: {}", called(job), plan.loss_warning()?)),
+        None if job.vertices.is_empty() => None,
+        None => return None,
+    };
+    Some(AlertCondition::new(&LOSSY_PLAN, &*job.id, text))
 }
 
 /// The latest deadlock of a job, if it is recent.

@@ -15,6 +15,7 @@ use streamkeeper_dataflow::checkpoint::inherit::StateCompatibility;
 use streamkeeper_dataflow::checkpoint::location::{RestoreSource, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::config::parse_directory;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_next_version, check_restorable_from, fit_next_version};
@@ -25,6 +26,7 @@ use super::catalog::CatalogCache;
 use super::dispatcher;
 use super::dispatcher::operations::{Operation, OperationKind};
 use super::documents::desired::{self, UpgradeRequest};
+use super::documents::retained_spec;
 use super::event::Event;
 use super::job::messages::TriggerPurpose;
 use super::key_groups;
@@ -36,6 +38,7 @@ use crate::job_files::ChunkStore;
 use crate::job_id::JobId;
 use crate::journal::Journal;
 use crate::lineage_owner::LineageOwner;
+use crate::plan_version::{self, plan_record};
 use crate::planner::{JobCheckpointLocation, JobPlan, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::rpc::rejections::RejectedPeers;
@@ -113,7 +116,8 @@ impl JobManagerHandle {
         let local_files = self.admit_files(&mut spec, None)?;
         let store = JobStore::new(self.cluster.clone());
         let existing = || Some(block_on(store.get(&job.to_string())).ok()?.spec?.value);
-        let planned = key_groups::plan_submission(&*self.planner, &mut spec, existing);
+        plan_version::limit_to_cluster(&mut spec, &self.cluster)?;
+        let planned = self.plan_submission(&mut spec, existing);
         let fail = |reason: String| Error::InvalidJob { job: spec.name.clone(), reason };
         let JobPlan { graph, settings, .. } = planned.map_err(fail)?;
         ScalingSettings::check(&spec.configuration).map_err(fail)?;
@@ -141,6 +145,53 @@ impl JobManagerHandle {
         // The leader, if it is this one, need not wait for ZooKeeper to tell it.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
         Ok(submitted)
+    }
+
+    /// Plans a job that is being submitted as the state that it restores demands, and stores the plan in its spec.
+    fn plan_submission(
+        &self,
+        spec: &mut JobSpec,
+        existing: impl Fn() -> Option<JobSpec>,
+    ) -> std::result::Result<JobPlan, String> {
+        let planner = &*self.planner;
+        let mut planned = key_groups::plan_submission(planner, spec, &existing);
+        // The job's statements can set the path too.
+        let path = match &planned {
+            Ok(plan) => plan.settings.recovery_path.clone(),
+            Err(_) => spec.configuration.get(retained_spec::PATH).and_then(|path| parse_directory(path).ok()),
+        };
+        if path.is_some_and(|path| plan_version::inherit_from_path(planner, spec, &path)) {
+            planned = key_groups::plan_submission(planner, spec, &existing);
+        }
+
+        let planned = planned?;
+        plan_version::store_planned(spec, &planned.graph);
+        Ok(planned)
+    }
+
+    /// Resolves the spec that is to replace a job's `current` one. It inherits the key groups and the plan.
+    fn resolve_upgrade(
+        &self,
+        store: &JobStore,
+        id: &str,
+        next: JobSpec,
+        current: Option<&JobSpec>,
+    ) -> Result<JobSpec> {
+        let mut next = self.planner.resolve(key_groups::inherit(next, current));
+        let Some(current) = current.filter(|_| plan_version::is_versioned(&next)) else { return Ok(next) };
+
+        let mut record = plan_record(current);
+        if !plan_version::is_versioned(current) {
+            let read = |directory: &Path, lineage: &str, checkpoint| {
+                CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
+            };
+            // The check of the state reports a checkpoint that cannot be read.
+            if let Ok(Some(manifest)) = self.look_at_latest(store, id, read)? {
+                record = plan_version::of_unversioned(&*self.planner, current, &manifest);
+            }
+        }
+        plan_version::inherit(&mut next, &record);
+        Ok(next)
     }
 
     fn is_there(&self, store: &JobStore, job: JobId, spec: &JobSpec) -> bool {
@@ -224,14 +275,14 @@ impl JobManagerHandle {
         let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
         let known = block_on(store.get(&id))?;
         let current = known.spec.as_ref().map(|spec| &spec.value);
-        let mut spec = self.planner.resolve(key_groups::inherit(wanted.spec, current));
+        let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
         let _retained = self.files().retain_all();
         self.files().claim_uploads(&spec);
         let local_files = self.admit_files(&mut spec, current)?;
         if let Some(current) = &known.spec {
             crate::tables::generation::inherit(&mut spec, &current.value);
         }
-        let wanted = UpgradeRequest { spec, ..wanted };
+        let mut wanted = UpgradeRequest { spec, ..wanted };
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let view = self.job(job)?;
         let in_force = view.as_ref().map_or(0, |view| view.parallelism);
@@ -261,6 +312,7 @@ impl JobManagerHandle {
                      version from it"
                 )));
             }
+            plan_version::store_planned(&mut wanted.spec, &planned.graph);
         }
         // As in `submit`.
         self.files().add(&local_files)?;
@@ -293,7 +345,7 @@ impl JobManagerHandle {
         let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let current = block_on(store.get(&id))?.spec.map(|spec| spec.value);
-        let mut spec = self.planner.resolve(key_groups::inherit(wanted.spec.clone(), current.as_ref()));
+        let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
         let _retained = self.files().retain_all();
         self.admit_files(&mut spec, current.as_ref())?;
         let planned = self.planner.plan(&spec).map_err(|e| fail(e.reason))?;

@@ -91,7 +91,8 @@ async fn stand(
     mut deposed: mpsc::Receiver<String>,
 ) {
     cluster.made().await;
-    let mut election = match Election::start(cluster, candidate) {
+    let details = serde_json::json!({ crate::PLAN_VERSION: streamkeeper_dataflow::plan::LATEST_VERSION });
+    let mut election = match Election::start_with_details(cluster, candidate, details) {
         Ok(election) => election,
         Err(error) => return tracing::error!("the JobManager cannot join the leader election: {error}"),
     };

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
+use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, upgrade};
@@ -65,6 +66,14 @@ pub(super) fn jobs(api: &ApiState, _: &RestRequest) -> Result<Reply, RestError> 
     Ok(json!({ "jobs": jobs }).into())
 }
 
+fn plan_summary(plan: &PlanInfo) -> Value {
+    json!({
+        "version": plan.record.version,
+        "withheld_features": plan.withheld_features,
+        "warning": plan.loss_warning(),
+    })
+}
+
 /// `GET /v1/streamkeeper/jobs/:jobid`.
 pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError> {
     let view = api.job(call)?;
@@ -87,6 +96,7 @@ pub(super) fn job(api: &ApiState, call: &RestRequest) -> Result<Reply, RestError
         "last_failure": view.failures.entries.back().map(failure),
         "next_try_ms": Some(view.next_try_ms).filter(|at| *at > 0),
         "notices": view.notices.iter().map(notice).collect::<Vec<_>>(),
+        "plan": view.notices.plan.as_ref().map(plan_summary),
         "upgrade": view.upgrade.as_ref().map(upgrade::shown),
         "checkpoints": {
             "retained": view.checkpoints,

@@ -5,23 +5,26 @@
 //! variants.
 
 use serde_json::Value;
+use streamkeeper_dataflow::plan::LATEST_VERSION;
 
 use super::message::{Command, FromLeader, FromTaskManager};
+use crate::plan_version::supported_by;
 
 /// The RPC protocol version of this build.
 pub const PROTOCOL: u32 = 9;
 
-/// The protocol version of the previous release, which this one also supports. That release accepts no other.
+/// The oldest protocol version that this build supports. A release with that version accepts no other.
 pub(crate) const MIN_PROTOCOL: u32 = 8;
 
-/// The protocol version in a process's description of itself, which the previous release omits.
+/// The protocol version in a process's description of itself, which releases before version 9 omit.
 fn advertised(description: &Value) -> Option<u64> {
     description["protocol"].as_u64()
 }
 
 /// Whether a TaskManager with these details in its znode runs the previous release.
 pub(crate) fn is_previous_release(details: &Value) -> bool {
-    details["version"].is_string() && advertised(details).is_none_or(|protocol| protocol < PROTOCOL.into())
+    let has_older_protocol = advertised(details).is_none_or(|protocol| protocol < PROTOCOL.into());
+    details["version"].is_string() && (has_older_protocol || supported_by(details) < LATEST_VERSION)
 }
 
 /// Names the release of a process, from the `version` and `protocol` that it reports.

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::executor::{ExecutionPlan, ExecutorSetup, GraphMetrics
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::job_config;
 use streamkeeper_dataflow::network::Network;
+use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_dataflow::results;
 use streamkeeper_dataflow::task::TaskId;
 use streamkeeper_dataflow::time::SystemClock;
@@ -25,9 +26,9 @@ use streamkeeper_dataflow::{Error as RuntimeError, OperatorError, OperatorResult
 
 use super::local_state::{self, LocalState};
 use super::main_thread::Event;
-use crate::planner::{JobPlan, PLAN_MISMATCH, PLAN_VERSION, Planner};
+use crate::plan_version::{self, plan_record};
+use crate::planner::{JobPlan, PLAN_MISMATCH, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
-use crate::spec_details::set_detail;
 
 /// What a TaskManager provides to each of its jobs.
 pub(super) struct JobHost {
@@ -254,9 +255,8 @@ pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> Op
                 worker.id, open.fingerprint
             ))
         };
-        let version =
-            spec.details[PLAN_VERSION].as_u64().filter(|version| *version > 1).ok_or_else(mismatch)?;
-        set_detail(&mut spec, PLAN_VERSION, (version - 1).into());
+        let older = plan_record(&spec).version.checked_sub(1).ok_or_else(mismatch)?;
+        plan_version::store(&mut spec, &PlanRecord::of_version(older));
         planned = planner.plan(&spec).map_err(|_| mismatch())?;
     }
     Ok(planned)

@@ -156,6 +156,7 @@ impl TaskManager {
             details: serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"),
                 "protocol": crate::PROTOCOL,
+                crate::PLAN_VERSION: streamkeeper_dataflow::plan::LATEST_VERSION,
                 "warning": options.warning,
                 ZONE_KEY: host.zone,
             }),

@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use streamkeeper_zookeeper::{
     CreateMode, Error as ZkError, Multi, SpawnedTask, State, Status, Watch, WatchMode, spawn,
 };
@@ -30,6 +31,15 @@ pub struct CandidateInfo {
     pub rpc_address: String,
     /// `host:port` for clients.
     pub rest_address: String,
+}
+
+/// The contents of a latch node.
+#[derive(Serialize)]
+struct LatchDocument {
+    #[serde(flatten)]
+    candidate: CandidateInfo,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    details: Value,
 }
 
 /// A candidate's current role in the election.
@@ -75,6 +85,15 @@ impl Election {
     /// # Errors
     /// [`Error::InvalidName`] for an id that cannot be one; [`Error::ZooKeeper`].
     pub fn start(cluster: Cluster, candidate: CandidateInfo) -> Result<Self> {
+        Self::start_with_details(cluster, candidate, Value::Null)
+    }
+
+    /// As [`Self::start`], and publishes `details` for [`Cluster::member_details`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    #[doc(hidden)]
+    pub fn start_with_details(cluster: Cluster, candidate: CandidateInfo, details: Value) -> Result<Self> {
         checked("JobManager", &candidate.id)?;
         let about = LeaderDocument {
             leader: candidate.id.clone(),
@@ -88,7 +107,7 @@ impl Election {
         let guid = guid()?;
         let task = Task {
             core: Candidate::new(about, guid.clone()),
-            latch: document::encode(&cluster.layout().latches(), &candidate)?,
+            latch: document::encode(&cluster.layout().latches(), &LatchDocument { candidate, details })?,
             cluster: cluster.clone(),
             epoch,
             watched: None,

@@ -189,7 +189,7 @@ impl FlinkRestore {
             meanings: meanings.map(|(uid, meaning)| (uid.clone(), meaning.clone())).collect(),
             finished: Vec::new(),
             states: storage.write_state(IMPORTED_CHECKPOINT, "flink", snapshots.collect())?,
-            names,
+            names: names.into_iter().chain(super::plan::manifest_entry(graph)).collect(),
         })?;
         Ok(IMPORTED_CHECKPOINT)
     }

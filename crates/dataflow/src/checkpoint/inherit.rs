@@ -167,6 +167,7 @@ impl StateCompatibility {
         let unexplained = manifest.meanings.is_empty() && !graph.meanings.is_empty();
         let mut fit = Self { unexplained, ..Self::default() };
         let mut taken: BTreeSet<&String> = heirs.values().collect();
+        let obsolete = super::plan::obsolete_state(graph, manifest);
         for (uid, names) in states {
             let heir = heirs.get(uid).unwrap_or(uid);
             let names: Vec<String> = names.into_iter().map(|name| format!("`{name}`")).collect();
@@ -181,7 +182,7 @@ impl StateCompatibility {
                     fit.partial.extend(gained.map(|(_, function)| format!("{function} in {}", new.what)));
                 }
                 fit.kept.push(piece);
-            } else {
+            } else if !obsolete.contains(uid) {
                 fit.lost.push(piece);
             }
         }

@@ -45,7 +45,7 @@ pub struct Manifest {
     pub origin: Option<StateOrigin>,
     /// Uids of all operators of the job.
     pub operators: Vec<String>,
-    /// By uid, the name of the task that the operator is in.
+    /// By uid, the name of the task that the operator is in. The key `$plan` holds the plan of a SQL job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names: BTreeMap<String, String>,
     /// By uid, what an operator's state means: for another version of the job, whose operators have other uids.

@@ -1,7 +1,7 @@
 //! Checkpointing: scheduling ([`coordinator`], pure), the metadata format ([`manifest`]), [`storage`], and
 //! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
 //! [`inherit`] maps state to the operators of a changed job. `flink` imports the Kafka offsets in Flink's
-//! savepoints.
+//! savepoints. `plan` lets a checkpoint choose the plan of a SQL job.
 //!
 //! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
 //! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
@@ -25,6 +25,8 @@ mod local_copy;
 pub mod location;
 pub mod manifest;
 pub(crate) mod parts;
+#[doc(hidden)]
+pub mod plan;
 mod pointer;
 pub(crate) mod references;
 pub mod requests;

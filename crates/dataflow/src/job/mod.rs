@@ -38,6 +38,7 @@ use crate::checkpoint::flink::FlinkRestore;
 use crate::checkpoint::inherit::StateCompatibility;
 use crate::checkpoint::location::{RestoreSource, find};
 use crate::checkpoint::manifest::Manifest;
+use crate::checkpoint::plan::{self, EmptyOperators};
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore};
 use crate::element::CheckpointId;
@@ -48,6 +49,7 @@ use crate::executor::order::{Report, WorkerId};
 use crate::graph::JobGraph;
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::{JobMetrics, TaskMetrics};
+use crate::plan::{LAST_UNRECORDED_VERSION, PlanRecord};
 use crate::restart::RestartStrategy;
 use crate::stall::BlockedTasks;
 use crate::time::{Clock, SystemClock};
@@ -436,6 +438,22 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
     }
 }
 
+/// The plan with which a job restores the checkpoint or savepoint at `path`: see [`plan::choose`]. Returns `None` if
+/// that cannot be read, which the restore itself reports.
+#[doc(hidden)]
+pub fn choose_plan(
+    path: &Path,
+    newest: u32,
+    build: impl FnMut(u32) -> Option<JobGraph>,
+) -> Option<PlanRecord> {
+    if FlinkRestore::open(path).ok()?.is_some() {
+        return Some(plan::choose_for_offsets(newest, build));
+    }
+    // A live job may replace its latest checkpoint while it is read.
+    let (_, manifest) = open(path).or_else(|_| open(path)).ok()?;
+    Some(plan::choose(&manifest, newest, build))
+}
+
 /// The manifest of the checkpoint or savepoint that `path` names, and where its state is.
 ///
 /// # Errors
@@ -504,7 +522,20 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
             "it holds no state for these functions, which would cover only rows from now on: {gained}"
         ));
     }
+    let empty = EmptyOperators::of(graph, manifest);
+    if !empty.harmful.is_empty() {
+        reasons.push(format!(
+            "it holds no state for these operators, which would drop the deletes of earlier rows: {}",
+            empty.harmful.join("; ")
+        ));
+    }
     let reasons = reasons.join("; ");
+    if !empty.tolerated.is_empty() && (reasons.is_empty() || allow) {
+        tracing::warn!(
+            "{location} holds no state for these operators, which start empty in the middle of a changelog: {}",
+            empty.tolerated.join("; ")
+        );
+    }
     if reasons.is_empty() {
         return Ok(());
     }
@@ -526,10 +557,23 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
         }
         false => "",
     };
+    let cause = mismatch_cause(graph, manifest);
     fail(format!(
-        "{reasons}; the query was changed{fresh}. To continue without that state, use \
+        "{reasons}; {cause}{fresh}. To continue without that state, use \
          --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"
     ))
+}
+
+/// The likely reason why a graph does not fit a checkpoint.
+fn mismatch_cause(graph: &JobGraph, manifest: &Manifest) -> String {
+    let changed = "the query was changed".to_owned();
+    let Some(planned) = graph.plan_info().map(|info| info.record.version) else { return changed };
+    let stored =
+        plan::recorded(manifest).map_or(planned.min(LAST_UNRECORDED_VERSION), |record| record.version);
+    if stored == planned {
+        return changed;
+    }
+    format!("the job has plan version {planned}, but the state needs 'table.plan.version' = '{stored}'")
 }
 
 #[deprecated(note = "renamed to `StartMode`")]

@@ -11,7 +11,7 @@ use streamkeeper_cluster::console::SqlConsole;
 use streamkeeper_cluster::job_files::{MAX_SIZE_KEY, PackedFile, SCRIPT_DIRECTORY};
 use streamkeeper_cluster::journal::JobJournal;
 use streamkeeper_cluster::tables::{TableMarker, generation};
-use streamkeeper_cluster::{JobPlan, PLAN_VERSION, PlanError, Planner, QUERY};
+use streamkeeper_cluster::{JobPlan, PLAN_VERSION, PlanError, Planner, QUERY, plan_record};
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::hidden;
@@ -103,11 +103,13 @@ impl SqlPlanner {
         if spec.parallelism > 0 {
             config.set("parallelism.default", &spec.parallelism.to_string())?;
         }
-        config.set(PLAN_VERSION_KEY, &spec.details[PLAN_VERSION].as_u64().unwrap_or(1).to_string())?;
+        // The details of the spec hold the version that was chosen at submission.
+        config.reset(Some(PLAN_VERSION_KEY));
         copies.configure(spec, &mut config)?;
         // It was derived at submission, and must not follow a later parallelism.
         config.set(max_parallelism::KEY, &config.max_parallelism().to_string())?;
         let mut session = Session::new(config);
+        session.fix_plan(plan_record(spec)).map_err(|error| error.message)?;
         if let Some(directory) = spec.details[SCRIPT_DIRECTORY].as_str() {
             session.set_script_directory(directory.into());
         }

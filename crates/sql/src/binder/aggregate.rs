@@ -18,6 +18,7 @@ use crate::expr::bind::is_json;
 use crate::expr::types::is_string;
 use crate::expr::{self, ScalarExpr, literal_string};
 use crate::parser::{self, walk};
+use crate::plan::features::{Feature, PlanFeatures};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, WindowSource};
 
@@ -303,6 +304,15 @@ pub(crate) struct AggregationPlan {
     pub(crate) plan: Plan,
     pub(crate) keys: Vec<usize>,
     pub(crate) aggregates: Vec<usize>,
+}
+
+/// Prepares the input of a grouping. Without [`Feature::GroupByWindowTime`], the time of a processing-time window is
+/// an ordinary key, which is read from the clock.
+pub(super) fn grouping_input(mut input: Plan, features: PlanFeatures) -> Plan {
+    if !features.has(Feature::GroupByWindowTime) {
+        input.schema.iter_mut().filter(|column| column.proctime).for_each(|column| column.window = None);
+    }
+    input
 }
 
 /// Aggregates `input` by `keys`.

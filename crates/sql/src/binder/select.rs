@@ -10,7 +10,7 @@ use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedW
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, is_aggregate};
+use super::aggregate::{AggregationPlan, BoundAggregate, aggregate_plan, grouping_input, is_aggregate};
 use super::extraction::{ExtractedSubquery, extract, extract_aggregated, is_subquery_column, mark_required};
 use super::from::name_parts;
 use super::grouping::{Grouping, expand};
@@ -122,7 +122,7 @@ impl Binder<'_> {
                     let message = format!("Expression '{}' is not in the select clause", by.expr);
                     return Err(SqlError::validation(message, by.expr.span()));
                 }
-                let mut plan = distinct(plan);
+                let mut plan = distinct(grouping_input(plan, self.names.settings().features));
                 ttl.aggregation(&mut plan)?;
                 ttl.check()?;
                 ordering.apply(plan, &keys, width)
@@ -222,7 +222,7 @@ impl Binder<'_> {
             keys.clone()
         };
         let AggregationPlan { plan, keys: key_columns, aggregates: aggregate_columns } =
-            aggregate_plan(plan, &grouped_by, &aggregates);
+            aggregate_plan(grouping_input(plan, self.names.settings().features), &grouped_by, &aggregates);
         let mut names = Scope::default();
         for (kind, columns) in [("key", &key_columns), ("agg", &aggregate_columns)] {
             for (i, at) in columns.iter().enumerate() {

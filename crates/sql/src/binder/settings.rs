@@ -9,6 +9,7 @@ use streamkeeper_types::schema::TypeKind;
 
 use crate::parser::{data_type, walk};
 use crate::plan::Firing;
+use crate::plan::features::PlanFeatures;
 use crate::plan::table::{Metadata, Table};
 
 /// A row gets its processing-time window before the exchange, and may reach the aggregation after the window
@@ -18,6 +19,7 @@ const IN_TRANSIT_MS: i64 = 60_000;
 /// The settings under which a query is bound.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct QuerySettings {
+    pub(crate) features: PlanFeatures,
     pub(crate) emit: EmitStrategy,
     /// `table.exec.legacy-cast-behaviour`.
     pub(crate) legacy_casts: bool,

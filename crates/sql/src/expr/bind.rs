@@ -463,7 +463,8 @@ impl Binder<'_> {
                 span,
             ));
         }
-        build(&name, args, span)
+        let bound = build(&name, args, span)?;
+        Ok(if self.ctx.functions.parses_only_millis { super::infer::parsing_millis(bound) } else { bound })
     }
 }
 

@@ -152,7 +152,7 @@ pub fn cast(input: ScalarExpr, data_type: DataType, try_cast: bool) -> Result<Sc
 
 /// Limits a call of `TO_TIMESTAMP_LTZ` that parses a string to milliseconds. Earlier releases gave all such
 /// calls this type, so the uid of a query that needs no finer precision stays the same.
-fn parsing_millis(mut expr: ScalarExpr) -> ScalarExpr {
+pub(super) fn parsing_millis(mut expr: ScalarExpr) -> ScalarExpr {
     if let ScalarExpr::Call { function: "TO_TIMESTAMP_LTZ", args, data_type } = &mut expr
         && is_string(&args[0].data_type().kind)
     {

@@ -100,6 +100,11 @@ pub(super) fn of_materializer(
     }
 }
 
+/// Identifies a sink table across changes of its options and of the query.
+pub(super) fn sink_id(table: &Table) -> String {
+    hash("Sink", &[super::digest::connector_text(table), quoted(&table.name())])
+}
+
 /// Of constant rows.
 pub(super) fn of_values(plan: &Plan) -> StateSemantics {
     StateSemantics { ids: vec![relation(plan).exact], what: description(plan), ..StateSemantics::default() }
@@ -128,7 +133,12 @@ pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSe
         return None;
     }
     let inputs: Vec<Relation> = plan.inputs().into_iter().map(relation).collect();
-    let state = state(plan, &inputs)?;
+    let state = match state(plan, &inputs) {
+        Some(state) => state,
+        // It stores the output rows of a stateless node.
+        None if kind == "ChangelogNormalize" => rows(plan, &over(plan, &inputs)),
+        None => return None,
+    };
     let places = list(inputs.iter().map(|input| input.place.clone()));
     let mut ids = vec![
         hash(kind, &[state.clone(), over(plan, &inputs).exact]),

@@ -48,6 +48,7 @@ use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table::{ChangelogSupport, ScanRequest, TableDescriptor, create_source};
 use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
+use streamkeeper_dataflow::plan::{PlanInfo, PlanRecord};
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
@@ -115,6 +116,8 @@ pub(crate) struct PhysicalConfig {
     pub(crate) state_ttl: Duration,
     /// A change to the graph or the state of a query that a release could plan needs a feature.
     pub(crate) features: PlanFeatures,
+    /// The version of `features`, and the decisions to replay.
+    pub(crate) plan_record: PlanRecord,
     /// Takes what a person should know of the tables that are used.
     pub(crate) warnings: Warnings,
     /// The servers of `zookeeper` tables that name none. They are no part of any uid.
@@ -221,6 +224,7 @@ pub(crate) fn plan_sinks(
         builder.sink(sink, delivery)?;
     }
     sinks.iter().for_each(|sink| builder.warn_of_hazards(sink));
+    builder.describe_plan(&sinks);
     let (config_documents, merging) = (builder.config_documents, builder.merging);
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));
     let planned = PlannedSinks { config_documents, bounded: builder.endless.is_empty(), changelog };
@@ -301,6 +305,7 @@ pub(crate) fn plan_query(
     let stream = builder.build(&plan, true)?;
     let uid = stream.uid.clone();
     let port = builder.close(stream);
+    builder.describe_plan(&[]);
     let config_documents = builder.config_documents;
     graph.validate().map_err(|e| SqlError::new(ErrorKind::Validation, e.to_string()))?;
     Ok(PlannedQuery { port, uid, config_documents, changelog: changelog::is_changelog(&plan), lost_times })
@@ -351,6 +356,8 @@ pub(crate) struct Builder<'a> {
     graph: &'a mut JobGraph,
     config: &'a PhysicalConfig,
     ctx: &'a EvalContext,
+    /// Describes the whole graph, including the statements that were added to it before.
+    plan_info: PlanInfo,
     /// How often each part is used, by its digest.
     uses: BTreeMap<String, usize>,
     /// What is done with the watermarks of each table, by its text.
@@ -398,6 +405,7 @@ impl<'a> Builder<'a> {
     ) -> Self {
         let taken = graph.vertices.iter().flat_map(|v| v.operators.iter().cloned()).collect();
         Self {
+            plan_info: restore::initial_plan_info(graph, config),
             graph,
             config,
             ctx,

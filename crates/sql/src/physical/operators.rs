@@ -225,8 +225,7 @@ impl Builder<'_> {
     ) -> BatchNode {
         let uid = self.uid(kind, &digest(plan), &[]);
         self.merging.note(kind, &uid);
-        let meaning = meaning::of_operator(plan, kind, &self.inserts_into);
-        self.graph.meanings.extend(meaning.map(|meaning| (uid.clone(), meaning)));
+        self.declare_operator(&uid, plan, kind);
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
         BatchNode::new(uid, kind, self.config.with_ttl_options(plan, make))
     }

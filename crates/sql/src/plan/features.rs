@@ -6,8 +6,7 @@
 //!
 //! Invariant: the features of a released version never change.
 
-/// The plan version of new jobs.
-pub(crate) const LATEST_VERSION: u32 = 3;
+use streamkeeper_dataflow::plan::LATEST_VERSION;
 
 /// Declares each feature as `Name since VERSION: "description",`.
 macro_rules! features {
@@ -47,6 +46,13 @@ features! {
     ExclusiveSlots since 2: "fencing of older processes from a materialized table's replication slot",
     EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
+}
+
+impl Feature {
+    /// Whether a query that uses the feature has other results without it.
+    pub(crate) fn is_correction(self) -> bool {
+        matches!(self, Self::WindowFiring | Self::GroupByWindowTime | Self::ParsedTimestampPrecision)
+    }
 }
 
 /// The features that a job is planned with.

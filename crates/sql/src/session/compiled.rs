@@ -1,12 +1,13 @@
 //! Implements COMPILE PLAN and EXECUTE PLAN: stores a job in a file, together with the catalog definitions
 //! that it needs.
 //!
-//! Flink serializes the operators, so that later versions run the same ones. Streamkeeper matches state to
-//! operators by their semantics, so the statement and the definitions of its tables are sufficient.
+//! Flink serializes the operators, so that later versions run the same ones. Streamkeeper builds the same ones
+//! from the statement, the definitions of its tables, and the plan version.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::plan::PlanRecord;
 use streamkeeper_files::private;
 
 use super::{Result, Session, StatementResult, unsupported};
@@ -26,6 +27,8 @@ struct CompiledPlan {
     /// Statements that make the tables and views, in order.
     definitions: Vec<String>,
     statement: String,
+    /// Missing in the files of earlier releases.
+    plan: Option<PlanRecord>,
 }
 
 fn wrong(message: String) -> SqlError {
@@ -56,8 +59,12 @@ impl Session {
         let StatementResult::Job(job) = self.execute_here(statement)? else {
             return Err(unsupported(statement));
         };
-        let plan =
-            CompiledPlan { version: VERSION, definitions: job.definitions, statement: statement.to_string() };
+        let plan = CompiledPlan {
+            version: VERSION,
+            definitions: job.definitions,
+            statement: statement.to_string(),
+            plan: job.graph.plan_info().map(|info| info.record.clone()),
+        };
         let text = serde_json::to_string_pretty(&plan).map_err(|e| wrong(e.to_string()))?;
         if overwrites {
             std::fs::remove_file(&file)
@@ -93,6 +100,7 @@ impl Session {
             )));
         }
         let mut session = Self::new(self.config.clone());
+        session.plan_choice = self.plan_choice.for_compiled(plan.plan)?;
         session.set_base_directory(self.base_dir.clone());
         session.set_external_changes(super::ExternalChanges::Refused);
         let script = format!("{};\n{}", plan.definitions.join(";\n"), plan.statement);

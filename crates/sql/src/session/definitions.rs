@@ -54,7 +54,7 @@ impl Session {
     pub fn declare<'a>(&mut self, definitions: impl IntoIterator<Item = ((String, String), &'a Definition)>) {
         let by: Arc<dyn DefinitionParser> = Arc::new(DefinitionReader {
             ctx: self.context(),
-            settings: query_settings(&self.config),
+            settings: query_settings(&self.config, self.features()),
             base_dir: self.base_dir.clone(),
         });
         for ((database, object), definition) in definitions {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::fit;
 use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::{Result, Session, StatementResult, unsupported};
 use crate::error::{ErrorKind, SqlError};
@@ -23,19 +24,13 @@ impl Session {
         details: &[ExplainDetail],
         statement: &Statement,
     ) -> Result<StatementResult> {
-        let (mut sinks, query) = match statement {
-            Statement::Query(query) => (vec![self.collect(query)?], Some(query)),
-            Statement::Insert(insert) => (self.bind(std::slice::from_ref(&**insert))?, None),
-            Statement::StatementSet(inserts) => (self.bind(inserts)?, None),
-            Statement::CreateTable(create) => match &create.as_query {
-                Some(query) => (vec![self.bind_table_as(create, query)?], None),
-                None => return Err(unsupported_explain()),
-            },
+        let query = match statement {
             Statement::Execute(statement) => return self.explain(details, statement),
-            other @ (Statement::Delete { .. } | Statement::Update { .. }) => return Err(unsupported(other)),
-            _ => return Err(unsupported_explain()),
+            Statement::Query(query) => Some(query),
+            _ => None,
         };
-        sinks.iter_mut().for_each(|sink| need_no_input(&mut sink.plan));
+        self.choose_job_plan(|| self.bind_explained(statement))?;
+        let sinks = self.bind_explained(statement)?;
         let mut graph = JobGraph::new(max_parallelism::for_planning(&self.config));
         if let Err(error) = self.plan(sinks.clone(), &mut graph) {
             graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
@@ -50,6 +45,9 @@ impl Session {
         if details.contains(&ExplainDetail::JsonExecutionPlan) {
             text += &format!("\n\n== Physical Execution Plan ==\n{}", tasks(&graph));
         }
+        if let Some(info) = graph.plan_info().filter(|info| !info.withheld_features.is_empty()) {
+            text += &old_plan_section(info);
+        }
         // What would become of the state with which jobs are to begin.
         if let (Some(path), None) = (self.config.job().recovery_path, query) {
             let fit =
@@ -58,6 +56,34 @@ impl Session {
         }
         Ok(StatementResult::Text(text))
     }
+
+    fn bind_explained(&self, statement: &Statement) -> Result<Vec<SinkPlan>> {
+        let mut sinks = match statement {
+            Statement::Query(query) => vec![self.collect(query)?],
+            Statement::Insert(insert) => self.bind(std::slice::from_ref(&**insert))?,
+            Statement::StatementSet(inserts) => self.bind(inserts)?,
+            Statement::CreateTable(create) => match &create.as_query {
+                Some(query) => vec![self.bind_table_as(create, query)?],
+                None => return Err(unsupported_explain()),
+            },
+            other @ (Statement::Delete { .. } | Statement::Update { .. }) => return Err(unsupported(other)),
+            _ => return Err(unsupported_explain()),
+        };
+        sinks.iter_mut().for_each(|sink| need_no_input(&mut sink.plan));
+        Ok(sinks)
+    }
+}
+
+/// Lists the features that an old plan version lacks, and how the plan can lose rows without them.
+fn old_plan_section(info: &PlanInfo) -> String {
+    let mut text = format!("\n\n== Plan Version {} ==", info.record.version);
+    for feature in &info.withheld_features {
+        text += &format!("\nwithout: {feature}");
+    }
+    for cause in &info.loss_causes {
+        text += &format!("\nwarning: {cause}");
+    }
+    text
 }
 
 fn unsupported_explain() -> SqlError {

@@ -12,6 +12,7 @@
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables
 //! - `dependents`: what DROP and ALTER break, and which tables are stale
 //! - `queries`: SELECT and EXPLAIN ANALYZE
+//! - `plan_choice`: the plan version of each job
 //! - `postgres`: the PostgreSQL dialect
 //! - `streams`: conversions between streams and tables in a shared job graph
 
@@ -25,6 +26,7 @@ mod files;
 mod functions;
 mod materialized;
 mod modules;
+mod plan_choice;
 mod postgres;
 mod queries;
 mod show;
@@ -52,6 +54,7 @@ use streamkeeper_types::schema::Field;
 pub use self::dependents::materialized_inputs;
 pub use self::functions::function_names;
 pub use self::materialized::{MaterializedTableMode, TableJob, TableJobAction};
+use self::plan_choice::PlanChoice;
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogResolver;
@@ -69,7 +72,7 @@ use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, S
 use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
 use crate::plan::Plan;
 use crate::plan::batch::{finalize, limit_sorts, scan_snapshots};
-use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::features::Feature;
 use crate::plan::sink::{ResultDestination, SinkPlan};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
@@ -186,6 +189,7 @@ pub struct Session {
     is_confined: bool,
     /// Queries read materialized tables as changelogs.
     follows_tables: bool,
+    plan_choice: PlanChoice,
 }
 
 /// The catalog objects and files that the binder has resolved for the current statement.
@@ -230,6 +234,7 @@ impl Session {
             stale_tables: BTreeMap::new(),
             is_confined: false,
             follows_tables: false,
+            plan_choice: PlanChoice::default(),
         }
     }
 
@@ -475,11 +480,13 @@ impl Session {
         found.lookups.clear();
         found.files.clear();
         self.models.forget_used();
+        self.plan_choice.reset();
     }
 
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
-        let functions = self.functions.running_in(self.languages());
+        let mut functions = self.functions.running_in(self.languages());
+        functions.parses_only_millis = !self.features().has(Feature::ParsedTimestampPrecision);
         let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::asking(&self.config));
         EvalContext {
@@ -531,7 +538,7 @@ impl Session {
             here: None,
             follows: self.follows_tables,
             is_confined: self.is_confined,
-            settings: config::query_settings(&self.config),
+            settings: config::query_settings(&self.config, self.features()),
         }
     }
 
@@ -570,6 +577,7 @@ impl Session {
     }
 
     fn inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
+        self.choose_job_plan(|| self.bind(inserts))?;
         let sinks = self.bind(inserts)?;
         let names: Vec<String> = sinks.iter().map(|s| s.table.name()).collect();
         let (job, _) = self.job(sinks, &format!("insert-into_{}", names.join(",")))?;
@@ -593,6 +601,7 @@ impl Session {
         let name = self.config.get("pipeline.name").unwrap_or(name).to_owned();
         let definitions = self.looked_up();
         self.warn_of_stale_tables();
+        self.warn_of_old_plan(&graph);
         let job = PlannedJob {
             name,
             graph,
@@ -641,10 +650,6 @@ impl Session {
         })
     }
 
-    fn features(&self) -> PlanFeatures {
-        PlanFeatures::of_version(config::plan_version(&self.config) as u32)
-    }
-
     fn physical(&self) -> PhysicalConfig {
         PhysicalConfig {
             parallelism: config::parallelism(&self.config),
@@ -654,11 +659,12 @@ impl Session {
             sinks: config::sink_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
             mini_batch: config::is_mini_batch(&self.config),
-            fires_early_or_late: config::query_settings(&self.config).emit.is_enabled(),
+            fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
             base_dir: self.base_dir.clone(),
             batch: config::is_batch(&self.config),
             state_ttl: config::state_ttl(&self.config),
             features: self.features(),
+            plan_record: self.plan_record(),
             warnings: self.of_tables.clone(),
             zookeeper_quorum: self.config.get(ZOOKEEPER_QUORUM).map(str::to_owned),
             refresh_job: self.refresh_job.clone(),

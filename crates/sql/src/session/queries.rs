@@ -53,6 +53,7 @@ impl Session {
     }
 
     fn select(&mut self, query: &Query) -> Result<PlannedJob> {
+        self.choose_job_plan(|| Ok(vec![self.collect(query)?]))?;
         let sink = self.collect(query)?;
         if reads_only_files(&sink.plan)
             && prefers_batch_over(&self.optimized(sink.plan.clone()))

@@ -19,6 +19,7 @@ use crate::error::{ErrorKind, SqlError};
 use crate::optimizer::optimize;
 use crate::parser::{Insert, Statement, Watermark, plain_call};
 use crate::physical::{PlannedQuery, plan_query, refuse_updates};
+use crate::plan::features::Feature;
 use crate::plan::table::StreamInput;
 use crate::plan::{Plan, changelog, fields};
 use crate::planning::bounded;
@@ -155,7 +156,29 @@ impl Session {
         updates: bool,
         graph: &mut JobGraph,
     ) -> Result<QueryStream> {
-        bounded(|| self.add_query_here(query, record, updates, graph))?
+        let add = |graph: &mut JobGraph| {
+            if !self.features().withheld().any(Feature::is_correction) {
+                return self.add_query_here(query, record, updates, graph);
+            }
+            // The query was bound before the state chose the plan.
+            let rebound = BoundQuery { query: query.query.clone(), plan: self.bind_query(&query.query)? };
+            self.add_query_here(&rebound, record, updates, graph)
+        };
+        self.add_to_graph(graph, add)
+    }
+
+    /// Calls `add` with the plan version of the state that the job restores.
+    fn add_to_graph<T: Send>(
+        &self,
+        graph: &mut JobGraph,
+        add: impl Fn(&mut JobGraph) -> Result<T> + Sync,
+    ) -> Result<T> {
+        bounded(|| {
+            self.choose_plan(graph, &add)?;
+            let added = add(graph)?;
+            self.warn_of_old_plan(graph);
+            Ok(added)
+        })?
     }
 
     fn add_query_here(
@@ -210,7 +233,7 @@ impl Session {
             Statement::Execute(statement) => return self.add_inserts(statement, graph),
             _ => return Ok(false),
         };
-        let documents = bounded(|| self.plan(self.bind(inserts)?, graph))??;
+        let documents = self.add_to_graph(graph, |graph| self.plan(self.bind(inserts)?, graph))?;
         refuse_config(&documents.config_documents, Span::empty())?;
         Ok(true)
     }

@@ -31,6 +31,8 @@ pub struct UserFunctions {
     /// Of ADD JAR, as whole paths.
     jars: Arc<Vec<String>>,
     languages: LanguageRuntimes,
+    /// The plan version limits the strings that `TO_TIMESTAMP_LTZ` parses to milliseconds.
+    pub(crate) parses_only_millis: bool,
 }
 
 #[derive(Debug, Clone)]

@@ -85,6 +85,18 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     print(&(lines + &tables::listed(&tables)))
 }
 
+/// Lists what a job's plan version lacks. The newest version needs no line.
+fn old_plan(plan: &Value) -> String {
+    let mut lines = String::new();
+    for feature in array(plan, "withheld_features").filter_map(Value::as_str) {
+        lines.push_str(&format!("plan version {}, without: {feature}\n", number(plan, "version")));
+    }
+    if let Some(warning) = plan["warning"].as_str() {
+        lines.push_str(&format!("warning: {warning}\n"));
+    }
+    lines
+}
+
 /// Shows a job.
 pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
@@ -114,6 +126,7 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
     for notice in array(&job, "notices") {
         lines.push_str(&format!("{}\n", said(notice)));
     }
+    lines.push_str(&old_plan(&job["plan"]));
     if let Some(upgrade) = job.get("upgrade").filter(|upgrade| !upgrade.is_null()) {
         let reason = text(upgrade, "reason");
         let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };

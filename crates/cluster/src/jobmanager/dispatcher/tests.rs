@@ -96,6 +96,7 @@ impl Steps {
             replanned: None,
             settings: Config::default().job(),
             elasticity: None,
+            plan: None,
             is_query: false,
             trial: None,
         };

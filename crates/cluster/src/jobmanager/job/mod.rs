@@ -164,6 +164,7 @@ impl ManagedJob {
         self.graph.vertices = started.vertices;
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
+        Arc::make_mut(&mut self.graph.notices).plan = started.plan;
         self.client_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
             // The master may have been faster, and told of new tasks already.

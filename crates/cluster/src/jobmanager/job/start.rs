@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::executor::order::{Inventory, TaskState, WorkerId};
+use streamkeeper_dataflow::plan::PlanInfo;
 
 use super::known_documents::ActiveSpec;
 use super::messages::MasterId;
@@ -43,6 +44,8 @@ pub(crate) struct StartedJob {
     pub(crate) settings: JobSettings,
     /// How it can be rescaled, if it uses the adaptive scheduler.
     pub(crate) elasticity: Option<Elasticity>,
+    /// How its SQL was planned.
+    pub(crate) plan: Option<PlanInfo>,
     /// A client fetches its rows.
     pub(crate) is_query: bool,
     /// It is on trial: it has completed no checkpoint after this one.

@@ -60,7 +60,8 @@ fn try_start(
     checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
     let JobVersion { spec, in_force, previous, unwritten, parallelism: scaled } = version;
-    let spec = job_files::relocated(spec, &context.checkpoint_directory);
+    let mut spec = job_files::relocated(spec, &context.checkpoint_directory);
+    version::follow_state(context, &recovered, &mut spec);
     if unwritten.is_some() {
         lock(&context.slots).clear_exclusions(job);
     }
@@ -113,6 +114,7 @@ fn try_start(
     let pointer = PointerInZooKeeper { job, store: context.store.clone(), fence, place: place.clone() };
     let (vertices, max_parallelism) = (shapes(&graph), graph.max_parallelism);
     let is_query = graph.results.is_some();
+    let plan = graph.plan_info().cloned();
     let teller = context.clone();
     let setup = MasterSetup {
         config: job_config(&name, place.lineage, &settings, config),
@@ -143,6 +145,7 @@ fn try_start(
         replanned,
         settings,
         elasticity,
+        plan,
         is_query,
         trial,
     };

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::job::{check_next_version, commit_checkpoint};
 
 use super::LeaderContext;
@@ -18,6 +18,7 @@ use crate::jobmanager::job::known_documents::ActiveSpec;
 use crate::jobmanager::job::upgrade::NextVersion;
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
+use crate::plan_version::{self, plan_record};
 use crate::planner::{JobCheckpointLocation, JobPlan};
 
 /// The spec and parallelism that a job master runs.
@@ -87,6 +88,29 @@ pub(super) fn choose(
     Ok(version)
 }
 
+/// Lets the latest checkpoint choose the plan of a SQL job whose spec stores no plan version.
+pub(super) fn follow_state(context: &LeaderContext, recovered: &RecoveredJob, spec: &mut JobSpec) {
+    if spec.kind != JobKind::Sql || plan_version::is_versioned(spec) {
+        return;
+    }
+    let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return };
+    let location = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
+    // The restore reports a checkpoint that cannot be read.
+    let Ok(storage) = context.services.storage(&location) else { return };
+    let Ok(manifest) = storage.manifest(checkpoint) else { return };
+
+    let record = plan_version::of_unversioned(&*context.planner, spec, &manifest);
+    if record != plan_record(spec) {
+        tracing::warn!(
+            "job {} has plan version {}, so it keeps the results of the release that wrote its state; \
+             `streamkeeper info` lists what it lacks",
+            spec.name,
+            record.version
+        );
+        plan_version::store(spec, &record);
+    }
+}
+
 /// The version to run in place of the one in force; `None`: that goes on.
 fn switch(
     context: &LeaderContext,
@@ -148,7 +172,9 @@ fn fits(
 /// Commits what the latest checkpoint holds, while it is known how: the next version may have other sinks.
 fn commit(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
-    let JobPlan { graph, .. } = context.planner.plan(&recovered.spec)?;
+    let mut spec = recovered.spec.clone();
+    follow_state(context, recovered, &mut spec);
+    let JobPlan { graph, .. } = context.planner.plan(&spec)?;
     let place = JobCheckpointLocation { directory: at.directory.clone(), lineage: at.lineage.clone() };
     let storage = context.services.storage(&place).map_err(|e| e.to_string())?;
     commit_checkpoint(&graph, &storage, checkpoint).map_err(|e| e.to_string())

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::notice::{Kind, MAX_TEXTS, Notice, show};
+use streamkeeper_dataflow::plan::PlanInfo;
 
 /// Maximum number of distinct texts per job. Different processes may report different texts.
 const MAX_NOTICES: usize = 4 * MAX_TEXTS;
@@ -49,49 +50,61 @@ impl NoticeView {
 
 /// All notices of a job, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NoticeHistory(Vec<NoticeView>);
+pub struct NoticeHistory {
+    entries: Vec<NoticeView>,
+    /// What the planner reports about the job's current plan. Unlike the entries, an upgrade replaces it.
+    pub(crate) plan: Option<PlanInfo>,
+}
 
 impl NoticeHistory {
     /// Each text.
     pub fn iter(&self) -> impl Iterator<Item = &NoticeView> {
-        self.0.iter()
+        self.entries.iter()
     }
 
     /// Rows that are lost, as far as anybody could count them.
     pub fn rows_lost(&self) -> u64 {
-        self.0.iter().map(|notice| notice.rows).sum()
+        self.entries.iter().map(|notice| notice.rows).sum()
     }
 
     /// Where this text is listed.
     fn find(&self, kind: Kind, text: &str) -> Option<usize> {
-        self.0.iter().position(|known| known.kind == kind && known.text == text)
+        self.entries.iter().position(|known| known.kind == kind && known.text == text)
     }
 
     /// Whether this was said before.
     pub(crate) fn has(&self, notice: &Notice) -> bool {
         let among_others = || {
             let others = self.find(Kind::RowsLost, OVERFLOW_TEXT)?;
-            self.0[others].sources.get(&number(notice))
+            self.entries[others].sources.get(&number(notice))
         };
         self.find(notice.kind, &notice.text).is_some() || among_others().is_some()
     }
 
     pub(crate) fn add(&mut self, notice: &Notice, now: i64) {
         let (mut kind, mut text, mut source) = (notice.kind, notice.text.as_str(), notice.source);
-        if self.find(kind, text).is_none() && self.0.len() >= MAX_NOTICES {
-            let warnings = (0..self.0.len()).filter(|at| !self.0[*at].kind.is_loss());
-            match warnings.min_by_key(|at| self.0[*at].last_ms) {
-                Some(oldest) => drop(self.0.remove(oldest)),
+        if self.find(kind, text).is_none() && self.entries.len() >= MAX_NOTICES {
+            let warnings = (0..self.entries.len()).filter(|at| !self.entries[*at].kind.is_loss());
+            match warnings.min_by_key(|at| self.entries[*at].last_ms) {
+                Some(oldest) => drop(self.entries.remove(oldest)),
                 None if !kind.is_loss() => return,
                 None => (kind, text, source) = (Kind::RowsLost, OVERFLOW_TEXT, number(notice)),
             }
         }
         let at = self.find(kind, text).unwrap_or_else(|| {
             let (text, sources) = (text.to_owned(), BTreeMap::new());
-            self.0.push(NoticeView { kind, text, times: 0, rows: 0, first_ms: now, last_ms: now, sources });
-            self.0.len() - 1
+            self.entries.push(NoticeView {
+                kind,
+                text,
+                times: 0,
+                rows: 0,
+                first_ms: now,
+                last_ms: now,
+                sources,
+            });
+            self.entries.len() - 1
         });
-        let known = &mut self.0[at];
+        let known = &mut self.entries[at];
         if known.sources.len() >= MAX_SOURCES && !known.sources.contains_key(&source) {
             return;
         }

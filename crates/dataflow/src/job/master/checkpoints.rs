@@ -13,6 +13,7 @@ use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
+use crate::checkpoint::plan::manifest_entry;
 use crate::checkpoint::references::ReferenceCheck;
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
@@ -304,5 +305,5 @@ fn names(graph: &JobGraph) -> BTreeMap<String, String> {
         let name = vertex.name.clone();
         vertex.operators.clone().into_iter().map(move |uid| (uid, name.clone()))
     };
-    graph.vertices.iter().flat_map(of_vertex).collect()
+    graph.vertices.iter().flat_map(of_vertex).chain(manifest_entry(graph)).collect()
 }

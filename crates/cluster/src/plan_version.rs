@@ -1,0 +1,109 @@
+//! Chooses the plan version of a SQL job, and stores it in the job's spec, from which all processes plan.
+//!
+//! Invariant: unless `table.plan.version` is set, a job with state keeps the version of that state, and a new job
+//! gets the newest version that every process of the cluster supports.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use streamkeeper_coordination::Cluster;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::checkpoint::manifest::Manifest;
+use streamkeeper_dataflow::checkpoint::plan::choose;
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::choose_plan;
+use streamkeeper_dataflow::plan::{LAST_UNRECORDED_VERSION, LATEST_VERSION, PlanRecord};
+use streamkeeper_zookeeper::block_on;
+
+use crate::error::Result;
+use crate::planner::{PLAN_VERSION, Planner};
+use crate::spec_details::set_detail;
+
+/// The key of [`PlanRecord::decisions`] in the details of a spec.
+pub(crate) const PLAN_DECISIONS: &str = "plan_decisions";
+
+/// The configuration key with which the user chooses a version.
+const CONFIG_KEY: &str = "table.plan.version";
+
+/// The version of a spec that stores none, unless its state needs an older one.
+const UNVERSIONED: u32 = 1;
+
+fn version_in(details: &Value) -> Option<u32> {
+    details[PLAN_VERSION].as_u64().map(|version| u32::try_from(version).unwrap_or(u32::MAX))
+}
+
+/// The plan that a job's spec prescribes.
+pub fn plan_record(spec: &JobSpec) -> PlanRecord {
+    let mut record = PlanRecord::of_version(version_in(&spec.details).unwrap_or(UNVERSIONED));
+    record.decisions = serde_json::from_value(spec.details[PLAN_DECISIONS].clone()).unwrap_or_default();
+    record
+}
+
+pub(crate) fn store(spec: &mut JobSpec, record: &PlanRecord) {
+    set_detail(spec, PLAN_VERSION, record.version.into());
+    if !record.decisions.is_empty() {
+        set_detail(spec, PLAN_DECISIONS, json!(record.decisions));
+    } else if let Some(details) = spec.details.as_object_mut() {
+        details.remove(PLAN_DECISIONS);
+    }
+}
+
+/// Stores what the spec's graph was planned with, so that other processes replay the planner's decisions.
+pub(crate) fn store_planned(spec: &mut JobSpec, graph: &JobGraph) {
+    if let Some(info) = graph.plan_info().filter(|_| is_versioned(spec)) {
+        store(spec, &info.record);
+    }
+}
+
+/// Whether the spec stores a version. Those of compiled programs and of early releases do not.
+pub(crate) fn is_versioned(spec: &JobSpec) -> bool {
+    version_in(&spec.details).is_some()
+}
+
+/// Whether a [resolved](Planner::resolve) spec leaves the choice of its version to the cluster.
+pub(crate) fn is_open(spec: &JobSpec) -> bool {
+    is_versioned(spec) && !spec.configuration.contains_key(CONFIG_KEY)
+}
+
+/// The newest version of a process with these details in its znode.
+pub(crate) fn supported_by(details: &Value) -> u32 {
+    version_in(details).unwrap_or(LAST_UNRECORDED_VERSION)
+}
+
+/// Gives a job that is being submitted the newest version that all JobManagers and TaskManagers support.
+pub(crate) fn limit_to_cluster(spec: &mut JobSpec, cluster: &Cluster) -> Result<()> {
+    if is_open(spec) {
+        let members = block_on(cluster.member_details())?;
+        let version = members.iter().map(supported_by).fold(LATEST_VERSION, u32::min);
+        store(spec, &PlanRecord::of_version(version));
+    }
+    Ok(())
+}
+
+/// Gives a spec the plan of its state, unless the user has set another version. Returns whether the spec changed.
+pub(crate) fn inherit(spec: &mut JobSpec, of_state: &PlanRecord) -> bool {
+    let own = plan_record(spec);
+    let changes = own != *of_state && (is_open(spec) || own.version == of_state.version);
+    if changes {
+        store(spec, of_state);
+    }
+    changes
+}
+
+/// As [`inherit`], for a job that is submitted with the checkpoint or savepoint at `path`.
+pub(crate) fn inherit_from_path(planner: &dyn Planner, spec: &mut JobSpec, path: &Path) -> bool {
+    let Some(newest) = version_in(&spec.details) else { return false };
+    let chosen = choose_plan(path, newest, |version| graph_at(planner, spec, version));
+    chosen.is_some_and(|record| inherit(spec, &record))
+}
+
+/// The plan of a running job whose spec stores no version, given its latest checkpoint.
+pub(crate) fn of_unversioned(planner: &dyn Planner, spec: &JobSpec, manifest: &Manifest) -> PlanRecord {
+    choose(manifest, UNVERSIONED, |version| graph_at(planner, spec, version))
+}
+
+fn graph_at(planner: &dyn Planner, spec: &JobSpec, version: u32) -> Option<JobGraph> {
+    let mut trial = spec.clone();
+    store(&mut trial, &PlanRecord::of_version(version));
+    planner.plan(&trial).ok().map(|plan| plan.graph)
+}

@@ -1,0 +1,188 @@
+//! Lets a checkpoint choose the plan of the job that restores it.
+//!
+//! A manifest records its job's plan. For the manifest of an earlier release, each released version is planned
+//! until one fits.
+//!
+//! Invariant: no stateful operator starts empty in the middle of a restored changelog without being reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::inherit::{StateCompatibility, heirs};
+use super::manifest::Manifest;
+use crate::graph::{JobGraph, VertexId};
+use crate::plan::{ChangelogConsumer, LAST_UNRECORDED_VERSION, PlanRecord};
+
+/// The key of the plan in [`Manifest::names`]. Earlier releases ignore it, and retain it when they copy a manifest.
+const KEY: &str = "$plan";
+
+/// The part of a [`PlanInfo`](crate::plan::PlanInfo) that a manifest stores.
+#[derive(Serialize, Deserialize)]
+struct StoredPlan {
+    record: PlanRecord,
+    #[serde(default)]
+    sinks: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    sink_state: BTreeMap<String, String>,
+}
+
+impl StoredPlan {
+    fn of(manifest: &Manifest) -> Option<Self> {
+        serde_json::from_str(manifest.names.get(KEY)?).ok()
+    }
+}
+
+/// The entry of [`Manifest::names`] that records the plan of a graph with SQL operators.
+pub(crate) fn manifest_entry(graph: &JobGraph) -> Option<(String, String)> {
+    let info = graph.plan_info()?.clone();
+    let stored = StoredPlan { record: info.record, sinks: info.sinks, sink_state: info.sink_state };
+    Some((KEY.to_owned(), serde_json::to_string(&stored).ok()?))
+}
+
+/// The plan that a checkpoint was written with, if its manifest records one.
+pub fn recorded(manifest: &Manifest) -> Option<PlanRecord> {
+    StoredPlan::of(manifest).map(|stored| stored.record)
+}
+
+/// The plan with which a job restores a checkpoint. `plan` builds the job's graph at a version, without side effects.
+///
+/// Without a recorded plan, it is the newest released version up to `newest` that loses no state and adds no empty
+/// stateful operator, or else the closest one.
+pub fn choose(manifest: &Manifest, newest: u32, mut plan: impl FnMut(u32) -> Option<JobGraph>) -> PlanRecord {
+    if let Some(record) = recorded(manifest) {
+        return record;
+    }
+
+    let newest = newest.min(LAST_UNRECORDED_VERSION);
+    let mut closest = newest;
+    let mut least_mismatch = (usize::MAX, usize::MAX);
+    for version in (0..=newest).rev() {
+        let Some(graph) = plan(version) else { continue };
+        let fit = StateCompatibility::of(&graph, manifest);
+        let mismatch = (fit.lost.len() + fit.partial.len(), fit.fresh.len());
+        if mismatch < least_mismatch {
+            closest = version;
+            least_mismatch = mismatch;
+        }
+        if mismatch == (0, 0) {
+            break;
+        }
+    }
+    PlanRecord::of_version(closest)
+}
+
+/// The plan of a job that restores only the offsets of its sources: the newest version that adds no more empty
+/// operators to their changelogs than an older one.
+pub(crate) fn choose_for_offsets(newest: u32, mut plan: impl FnMut(u32) -> Option<JobGraph>) -> PlanRecord {
+    let empty_count = |graph: JobGraph| {
+        let sources = graph.vertices.iter().filter(|vertex| vertex.is_source());
+        empty_consumers(&graph, &sources.map(|vertex| &vertex.uid).collect()).len()
+    };
+    let versions = (LAST_UNRECORDED_VERSION..=newest).rev();
+    let best = versions.min_by_key(|version| plan(*version).map_or(usize::MAX, empty_count));
+    PlanRecord::of_version(best.unwrap_or(newest))
+}
+
+/// The uids in a manifest whose state served a sink that the graph no longer has. Dropping it loses nothing.
+pub(super) fn obsolete_state(graph: &JobGraph, manifest: &Manifest) -> BTreeSet<String> {
+    let (Some(info), Some(stored)) = (graph.plan_info(), StoredPlan::of(manifest)) else {
+        return BTreeSet::new();
+    };
+    stored.sink_state.into_iter().filter(|(_, sink)| !info.sinks.contains(sink)).map(|(uid, _)| uid).collect()
+}
+
+/// Describes the operators that would start empty in the middle of a restored changelog.
+#[derive(Debug, Default)]
+pub(crate) struct EmptyOperators {
+    /// The planner added them upstream of a sink or of state that already has rows of the changelog.
+    pub(crate) harmful: Vec<String>,
+    /// The query asks for them, or they serve a new sink.
+    pub(crate) tolerated: Vec<String>,
+}
+
+impl EmptyOperators {
+    pub(crate) fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
+        let mut found = Self::default();
+        let Some(info) = graph.plan_info() else { return found };
+        let heirs = heirs(graph, manifest);
+        let restored = manifest.operators.iter().chain(heirs.values()).collect();
+        let stored = StoredPlan::of(manifest);
+
+        for consumer in empty_consumers(graph, &restored) {
+            let has_rows_downstream = match (info.sink_state.get(consumer.uid), &stored) {
+                (Some(sink), Some(stored)) => stored.sinks.contains(sink),
+                _ => feeds_restored_rows(graph, manifest, &restored, &consumer),
+            };
+            let description = graph.meanings[consumer.uid].what.clone();
+            if has_rows_downstream && info.changelog_consumers[consumer.uid] == ChangelogConsumer::Implicit {
+                found.harmful.push(description);
+            } else {
+                found.tolerated.push(description);
+            }
+        }
+        found
+    }
+}
+
+/// An operator and its position in a graph.
+struct OperatorPosition<'a> {
+    uid: &'a String,
+    vertex: VertexId,
+    index: usize,
+}
+
+/// The changelog consumers without state whose input continues from a `restored` operator.
+fn empty_consumers<'a>(graph: &'a JobGraph, restored: &BTreeSet<&String>) -> Vec<OperatorPosition<'a>> {
+    let Some(info) = graph.plan_info() else { return Vec::new() };
+    let mut found = Vec::new();
+    let mut output_continues: Vec<bool> = Vec::new();
+    for (id, vertex) in graph.vertices.iter().enumerate() {
+        let mut continues = if vertex.is_source() {
+            restored.contains(&vertex.uid)
+        } else {
+            vertex.inputs().iter().any(|edge| output_continues[edge.from])
+        };
+        for (index, uid) in vertex.operators.iter().enumerate() {
+            if !graph.meanings.contains_key(uid) {
+                continue;
+            }
+            if continues && !restored.contains(uid) && info.changelog_consumers.contains_key(uid) {
+                found.push(OperatorPosition { uid, vertex: id, index });
+            }
+            // An empty operator starts a new changelog.
+            continues = restored.contains(uid);
+        }
+        output_continues.push(continues);
+    }
+    found
+}
+
+/// Whether restored state, or a sink that the checkpoint's job wrote to, is downstream of an operator.
+fn feeds_restored_rows(
+    graph: &JobGraph,
+    manifest: &Manifest,
+    restored: &BTreeSet<&String>,
+    from: &OperatorPosition<'_>,
+) -> bool {
+    let old_chain_ends: BTreeSet<&str> =
+        manifest.names.values().filter_map(|task| task.rsplit(" -> ").next()).collect();
+    let mut downstream = BTreeSet::new();
+    for (id, vertex) in graph.vertices.iter().enumerate() {
+        let operators = if id == from.vertex {
+            &vertex.operators[from.index..]
+        } else if vertex.inputs().iter().any(|edge| downstream.contains(&edge.from)) {
+            &vertex.operators[..]
+        } else {
+            continue;
+        };
+        downstream.insert(id);
+
+        let is_old_sink = vertex.is_sink()
+            && vertex.chain.last().is_some_and(|sink| old_chain_ends.contains(sink.name.as_str()));
+        if is_old_sink || operators.iter().any(|uid| restored.contains(uid)) {
+            return true;
+        }
+    }
+    false
+}

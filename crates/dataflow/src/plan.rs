@@ -1,0 +1,83 @@
+//! Describes how the SQL planner built a job graph, so that the same plan can be built again.
+//!
+//! The runtime does not interpret a [`PlanRecord`]. It stores the record in each checkpoint, where a restore
+//! [finds it](crate::checkpoint::plan), and includes it in the graph's fingerprint.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// The newest plan version of this build.
+pub const LATEST_VERSION: u32 = 3;
+
+/// The newest plan version of the releases that neither record a version in checkpoints nor advertise one.
+pub const LAST_UNRECORDED_VERSION: u32 = 2;
+
+/// Everything that determines a plan, apart from the statements and the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PlanRecord {
+    /// Names the set of planner rules.
+    pub version: u32,
+    /// Choices made from inputs that change, such as statistics. The planner replays them instead of choosing again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub decisions: BTreeMap<String, String>,
+}
+
+impl PlanRecord {
+    /// The record of a plan without decisions.
+    pub fn of_version(version: u32) -> Self {
+        Self { version, decisions: BTreeMap::new() }
+    }
+}
+
+impl Default for PlanRecord {
+    fn default() -> Self {
+        Self::of_version(LATEST_VERSION)
+    }
+}
+
+/// Why an operator that has to see a changelog from its beginning is in the plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ChangelogConsumer {
+    /// The query asks for it. It may start empty in a restored job, with a warning.
+    Explicit,
+    /// The planner added it. Without its state, it would drop the deletes of rows that are already downstream.
+    Implicit,
+}
+
+/// The planner's description of a graph.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlanInfo {
+    /// What the graph was planned with.
+    pub record: PlanRecord,
+    /// Describes each feature of the newest version that the plan lacks.
+    pub withheld_features: Vec<String>,
+    /// Says how the plan can lose rows for lack of a feature, in one sentence for each cause.
+    pub loss_causes: BTreeSet<String>,
+    /// The stateful operators that read a changelog, by uid.
+    pub changelog_consumers: BTreeMap<String, ChangelogConsumer>,
+    /// An id of each sink table, which does not depend on the query.
+    pub sinks: BTreeSet<String>,
+    /// The operators whose state only serves one of the sinks: the sink's id, by uid.
+    pub sink_state: BTreeMap<String, String>,
+}
+
+impl PlanInfo {
+    /// The causes and the repair steps, if the plan can lose rows.
+    pub fn loss_warning(&self) -> Option<String> {
+        let first = self.loss_causes.first()?.trim_end_matches('.');
+        let others = match self.loss_causes.len() - 1 {
+            0 => String::new(),
+            count => format!(" (and {count} more, which EXPLAIN lists)"),
+        };
+        Some(format!(
+            "{first}{others}. The job has plan version {}. To repair it, stop the job, empty the sink, and run the \
+             job from the beginning of its input, without a savepoint and without 'table.plan.version'; for a \
+             materialized table, use ALTER MATERIALIZED TABLE … REFRESH",
+            self.record.version
+        ))
+    }
+}

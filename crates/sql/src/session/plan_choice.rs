@@ -1,0 +1,144 @@
+//! Chooses the [plan version](crate::plan::features) of each job that a session plans.
+//!
+//! In order of precedence, it is that of `table.plan.version`, of the cluster's job spec, of the state that the job
+//! restores, of the compiled plan, or else the newest.
+
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::choose_plan;
+use streamkeeper_dataflow::max_parallelism;
+use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanRecord};
+
+use super::{Result, Session};
+use crate::config;
+use crate::error::{ErrorKind, SqlError};
+use crate::plan::features::{Feature, PlanFeatures};
+use crate::plan::sink::SinkPlan;
+
+/// The sources of a session's plan version, apart from the configuration.
+#[derive(Debug, Default)]
+pub(super) struct PlanChoice {
+    /// The plan of a job without state.
+    default: PlanRecord,
+    /// The cluster has made the choice. The savepoint that the job started from may no longer exist.
+    is_fixed: bool,
+    /// Takes the place of `execution.state-recovery.path`.
+    restore_path: Option<PathBuf>,
+    /// The plan that the state has chosen for the current statement.
+    restored: Mutex<Option<PlanRecord>>,
+}
+
+impl PlanChoice {
+    /// The choice of the session that executes a plan file with this record.
+    pub(super) fn for_compiled(&self, compiled: Option<PlanRecord>) -> Result<Self> {
+        let default = match compiled.map(supported).transpose()? {
+            Some(compiled) if compiled.version <= self.default.version => compiled,
+            _ => self.default.clone(),
+        };
+        let restore_path = self.restore_path.clone();
+        Ok(Self { default, is_fixed: self.is_fixed, restore_path, restored: Mutex::default() })
+    }
+
+    /// Discards the choice that was made for the previous statement.
+    pub(super) fn reset(&self) {
+        *self.restored() = None;
+    }
+
+    fn restored(&self) -> MutexGuard<'_, Option<PlanRecord>> {
+        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn supported(record: PlanRecord) -> Result<PlanRecord> {
+    if record.version <= LATEST_VERSION {
+        return Ok(record);
+    }
+    let message = format!(
+        "cannot plan the job: it has plan version {}, and this release supports versions up to {LATEST_VERSION}; \
+         run it with the release that created it",
+        record.version
+    );
+    Err(SqlError::new(ErrorKind::Configuration, message))
+}
+
+impl Session {
+    /// Plans all jobs as the record says, without reading the state that they restore.
+    ///
+    /// # Errors
+    /// If the record is from a later release.
+    #[doc(hidden)]
+    pub fn fix_plan(&mut self, record: PlanRecord) -> Result<()> {
+        self.plan_choice.default = supported(record)?;
+        self.plan_choice.is_fixed = true;
+        Ok(())
+    }
+
+    /// Names the checkpoint or savepoint that the session's jobs restore, if the configuration does not.
+    #[doc(hidden)]
+    pub fn set_restore_path(&mut self, path: Option<PathBuf>) {
+        self.plan_choice.restore_path = path;
+    }
+
+    /// What the current statement is planned with.
+    pub(super) fn plan_record(&self) -> PlanRecord {
+        let chosen = self.plan_choice.restored().clone().unwrap_or_else(|| self.plan_choice.default.clone());
+        match config::explicit_plan_version(&self.config) {
+            Some(version) if version != chosen.version => PlanRecord::of_version(version),
+            _ => chosen,
+        }
+    }
+
+    pub(super) fn features(&self) -> PlanFeatures {
+        PlanFeatures::of_version(self.plan_record().version)
+    }
+
+    /// Lets the state that the job restores, if any, choose the plan of the current statement. `add` binds the
+    /// statement and adds it to a copy of `graph`; it may be called once for each version.
+    pub(super) fn choose_plan<T>(
+        &self,
+        graph: &JobGraph,
+        add: impl Fn(&mut JobGraph) -> Result<T>,
+    ) -> Result<()> {
+        let choice = &self.plan_choice;
+        choice.reset();
+        let path = choice.restore_path.clone().or_else(|| self.config.job().recovery_path);
+        let Some(path) = path.filter(|_| !choice.is_fixed) else { return Ok(()) };
+
+        let chosen = choose_plan(&path, choice.default.version, |version| {
+            *choice.restored() = Some(PlanRecord::of_version(version));
+            let mut trial = graph.clone();
+            add(&mut trial).ok()?;
+            Some(trial)
+        });
+        *choice.restored() = chosen.map(supported).transpose()?;
+        Ok(())
+    }
+
+    /// As [`Self::choose_plan`], for a job that consists of the sinks that `bind` returns.
+    pub(super) fn choose_job_plan(&self, bind: impl Fn() -> Result<Vec<SinkPlan>>) -> Result<()> {
+        let empty = JobGraph::new(max_parallelism::for_planning(&self.config));
+        self.choose_plan(&empty, |graph| self.plan(bind()?, graph))
+    }
+
+    /// Warns if the graph's plan version can lose rows, or lacks corrections of results.
+    pub(super) fn warn_of_old_plan(&self, graph: &JobGraph) {
+        if let Some(warning) = graph.plan_info().and_then(|info| info.loss_warning()) {
+            self.of_tables.add(warning);
+        }
+
+        let features = self.features();
+        let corrections = features.withheld().filter(|feature| feature.is_correction());
+        let corrections: Vec<&str> = corrections.map(Feature::description).collect();
+        if !corrections.is_empty() {
+            self.of_tables.add(format!(
+                "the job has plan version {}, so it keeps the results of an earlier release, without: {}. For the \
+                 corrected results, set '{}' to {LATEST_VERSION} and use --allow-non-restored-state",
+                features.version(),
+                corrections.join("; "),
+                config::PLAN_VERSION
+            ));
+        }
+    }
+}
