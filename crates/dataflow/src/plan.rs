@@ -43,7 +43,7 @@ impl Default for PlanRecord {
 pub enum ChangelogConsumer {
     /// The query asks for it. It may start empty in a restored job, with a warning.
     Explicit,
-    /// The planner added it. Without its state, it would drop the deletes of rows that are already downstream.
+    /// The planner added it. Without its state, it cannot match the retractions of rows that are downstream.
     Implicit,
 }
 

@@ -525,7 +525,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
     let empty = EmptyOperators::of(graph, manifest);
     if !empty.harmful.is_empty() {
         reasons.push(format!(
-            "it holds no state for these operators, which would drop the deletes of earlier rows: {}",
+            "it holds no state for these operators, which could not match the retractions of earlier rows: {}",
             empty.harmful.join("; ")
         ));
     }
