@@ -283,3 +283,23 @@ def test_200_idle_tables_use_under_a_tenth_of_a_core(binary: str, directory: str
         assert cpu_seconds() - before < 3
     finally:
         db.host.stop_all()
+
+
+def test_view_shows_only_valid_results_and_fails_on_an_error_that_remains(db: Client) -> None:
+    db.source("parts", "id INT", [{"id": 1}, {"id": 2}])
+    db.source("weights", "id INT, n INT", [{"id": 1, "n": 1}, {"id": 2, "n": 3}])
+    db.sql("CREATE MATERIALIZED VIEW ratios AS SELECT id, 60 / sum(n) / (SELECT count(*) FROM parts) AS r FROM weights GROUP BY id")
+    query = "SELECT r FROM ratios ORDER BY id"
+    db.becomes(query, [(30,), (10,)])
+
+    db.add("weights", [{"id": 1, "n": -1}])
+    time.sleep(1.5)  # Longer than the checkpoint interval.
+    assert db.sql(query) == [(30,), (10,)]
+    db.add("weights", [{"id": 1, "n": 2}])
+    db.becomes(query, [(15,), (10,)])
+
+    db.add("weights", [{"id": 2, "n": -3}])
+    db.await_state("ratios", "STALE")
+    assert db.sql(query) == [(15,), (10,)]
+    assert "division by zero" in " ".join(db.notices)
+    db.sql("DROP MATERIALIZED VIEW ratios")

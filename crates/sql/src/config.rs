@@ -21,6 +21,7 @@ use crate::zone::Zone;
 pub const RESULT_MODE: &str = "sql-client.execution.result-mode";
 /// STREAMING, BATCH or AUTOMATIC.
 pub const RUNTIME_MODE: &str = "execution.runtime-mode";
+const DEFERRED_ERRORS_TIMEOUT: &str = "table.exec.deferred-errors.timeout";
 const MINI_BATCH: &str = "table.exec.mini-batch.enabled";
 const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
@@ -207,6 +208,12 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(FORCE_RECOMPILE, Kind::Boolean, "false", "COMPILE PLAN overwrites an existing file"),
     setting(
+        DEFERRED_ERRORS_TIMEOUT,
+        Kind::Duration,
+        "5 s",
+        "how long a [failed row](deferred-errors.md) of updating input may wait for its retraction; 0: the job fails at once",
+    ),
+    setting(
         RUNTIME_MODE,
         Kind::OneOf(&["streaming", "batch", "automatic"]),
         "streaming",
@@ -329,6 +336,11 @@ pub fn time_zone(config: &Config) -> Zone {
 /// `execution.runtime-mode` is BATCH: a result is given when all of its input is there.
 pub fn is_batch(config: &Config) -> bool {
     config.get(RUNTIME_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("batch"))
+}
+
+/// `table.exec.deferred-errors.timeout`.
+pub(crate) fn deferred_errors_timeout(config: &Config) -> Duration {
+    config.duration(DEFERRED_ERRORS_TIMEOUT)
 }
 
 /// `table.exec.mini-batch.enabled`.

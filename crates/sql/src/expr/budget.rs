@@ -200,6 +200,11 @@ pub(super) fn pin() {
     BUDGET.with_borrow_mut(|budget| budget.may_split = false);
 }
 
+/// Whether the current evaluation has exceeded its budget or was cancelled.
+pub(crate) fn has_stopped() -> bool {
+    BUDGET.with_borrow(|budget| budget.stop.is_some())
+}
+
 /// Evaluates expressions on slices of batches that fit the budget. It remembers the slice length, so that
 /// only the first oversized batch is evaluated twice.
 #[derive(Debug)]

@@ -18,6 +18,7 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::deferred_errors::{DeferredErrors, ErrorMonitor, ErrorTimeout};
 use crate::udf::TaskWorkers;
 
 /// What an operator retains between two calls.
@@ -49,6 +50,12 @@ pub(crate) struct TtlOptions {
 
 /// An operator that the planner can put into a job.
 pub(crate) trait SqlOperator: Operator<RecordBatch, RecordBatch> {
+    /// Allows the operator to record the errors of rows in `errors` instead of failing. Called before it is
+    /// opened. An operator that wraps another one forwards it.
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        let _ = errors;
+    }
+
     /// What the operator retains now. Called after every batch, so it must be cheap.
     fn footprint(&self) -> Footprint<'_>;
 
@@ -58,7 +65,7 @@ pub(crate) trait SqlOperator: Operator<RecordBatch, RecordBatch> {
     }
 }
 
-/// Runs an operator, and charges its [`Footprint`].
+/// Runs an operator, charges its [`Footprint`], and monitors its deferred errors.
 pub(crate) struct AccountedOperator {
     inner: Box<dyn SqlOperator>,
     name: String,
@@ -67,6 +74,8 @@ pub(crate) struct AccountedOperator {
     resident: Option<MemoryShare>,
     /// Keeps the task's UDF instances open.
     udf_workers: Option<Rc<TaskWorkers>>,
+    error_timeout: Option<ErrorTimeout>,
+    error_monitor: Option<ErrorMonitor>,
 }
 
 /// The output of a stateless operator outside of `on_batch`. It has the operator's name.
@@ -87,7 +96,24 @@ fn not_stateless(name: &str) -> OperatorError {
 
 impl AccountedOperator {
     pub(crate) fn new(inner: Box<dyn SqlOperator>) -> Self {
-        Self { inner, name: String::new(), memory: None, resident: None, udf_workers: None }
+        Self {
+            inner,
+            name: String::new(),
+            memory: None,
+            resident: None,
+            udf_workers: None,
+            error_timeout: None,
+            error_monitor: None,
+        }
+    }
+
+    /// Sets how long the operator may defer an error. With `None`, it fails at once.
+    pub(crate) fn with_error_timeout(self, error_timeout: Option<ErrorTimeout>) -> Self {
+        Self { error_timeout, ..self }
+    }
+
+    fn next_error_check(&self) -> Option<Timestamp> {
+        self.error_monitor.as_ref()?.next_check()
     }
 
     fn is_stateless(&self) -> bool {
@@ -136,6 +162,10 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         self.name.clone_from(&context.name);
         self.memory = Some(Arc::clone(&context.memory));
         self.udf_workers.replace(TaskWorkers::enter(context));
+        if let Some(timeout) = self.error_timeout {
+            let monitor = self.error_monitor.insert(ErrorMonitor::new(timeout, context));
+            self.inner.defer_errors(monitor.errors().clone());
+        }
         self.inner.open(context)?;
         self.charge()
     }
@@ -147,6 +177,9 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.inner.on_batch(input, batch, out)?;
+        if let Some(monitor) = &mut self.error_monitor {
+            monitor.schedule();
+        }
         self.charge()
     }
 
@@ -183,7 +216,7 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.inner.next_processing_time()
+        self.inner.next_processing_time().into_iter().chain(self.next_error_check()).min()
     }
 
     fn on_processing_time(
@@ -191,11 +224,18 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
         now_ms: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if let Some(monitor) = &mut self.error_monitor {
+            monitor.on_processing_time(now_ms)?;
+            if self.inner.next_processing_time().is_none_or(|due| due > now_ms) {
+                return Ok(());
+            }
+        }
         self.release(out, |inner, out| inner.on_processing_time(now_ms, out))
     }
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.flush(out))
+        self.release(out, |inner, out| inner.flush(out))?;
+        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_barrier)
     }
 
     fn before_stop(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -204,6 +244,11 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         self.inner.builds_on(checkpoint);
+    }
+
+    fn declines_checkpoint(&self) -> bool {
+        self.inner.declines_checkpoint()
+            || self.error_monitor.as_ref().is_some_and(|monitor| !monitor.errors().is_empty())
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
@@ -242,7 +287,8 @@ impl Operator<RecordBatch, RecordBatch> for AccountedOperator {
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.release(out, |inner, out| inner.finish(out))
+        self.release(out, |inner, out| inner.finish(out))?;
+        self.error_monitor.as_ref().map_or(Ok(()), ErrorMonitor::on_end)
     }
 }
 

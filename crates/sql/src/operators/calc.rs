@@ -4,6 +4,8 @@
 //! input where possible. The live configuration is constant between barriers, and CURRENT_WATERMARK between
 //! watermarks. A batch whose results would be too large is evaluated and emitted in slices.
 
+mod failed_rows;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -16,8 +18,10 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
+pub(crate) use self::failed_rows::FailedRowMatch;
 use super::ROW_KIND;
 use super::account::{Footprint, SqlOperator};
+use super::deferred_errors::DeferredErrors;
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
 use crate::expr::live_config::{bind_config, missing};
@@ -38,6 +42,8 @@ pub struct Calc {
     watermark: Timestamp,
     reads_watermark: bool,
     slicer: Slicer,
+    failed_row_match: Option<FailedRowMatch>,
+    errors: Option<DeferredErrors>,
     /// The warnings for the current configuration. Only the first subtask reports them.
     warnings: Option<BTreeSet<String>>,
 }
@@ -63,8 +69,15 @@ impl Calc {
             watermark: MIN_WATERMARK,
             reads_watermark,
             slicer: Slicer::default(),
+            failed_row_match: None,
+            errors: None,
             warnings: None,
         }
+    }
+
+    /// Sets how failed rows are cancelled. With `None`, no error is deferred.
+    pub(crate) fn with_failed_row_match(self, failed_row_match: Option<FailedRowMatch>) -> Self {
+        Self { failed_row_match, ..self }
     }
 
     /// What its batches look like.
@@ -147,6 +160,10 @@ impl Calc {
 }
 
 impl SqlOperator for Calc {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.errors = Some(errors);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         Footprint::Stateless
     }
@@ -182,6 +199,9 @@ impl Operator<RecordBatch, RecordBatch> for Calc {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if let (Some(matching), Some(errors)) = (&self.failed_row_match, &self.errors) {
+            return self.process_deferring(&batch, matching, errors, out);
+        }
         let emit = |_: &RecordBatch, rows: Option<RecordBatch>| rows.map_or(Ok(()), |rows| out.emit(rows));
         self.slicer.for_each(&batch, |slice| self.compute(slice), emit)
     }

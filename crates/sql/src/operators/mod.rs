@@ -15,6 +15,7 @@ mod change_buffer;
 pub(crate) mod changelog_functions;
 mod changelog_sort;
 pub mod conflict;
+pub(crate) mod deferred_errors;
 pub(crate) mod exact_retractions;
 mod external_sort;
 pub mod first_rows;

@@ -22,6 +22,8 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::{changelog_schema, failed, missing_row_kind};
+use super::deferred_errors::{DeferredErrors, first_row_kind, isolate};
+use super::keys::key_columns;
 use crate::batch_size::{self, row_bytes, widest_row};
 use crate::expr::budget::Slicer;
 use crate::gather::{NO_ROW, take_rows};
@@ -36,6 +38,9 @@ pub struct Unnest {
     spec: UnnestSpec,
     schema: SchemaRef,
     slicer: Slicer,
+    /// See [`Unnest::with_failed_row_columns`].
+    failed_row_columns: Option<Vec<usize>>,
+    errors: Option<DeferredErrors>,
     /// The table function that computes the collection, if it has a `finish` method.
     finishing: Option<Arc<UserFunction>>,
     /// The last input row, until that function has finished.
@@ -70,12 +75,25 @@ impl Unnest {
     /// An UNNEST of one expression.
     pub fn new(spec: UnnestSpec) -> Self {
         let schema = changelog_schema(&spec.output, spec.changelog);
-        Self { spec, schema, slicer: Slicer::default(), finishing: None, last_row: None }
+        Self {
+            spec,
+            schema,
+            slicer: Slicer::default(),
+            failed_row_columns: None,
+            errors: None,
+            finishing: None,
+            last_row: None,
+        }
     }
 
     /// Names the table function that computes the collection, if there is one.
     pub(crate) fn with_function(self, function: Option<Arc<UserFunction>>) -> Self {
         Self { finishing: function.filter(|function| function.evaluation.finisher().is_some()), ..self }
+    }
+
+    /// Sets the columns by which a retraction cancels a failed row. With `None`, no error is deferred.
+    pub(crate) fn with_failed_row_columns(self, failed_row_columns: Option<Vec<usize>>) -> Self {
+        Self { failed_row_columns, ..self }
     }
 
     fn finish_function(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
@@ -219,6 +237,10 @@ impl Collections {
 }
 
 impl SqlOperator for Unnest {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.errors = Some(errors);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         match &self.finishing {
             None => Footprint::Stateless,
@@ -240,6 +262,15 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if let (Some(columns), Some(errors)) = (&self.failed_row_columns, &self.errors) {
+            return isolate(&self.slicer, &batch, &|slice| self.collections(slice), &mut |slice, result| {
+                match result {
+                    Ok(collections) => self.expand(slice, &collections, out),
+                    Err(error) => errors.record(&key_columns(slice, columns)?, first_row_kind(slice)?, error),
+                }
+            });
+        }
+
         let expand = |slice: &RecordBatch, collections| self.expand(slice, &collections, out);
         self.slicer.for_each(&batch, |slice| self.collections(slice), expand)?;
         if let (Some(_), Some(last)) = (&self.finishing, batch.num_rows().checked_sub(1)) {

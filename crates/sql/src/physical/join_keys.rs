@@ -5,6 +5,7 @@
 use streamkeeper_types::schema::Field;
 
 use super::Builder;
+use super::deferred_errors::match_by_retraction;
 use super::digest::{digest, expressions};
 use super::node::BatchNode;
 use super::rank_limit::integer_column;
@@ -12,6 +13,7 @@ use super::stream::Stream;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::calc::Calc;
+use crate::operators::deferred_errors::ErrorTimeout;
 use crate::operators::join::StoredKeys;
 use crate::operators::project::Project;
 use crate::plan::changelog::is_changelog;
@@ -27,12 +29,19 @@ pub(super) struct KeyedJoin {
     computed: [Vec<ScalarExpr>; 2],
     /// The columns of the operator's output that the plan has.
     visible: Vec<usize>,
+    /// How long an error in a computed key may be deferred.
+    error_timeout: Option<ErrorTimeout>,
 }
 
 impl KeyedJoin {
     /// A join whose keys are all columns of its inputs.
     pub(super) fn by_columns(spec: JoinSpec) -> Self {
-        Self { visible: (0..spec.output.len()).collect(), computed: Default::default(), spec }
+        Self {
+            visible: (0..spec.output.len()).collect(),
+            computed: Default::default(),
+            error_timeout: None,
+            spec,
+        }
     }
 }
 
@@ -74,7 +83,12 @@ impl Builder<'_> {
             output.extend_from_slice(&right[inputs[1].schema.len()..]);
         }
         let spec = JoinSpec { kind, left, right, left_keys, right_keys, condition, output };
-        Ok(KeyedJoin { spec, computed, visible: (0..plan.schema.len()).map(shifted).collect() })
+        Ok(KeyedJoin {
+            spec,
+            computed,
+            error_timeout: self.error_timeout(plan),
+            visible: (0..plan.schema.len()).map(shifted).collect(),
+        })
     }
 
     /// The projection that appends the computed keys of one side, if it has any.
@@ -110,7 +124,11 @@ impl Builder<'_> {
         let uid = self.uid("JoinKeys", &expressions(&join.computed[side]), &[&stream.uid]);
         let keys: Vec<String> = join.computed[side].iter().map(ToString::to_string).collect();
         self.graph.descriptions.insert(uid.clone(), format!("Calc(select=[*, {}])", keys.join(", ")));
-        Ok(self.chain(stream, BatchNode::new(uid, "Calc", move || Box::new(Calc::new(spec.clone())))))
+
+        let matching = spec.changelog.then(|| match_by_retraction(join.computed[side].iter()));
+        let calc = move || Calc::new(spec.clone()).with_failed_row_match(matching.clone());
+        let timeout = join.error_timeout.filter(|_| need_before);
+        Ok(self.chain(stream, BatchNode::deferring_errors(uid, "Calc", timeout, move || Box::new(calc()))))
     }
 
     /// Removes the computed keys from the output of the join `plan`.

@@ -6,6 +6,7 @@
 //! job are computed once, so each table is read once.
 
 mod coalesce;
+mod deferred_errors;
 mod delivery;
 mod digest;
 pub(crate) mod distribution;
@@ -106,6 +107,8 @@ pub(crate) struct PhysicalConfig {
     pub(crate) duplicate_cdc_events: bool,
     /// `table.exec.mini-batch.enabled`.
     pub(crate) mini_batch: bool,
+    /// `table.exec.deferred-errors.timeout`.
+    pub(crate) deferred_errors_timeout: Duration,
     /// Early or late firing is enabled, which only some windows support.
     pub(crate) fires_early_or_late: bool,
     /// What relative paths of tables are relative to.
@@ -209,6 +212,8 @@ pub(crate) fn plan_sinks(
     let late_rows = event_time.values().any(|used_for| *used_for != EventTimeUse::None);
     let mut builder = Builder::new(graph, config, ctx, uses, event_time);
     builder.amplified_aggregations = coalesce::amplified_aggregations(sinks.iter().map(|sink| &sink.plan));
+    builder.visible_history =
+        deferred_errors::nodes_with_visible_history(sinks.iter().map(|sink| &sink.plan));
     // A sink may commit partitions by their time.
     let commits = |sink: &SinkPlan| {
         sink.table
@@ -300,6 +305,7 @@ pub(crate) fn plan_query(
     share::widen_scans(&mut [&mut plan]);
     let event_time = event_time::uses([&plan], EventTimeUse::UNKNOWN);
     let mut builder = Builder::new(graph, config, ctx, share::count_uses([&plan]), event_time);
+    builder.visible_history = deferred_errors::nodes_with_visible_history([&plan]);
     builder.waits = event_time::waits(&plan);
     builder.join_consumers.add(&plan, true);
     let stream = builder.build(&plan, true)?;
@@ -389,6 +395,8 @@ pub(crate) struct Builder<'a> {
     listed: Vec<pushdown::InListPredicate>,
     /// How many of its rows are needed at most.
     limit: Option<u64>,
+    /// See [`deferred_errors::nodes_with_visible_history`].
+    visible_history: BTreeSet<String>,
     /// The limit on the rank of the operator that is planned next, which takes it.
     rank_limit: Option<rank_limit::RankLimit>,
     /// See [`coalesce::amplified_aggregations`].
@@ -426,6 +434,7 @@ impl<'a> Builder<'a> {
             wanted: Vec::new(),
             listed: Vec::new(),
             limit: None,
+            visible_history: BTreeSet::new(),
             rank_limit: None,
             amplified_aggregations: BTreeSet::new(),
         }

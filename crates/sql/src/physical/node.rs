@@ -11,6 +11,7 @@ use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::{self, Sink};
 
 use crate::operators::account::{AccountedOperator, SqlOperator};
+use crate::operators::deferred_errors::ErrorTimeout;
 
 /// An operator that can be added to a chain.
 pub(crate) struct BatchNode(OperatorNode<RecordBatch, RecordBatch>);
@@ -22,7 +23,18 @@ impl BatchNode {
         name: impl Into<String>,
         make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
     ) -> Self {
-        Self(OperatorNode::new(uid, name, Arc::new(move || Box::new(AccountedOperator::new(make())))))
+        Self::deferring_errors(uid, name, None, make)
+    }
+
+    /// A SQL operator that may defer the errors of rows for `timeout`.
+    pub(super) fn deferring_errors(
+        uid: String,
+        name: impl Into<String>,
+        timeout: Option<ErrorTimeout>,
+        make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
+    ) -> Self {
+        let accounted = move || AccountedOperator::new(make()).with_error_timeout(timeout);
+        Self(OperatorNode::new(uid, name, Arc::new(move || Box::new(accounted()))))
     }
 
     /// A connector's sink, which has to bound its own buffers.

@@ -66,7 +66,7 @@ impl Builder<'_> {
                 self.rank_limit = rank_limit.filter(|_| self.is_used_once(&digest(input)));
                 let stream = self.build(input, need_before)?;
                 (self.wanted, self.listed, self.rank_limit) = Default::default();
-                self.calc(plan, input, stream, filter.clone(), projection)
+                self.calc(plan, input, stream, filter.clone(), projection, need_before)
             }
             Node::WindowTvf { input, time, window, keys } => {
                 if let WindowKind::Session { .. } = window.kind {
@@ -189,6 +189,7 @@ impl Builder<'_> {
         mut stream: Stream,
         mut filter: Option<ScalarExpr>,
         projection: &[ScalarExpr],
+        has_before: bool,
     ) -> Result<Stream, SqlError> {
         let expressions = || projection.iter().chain(&filter);
         let reads: BTreeSet<String> = expressions().flat_map(documents).collect();
@@ -203,6 +204,7 @@ impl Builder<'_> {
             stream = self.pin_config((plan, input), stream, keys, projection.iter_mut().chain(&mut filter));
             (is_live, as_is) = (false, false);
         }
+        let matching = self.failed_row_match(input, filter.as_ref(), &projection, has_before)?;
         let (projection, output) = ((!as_is).then_some(projection), fields(&plan.schema));
         let mut spec = CalcSpec { live: None, filter: None, projection: None, output, changelog: changes };
         let program = if is_live {
@@ -212,7 +214,11 @@ impl Builder<'_> {
             FilteredProjection::compile(filter.as_ref(), projection.as_deref(), self.ctx)
                 .map_err(|error| SqlError::new(ErrorKind::Validation, error.to_string()))?
         };
-        let calc = move || -> BoxedOperator { Box::new(Calc::with_program(spec.clone(), program.clone())) };
+        let calc = move || -> BoxedOperator {
+            Box::new(
+                Calc::with_program(spec.clone(), program.clone()).with_failed_row_match(matching.clone()),
+            )
+        };
         let node = self.node(plan, "Calc", calc);
         Ok(self.chain(stream, node))
     }
@@ -227,7 +233,12 @@ impl Builder<'_> {
         self.merging.note(kind, &uid);
         self.declare_operator(&uid, plan, kind);
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
-        BatchNode::new(uid, kind, self.config.with_ttl_options(plan, make))
+        BatchNode::deferring_errors(
+            uid,
+            kind,
+            self.error_timeout(plan),
+            self.config.with_ttl_options(plan, make),
+        )
     }
 
     pub(super) fn window_zone(&self, window: Option<Window>) -> Option<String> {

@@ -123,8 +123,13 @@ impl Builder<'_> {
             ScalarExpr::User { function, .. } => Some(function.clone()),
             _ => None,
         };
+        let failed_row_columns = (need_before && function.is_none()).then(|| collection.columns());
         let node = self.node(plan, "Correlate", move || {
-            Box::new(Unnest::new(spec.clone()).with_function(function.clone()))
+            Box::new(
+                Unnest::new(spec.clone())
+                    .with_function(function.clone())
+                    .with_failed_row_columns(failed_row_columns.clone()),
+            )
         });
         Ok(self.chain(stream, node))
     }

@@ -658,6 +658,7 @@ impl Session {
             watermark_interval: config::watermark_interval(&self.config),
             sinks: config::sink_settings(&self.config),
             duplicate_cdc_events: config::has_duplicate_cdc_events(&self.config),
+            deferred_errors_timeout: config::deferred_errors_timeout(&self.config),
             mini_batch: config::is_mini_batch(&self.config),
             fires_early_or_late: config::query_settings(&self.config, self.features()).emit.is_enabled(),
             base_dir: self.base_dir.clone(),

@@ -8,6 +8,7 @@ mod calc_unnest;
 mod catalog;
 mod catalogs;
 mod complexity;
+mod deferred_errors;
 mod expanding_queries;
 mod fast_paths;
 mod files;

@@ -113,6 +113,18 @@ pub(crate) trait Accumulator: Send {
     /// The results of some groups.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
+    /// Makes a group without a valid result evaluate to a provisional one, since the caller checks
+    /// [`Accumulator::error`]. Returns whether there can be such groups.
+    fn defer_errors(&mut self) -> bool {
+        false
+    }
+
+    /// Why a group has no valid result.
+    fn error(&self, group: u32) -> Option<OperatorError> {
+        let _ = group;
+        None
+    }
+
     /// How large a result can get.
     fn result_size(&self) -> ResultSize {
         ResultSize::Fixed
@@ -452,6 +464,20 @@ impl Aggregates {
     /// The results of some groups, a column per call.
     pub(crate) fn evaluate(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         self.calls.iter().map(|call| call.accumulator.evaluate(groups)).collect()
+    }
+
+    /// See [`Accumulator::defer_errors`].
+    pub(crate) fn defer_errors(&mut self) -> bool {
+        let mut can_fail = false;
+        for call in &mut self.calls {
+            can_fail |= call.accumulator.defer_errors();
+        }
+        can_fail
+    }
+
+    /// Why a group has no valid result.
+    pub(crate) fn error(&self, group: u32) -> Option<OperatorError> {
+        self.calls.iter().find_map(|call| call.accumulator.error(group))
     }
 
     /// The state of some groups.

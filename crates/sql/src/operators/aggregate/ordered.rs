@@ -154,6 +154,7 @@ pub(super) struct OrderedAccumulator {
     heap: usize,
     pick: OrderedResult,
     separator: String,
+    defers_errors: bool,
 }
 
 /// The results of an [`OrderedAccumulator`] for a sequence of groups.
@@ -168,7 +169,7 @@ struct OrderedResults {
 impl OrderedAccumulator {
     pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
         let codec = ValueCodec::new(argument)?;
-        Ok(Self { codec, groups: Vec::new(), heap: 0, pick, separator: ",".into() })
+        Ok(Self { codec, groups: Vec::new(), heap: 0, pick, separator: ",".into(), defers_errors: false })
     }
 
     /// Adds (step 1) or retracts (step -1) each row, and calls `after` with its group.
@@ -212,9 +213,13 @@ impl OrderedAccumulator {
         list.value_bytes() + list.len() * self.separator.len()
     }
 
+    fn has_too_many_rows(&self, group: u32) -> bool {
+        matches!(self.pick, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1
+    }
+
     /// Appends the current result of a group.
     fn write(&self, group: u32, results: &mut OrderedResults) -> OperatorResult<()> {
-        if matches!(self.pick, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1 {
+        if !self.defers_errors && self.has_too_many_rows(group) {
             return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
         }
         if self.result_size() != ResultSize::AllValues {
@@ -230,7 +235,7 @@ impl OrderedAccumulator {
             }
             OrderedResult::JsonArray => out.push_with(bytes, |out| join(list.iter(), ["[", ",", "]"], out)),
             OrderedResult::JsonObject => {
-                let entries = in_order_of_keys(list.iter())?;
+                let entries = in_order_of_keys(list.iter(), self.defers_errors)?;
                 out.push_with(bytes, |out| join(entries.into_iter(), ["{", ",", "}"], out))
             }
             _ if list.len() == 0 => out.push(None),
@@ -299,6 +304,18 @@ impl Accumulator for OrderedAccumulator {
         self.finish(results)
     }
 
+    fn defer_errors(&mut self) -> bool {
+        self.defers_errors = true;
+        matches!(self.pick, OrderedResult::Only { .. } | OrderedResult::JsonObject)
+    }
+
+    fn error(&self, group: u32) -> Option<OperatorError> {
+        if self.pick == OrderedResult::JsonObject {
+            return in_order_of_keys(self.groups[group as usize].iter(), false).err();
+        }
+        self.has_too_many_rows(group).then(|| OperatorError::fatal(MORE_THAN_ONE_ROW))
+    }
+
     fn result_size(&self) -> ResultSize {
         match self.pick {
             OrderedResult::First | OrderedResult::Last | OrderedResult::Only { .. } => {
@@ -356,8 +373,11 @@ fn join<'a>(
     out.extend_from_slice(suffix.as_bytes());
 }
 
-/// Orders texts `"key":value` by their keys, of which none may come twice.
-fn in_order_of_keys<'a>(entries: impl Iterator<Item = &'a [u8]>) -> OperatorResult<Vec<&'a [u8]>> {
+/// Orders texts `"key":value` by their keys. A duplicate key is dropped, or else an error.
+fn in_order_of_keys<'a>(
+    entries: impl Iterator<Item = &'a [u8]>,
+    drops_duplicates: bool,
+) -> OperatorResult<Vec<&'a [u8]>> {
     let key = |entry: &[u8]| serde_json::Deserializer::from_slice(entry).into_iter::<String>().next();
     let mut keys = Vec::new();
     for entry in entries {
@@ -367,6 +387,9 @@ fn in_order_of_keys<'a>(entries: impl Iterator<Item = &'a [u8]>) -> OperatorResu
         }
     }
     keys.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
+    if drops_duplicates {
+        keys.dedup_by(|a, b| a.0 == b.0);
+    }
     if let Some(twice) = keys.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         return Err(OperatorError::fatal(format!(
             "duplicate key '{}' in JSON_OBJECTAGG; keys must be unique within a group",

@@ -22,8 +22,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::ROW_KIND;
-use super::aggregate::{Aggregates, Layout, RunningResults, has_expiring_values, keep_equal};
+use super::aggregate::{
+    Aggregates, Layout, RunningResults, distinct_groups, has_expiring_values, keep_equal,
+};
 use super::calc::changelog_schema;
+use super::deferred_errors::DeferredErrors;
 use super::group_rows::{GroupChange, GroupRows, GroupSlots};
 use super::join::{key_types, no_keys};
 use super::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
@@ -54,6 +57,8 @@ pub struct GroupAggregateState {
     write_clock: Option<Arc<dyn Clock>>,
     /// The number of retractions for absent groups, until they are reported.
     unmatched_retractions: u64,
+    /// Set if the errors of groups are deferred, and a function can have any.
+    errors: Option<DeferredErrors>,
 }
 
 impl GroupAggregate {
@@ -98,6 +103,7 @@ impl GroupAggregateState {
             rows: GroupRows::new(spec.input_changelog),
             write_clock: None,
             unmatched_retractions: 0,
+            errors: None,
             spec,
         }
     }
@@ -316,6 +322,17 @@ impl GroupAggregateState {
         Ok(())
     }
 
+    /// Updates the deferred errors of the groups that a batch has changed.
+    fn record_errors(&self, ids: &[u32]) -> OperatorResult<()> {
+        let Some(errors) = &self.errors else { return Ok(()) };
+        let (groups, _) = distinct_groups(ids, self.table.capacity());
+        let error_of = |group: &u32| self.aggregates.error(*group).filter(|_| self.has_rows(*group));
+        if errors.is_empty() && groups.iter().all(|group| error_of(group).is_none()) {
+            return Ok(());
+        }
+        errors.replace(&self.table.key_columns(&groups)?, groups.iter().map(error_of))
+    }
+
     /// Forgets the groups without rows.
     fn forget_empty(&mut self, ids: &[u32]) {
         let mut gone = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
@@ -371,11 +388,18 @@ impl KeyedLogic for GroupAggregateState {
         self.table = GroupTable::new(&key_types(&self.spec.input, &self.spec.keys))?;
         self.aggregates = self.empty_aggregates()?;
         self.rows = GroupRows::new(self.spec.input_changelog);
+        if self.errors.is_some() && !self.aggregates.defer_errors() {
+            self.errors = None;
+        }
         Ok(())
     }
 
     fn table(&self) -> &GroupTable {
         &self.table
+    }
+
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.errors = Some(errors);
     }
 
     fn table_mut(&mut self) -> &mut GroupTable {
@@ -469,6 +493,7 @@ impl KeyedLogic for GroupAggregateState {
             let ids = self.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows())?;
             used.touch(0, &ids);
             self.process_mini_batch(&batch, &ids, out)?;
+            self.record_errors(&ids)?;
             self.forget_empty(&ids);
             return Ok(());
         }
@@ -493,6 +518,7 @@ impl KeyedLogic for GroupAggregateState {
         self.aggregates.grow(slots.spare.end as usize);
         self.process(&batch, &slots.of_rows, Some(&retract), out)?;
         self.release_spare_slots(&slots)?;
+        self.record_errors(&ids)?;
         self.forget_empty(&ids);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
+    Array, ArrayBuilder, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
 };
 use arrow::datatypes::{DataType as ArrowType, SchemaRef};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
@@ -17,6 +17,7 @@ use crate::expr::budget::Slicer;
 use crate::expr::subset::batch_of;
 pub(crate) use crate::gather::take_rows;
 use crate::operators::calc::{Selection, changelog_schema, select};
+use crate::operators::deferred_errors::{DeferredErrors, isolate};
 use crate::operators::keys::GroupTable;
 use crate::plan::spec::JoinSpec;
 
@@ -83,6 +84,45 @@ impl JoinOutputBuilder {
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));
         };
+
+        let mut accepted = BooleanBuilder::with_capacity(rows);
+        let append = |slice: &RecordBatch, selection| {
+            append_selection(&mut accepted, selection, slice.num_rows());
+            Ok(())
+        };
+        self.slicer.for_each(&self.condition_input(sides)?, |slice| select(condition, slice), append)?;
+        Ok(accepted.finish())
+    }
+
+    /// Like [`Self::accepted`], but rejects a pair whose condition fails, and records its error. `kind_of`
+    /// returns the row kind of the change that a pair belongs to.
+    pub(super) fn accepted_deferring(
+        &self,
+        sides: [(RowSource<'_>, &[u32]); 2],
+        errors: &DeferredErrors,
+        kind_of: impl Fn(usize) -> i8,
+    ) -> OperatorResult<BooleanArray> {
+        let Some(condition) = &self.condition else { return self.accepted(sides) };
+        let pairs = self.condition_input(sides)?;
+        interrupt::check()?;
+        crate::work::count(pairs.num_rows());
+
+        let mut accepted = BooleanBuilder::with_capacity(pairs.num_rows());
+        isolate(&self.slicer, &pairs, &|slice| select(condition, slice), &mut |slice, result| {
+            match result {
+                Ok(selection) => append_selection(&mut accepted, selection, slice.num_rows()),
+                Err(error) => {
+                    errors.record(slice.columns(), kind_of(accepted.len()), error)?;
+                    accepted.append_value(false);
+                }
+            }
+            Ok(())
+        })?;
+        Ok(accepted.finish())
+    }
+
+    /// The columns that the condition reads, with a row for each pair.
+    fn condition_input(&self, sides: [(RowSource<'_>, &[u32]); 2]) -> OperatorResult<RecordBatch> {
         let mut columns = Vec::new();
         for (side, (source, indices)) in sides.into_iter().enumerate() {
             let read = &self.condition_columns[side];
@@ -91,18 +131,7 @@ impl JoinOutputBuilder {
                 columns.push(Some(column));
             }
         }
-        let pairs = batch_of(columns, rows)?;
-        let mut accepted = BooleanBuilder::with_capacity(rows);
-        let append = |slice: &RecordBatch, selection| {
-            match selection {
-                Selection::All => accepted.append_n(slice.num_rows(), true),
-                Selection::None => accepted.append_n(slice.num_rows(), false),
-                Selection::Some(mask) => accepted.append_array(&mask),
-            }
-            Ok(())
-        };
-        self.slicer.for_each(&pairs, |slice| select(condition, slice), append)?;
-        Ok(accepted.finish())
+        Ok(batch_of(columns, sides[0].1.len())?)
     }
 
     /// An output batch. `right` is empty for semi and anti joins.
@@ -120,6 +149,14 @@ impl JoinOutputBuilder {
         }
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         Ok(RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?)
+    }
+}
+
+fn append_selection(mask: &mut BooleanBuilder, selection: Selection, row_count: usize) {
+    match selection {
+        Selection::All => mask.append_n(row_count, true),
+        Selection::None => mask.append_n(row_count, false),
+        Selection::Some(selected) => mask.append_array(&selected),
     }
 }
 

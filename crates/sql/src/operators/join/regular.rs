@@ -31,6 +31,7 @@ use super::rules::{InputChanges, JoinChangelogRules, JoinMatches, PendingJoinOut
 use super::wide::WideRows;
 use crate::operators::calc::{changelog_schema, missing_row_kind};
 use crate::operators::change_buffer::{is_retraction, split_kinds};
+use crate::operators::deferred_errors::DeferredErrors;
 use crate::operators::keyed::{KeyedLogic, KeyedOperator, KeyedStateDescriptor, LastAccess};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, RegularJoinSpec};
@@ -450,6 +451,10 @@ impl KeyedLogic for RegularJoinState {
 
     fn table(&self) -> &GroupTable {
         &self.keys
+    }
+
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.rules.errors = Some(errors);
     }
 
     fn table_mut(&mut self) -> &mut GroupTable {

@@ -15,6 +15,7 @@ use super::keyed_rows::KeyedRows;
 use super::output::{JoinOutputBuilder, RowSource, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::change_buffer::is_retraction;
+use crate::operators::deferred_errors::DeferredErrors;
 use crate::operators::keys::NO_GROUP;
 use crate::plan::spec::{JoinKind, JoinSpec};
 
@@ -23,6 +24,8 @@ pub(super) struct JoinChangelogRules {
     kind: JoinKind,
     joined: JoinOutputBuilder,
     output_changelog: bool,
+    /// If set, a pair whose condition fails does not match, and is recorded here.
+    pub(super) errors: Option<DeferredErrors>,
 }
 
 /// The changes in an input batch.
@@ -119,7 +122,12 @@ impl InputChanges {
 
 impl JoinChangelogRules {
     pub(super) fn new(join: &JoinSpec, output_changelog: bool) -> Self {
-        Self { kind: join.kind, joined: JoinOutputBuilder::new(join, output_changelog), output_changelog }
+        Self {
+            kind: join.kind,
+            joined: JoinOutputBuilder::new(join, output_changelog),
+            output_changelog,
+            errors: None,
+        }
     }
 
     fn is_left_only(&self) -> bool {
@@ -151,8 +159,13 @@ impl JoinChangelogRules {
             let (rows, slots) = (&rows[range.clone()], &partners.slots[range]);
             let own = (RowSource::Columns(changes.rows.columns()), rows);
             let others = (RowSource::Store(&other.rows), slots);
-            let mask =
-                self.joined.accepted(if changes.input == 0 { [own, others] } else { [others, own] })?;
+            let sides = if changes.input == 0 { [own, others] } else { [others, own] };
+            let mask = match &self.errors {
+                None => self.joined.accepted(sides)?,
+                Some(errors) => self
+                    .joined
+                    .accepted_deferring(sides, errors, |pair| changes.of(rows[pair] as usize).kind)?,
+            };
             accepted.extend(mask.iter().map(|a| a == Some(true)));
         }
         let (mut kept, mut start) = (Vec::new(), 0);

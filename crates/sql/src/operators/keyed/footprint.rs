@@ -2,8 +2,13 @@
 
 use super::{KeyedLogic, KeyedOperator};
 use crate::operators::account::{Footprint, SqlOperator, TtlOptions};
+use crate::operators::deferred_errors::DeferredErrors;
 
 impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        self.held.state.defer_errors(errors);
+    }
+
     fn footprint(&self) -> Footprint<'_> {
         match &self.held.cold {
             Some(cold) => Footprint::Managed(cold.share()),

@@ -49,6 +49,7 @@ pub(crate) use self::panes::{PaneId, Panes};
 pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 pub(crate) use self::tiered::TieredState;
 use super::aggregate::{Batches, Layout};
+use super::deferred_errors::DeferredErrors;
 use super::join::row_store::CapturedChunk;
 use super::join::{StoredKeys, captured};
 use super::keys::{GroupTable, key_columns};
@@ -107,6 +108,12 @@ pub trait KeyedLogic {
     /// # Errors
     /// When a type cannot be a key.
     fn clear(&mut self) -> OperatorResult<()>;
+
+    /// Allows the operator to record the errors of rows in `errors` instead of failing.
+    #[doc(hidden)]
+    fn defer_errors(&mut self, errors: DeferredErrors) {
+        let _ = errors;
+    }
 
     /// The keys.
     fn table(&self) -> &GroupTable;

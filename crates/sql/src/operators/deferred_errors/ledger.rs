@@ -1,0 +1,245 @@
+//! The pending errors of an operator, and the rules by which they fail the job. A pure state machine: the
+//! caller supplies the time.
+//!
+//! An error fails the job once it has been pending for the timeout. A row that is updated often fails with a new
+//! error each time, so two more rules look at all errors together: they may not be pending at every barrier for
+//! the timeout, nor most of the time in a job without barriers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+/// The number of errors that are tracked one by one. Further rows are only counted; further keys fail the job.
+const MAX_ENTRIES: usize = 400_000;
+
+/// The number of errors that have their own message. Further ones repeat the latest.
+const MAX_MESSAGES: usize = 256;
+
+/// The id of the entry that counts the rows beyond [`MAX_ENTRIES`].
+const OVERFLOW_ID: u64 = u64::MAX;
+
+/// Fewer barriers in a row may find different transient errors by chance.
+const MIN_DECLINED_BARRIERS: u32 = 3;
+
+/// The limit of [`Ledger::net_failing_time`], in timeouts.
+const MAX_NET_FAILING_TIMEOUTS: u32 = 4;
+
+#[derive(Debug)]
+struct PendingError {
+    /// The number of rows. A key's entry stays at 0 while it loses its age, which thus survives an update.
+    rows: u64,
+    /// The time of the first check that found it.
+    since: Option<Duration>,
+    error: Arc<OperatorError>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    timeout: Duration,
+    now: Duration,
+    entries: HashMap<u64, PendingError>,
+    /// The sum of the entries' rows.
+    rows: u64,
+    latest_error: Option<Arc<OperatorError>>,
+    /// Ids are keys, which survive updates.
+    is_keyed: bool,
+    /// The time with pending errors less the time without, since the last barrier without any.
+    net_failing_time: Duration,
+    /// The number of consecutive barriers with pending errors, and the time of the first.
+    declined: Option<(u32, Duration)>,
+}
+
+impl Ledger {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows == 0
+    }
+
+    /// Whether [`Self::advance`] has any effect.
+    pub(super) fn needs_checks(&self) -> bool {
+        !self.entries.is_empty() || !self.net_failing_time.is_zero()
+    }
+
+    fn has_room_for(&self, id: u64) -> bool {
+        self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&id)
+    }
+
+    /// A row has failed.
+    pub(super) fn add(&mut self, id: u64, error: OperatorError) {
+        if self.entries.len() < MAX_MESSAGES {
+            self.latest_error = None;
+        }
+        let error = Arc::clone(self.latest_error.get_or_insert_with(|| Arc::new(error)));
+
+        let id = if self.has_room_for(id) { id } else { OVERFLOW_ID };
+        self.entries.entry(id).or_insert(PendingError { rows: 0, since: None, error }).rows += 1;
+        self.rows += 1;
+    }
+
+    /// A retraction has failed. That is fatal if its row did not fail, since the row may have been emitted.
+    pub(super) fn retract(&mut self, id: u64, error: OperatorError) -> OperatorResult<()> {
+        let id = if self.entries.contains_key(&id) { id } else { OVERFLOW_ID };
+        let entry = self.entries.get_mut(&id).ok_or(error)?;
+        entry.rows -= 1;
+        self.rows -= 1;
+        if entry.rows == 0 {
+            self.entries.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Sets or clears the error of a key.
+    pub(super) fn replace(&mut self, id: u64, error: Option<OperatorError>) -> OperatorResult<()> {
+        self.is_keyed = true;
+        if let Some(entry) = self.entries.get_mut(&id) {
+            self.rows -= std::mem::take(&mut entry.rows);
+            if entry.since.is_none() {
+                self.entries.remove(&id);
+            }
+        }
+
+        let Some(error) = error else { return Ok(()) };
+        if !self.has_room_for(id) {
+            return Err(error);
+        }
+        self.add(id, error);
+        Ok(())
+    }
+
+    /// Fails with the oldest pending error.
+    pub(super) fn require_empty(&self) -> OperatorResult<()> {
+        let pending = self.entries.iter().filter(|(_, entry)| entry.rows > 0);
+        match pending.min_by_key(|(id, entry)| (entry.since.unwrap_or(Duration::MAX), **id)) {
+            Some((_, oldest)) => Err(OperatorError::clone(&oldest.error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the errors after some time has passed.
+    pub(super) fn advance(&mut self, elapsed: Duration) -> OperatorResult<()> {
+        self.now += elapsed;
+        self.entries.retain(|_, entry| {
+            let since = entry.since.get_or_insert(self.now);
+            if entry.rows == 0 {
+                *since += 2 * elapsed;
+            }
+            *since <= self.now
+        });
+        if self.is_empty() {
+            self.entries.shrink_to_fit();
+            self.net_failing_time = self.net_failing_time.saturating_sub(elapsed);
+            return Ok(());
+        }
+        if !self.is_keyed {
+            // One sample says little about a long step.
+            self.net_failing_time += elapsed.min(self.timeout);
+        }
+
+        let oldest = self.entries.values().filter_map(|entry| entry.since).min();
+        if oldest.is_some_and(|since| self.now - since >= self.timeout)
+            || self.net_failing_time / MAX_NET_FAILING_TIMEOUTS >= self.timeout
+        {
+            return self.require_empty();
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_barrier(&mut self) -> OperatorResult<()> {
+        if self.is_empty() {
+            *self = Self::new(self.timeout);
+            return Ok(());
+        }
+
+        let (barriers, since) = self.declined.get_or_insert((0, self.now));
+        *barriers += 1;
+        if *barriers >= MIN_DECLINED_BARRIERS && self.now - *since >= self.timeout {
+            return self.require_empty();
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn error() -> OperatorError {
+        OperatorError::fatal("division by zero")
+    }
+
+    /// The second in which a ledger with a timeout of 5 s fails, if `step` runs before each check.
+    fn fails_at(step: impl Fn(&mut Ledger, u64) -> OperatorResult<()>) -> Option<u64> {
+        let mut ledger = Ledger::new(5 * SECOND);
+        (0..100).find(|second| step(&mut ledger, *second).and_then(|()| ledger.advance(SECOND)).is_err())
+    }
+
+    fn retract_previous(ledger: &mut Ledger, second: u64) {
+        if second > 0 {
+            ledger.retract(second - 1, error()).unwrap();
+        }
+    }
+
+    #[test]
+    fn error_of_a_key_ages_across_updates() {
+        let update = |ledger: &mut Ledger, _| {
+            ledger.replace(1, None)?;
+            ledger.replace(1, Some(error()))
+        };
+        assert_eq!(fails_at(update), Some(5));
+    }
+
+    #[test]
+    fn overlapping_transient_errors_of_keys_never_fail() {
+        let next_key = |ledger: &mut Ledger, second| {
+            ledger.replace(second + 1, Some(error()))?;
+            ledger.replace(second, None)
+        };
+        assert_eq!(fails_at(next_key), None);
+    }
+
+    #[test]
+    fn row_whose_every_version_fails_is_reported() {
+        for (has_barriers, expected) in [(true, 5), (false, 19)] {
+            let update = |ledger: &mut Ledger, second| {
+                retract_previous(ledger, second);
+                ledger.add(second, error());
+                if has_barriers { ledger.on_barrier() } else { Ok(()) }
+            };
+            assert_eq!(fails_at(update), Some(expected));
+        }
+    }
+
+    #[test]
+    fn errors_between_barriers_never_fail() {
+        let update = |ledger: &mut Ledger, second| {
+            retract_previous(ledger, second);
+            ledger.on_barrier()?;
+            ledger.add(second, error());
+            Ok(())
+        };
+        assert_eq!(fails_at(update), None);
+    }
+
+    #[test]
+    fn rows_beyond_the_limit_are_counted() {
+        let mut ledger = Ledger::new(SECOND);
+        let error = error();
+        let ids = 0..MAX_ENTRIES as u64 + 10;
+        ids.clone().for_each(|id| ledger.add(id, error.clone()));
+        assert_eq!(ledger.entries.len(), MAX_ENTRIES + 1);
+
+        for id in ids {
+            assert!(!ledger.is_empty());
+            ledger.retract(id, error.clone()).unwrap();
+        }
+        assert!(ledger.is_empty());
+        assert!(ledger.retract(0, error).is_err());
+    }
+}
