@@ -3,10 +3,10 @@
 
 use sqlparser::tokenizer::Span;
 
+use super::Builder;
 use super::operators::refuse_changes;
 use super::rank_limit::RankLimit;
 use super::stream::Stream;
-use super::{Builder, meaning};
 use crate::error::SqlError;
 use crate::operators::first_rows::FirstRows;
 use crate::operators::over::sorted::SortedOver;
@@ -76,7 +76,7 @@ impl Builder<'_> {
             partition: partition.to_vec(),
             order: None,
             frame,
-            aggregates: meaning::with_origins(input, calls),
+            aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
         let ttl = self.config.ttl(None);

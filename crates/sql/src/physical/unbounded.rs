@@ -8,14 +8,26 @@ use super::stream::Stream;
 use super::{Builder, meaning};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::aggregate::retains_all_values;
+use crate::operators::aggregate::{EXACT_ORIGIN_PREFIX, retains_all_values, sums_floats};
 use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::rank::{Rank, RankSpec};
 use crate::operators::unnest::Unnest;
+use crate::plan::features::Feature;
 use crate::plan::spec::{AggregateCall, GroupAggregateSpec, SortKey, UnnestSpec};
 use crate::plan::{Plan, changelog, fields};
 
 impl Builder<'_> {
+    /// The calls of an operator, with the origins that identify their state and select its layout.
+    pub(super) fn aggregate_calls(&self, input: &Plan, calls: &[AggregateCall]) -> Vec<AggregateCall> {
+        let mut calls = meaning::with_origins(input, calls);
+        if self.config.features.has(Feature::ExactFloatSums) {
+            for call in calls.iter_mut().filter(|call| sums_floats(call)) {
+                call.origin.insert_str(0, EXACT_ORIGIN_PREFIX);
+            }
+        }
+        calls
+    }
+
     pub(super) fn aggregate(
         &mut self,
         plan: &Plan,
@@ -28,7 +40,7 @@ impl Builder<'_> {
         let spec = GroupAggregateSpec {
             input: fields(&input.schema),
             keys: keys.to_vec(),
-            aggregates: meaning::with_origins(input, calls),
+            aggregates: self.aggregate_calls(input, calls),
             input_changelog: changelog::is_changelog(input),
             emit_update_before: need_before,
             output: fields(&plan.schema),
@@ -56,7 +68,7 @@ impl Builder<'_> {
         let spec = GroupAggregateSpec {
             input: fields(&input.schema),
             keys: keys.to_vec(),
-            aggregates: meaning::with_origins(input, calls),
+            aggregates: self.aggregate_calls(input, calls),
             input_changelog: false,
             emit_update_before: false,
             output: fields(&plan.schema),

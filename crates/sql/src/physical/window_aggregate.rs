@@ -1,8 +1,8 @@
 //! Translates window aggregations to operators: in one phase, in two phases, or with early and late firing.
 
+use super::Builder;
 use super::operators::{by_clock, window_clock};
 use super::stream::{HashPartitioning, Stream};
-use super::{Builder, meaning};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::call;
 use crate::operators::calc::Calc;
@@ -23,7 +23,7 @@ impl Builder<'_> {
         let mut spec = WindowAggregateSpec {
             input: fields(&input.schema),
             keys: keys.clone(),
-            aggregates: meaning::with_origins(input, calls),
+            aggregates: self.aggregate_calls(input, calls),
             window: match *source {
                 WindowSource::Attached { start, end } => WindowInput::Attached { start, end },
                 WindowSource::Time { column } => self.time_windows(column, *window),

@@ -12,6 +12,7 @@ mod deferred_errors;
 mod expanding_queries;
 mod fast_paths;
 mod files;
+mod float_sums;
 mod functions;
 mod hazards;
 mod join_interval;

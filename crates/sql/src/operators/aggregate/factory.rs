@@ -4,6 +4,7 @@ use arrow::datatypes::DataType as ArrowType;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::DataType;
 
+use super::exact_float::{EXACT_ORIGIN_PREFIX, ExactFloatAccumulator};
 use super::sliding_min_max::SlidingMinMax;
 use super::{
     Accumulator, bitmap, lag, min_max, ordered, percentile, sum, value_counts as by_count, variance,
@@ -34,6 +35,9 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
             function.clone(),
             call.data_type.to_arrow(),
         )));
+    }
+    if retract && call.origin.starts_with(EXACT_ORIGIN_PREFIX) {
+        return Ok(Box::new(ExactFloatAccumulator::new(call.function, call.data_type.to_arrow())));
     }
     let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
     let new =

@@ -16,7 +16,7 @@ use arrow::datatypes::{Schema, SchemaRef};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::{Aggregates, fingerprint};
+use super::{Aggregates, EXACT_ORIGIN_PREFIX, fingerprint};
 use crate::operators::write_times::{timed_fingerprint, untimed_fingerprint};
 use crate::plan::spec::AggregateCall;
 
@@ -63,7 +63,7 @@ impl Layout {
         let mut text = format!("{head}{}", fingerprint(calls));
         if calls.iter().all(|call| !call.origin.is_empty()) {
             let of = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
-                format!("{}:{}", call.origin, columns.len())
+                format!("{}:{}", call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX), columns.len())
             };
             text.push_str(FROM);
             text.push_str(&calls.iter().zip(&ranges).map(of).collect::<Vec<_>>().join(" "));
@@ -180,12 +180,15 @@ fn parts(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     }
 }
 
-/// The columns of a call, `id:number`, in a layout of `calls` behind `before` columns.
+/// The columns of a call, `id:number`, in a layout of `calls` behind `before` columns. The number may differ:
+/// exact floating-point state has one more column than that of earlier plan versions.
 fn find(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
+    let (id, _) = call.rsplit_once(':')?;
     let mut at = before;
     for known in calls {
-        let columns = known.rsplit_once(':')?.1.parse::<usize>().ok()?;
-        if *known == call {
+        let (known_id, columns) = known.rsplit_once(':')?;
+        let columns = columns.parse::<usize>().ok()?;
+        if known_id == id {
             return Some(at..at + columns);
         }
         at += columns;

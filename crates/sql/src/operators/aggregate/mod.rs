@@ -12,6 +12,7 @@
 //! - [`sliding_min_max`]: MIN and MAX over OVER frames; [`sliding`]: the aggregates of a HOP window
 //! - [`rows`], [`values`], [`counted_values`]: encode and store values of any type
 //! - [`result_size`]: estimates the size of results; [`expiry`]: state TTL for individual values
+//! - [`exact_float`], [`exact_number`]: floating-point aggregates that survive retractions
 //! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
 //! Invariant: the state of a group is a set of Arrow rows ([`Accumulator::state`]), and merging them into an
@@ -21,6 +22,8 @@
 mod bitmap;
 mod counted_values;
 mod distinct;
+mod exact_float;
+mod exact_number;
 mod expiry;
 mod factory;
 mod group_lists;
@@ -56,6 +59,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use self::distinct::DistinctValues;
+pub(crate) use self::exact_float::{EXACT_ORIGIN_PREFIX, sums_floats};
 pub(crate) use self::expiry::{has_expiring_values, retains_all_values};
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};

@@ -72,14 +72,19 @@ impl Variance {
     }
 
     fn result(&self, group: u32) -> Option<f64> {
-        let sample = matches!(self.function, AggregateFunction::StddevSamp | AggregateFunction::VarSamp);
-        let root = matches!(self.function, AggregateFunction::StddevSamp | AggregateFunction::StddevPop);
-        let m = self.groups[group as usize];
-        let divisor = if sample { m.count - 1.0 } else { m.count };
-        let variance = (divisor > 0.0).then(|| m.squares / divisor)?;
-        // Flink takes the root by POWER(x, 0.5).
-        Some(if root { variance.powf(0.5) } else { variance })
+        let moments = self.groups[group as usize];
+        result(self.function, moments.count, moments.squares)
     }
+}
+
+/// The result of `function` for `count` values whose squared deviations add up to `squares`.
+pub(super) fn result(function: AggregateFunction, count: f64, squares: f64) -> Option<f64> {
+    let sample = matches!(function, AggregateFunction::StddevSamp | AggregateFunction::VarSamp);
+    let root = matches!(function, AggregateFunction::StddevSamp | AggregateFunction::StddevPop);
+    let divisor = if sample { count - 1.0 } else { count };
+    let variance = (divisor > 0.0).then(|| squares / divisor)?;
+    // Flink takes the root by POWER(x, 0.5).
+    Some(if root { variance.powf(0.5) } else { variance })
 }
 
 impl Accumulator for Variance {

@@ -9,11 +9,10 @@ use std::ops::Range;
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::compute::concat;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_types::schema::TypeKind;
 
 use crate::gather::take_rows;
-use crate::operators::aggregate::Aggregates;
-use crate::plan::spec::{AggregateCall, AggregateFunction as F};
+use crate::operators::aggregate::{Aggregates, sums_floats};
+use crate::plan::spec::AggregateCall;
 
 const FANOUT: usize = 8;
 /// Number of nodes after which the frames collected so far are evaluated.
@@ -21,16 +20,7 @@ const CHUNK_NODES: usize = 16_384;
 
 /// Whether a call accumulates floating-point numbers, and has a state of constant size.
 pub(super) fn is_floating_point(call: &AggregateCall) -> bool {
-    let has_float_argument = call
-        .arg_types
-        .first()
-        .is_some_and(|argument| matches!(argument.kind, TypeKind::Float | TypeKind::Double));
-    !call.distinct
-        && match call.function {
-            F::Sum | F::Sum0 | F::Avg => has_float_argument,
-            F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => true,
-            _ => false,
-        }
+    !call.distinct && sums_floats(call)
 }
 
 /// The result of `call` for each of `frames`, which are ranges of `rows`.
