@@ -73,6 +73,14 @@ impl Builder<'_> {
         Some(ErrorTimeout { idle, backlog_factor })
     }
 
+    /// Whether a Calc needs the old rows of updates to cancel its failed rows, because they have no key.
+    pub(super) fn errors_need_before(&self, plan: &Plan) -> bool {
+        let Node::Calc { input, projection, .. } = &plan.node else { return false };
+        projection.iter().any(ScalarExpr::can_fail)
+            && self.error_timeout(plan).is_some()
+            && update_key(input).is_none()
+    }
+
     /// How a Calc cancels its failed rows, if it can. `has_before`: its input has the old rows of updates.
     pub(super) fn failed_row_match(
         &self,

@@ -54,7 +54,8 @@ impl Builder<'_> {
             Node::Values { rows } => self.values(plan, rows),
             Node::Calc { input, filter, projection } => {
                 // A filter may hide one half of an update: then the other half must come as a row of its own.
-                let need_before = need_before || (filter.is_some() && changes);
+                let need_before =
+                    need_before || (filter.is_some() && changes) || self.errors_need_before(plan);
                 (self.wanted, self.listed) = match (&input.node, filter) {
                     // A part that others use as well is read whole.
                     (Node::Scan { columns, .. }, Some(filter)) if self.is_used_once(&digest(input)) => {
