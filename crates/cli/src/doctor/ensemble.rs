@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use streamkeeper_cluster::alerts::rules::ZOOKEEPER_QUORUM;
 
 use super::facts::{Facts, ServerFacts};
-use super::finding::Finding;
+use super::finding::{Finding, counted};
 
 /// The tolerated lag, in transactions. This many may be committed while the servers are queried one after
 /// another.
@@ -49,7 +49,8 @@ fn quorum(facts: &Facts, members: &[&ServerFacts]) -> Option<Finding> {
     let serving =
         members.iter().filter(|server| matches!(server.mode(), Some("leader" | "follower"))).count();
     let may_fail = serving.saturating_sub(voters / 2 + 1);
-    let seen = format!("{serving} of {voters} voting servers are serving");
+    let verb = if serving == 1 { "is" } else { "are" };
+    let seen = format!("{serving} of {voters} voting servers {verb} serving");
     Some(match may_fail {
         0 => Finding::error("quorum", seen, ZOOKEEPER_QUORUM.means, ZOOKEEPER_QUORUM.change),
         more => Finding::ok("quorum", format!("{seen}; {more} may fail")),
@@ -84,7 +85,9 @@ fn agreement(members: &[&ServerFacts]) -> Option<Finding> {
     let (first, expected) = told().next()?;
     let other = told().find(|(_, members)| *members != expected);
     Some(match other {
-        None => Finding::ok("members", format!("all servers list the same {} members", expected.len())),
+        None => {
+            Finding::ok("members", format!("all servers list the same {}", counted(expected.len(), "member")))
+        }
         Some((other, members)) => {
             let ids = |members: &BTreeSet<(&str, bool)>| {
                 members.iter().map(|(id, _)| *id).collect::<Vec<_>>().join(", ")
@@ -123,7 +126,7 @@ fn lag(members: &[&ServerFacts]) -> Option<Finding> {
         let why = "its clients read stale data, and if another server fails, writes wait for it";
         Finding::warn("lag", seen, why, "check its disk (fsync), network and memory")
     } else {
-        Finding::ok("lag", format!("no member is more than {most} transactions behind"))
+        Finding::ok("lag", format!("no member is more than {} behind", counted(most, "transaction")))
     })
 }
 

@@ -63,6 +63,13 @@ impl Finding {
     }
 }
 
+/// Formats a count with its noun, which must have a regular plural: `1 error`, `2 errors`.
+pub(super) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
 /// For people: what is wrong first.
 pub(super) fn as_text(findings: &[Finding]) -> String {
     let mut sorted: Vec<&Finding> = findings.iter().collect();
@@ -78,8 +85,8 @@ pub(super) fn as_text(findings: &[Finding]) -> String {
         }
     }
     let of = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    let counts = [Severity::Error, Severity::Warn, Severity::Ok].map(of);
-    text + &format!("{} errors, {} warnings, {} ok\n", counts[0], counts[1], counts[2])
+    let [errors, warnings, ok] = [Severity::Error, Severity::Warn, Severity::Ok].map(of);
+    text + &format!("{}, {}, {ok} ok\n", counted(errors, "error"), counted(warnings, "warning"))
 }
 
 /// For scripts.
@@ -111,6 +118,8 @@ mod tests {
         let first: Vec<&str> =
             text.lines().filter(|l| !l.starts_with(' ')).filter_map(|l| l.split(' ').next()).collect();
         assert_eq!(first, ["error", "warn", "ok", "1"]);
+        assert!(text.ends_with("\n1 error, 1 warning, 1 ok\n"), "{text}");
+        assert_eq!(as_text(&[]), "0 errors, 0 warnings, 0 ok\n");
         assert!(text.contains("         change  set ACLs\n"), "{text}");
         let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).expect("JSON");
         assert_eq!(json["findings"][2]["severity"], "error");

@@ -11,6 +11,7 @@ use streamkeeper_files::private::is_open_to_others;
 use streamkeeper_node::NO_SECRET_KEY;
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
+use super::finding::counted;
 
 /// The result of one checklist item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,7 +153,7 @@ fn znodes(facts: &Facts) -> ChecklistItem {
     match (znodes.open.as_slice(), &facts.session) {
         ([first, ..], _) => not_ok(
             "znodes",
-            format!("anyone can write to {} znodes, such as {first}", znodes.open.len()),
+            format!("anyone can write to {}, such as {first}", counted(znodes.open.len(), "znode")),
             ZNODES_REMEDY,
         ),
         ([], Some(Ok(_))) if znodes.there => {
@@ -199,6 +200,7 @@ fn passwords(facts: &Facts) -> ChecklistItem {
         }
         0 if facts.znodes.there => ok("passwords", "ZooKeeper holds no plaintext passwords in SQL"),
         0 => unknown("passwords", "no statements were found", PASSWORDS_REMEDY),
+        1 => not_ok("passwords", "1 statement in ZooKeeper has a plaintext password", PASSWORDS_REMEDY),
         plain => not_ok(
             "passwords",
             format!("{plain} statements in ZooKeeper have plaintext passwords"),

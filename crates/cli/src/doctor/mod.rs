@@ -79,6 +79,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
         print(&if args.json { hardening::as_json(&items) } else { hardening::as_text(&items) })?;
         return match hardening::wrong(&items) {
             0 => Ok(()),
+            1 => Err(Failure::job(format!("1 of {} checks is not ok", items.len()))),
             wrong => Err(Failure::job(format!("{wrong} of {} checks are not ok", items.len()))),
         };
     }

@@ -7,7 +7,7 @@ use streamkeeper_cluster::alerts::rules::{
 };
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host};
-use super::finding::Finding;
+use super::finding::{Finding, counted};
 
 /// A larger clock skew makes logs and events misleading. JobManagers report their time in whole seconds.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
@@ -38,8 +38,9 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             findings.push(Finding::ok(
                 "jobmanager",
                 format!(
-                    "the cluster responds at {}, with {} running jobs",
-                    cluster.address, cluster.running_jobs
+                    "the cluster responds at {}, with {}",
+                    cluster.address,
+                    counted(cluster.running_jobs, "running job")
                 ),
             ));
             Some(cluster)
@@ -195,7 +196,11 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
 fn slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
     let used = cluster.slots - cluster.free_slots;
     let largest = workers.iter().map(|worker| worker.slots).max().unwrap_or(0);
-    let seen = format!("{used} of {} slots in use, on {} TaskManagers", cluster.slots, workers.len());
+    let seen = format!(
+        "{used} of {} in use, on {}",
+        counted(cluster.slots, "slot"),
+        counted(workers.len(), "TaskManager")
+    );
     let change = SLOTS.change;
     if cluster.slots == 0 {
         return Finding::error(
@@ -207,8 +212,8 @@ fn slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
     }
     if used > cluster.slots - largest {
         let why = format!(
-            "if the largest TaskManager dies, the cluster is {} slots short, and jobs wait",
-            used - (cluster.slots - largest)
+            "if the largest TaskManager dies, the cluster is {} short, and jobs wait",
+            counted(used - (cluster.slots - largest), "slot")
         );
         return Finding::warn("slots", seen, &why, change);
     }
@@ -224,8 +229,8 @@ fn checkpoints(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
     };
     let seen = |kind: &str| {
         format!(
-            "{directory} ({kind}), used by {} hosts: {}",
-            hosts.len(),
+            "{directory} ({kind}), used by {}: {}",
+            counted(hosts.len(), "host"),
             hosts.iter().copied().collect::<Vec<_>>().join(", ")
         )
     };

@@ -162,6 +162,7 @@ fn purge(server: &ServerFacts) -> Finding {
         Some(0) => {
             Finding::warn("purge", format!("{}: autopurge.purgeInterval is 0", server.address), why, change)
         }
+        Some(1) => Finding::ok("purge", format!("{}: every hour", server.address)),
         Some(hours) => Finding::ok("purge", format!("{}: every {hours} hours", server.address)),
         None if logs > MAX_LOG_DIR_BYTES => Finding::warn(
             "purge",
@@ -221,8 +222,9 @@ fn ensemble(facts: &Facts) -> Vec<Finding> {
         findings.push(Finding::ok("ensemble", format!("{voters} voting servers")));
     }
     if known > 0 && facts.ensemble.len() > facts.servers.len() {
+        let verb = if facts.servers.len() == 1 { "is" } else { "are" };
         let seen = format!(
-            "the ensemble has {} servers, but {} are configured",
+            "the ensemble has {} servers, but {} {verb} configured",
             facts.ensemble.len(),
             facts.servers.len()
         );

@@ -9,7 +9,7 @@ use streamkeeper_coordination::config::secret::KEY_FILE_ENV;
 use streamkeeper_sql::parser::{Statement, parse_script};
 
 use super::facts::{Facts, SlotFacts};
-use super::finding::Finding;
+use super::finding::{Finding, counted};
 
 /// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;
@@ -74,7 +74,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     if *databases > 0 && findings.is_empty() {
         findings.push(Finding::ok(
             "replication",
-            format!("all replication slots of {databases} databases are in use"),
+            format!("all replication slots of {} are in use", counted(databases, "database")),
         ));
     }
     findings

@@ -3,7 +3,7 @@
 use streamkeeper_cluster::{TableReport, TableStatus};
 
 use super::facts::Facts;
-use super::finding::Finding;
+use super::finding::{Finding, counted};
 use crate::output::numbers::{count, size};
 
 const CHECK: &str = "tables";
@@ -20,9 +20,9 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             tables.iter().filter_map(|of| of.status.bytes).sum(),
         );
         let seen = format!(
-            "materialized tables can be read: {}, with {} rows in {}",
+            "materialized tables can be read: {}, with {} in {}",
             tables.len(),
-            count(rows),
+            counted(count(rows), "row"),
             size(bytes)
         );
         findings.push(Finding::ok(CHECK, seen));

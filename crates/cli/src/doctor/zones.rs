@@ -52,9 +52,10 @@ fn of_servers(zones: &BTreeMap<&str, usize>) -> Finding {
         return Finding::ok("zones", format!("{total} ZooKeeper servers in {} zones", zones.len()));
     };
     let share = if *count == total { format!("all {total}") } else { format!("{count} of {total}") };
+    let verb = if *count == 1 { "is" } else { "are" };
     Finding::warn(
         "zones",
-        format!("{share} ZooKeeper servers are in zone `{zone}`"),
+        format!("{share} ZooKeeper servers {verb} in zone `{zone}`"),
         "if that zone fails, the ensemble loses its quorum, and no checkpoint completes",
         "spread the servers over three zones",
     )
