@@ -132,7 +132,7 @@ def test_model_against_measurement(parameters, binary):
     args = parameters(target=f"keeper:{binary}", servers="1,3,5", rtt="0,2,10")
     fsync = measure(args, 1, 0, 0).measured
     print(f"a single server's disk takes {fsync:.2f} ms")
-    print("| servers | round trip ms | the article's T ms | the model's commit ms | measured ms |\n|---|---|---|---|---|")
+    print("| servers | round trip ms | commonly quoted T ms | the model's commit ms | measured ms |\n|---|---|---|---|---|")
     for servers in (int(number) for number in args.servers.split(",")):
         # Nobody is far from a single server.
         for rtt in (float(rtt) for rtt in args.rtt.split(",")) if servers > 1 else (0.0,):

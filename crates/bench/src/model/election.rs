@@ -46,7 +46,8 @@ pub(super) fn elected(votes: &[Vote], servers: usize) -> Option<Vote> {
     (votes.len() > servers / 2).then(|| votes.iter().max().copied()).flatten()
 }
 
-/// The article's `P(k) = 1 − (1−1/n)^k`: that one of n has led at least once in k elections, were each a draw.
+/// The commonly quoted `P(k) = 1 − (1−1/n)^k`: the probability that a given server of n leads at least once
+/// in k elections, if each were a random draw.
 pub(super) fn article(servers: usize, rounds: u32) -> f64 {
     1.0 - (1.0 - 1.0 / servers as f64).powf(f64::from(rounds))
 }

@@ -62,7 +62,7 @@ impl ModelSheet {
         let given = self.given.as_object().into_iter().flatten();
         let given: Vec<String> = given.map(|(name, value)| format!("{name} {value}")).collect();
         let mut text = format!("{}: {}\n", self.model, given.join(", "));
-        text.push_str(&part("The article", &self.article));
+        text.push_str(&part("Commonly quoted", &self.article));
         text.push_str(&part("Corrected", &self.corrected));
         if let Some((server, lines)) = &self.measured {
             text.push_str(&part(&format!("Measured at {server}"), lines));
@@ -99,7 +99,7 @@ mod tests {
             ],
             measured: None,
         };
-        let expected = "zab: servers 1\n\nThe article\n  T: undefined\n      why\n\nCorrected\n  C: 1.25 ms\n  q: 2 servers\n  who: 3\n";
+        let expected = "zab: servers 1\n\nCommonly quoted\n  T: undefined\n      why\n\nCorrected\n  C: 1.25 ms\n  q: 2 servers\n  who: 3\n";
         assert_eq!(sheet.text(), expected);
         let json = sheet.json();
         assert_eq!((&json["article"][0]["value"], &json["measured"]), (&Value::Null, &Value::Null));

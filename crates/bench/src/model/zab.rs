@@ -78,7 +78,7 @@ fn harmonic(n: usize) -> f64 {
     (1..=n).map(|i| 1.0 / i as f64).sum()
 }
 
-/// The article's `T = 2n/(n−1)·R`; `None` for n = 1, where it divides by zero.
+/// The commonly quoted `T = 2n/(n−1)·R`; `None` for n = 1, where it divides by zero.
 pub(super) fn article(servers: usize, rtt: f64) -> Option<f64> {
     (servers > 1).then(|| 2.0 * servers as f64 / (servers as f64 - 1.0) * rtt)
 }
