@@ -22,12 +22,13 @@ use crate::guard::{Guard, Write};
 pub struct AlertDocument {
     cluster: Cluster,
     guard: Guard,
-    /// Of the document's znode; `None`: there is none.
+    /// The version of the document's znode, or `None` if the znode does not exist.
     version: Option<i32>,
 }
 
 impl AlertDocument {
-    /// The document as it is, for `leader`; `None`: somebody else has led since `epoch`. What a foreign hand has spoilt counts as nothing.
+    /// Loads the alert state for `leader`. Returns `None` if it is no longer the leader of `epoch`. A corrupt
+    /// document is treated as missing.
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`].
@@ -37,27 +38,30 @@ impl AlertDocument {
         epoch: u64,
     ) -> Result<Option<(Self, Option<T>)>> {
         cluster.sync().await?;
-        let (epoch_path, path) = (cluster.layout().epoch(), cluster.layout().alerts());
+        let epoch_path = cluster.layout().epoch();
+        let path = cluster.layout().alerts();
         let mut found = cluster.zookeeper().get_many(vec![epoch_path, path.clone()]).await?.into_iter();
+
         let Some((text, stat)) = found.next().flatten() else { return Ok(None) };
         let holder = document::decode::<LeaderDocument>(&text);
         if !holder.is_ok_and(|holder| holder.epoch == epoch && holder.leader == leader) {
             return Ok(None);
         }
         let guard = Guard { epoch, version: stat.version };
+
         let found = found.next().flatten();
         let version = found.as_ref().map(|(_, stat)| stat.version);
-        let known = found.and_then(|(text, _)| {
+        let state = found.and_then(|(text, _)| {
             let read = document::decode(&text);
             read.inspect_err(|reason| tracing::warn!("ignoring and replacing {path}: {reason}")).ok()
         });
-        Ok(Some((Self { cluster: cluster.clone(), guard, version }, known)))
+        Ok(Some((Self { cluster: cluster.clone(), guard, version }, state)))
     }
 
     /// Replaces the document.
     ///
     /// # Errors
-    /// As those of the leader's other writes. After any of them the document has to be taken anew.
+    /// Those of any fenced write. After an error, the document must be loaded again with [`Self::take`].
     pub async fn write<T: Serialize>(&mut self, value: &T) -> Result<()> {
         let path = self.cluster.layout().alerts();
         let data = document::encode(&path, value)?;
@@ -65,8 +69,9 @@ impl AlertDocument {
             None => Write::Create { path, data },
             Some(version) => Write::Set { path, data, version },
         };
-        // Whether the epoch has ended is told by the write.
-        let (_keep, revoked) = watch::channel(false);
+
+        // No revocation signal is needed: the write's own epoch check detects a deposed leader.
+        let (_sender, revoked) = watch::channel(false);
         self.guard.write(&self.cluster, "write the alert state", &[write], revoked).await?;
         self.version = Some(self.version.map_or(0, |version| version + 1));
         Ok(())
@@ -78,7 +83,7 @@ impl AlertDocument {
 pub struct AlertSettings(Settings);
 
 impl AlertSettings {
-    /// The revision in force, and why the znode's content is not if it is another.
+    /// Returns the revision in effect, and the reason if the znode's content is ignored.
     pub fn followed(&self) -> &Settings {
         &self.0
     }
@@ -91,15 +96,15 @@ impl SubtreeView for AlertSettings {
 }
 
 impl Cluster {
-    /// Follows the settings of alerts.
+    /// Watches the alert settings.
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].
     pub async fn watch_alert_settings(&self) -> Result<WatchedSubtree<AlertSettings>> {
         let store = crate::config::store::ConfigStore::new(self.zookeeper().clone(), self.layout().clone());
-        // The history knows the last good revision, whatever became of the znode.
+        // Start from the last valid revision in the history, as the znode may be corrupt or deleted.
         let known = store.find(&Scope::Alerts).await?.newest;
-        let begin = AlertSettings(Settings::new(known));
-        follow(self.zookeeper(), self.layout().config(&Scope::Alerts), WatchMode::Node, begin).await
+        let initial = AlertSettings(Settings::new(known));
+        follow(self.zookeeper(), self.layout().config(&Scope::Alerts), WatchMode::Node, initial).await
     }
 }

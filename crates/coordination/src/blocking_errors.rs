@@ -22,18 +22,18 @@ const LONG_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct BlockingErrors(Mutex<BTreeMap<&'static str, String>>);
 
 impl BlockingErrors {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether that is news.
+    /// Records the error of an operation. Returns whether it differs from the previous one.
     fn add(&self, what: &'static str, reason: String) -> bool {
-        self.known().insert(what, reason.clone()).is_none_or(|before| before != reason)
+        self.lock().insert(what, reason.clone()).is_none_or(|before| before != reason)
     }
 }
 
-/// Whether an error is one that others than the session's keeper have to be told of.
-fn is_told(error: &Error) -> bool {
+/// Whether an error is reported here. Write conflicts are routine, and the session reports lost connections.
+fn should_report(error: &Error) -> bool {
     match error {
         Error::ZooKeeper(error) => error.is_refusal(),
         Error::Contended { .. }
@@ -45,39 +45,42 @@ fn is_told(error: &Error) -> bool {
 }
 
 impl Cluster {
-    /// `what` (to …) has failed and will be tried again, after the pause that this gives.
+    /// Records that an operation failed, and returns the delay before its retry. `what` completes the message
+    /// "cannot …".
     pub fn has_failed(&self, what: &'static str, error: &Error) -> Duration {
-        if !is_told(error) {
+        if !should_report(error) {
             tracing::debug!("cannot {what}: {error}");
             return RETRY_DELAY;
         }
-        if self.troubles().add(what, error.to_string()) {
-            let place = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
-            tracing::warn!("cannot {what} at {place}: {error}; retrying");
+
+        if self.blocking_errors().add(what, error.to_string()) {
+            let location = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
+            tracing::warn!("cannot {what} at {location}: {error}; retrying");
         }
+
         match error {
             Error::ZooKeeper(error) if error.is_transient() => RETRY_DELAY,
             _ => LONG_RETRY_DELAY,
         }
     }
 
-    /// `what` has succeeded.
+    /// Clears the recorded error of the operation `what`.
     pub fn has_succeeded(&self, what: &'static str) {
-        if self.troubles().known().remove(what).is_some() {
+        if self.blocking_errors().lock().remove(what).is_some() {
             tracing::info!("recovered: able to {what} again");
         }
     }
 
-    /// Why this process cannot do its work in ZooKeeper, if somebody has to mend that.
+    /// Describes the error that blocks this process in ZooKeeper until an administrator intervenes, if any.
     pub fn trouble(&self) -> Option<String> {
         if let Some(behind) = self.zookeeper().behind() {
             return Some(format!("cannot use ZooKeeper: {behind}"));
         }
-        let known = self.troubles().known();
-        known.iter().next().map(|(what, reason)| format!("cannot {what}: {reason}"))
+        let errors = self.blocking_errors().lock();
+        errors.iter().next().map(|(what, reason)| format!("cannot {what}: {reason}"))
     }
 
-    /// Makes the cluster if it is not there, and tries until it is.
+    /// Creates the cluster's znodes if they are missing. Retries until it succeeds.
     pub async fn made(&self) {
         const OPERATION: &str = "create or open the cluster";
         while let Err(error) = self.prepare().await {
@@ -95,19 +98,21 @@ mod tests {
     use crate::layout::Layout;
 
     #[test]
-    fn what_somebody_has_to_mend_is_told_as_long_as_it_lasts() {
+    fn blocking_error_is_reported_until_the_operation_succeeds() {
         let zookeeper = ZooKeeper::open(Options::new("127.0.0.1:1")).expect("opens");
         let cluster = Cluster::at(zookeeper, Layout::default());
         let lost = ZkError::ConnectionLost { operation: "get /a".into(), reason: "it is gone".into() };
         let lost = Error::from(ZkError::Multi { index: 0, source: Box::new(lost) });
         assert_eq!((cluster.has_failed("stand", &lost), cluster.trouble()), (RETRY_DELAY, None));
+
         let refused = Error::from(ZkError::NoAuth { path: "/a".into() });
         assert_eq!(cluster.clone().has_failed("stand", &refused), LONG_RETRY_DELAY);
         let full = ZkError::Unavailable { operation: "set /a".into(), reason: "its disk is full" };
         assert_eq!(cluster.has_failed("write", &full.into()), RETRY_DELAY);
-        assert!(cluster.trouble().is_some_and(|told| told.contains("/a: not permitted")));
+        assert!(cluster.trouble().is_some_and(|message| message.contains("/a: not permitted")));
+
         cluster.has_succeeded("stand");
-        assert!(cluster.trouble().is_some_and(|told| told.contains("its disk is full")));
+        assert!(cluster.trouble().is_some_and(|message| message.contains("its disk is full")));
         cluster.has_succeeded("write");
         assert_eq!(cluster.trouble(), None);
     }

@@ -37,11 +37,11 @@ pub enum ObjectKind {
 /// A table or view, stored at `catalog/<database>/<object>`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogObject {
-    /// What it is.
+    /// Whether the object is a table or a view.
     pub kind: ObjectKind,
     /// The CREATE TABLE or CREATE VIEW statement.
     pub statement: String,
-    /// What else is to be known of it.
+    /// Additional metadata, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
@@ -50,10 +50,10 @@ pub struct CatalogObject {
 /// its first object has an empty znode, which is equivalent to the default value.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DatabaseContent {
-    /// `COMMENT`.
+    /// The text of the `COMMENT` clause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// `WITH`.
+    /// The options of the `WITH` clause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
 }
@@ -62,22 +62,22 @@ pub struct DatabaseContent {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "what")]
 pub enum Change {
-    /// Of a database.
+    /// Creates, alters or drops a database.
     Database {
-        /// Its name.
+        /// The name of the database.
         database: String,
-        /// What it is to be; `None`: dropped.
+        /// The new properties, or `None` to drop the database.
         content: Option<DatabaseContent>,
         /// The version that the writer has seen.
         version: Option<i32>,
     },
-    /// Of a table or view.
+    /// Creates, alters or drops a table or view.
     Object {
-        /// Its database.
+        /// The database that contains the object.
         database: String,
-        /// Its name.
+        /// The name of the table or view.
         object: String,
-        /// What it is to be; `None`: dropped.
+        /// The new definition, or `None` to drop the object.
         content: Option<CatalogObject>,
         /// The version that the writer has seen.
         version: Option<i32>,
@@ -96,7 +96,7 @@ impl CatalogStore {
         Self { cluster }
     }
 
-    /// One object.
+    /// Reads a table or view. Returns `None` if it does not exist.
     ///
     /// # Errors
     /// [`Error::UnreadableDocument`], [`Error::ZooKeeper`].
@@ -109,24 +109,30 @@ impl CatalogStore {
         }
     }
 
-    /// Makes an object, in one transaction with its database if that is missing.
+    /// Creates a table or view. A missing database is created in the same transaction.
     ///
     /// # Errors
-    /// [`Error::ObjectExists`], [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::TooMany`], [`Error::ZooKeeper`].
+    /// [`Error::ObjectExists`], [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::TooMany`],
+    /// [`Error::ZooKeeper`].
     pub async fn create(&self, database: &str, object: &str, content: &CatalogObject) -> Result<()> {
         let path = self.path(database, object)?;
         let text = encode(&path, content)?;
         let parent = self.cluster.layout().database(database);
-        let mut unsure = false;
+
+        let mut outcome_unknown = false;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             match self.get(database, object).await? {
-                Some(known) if unsure && known.version == 0 && known.value == *content => return Ok(()),
+                Some(existing) if outcome_unknown && existing.version == 0 && existing.value == *content => {
+                    return Ok(());
+                }
                 Some(_) => {
-                    let (database, object) = (database.to_owned(), object.to_owned());
+                    let database = database.to_owned();
+                    let object = object.to_owned();
                     return Err(Error::ObjectExists { database, object });
                 }
                 None => {}
             }
+
             let mut multi = Multi::new();
             match self.cluster.zookeeper().exists(&parent).await? {
                 None => multi = multi.create(&parent, "", CreateMode::Persistent),
@@ -136,9 +142,10 @@ impl CatalogStore {
                 Some(_) => {}
             }
             let multi = multi.create(&path, text.clone(), CreateMode::Persistent);
+
             match self.cluster.zookeeper().multi(multi).await {
                 Ok(_) => return Ok(()),
-                Err(error) if error.is_outcome_unknown() => unsure = true,
+                Err(error) if error.is_outcome_unknown() => outcome_unknown = true,
                 Err(ZkError::Multi { source, .. })
                     if matches!(*source, ZkError::NodeExists { .. } | ZkError::NoNode { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -148,10 +155,11 @@ impl CatalogStore {
         Err(Error::Contended { scope: path, attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    /// Replaces an object that has this version; gives the new one.
+    /// Replaces an object if it is still at `version`. Returns the new version.
     ///
     /// # Errors
-    /// [`Error::Changed`] when it has another or is gone; [`Error::InvalidDocument`], [`Error::ZooKeeper`].
+    /// [`Error::Changed`] if the object was modified or dropped; [`Error::InvalidDocument`],
+    /// [`Error::ZooKeeper`].
     pub async fn replace(
         &self,
         database: &str,
@@ -167,7 +175,7 @@ impl CatalogStore {
             Err(error) if error.is_outcome_unknown() => {
                 self.cluster.sync().await?;
                 let found = self.get(database, object).await?;
-                // What was not done is left to the caller, who sees it so.
+                // If the write was not applied, the caller decides whether to retry.
                 match found.filter(|found| found.version == version + 1 && found.value == *content) {
                     Some(found) => Ok(found.version),
                     None => Err(error.into()),
@@ -177,7 +185,7 @@ impl CatalogStore {
         }
     }
 
-    /// Drops an object that has this version. One that is gone already is dropped.
+    /// Drops an object if it is still at `version`. Dropping a missing object succeeds.
     ///
     /// # Errors
     /// [`Error::Changed`], [`Error::ZooKeeper`].
@@ -197,12 +205,12 @@ impl CatalogStore {
         }
     }
 
-    /// Makes all of these changes in one transaction, or none. The order matters where one is of a database: it is made before what is
-    /// in it, and dropped after that.
+    /// Applies the changes atomically, in order. A database must be created before its objects, and dropped
+    /// after them.
     ///
     /// # Errors
-    /// [`Error::ObjectExists`] and [`Error::Changed`] when somebody else came first; [`Error::InvalidName`],
-    /// [`Error::InvalidDocument`], [`Error::TooMany`], [`Error::ZooKeeper`].
+    /// [`Error::ObjectExists`] or [`Error::Changed`] on a conflict with a concurrent write;
+    /// [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::TooMany`], [`Error::ZooKeeper`].
     pub async fn apply(&self, changes: &[Change]) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
@@ -210,18 +218,16 @@ impl CatalogStore {
         if changes.len() > MAX_CHANGES {
             return Err(Error::TooMany { what: "catalog changes in one transaction", limit: MAX_CHANGES });
         }
+
         let multi = self.transaction(changes).await?;
         match self.cluster.zookeeper().multi(multi).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_outcome_unknown() => {
                 self.cluster.sync().await?;
-                match self.is_done(changes).await? {
-                    true => Ok(()),
-                    false => Err(error.into()),
-                }
+                if self.is_applied(changes).await? { Ok(()) } else { Err(error.into()) }
             }
             Err(ZkError::Multi { source, .. }) => Err(match *source {
-                ZkError::NodeExists { path } => self.exists(path),
+                ZkError::NodeExists { path } => self.already_exists_error(path),
                 ZkError::BadVersion { path } | ZkError::NoNode { path } | ZkError::NotEmpty { path } => {
                     Error::Changed { path }
                 }
@@ -233,19 +239,19 @@ impl CatalogStore {
 
     async fn transaction(&self, changes: &[Change]) -> Result<Multi> {
         let mut multi = Multi::new();
-        let mut made = BTreeSet::new();
+        let mut seen_databases = BTreeSet::new();
         for change in changes {
             let (path, text, version) = match change {
                 Change::Database { database, content, version } => {
                     checked("database", database)?;
-                    made.insert(database.as_str());
+                    seen_databases.insert(database.as_str());
                     let path = self.cluster.layout().database(database);
                     let text = content.as_ref().map(|content| encode(&path, content)).transpose()?;
                     (path, text, *version)
                 }
                 Change::Object { database, object, content, version } => {
                     let path = self.path(database, object)?;
-                    if content.is_some() && version.is_none() && made.insert(database) {
+                    if content.is_some() && version.is_none() && seen_databases.insert(database) {
                         let parent = self.cluster.layout().database(database);
                         multi = match self.cluster.zookeeper().exists(&parent).await? {
                             None => multi.create(&parent, "", CreateMode::Persistent),
@@ -262,6 +268,7 @@ impl CatalogStore {
                     (path, text, *version)
                 }
             };
+
             multi = match (text, version) {
                 (Some(text), None) => multi.create(&path, text, CreateMode::Persistent),
                 (Some(text), version) => multi.set(&path, text, version),
@@ -271,8 +278,8 @@ impl CatalogStore {
         Ok(multi)
     }
 
-    /// Whether all of it is as the changes say.
-    async fn is_done(&self, changes: &[Change]) -> Result<bool> {
+    /// Whether ZooKeeper reflects all of `changes`.
+    async fn is_applied(&self, changes: &[Change]) -> Result<bool> {
         for change in changes {
             let done = match change {
                 Change::Object { database, object, content, .. } => {
@@ -290,7 +297,7 @@ impl CatalogStore {
         Ok(true)
     }
 
-    fn exists(&self, path: String) -> Error {
+    fn already_exists_error(&self, path: String) -> Error {
         let root = format!("{}/", self.cluster.layout().catalog());
         match path.strip_prefix(&root).and_then(|below| below.split_once('/')) {
             Some((database, object)) => {
@@ -300,7 +307,7 @@ impl CatalogStore {
         }
     }
 
-    /// Follows the whole catalog; its first state is a listing.
+    /// Watches the whole catalog. The initial state lists all existing entries.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
@@ -339,17 +346,17 @@ impl Catalog {
         self.objects.iter().map(|((database, name), object)| (database.as_str(), name.as_str(), object))
     }
 
-    /// One of them.
+    /// Looks up a table or view.
     pub fn get(&self, database: &str, object: &str) -> Option<&Arc<Versioned<CatalogObject>>> {
         self.objects.get(&(database.to_owned(), object.to_owned()))
     }
 
-    /// What is wrong with objects, `database/name`, whose content is ignored.
+    /// Lists the entries whose content is ignored, as `database/name` and the reason.
     pub fn problems(&self) -> impl Iterator<Item = (&str, &str)> {
         self.problems.iter().map(|(object, problem)| (object.as_str(), problem.as_str()))
     }
 
-    /// What it is after changes, whatever their versions.
+    /// Returns a copy with `changes` applied, without checking their versions.
     pub fn with(&self, changes: &[Change]) -> Self {
         let mut catalog = self.clone();
         for change in changes {
@@ -371,33 +378,34 @@ impl Catalog {
         catalog
     }
 
-    /// Whether it shows these changes.
+    /// Whether this catalog reflects all of `changes`.
     pub fn shows(&self, changes: &[Change]) -> bool {
         changes.iter().all(|change| match change {
             Change::Database { database, content, .. } => {
-                self.databases.get(database).map(|known| &known.value) == content.as_ref()
+                self.databases.get(database).map(|existing| &existing.value) == content.as_ref()
             }
             Change::Object { database, object, content, .. } => {
-                self.get(database, object).map(|known| &known.value) == content.as_ref()
+                self.get(database, object).map(|existing| &existing.value) == content.as_ref()
             }
         })
     }
 
-    /// This catalog without the content that `wrong` finds fault with: what `before` held stays in force, with the new version, and
-    /// what held nothing is left out.
+    /// Returns a copy without the invalid definitions listed in `wrong`. Each such object keeps its
+    /// definition from `before`, with the new version. It is omitted if `before` does not contain it.
     pub fn without(&self, wrong: BTreeMap<ObjectName, String>, before: &Self) -> Self {
         let mut catalog = self.clone();
         for (name, reason) in wrong {
             let path = format!("{}/{}", name.0, name.1);
             match (before.objects.get(&name), self.objects.get(&name)) {
                 (Some(good), Some(bad)) => {
-                    let kept = Versioned { value: good.value.clone(), version: bad.version };
-                    catalog.objects.insert(name, Arc::new(kept));
+                    let last_valid = Versioned { value: good.value.clone(), version: bad.version };
+                    catalog.objects.insert(name, Arc::new(last_valid));
                 }
                 _ => {
                     catalog.objects.remove(&name);
                 }
             }
+
             if before.problems.get(&path) != Some(&reason) {
                 tracing::warn!("ignoring catalog/{path}; its previous content stays in effect: {reason}");
             }
@@ -428,13 +436,16 @@ impl Catalog {
             self.databases.remove(name);
             return None;
         };
-        let known = self
+
+        let existing = self
             .databases
             .entry(name.to_owned())
             .or_insert_with(|| Versioned { value: DatabaseContent::default(), version: stat.version });
-        known.version = stat.version;
-        match if text.is_empty() { Ok(DatabaseContent::default()) } else { decode(text) } {
-            Ok(value) => known.value = value,
+        existing.version = stat.version;
+
+        let decoded = if text.is_empty() { Ok(DatabaseContent::default()) } else { decode(text) };
+        match decoded {
+            Ok(value) => existing.value = value,
             Err(reason) => return Some(reason),
         }
         None
@@ -445,6 +456,7 @@ impl Catalog {
             self.objects.remove(&name);
             return None;
         };
+
         let version = stat.version;
         match decode(text) {
             Ok(value) => {
@@ -452,9 +464,9 @@ impl Catalog {
                 None
             }
             Err(reason) => {
-                // Whoever repairs or drops it does that at the version that is there.
-                if let Some(known) = self.objects.get_mut(&name) {
-                    *known = Arc::new(Versioned { value: known.value.clone(), version });
+                // Track the znode's version, which a client needs to repair or drop the object.
+                if let Some(existing) = self.objects.get_mut(&name) {
+                    *existing = Arc::new(Versioned { value: existing.value.clone(), version });
                 }
                 Some(reason)
             }

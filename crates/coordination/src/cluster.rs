@@ -28,41 +28,40 @@ struct ClusterMetadata {
 pub struct Cluster {
     zookeeper: ZooKeeper,
     layout: Layout,
-    troubles: Arc<BlockingErrors>,
+    blocking_errors: Arc<BlockingErrors>,
 }
 
 impl Cluster {
-    /// The cluster below `layout`, whose persistent parents are made if they are missing.
+    /// Opens the cluster at `layout`, and creates its persistent znodes if they are missing.
     ///
     /// # Errors
-    /// [`Error::UnreadableDocument`] when the cluster was made by a build whose layout this one does not know;
-    /// [`Error::ZooKeeper`].
+    /// [`Error::UnreadableDocument`] if the cluster has an unsupported layout version; [`Error::ZooKeeper`].
     pub async fn open(zookeeper: ZooKeeper, layout: Layout) -> Result<Self> {
         let cluster = Self::at(zookeeper, layout);
         cluster.prepare().await?;
         Ok(cluster)
     }
 
-    /// The cluster below `layout`, without a look at whether it is there: for those who only read.
+    /// Returns a handle without checking that the cluster exists. Intended for read-only clients.
     pub fn at(zookeeper: ZooKeeper, layout: Layout) -> Self {
-        Self { zookeeper, layout, troubles: Arc::default() }
+        Self { zookeeper, layout, blocking_errors: Arc::default() }
     }
 
-    pub(crate) fn troubles(&self) -> &BlockingErrors {
-        &self.troubles
+    pub(crate) fn blocking_errors(&self) -> &BlockingErrors {
+        &self.blocking_errors
     }
 
-    /// The session.
+    /// The ZooKeeper session.
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }
 
-    /// Where things are.
+    /// The paths of the cluster's znodes.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Waits until all that was written before the call can be read.
+    /// Waits until all writes committed before this call are visible to this session.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
@@ -70,11 +69,14 @@ impl Cluster {
         Ok(self.zookeeper.sync(self.layout.base()).await?)
     }
 
-    /// Makes what is missing, all of it in one transaction but for what is above the cluster.
+    /// Creates the cluster's missing znodes in one transaction. Ancestors of the base path are created
+    /// separately.
     pub(crate) async fn prepare(&self) -> Result<()> {
-        let (meta, epoch) = (self.layout.meta(), self.layout.epoch());
+        let meta = self.layout.meta();
+        let epoch = self.layout.epoch();
         let mut paths = self.layout.parents().to_vec();
         paths.extend([epoch.clone(), meta.clone()]);
+
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let found = self.zookeeper.get_many(paths.clone()).await?;
             if let Some(Some((text, _))) = found.last() {
@@ -83,12 +85,14 @@ impl Cluster {
             if found.iter().all(Option::is_some) {
                 return Ok(());
             }
-            // `/` is missing if the connect string ends in a chroot that is.
-            let above = self.layout.base().rsplit_once('/').map_or("/", |(above, _)| above);
-            let above = if above.is_empty() { "/" } else { above };
-            if self.zookeeper.exists(above).await?.is_none() {
-                self.zookeeper.create_all(above).await?;
+
+            // Even `/` is missing if the connect string names a chroot that does not exist.
+            let parent = self.layout.base().rsplit_once('/').map_or("/", |(parent, _)| parent);
+            let parent = if parent.is_empty() { "/" } else { parent };
+            if self.zookeeper.exists(parent).await?.is_none() {
+                self.zookeeper.create_all(parent).await?;
             }
+
             let mut multi = Multi::new();
             for path in paths.iter().zip(&found).filter(|(_, found)| found.is_none()).map(|(path, _)| path) {
                 let text = if *path == meta {
@@ -101,6 +105,7 @@ impl Cluster {
                 };
                 multi = multi.create(path, text, CreateMode::Persistent);
             }
+
             match self.zookeeper.multi(multi).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_outcome_unknown() => self.sync().await?,

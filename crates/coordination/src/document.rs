@@ -23,18 +23,19 @@ pub const WARN_BYTES: usize = 64 * 1024;
 /// A document, and the version of its znode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned<T> {
-    /// What the znode holds.
+    /// The decoded content of the znode.
     pub value: T,
-    /// ZooKeeper's version of its data.
+    /// The znode's data version.
     pub version: i32,
 }
 
-/// The text of the znode `path`: `value`, which must be a JSON object, behind the format's version.
+/// Serializes `value` for the znode `path`, with the format version as the first field. `value` must be a
+/// JSON object.
 ///
 /// # Errors
 /// [`Error::InvalidDocument`] when it is too large.
 pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
-    let text = text_of(path, value)?;
+    let text = serialize_with_version(path, value)?;
     if text.len() > MAX_BYTES {
         return Err(Error::InvalidDocument {
             scope: path.to_owned(),
@@ -47,39 +48,41 @@ pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
     Ok(text)
 }
 
-/// As [`encode`], for a document that may be larger and is [packed] then.
+/// Like [`encode`], but compresses a document that exceeds [`MAX_BYTES`] (see [packed]).
 ///
 /// # Errors
-/// [`Error::InvalidDocument`] when it is too large for that.
+/// [`Error::InvalidDocument`] if the document is too large even with compression.
 pub(crate) fn encode_large<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
-    let text = text_of(path, value)?;
+    let text = serialize_with_version(path, value)?;
     if text.len() <= MAX_BYTES {
         return Ok(text);
     }
     packed::pack(&text).map_err(|reason| Error::InvalidDocument { scope: path.to_owned(), reason })
 }
 
-fn text_of<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
-    let refused = |reason: String| Error::InvalidDocument { scope: path.to_owned(), reason };
-    let Value::Object(fields) = serde_json::to_value(value).map_err(|error| refused(error.to_string()))?
+fn serialize_with_version<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
+    let invalid = |reason: String| Error::InvalidDocument { scope: path.to_owned(), reason };
+    let Value::Object(fields) = serde_json::to_value(value).map_err(|error| invalid(error.to_string()))?
     else {
-        return Err(refused("it is not a JSON object".into()));
+        return Err(invalid("it is not a JSON object".into()));
     };
+
     let mut object = serde_json::Map::new();
     object.insert("v".into(), VERSION.into());
     object.extend(fields);
-    serde_json::to_vec(&object).map_err(|error| refused(error.to_string()))
+    serde_json::to_vec(&object).map_err(|error| invalid(error.to_string()))
 }
 
-/// Reads the text of a znode.
+/// Decodes the content of a znode.
 ///
 /// # Errors
-/// Says what is wrong with it.
+/// Describes why the content is invalid.
 pub(crate) fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T, String> {
     let unpacked = packed::unpack(text)?;
     if unpacked.is_none() && text.len() > MAX_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len()));
     }
+
     let text = unpacked.as_deref().unwrap_or(text);
     let value: Value =
         serde_json::from_slice(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
@@ -93,7 +96,7 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T,
     serde_json::from_value(value).map_err(|error| error.to_string())
 }
 
-/// Reads the text of the znode `path`.
+/// Like [`decode`], with an error that names the znode `path`.
 ///
 /// # Errors
 /// [`Error::UnreadableDocument`].
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_carry_their_version_first_and_come_back() {
+    fn document_starts_with_its_version_and_round_trips() {
         let value = BTreeMap::from([("a", "b")]);
         let text = encode("/x", &value).expect("valid");
         assert_eq!(text, br#"{"v":1,"a":"b"}"#);
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_document_is_refused_with_a_reason() {
+    fn invalid_document_is_rejected_with_a_reason() {
         for (text, reason) in [
             ("", "not valid JSON"),
             ("{}", "no version"),
@@ -133,8 +136,8 @@ mod tests {
     #[test]
     fn a_document_that_is_too_large_is_neither_written_nor_read() {
         let large = BTreeMap::from([("text", "x".repeat(MAX_BYTES))]);
-        let refused = encode("/x", &large).expect_err("too large").to_string();
-        assert!(refused.contains("cannot write /x") && refused.contains("the limit is 262144"), "{refused}");
+        let invalid = encode("/x", &large).expect_err("too large").to_string();
+        assert!(invalid.contains("cannot write /x") && invalid.contains("the limit is 262144"), "{invalid}");
         let text = serde_json::to_vec(&large).expect("JSON");
         assert!(decode::<Value>(&text).expect_err("too large").contains("the limit is 262144"));
         let fits = BTreeMap::from([("text", "x".repeat(WARN_BYTES + 1))]);

@@ -1,7 +1,7 @@
 //! The TaskManagers that an administrator has drained, stored in one persistent document.
 //!
-//! Invariant: a drain request outlives leaders. A request that names a `taskmanager.resource-id` also outlives
-//! the TaskManager's process, so a host stays drained across a reboot.
+//! Invariant: a drain request outlives leaders. A request that names a `taskmanager.resource-id` also
+//! outlives the TaskManager's process, so a host stays drained across a reboot.
 
 use std::collections::BTreeMap;
 
@@ -55,14 +55,16 @@ impl Cluster {
         follow(self.zookeeper(), self.layout().drains(), WatchMode::Node, Drains::default()).await
     }
 
-    /// Applies `change`, which must be idempotent, to the drain requests. Returns whether they have changed. A
-    /// corrupt document is replaced.
+    /// Applies `change`, which must be idempotent, to the drain requests. Returns whether they have changed.
+    /// A corrupt document is replaced.
     ///
     /// # Errors
-    /// [`Error::ZooKeeper`], [`Error::Contended`]; [`Error::InvalidDocument`] when the document gets too large.
+    /// [`Error::ZooKeeper`], [`Error::Contended`]; [`Error::InvalidDocument`] when the document gets too
+    /// large.
     #[doc(hidden)]
     pub async fn update_drains(&self, change: impl Fn(&mut Drains)) -> Result<bool> {
-        let (zookeeper, path) = (self.zookeeper(), self.layout().drains());
+        let zookeeper = self.zookeeper();
+        let path = self.layout().drains();
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             self.sync().await?;
             let (before, version) = match zookeeper.get(&path).await {
@@ -70,11 +72,13 @@ impl Cluster {
                 Err(ZkError::NoNode { .. }) => (Some(Drains::default()), None),
                 Err(error) => return Err(error.into()),
             };
+
             let mut after = before.clone().unwrap_or_default();
             change(&mut after);
             if before.as_ref() == Some(&after) {
                 return Ok(false);
             }
+
             let text = encode(&path, &after)?;
             let written = match version {
                 Some(_) => zookeeper.set(&path, text, version).await.map(drop),

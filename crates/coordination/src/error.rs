@@ -9,31 +9,31 @@ pub enum Error {
     /// A scope, root or cluster id that cannot be part of a path.
     #[error("{what} `{name}`: {reason}")]
     InvalidName {
-        /// What it names.
+        /// The kind of name, such as `job id`.
         what: String,
-        /// The text.
+        /// The rejected name.
         name: String,
-        /// What is wrong with it.
+        /// Why the name is invalid.
         reason: String,
     },
-    /// A document that must not be written.
+    /// A document failed validation, and was not written.
     #[error("cannot write {scope}: {reason}")]
     InvalidDocument {
-        /// The document.
+        /// The document's scope or path.
         scope: String,
-        /// What is wrong with it, one complaint a line.
+        /// The validation errors, one per line.
         reason: String,
     },
     /// A schema that cannot be used.
     #[error("schema: {0}")]
     InvalidSchema(String),
-    /// Somebody else wrote first.
+    /// The document is not at the expected revision, because of a concurrent write.
     #[error(
         "{scope} was modified concurrently: it is at revision {found}, not {expected}; review it and \
          retry"
     )]
     Conflict {
-        /// The document.
+        /// The document's scope.
         scope: String,
         /// The revision that was expected; 0 for none.
         expected: u64,
@@ -43,82 +43,82 @@ pub enum Error {
     /// There is no such document or revision.
     #[error("{0}")]
     NotFound(String),
-    /// Others wrote the same document all the time.
+    /// Every attempt to write a document conflicted with a concurrent write.
     #[error("cannot update {scope}: all {attempts} attempts conflicted with concurrent writes; retry")]
     Contended {
-        /// The document.
+        /// The document's scope or path.
         scope: String,
-        /// How often it was tried.
+        /// The number of attempts.
         attempts: usize,
     },
-    /// ZooKeeper did not do what it was asked.
-    #[error("ZooKeeper: {0}{todo}", todo = login(.0))]
+    /// A ZooKeeper request failed.
+    #[error("ZooKeeper: {0}{todo}", todo = authentication_hint(.0))]
     ZooKeeper(#[from] streamkeeper_zookeeper::Error),
     /// A document that this build cannot read.
     #[error("cannot read {path}: {reason}")]
     UnreadableDocument {
-        /// Its znode.
+        /// The path of the document's znode.
         path: String,
-        /// What is wrong with it.
+        /// Why the document cannot be decoded.
         reason: String,
     },
-    /// Somebody else leads by now, so nothing was written.
+    /// The write was fenced, because its leadership has ended. Nothing was written.
     #[error("{operation}: epoch {epoch} has ended and another JobManager is the leader; nothing was written")]
     Deposed {
-        /// What was to be written.
+        /// A description of the write.
         operation: String,
-        /// The epoch of the leader that is none any more.
+        /// The epoch of the deposed leader.
         epoch: u64,
     },
-    /// It was sent, and whether it happened could not be found out in time.
+    /// A write was sent, but its outcome could not be determined in time.
     #[error(
         "{operation}: the outcome of the write is unknown after {} ms without a ZooKeeper \
          connection; retry, and until then do not commit, abort or delete anything",
         .waited.as_millis()
     )]
     Unresolved {
-        /// What was to be written.
+        /// A description of the write.
         operation: String,
-        /// How long was waited.
+        /// The time spent waiting for the outcome.
         waited: std::time::Duration,
     },
-    /// The znode has another version than the writer has seen.
+    /// The znode was modified after the writer read it.
     #[error("{path} was modified concurrently; read it again")]
     Changed {
-        /// Its path.
+        /// The znode's path.
         path: String,
     },
-    /// A job with the same id, but another spec.
+    /// A job with the same id but a different spec exists.
     #[error("job {job} already exists with a different spec; use another id for the new job")]
     JobExists {
-        /// Its id.
+        /// The job's id.
         job: String,
     },
     /// The job has ended, and is not run again.
     #[error("job {job} has ended: {}", .result.state)]
     JobEnded {
-        /// Its id.
+        /// The job's id.
         job: String,
-        /// How it ended.
+        /// The job's final result.
         result: Box<crate::jobs::JobResult>,
     },
     /// There is no such job.
     #[error("there is no job {job}")]
     NoJob {
-        /// Its id.
+        /// The job's id.
         job: String,
     },
-    /// A checkpoint that is older than the one that the pointer names.
+    /// The update would move the checkpoint pointer backwards.
     #[error("job {job}: checkpoint {new} is not newer than the latest checkpoint, {latest}")]
     CheckpointGoesBack {
         /// The job's id.
         job: String,
         /// The latest checkpoint.
         latest: u64,
-        /// The one that was to follow.
+        /// The rejected checkpoint.
         new: u64,
     },
-    /// There is an object of that name.
+    /// A table or view with this name already exists.
     #[error("{database}.{object} already exists; drop it first, or replace it")]
     ObjectExists {
         /// The database.
@@ -126,35 +126,35 @@ pub enum Error {
         /// The table or view.
         object: String,
     },
-    /// There are as many as there may be.
+    /// A limit on the number of items is reached.
     #[error("the limit of {limit} {what} is reached; remove some")]
     TooMany {
-        /// Of what.
+        /// The kind of item, such as `jobs`.
         what: &'static str,
         /// The limit.
         limit: usize,
     },
-    /// What was followed cannot be followed any more.
+    /// A watch has ended permanently.
     #[error("cannot watch {what} any longer: {reason}")]
     WatchEnded {
-        /// What.
+        /// The watched path or object.
         what: String,
-        /// Why.
+        /// Why the watch has ended.
         reason: String,
     },
-    /// A secret that cannot be resolved, sealed or opened. Never contains it.
+    /// A secret cannot be resolved, encrypted or decrypted. The message never contains the secret.
     #[error("secret: {0}")]
     Secret(String),
 }
 
-/// What to do about a permission that is missing.
-fn login(error: &streamkeeper_zookeeper::Error) -> &'static str {
+/// Returns the advice to append to a permission error, or an empty string.
+fn authentication_hint(error: &streamkeeper_zookeeper::Error) -> &'static str {
     match error {
         streamkeeper_zookeeper::Error::NoAuth { .. } => {
             ": set high-availability.zookeeper.client.digest to the cluster's credentials, as \
              file:PATH; for `standalone` they are in the file zookeeper-login in its data directory"
         }
-        streamkeeper_zookeeper::Error::Multi { source, .. } => login(source),
+        streamkeeper_zookeeper::Error::Multi { source, .. } => authentication_hint(source),
         _ => "",
     }
 }

@@ -1,8 +1,8 @@
 //! Watches a subtree of znodes, and maintains a view of its content.
 //!
-//! Invariants: a [`WatchedSubtree`] view is a consistent snapshot of ZooKeeper, unless changes arrive faster than
-//! they can be read. A session is notified of a change before it can read it, so a round of reads with no
-//! notification in between is such a snapshot. The view always converges to the latest state, because
+//! Invariants: a [`WatchedSubtree`] view is a consistent snapshot of ZooKeeper, unless changes arrive faster
+//! than they can be read. A session is notified of a change before it can read it, so a round of reads with
+//! no notification in between is such a snapshot. The view always converges to the latest state, because
 //! everything is read again after each reconnect and after a queue overflow.
 
 use std::collections::BTreeSet;
@@ -31,53 +31,54 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A view of a subtree that is updated one znode at a time.
 pub(crate) trait SubtreeView: Clone + Send + Sync + 'static {
-    /// Takes what the znode at `path`, below the root and without a leading `/`, holds; `None` when it is gone.
+    /// Updates the view with the content of a znode, or `None` if it was deleted. `path` is relative to the
+    /// root, without a leading `/`.
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>);
 }
 
 /// A continuously updated view of a subtree. It is watched in the background until the last clone is dropped.
 #[derive(Debug)]
 pub struct WatchedSubtree<T> {
-    shown: watch::Receiver<Arc<T>>,
+    receiver: watch::Receiver<Arc<T>>,
     task: Arc<Task>,
 }
 
 #[derive(Debug)]
 struct Task {
     what: String,
-    ended: Arc<OnceLock<String>>,
+    end_reason: Arc<OnceLock<String>>,
     _spawned: SpawnedTask,
 }
 
 impl<T> Clone for WatchedSubtree<T> {
     fn clone(&self) -> Self {
-        Self { shown: self.shown.clone(), task: self.task.clone() }
+        Self { receiver: self.receiver.clone(), task: self.task.clone() }
     }
 }
 
 impl<T> WatchedSubtree<T> {
-    /// What it holds now, as far as is known. It counts as seen.
+    /// Returns the latest view, and marks it as seen.
     pub fn now(&mut self) -> Arc<T> {
-        self.shown.borrow_and_update().clone()
+        self.receiver.borrow_and_update().clone()
     }
 
-    /// What it holds now, as far as is known, without counting as seen.
+    /// Returns the latest view without marking it as seen.
     pub fn peek(&self) -> Arc<T> {
-        self.shown.borrow().clone()
+        self.receiver.borrow().clone()
     }
 
-    /// Waits until it holds something that was not seen yet, and gives that. Nothing is lost if the future is dropped.
+    /// Waits for a view that has not been seen yet, and returns it. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::WatchEnded`] when it cannot be followed any more: the handle was closed, or access is denied.
+    /// [`Error::WatchEnded`] if the session was closed or access is denied.
     pub async fn changed(&mut self) -> Result<Arc<T>> {
-        match self.shown.changed().await {
+        match self.receiver.changed().await {
             Ok(()) => Ok(self.now()),
             Err(_) => Err(Error::WatchEnded {
                 what: self.task.what.clone(),
                 reason: self
                     .task
-                    .ended
+                    .end_reason
                     .get()
                     .cloned()
                     .unwrap_or_else(|| "its background task has ended".into()),
@@ -85,20 +86,20 @@ impl<T> WatchedSubtree<T> {
         }
     }
 
-    /// Waits until what it holds is as `wanted`, and gives that.
+    /// Waits until the view satisfies `wanted`, and returns it.
     ///
     /// # Errors
     /// As [`Self::changed`].
     pub async fn wait_for(&mut self, mut wanted: impl FnMut(&T) -> bool) -> Result<Arc<T>> {
-        let mut shown = self.now();
-        while !wanted(&shown) {
-            shown = self.changed().await?;
+        let mut current = self.now();
+        while !wanted(&current) {
+            current = self.changed().await?;
         }
-        Ok(shown)
+        Ok(current)
     }
 }
 
-/// Follows the znode `root`, or all below it, and waits until it was read once.
+/// Starts watching the znode `root` or its subtree, and waits for the initial read.
 pub(crate) async fn follow<T: SubtreeView>(
     zookeeper: &ZooKeeper,
     root: String,
@@ -106,33 +107,37 @@ pub(crate) async fn follow<T: SubtreeView>(
     empty: T,
 ) -> Result<WatchedSubtree<T>> {
     let watch = zookeeper.watch(&root, mode)?;
-    let (sender, mut shown) = watch::channel(Arc::new(empty.clone()));
-    let ended = Arc::new(OnceLock::new());
-    let follower = SubtreeWatcher {
+    let (sender, mut receiver) = watch::channel(Arc::new(empty.clone()));
+    let end_reason = Arc::new(OnceLock::new());
+    let watcher = SubtreeWatcher {
         zookeeper: zookeeper.clone(),
         root: root.clone(),
         mode,
         watch,
-        fold: empty,
+        view: empty,
         known: BTreeSet::new(),
         dirty: BTreeSet::new(),
-        all: false,
+        needs_full_read: false,
     };
-    let why = ended.clone();
+
+    let task_end_reason = end_reason.clone();
     let spawned = spawn(async move {
-        if let Err(error) = follower.run(&sender).await {
-            // Whoever follows is told by `changed`. Set once, here.
-            let _ = why.set(error.to_string());
+        if let Err(error) = watcher.run(&sender).await {
+            // `WatchedSubtree::changed` reports the reason. It is set only here, so `set` cannot fail.
+            let _ = task_end_reason.set(error.to_string());
         }
     })?;
-    let followed =
-        |shown| WatchedSubtree { shown, task: Arc::new(Task { what: root, ended, _spawned: spawned }) };
-    // An error is told by `changed`, which is called at once.
-    if shown.changed().await.is_err() {
-        let mut followed = followed(shown);
-        return followed.changed().await.map(|_| followed);
+
+    let into_subtree = |receiver| WatchedSubtree {
+        receiver,
+        task: Arc::new(Task { what: root, end_reason, _spawned: spawned }),
+    };
+    // If the initial read failed, `WatchedSubtree::changed` returns its error immediately.
+    if receiver.changed().await.is_err() {
+        let mut subtree = into_subtree(receiver);
+        return subtree.changed().await.map(|_| subtree);
     }
-    Ok(followed(shown))
+    Ok(into_subtree(receiver))
 }
 
 struct SubtreeWatcher<T> {
@@ -140,25 +145,26 @@ struct SubtreeWatcher<T> {
     root: String,
     mode: WatchMode,
     watch: Watch,
-    fold: T,
-    /// The znodes that the fold was told to be there.
+    view: T,
+    /// The znodes that exist according to the view.
     known: BTreeSet<String>,
-    /// Those that are to be read.
+    /// The znodes that must be read again.
     dirty: BTreeSet<String>,
-    /// Whether all is to be read, what others wrote before the connection included.
-    all: bool,
+    /// Whether the next round must sync and read the whole subtree, as events may have been missed.
+    needs_full_read: bool,
 }
 
 impl<T: SubtreeView> SubtreeWatcher<T> {
-    async fn run(mut self, shown: &watch::Sender<Arc<T>>) -> Result<()> {
+    async fn run(mut self, sender: &watch::Sender<Arc<T>>) -> Result<()> {
         loop {
-            if self.dirty.is_empty() && !self.all {
+            if self.dirty.is_empty() && !self.needs_full_read {
                 let event = self.watch.next().await;
-                self.take(event)?;
+                self.handle_event(event)?;
             }
+
             match self.read().await {
                 Ok(()) => {
-                    shown.send_replace(Arc::new(self.fold.clone()));
+                    sender.send_replace(Arc::new(self.view.clone()));
                 }
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
                     tracing::debug!("cannot read {}: {error}", self.root);
@@ -169,10 +175,10 @@ impl<T: SubtreeView> SubtreeWatcher<T> {
         }
     }
 
-    /// Reads what has changed until nothing more has.
+    /// Rereads changed znodes until a round passes without a notification, for at most [`MAX_ROUNDS`].
     async fn read(&mut self) -> Result<()> {
         for _ in 0..MAX_ROUNDS {
-            let paths = if self.all {
+            let paths = if self.needs_full_read {
                 self.zookeeper.sync(&self.root).await?;
                 let mut paths = self.walk().await?;
                 paths.extend(self.known.iter().cloned());
@@ -182,12 +188,13 @@ impl<T: SubtreeView> SubtreeWatcher<T> {
                 self.dirty.clone()
             };
             self.load(paths).await?;
-            self.all = false;
+            self.needs_full_read = false;
             self.dirty.clear();
+
             while let Some(event) = self.watch.try_next() {
-                self.take(Some(event))?;
+                self.handle_event(Some(event))?;
             }
-            if self.dirty.is_empty() && !self.all {
+            if self.dirty.is_empty() && !self.needs_full_read {
                 break;
             }
         }
@@ -202,16 +209,17 @@ impl<T: SubtreeView> SubtreeWatcher<T> {
             WatchMode::Recursive => vec![self.root.clone()],
         };
         while !level.is_empty() {
-            let mut below = Vec::new();
+            let mut next_level = Vec::new();
             for parents in level.chunks(READ_BATCH_SIZE) {
                 let children = self.zookeeper.children_many(parents.to_vec()).await?;
                 for (parent, names) in parents.iter().zip(children) {
-                    below.extend(names.into_iter().flatten().map(|name| format!("{parent}/{name}")));
+                    next_level.extend(names.into_iter().flatten().map(|name| format!("{parent}/{name}")));
                 }
             }
-            found.extend(below.iter().cloned());
-            self.check(found.len())?;
-            level = below;
+
+            found.extend(next_level.iter().cloned());
+            self.check_znode_limit(found.len())?;
+            level = next_level;
         }
         Ok(found)
     }
@@ -226,25 +234,27 @@ impl<T: SubtreeView> SubtreeWatcher<T> {
                 } else {
                     self.known.remove(path);
                 }
-                let below = path.strip_prefix(self.root.as_str()).unwrap_or(path).trim_start_matches('/');
-                self.fold.observe(below, found.as_ref().map(|(text, stat)| (text.as_slice(), stat)));
+
+                let relative_path =
+                    path.strip_prefix(self.root.as_str()).unwrap_or(path).trim_start_matches('/');
+                self.view.observe(relative_path, found.as_ref().map(|(text, stat)| (text.as_slice(), stat)));
             }
         }
-        self.check(self.known.len())
+        self.check_znode_limit(self.known.len())
     }
 
-    fn check(&self, znodes: usize) -> Result<()> {
+    fn check_znode_limit(&self, znodes: usize) -> Result<()> {
         if znodes > MAX_ZNODES {
             return Err(Error::TooMany { what: "watched znodes", limit: MAX_ZNODES });
         }
         Ok(())
     }
 
-    fn take(&mut self, event: Option<std::result::Result<WatchEvent, ZkError>>) -> Result<()> {
+    fn handle_event(&mut self, event: Option<std::result::Result<WatchEvent, ZkError>>) -> Result<()> {
         match event {
             None => return Err(ZkError::Closed.into()),
             Some(Err(error)) => return Err(error.into()),
-            Some(Ok(WatchEvent::Watching)) => self.all = true,
+            Some(Ok(WatchEvent::Watching)) => self.needs_full_read = true,
             Some(Ok(WatchEvent::Changed { path, .. })) => {
                 self.dirty.insert(path);
             }

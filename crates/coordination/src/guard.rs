@@ -4,8 +4,8 @@
 //! Invariants: once there is a new leader, no write of the old one takes effect. A write reported as done has
 //! taken effect, and one reported as failed has not. If the outcome cannot be determined in time, the result
 //! is [`Error::Unresolved`]. After a lost response, the outcome is determined by `sync`, read and compare
-//! ([`judge`], pure). A write that has not taken effect is resent with the same versions, so the first
-//! request cannot take effect after it.
+//! ([`infer_outcome`], pure). A write that has not taken effect is resent with the same versions, so the
+//! first request cannot take effect after it.
 
 use std::time::{Duration, Instant};
 
@@ -18,12 +18,12 @@ use crate::error::{Error, Result};
 /// Delay before a ZooKeeper request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// One write of a guarded transaction.
+/// One write of a fenced transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Write {
     /// Creates a persistent znode.
     Create { path: String, data: Vec<u8> },
-    /// Replaces the data that has this version.
+    /// Replaces a znode's data if it is still at `version`.
     Set { path: String, data: Vec<u8>, version: i32 },
     /// Deletes a znode, whatever its version.
     Delete { path: String },
@@ -40,19 +40,19 @@ impl Write {
 /// Whether a transaction whose response was lost has taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteOutcome {
-    /// It has.
+    /// The transaction was applied.
     Done,
-    /// It has not.
+    /// The transaction was not applied.
     NotDone,
-    /// Somebody has written since, so that it does not show any more.
+    /// Later writes have erased the evidence, so the outcome is unknown.
     Overwritten,
 }
 
-/// Judges by what the znodes of `writes` hold, data and version.
-fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> WriteOutcome {
+/// Infers a transaction's outcome from the current data and versions of its znodes.
+fn infer_outcome(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> WriteOutcome {
     let mut done = false;
     for (write, found) in writes.iter().zip(found) {
-        let evidence = match (write, found) {
+        let is_applied = match (write, found) {
             (Write::Create { data, .. }, Some((text, version))) => {
                 if *version > 0 {
                     continue;
@@ -69,7 +69,7 @@ fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> WriteOutcome {
             (Write::Set { .. }, None) => continue,
             (Write::Delete { .. }, found) => found.is_none(),
         };
-        if !evidence {
+        if !is_applied {
             return WriteOutcome::NotDone;
         }
         done = true;
@@ -86,8 +86,7 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Does all of `writes` or nothing. `revoked` tells whether the epoch is known to have ended; nothing is sent after that, and no
-    /// answer is waited for.
+    /// Applies `writes` atomically. Once `revoked` signals the end of the epoch, no write is sent or awaited.
     pub(crate) async fn write(
         self,
         cluster: &Cluster,
@@ -95,58 +94,62 @@ impl Guard {
         writes: &[Write],
         mut revoked: watch::Receiver<bool>,
     ) -> Result<()> {
-        let began = Instant::now();
-        let patience = cluster.zookeeper().options().operation_timeout * 4;
+        let started = Instant::now();
+        let timeout = cluster.zookeeper().options().operation_timeout * 4;
         let deposed = || Error::Deposed { operation: operation.to_owned(), epoch: self.epoch };
-        let mut unsure = false;
+
+        let mut outcome_unknown = false;
         loop {
-            let failed = if *revoked.borrow() {
+            let failure = if *revoked.borrow() {
                 deposed()
             } else {
                 let transaction = self.transaction(cluster, writes);
-                let answer = tokio::select! {
+                let response = tokio::select! {
                     biased;
-                    answer = cluster.zookeeper().multi(transaction) => Some(answer),
+                    response = cluster.zookeeper().multi(transaction) => Some(response),
                     _ = revoked.wait_for(|revoked| *revoked) => None,
                 };
-                match answer {
+                match response {
                     Some(Ok(_)) => return Ok(()),
                     Some(Err(error)) if error.is_outcome_unknown() => {
-                        unsure = true;
+                        outcome_unknown = true;
                         error.into()
                     }
-                    Some(Err(error)) => self.refused(operation, writes, error),
+                    Some(Err(error)) => self.classify_rejection(operation, writes, error),
                     None => {
-                        unsure = true;
+                        outcome_unknown = true;
                         deposed()
                     }
                 }
             };
-            // Every sending was answered, and refused.
-            if !unsure {
-                return Err(failed);
+
+            // No response was lost, so the failure is definite.
+            if !outcome_unknown {
+                return Err(failure);
             }
-            let lost = matches!(&failed, Error::ZooKeeper(error) if error.is_transient());
+
+            let is_retryable = matches!(&failure, Error::ZooKeeper(error) if error.is_transient());
             let unresolved =
-                || Error::Unresolved { operation: operation.to_owned(), waited: began.elapsed() };
+                || Error::Unresolved { operation: operation.to_owned(), waited: started.elapsed() };
             let (epoch, found) = loop {
-                match look(cluster, writes).await {
+                match read_back(cluster, writes).await {
                     Ok(seen) => break seen,
-                    Err(Error::ZooKeeper(error)) if error.is_transient() && began.elapsed() < patience => {
+                    Err(Error::ZooKeeper(error)) if error.is_transient() && started.elapsed() < timeout => {
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                     Err(_) => return Err(unresolved()),
                 }
             };
-            match judge(writes, &found) {
+
+            match infer_outcome(writes, &found) {
                 WriteOutcome::Done => return Ok(()),
                 WriteOutcome::NotDone if epoch != Some(self.version) => return Err(deposed()),
-                // Nobody else leads yet: what is on its way may still happen, until somebody does.
+                // The epoch is unchanged, so a request in flight can still take effect.
                 WriteOutcome::NotDone if *revoked.borrow() => return Err(unresolved()),
-                WriteOutcome::NotDone if !lost => return Err(failed),
-                // The server may refuse it just now.
-                WriteOutcome::NotDone if began.elapsed() < patience => tokio::time::sleep(RETRY_DELAY).await,
-                // It may be overtaken by another leader, who then knows what was done.
+                WriteOutcome::NotDone if !is_retryable => return Err(failure),
+                // Back off, because the server may be rejecting writes temporarily.
+                WriteOutcome::NotDone if started.elapsed() < timeout => tokio::time::sleep(RETRY_DELAY).await,
+                // The outcome stays unknown here. A later leader learns it by reading the documents.
                 WriteOutcome::NotDone | WriteOutcome::Overwritten => return Err(unresolved()),
             }
         }
@@ -164,8 +167,8 @@ impl Guard {
         multi
     }
 
-    /// What an error that left nothing in doubt means.
-    fn refused(self, operation: &str, writes: &[Write], error: ZkError) -> Error {
+    /// Maps a definite rejection to an error. Operation 0 of the transaction is the epoch check.
+    fn classify_rejection(self, operation: &str, writes: &[Write], error: ZkError) -> Error {
         let ZkError::Multi { index, source } = &error else { return error.into() };
         let lost_race = matches!(
             **source,
@@ -185,8 +188,11 @@ impl Guard {
     }
 }
 
-/// The version of `leader/epoch`, and what the znodes of `writes` hold.
-async fn look(cluster: &Cluster, writes: &[Write]) -> Result<(Option<i32>, Vec<Option<(Vec<u8>, i32)>>)> {
+/// Reads the version of `leader/epoch`, and the data and version of each znode in `writes`.
+async fn read_back(
+    cluster: &Cluster,
+    writes: &[Write],
+) -> Result<(Option<i32>, Vec<Option<(Vec<u8>, i32)>>)> {
     cluster.sync().await?;
     let mut paths = vec![cluster.layout().epoch()];
     paths.extend(writes.iter().map(|write| write.path().to_owned()));
@@ -207,34 +213,37 @@ mod tests {
         Write::Create { path: "/b".into(), data: b"b".to_vec() }
     }
 
-    fn holds(text: &str, version: i32) -> Option<(Vec<u8>, i32)> {
+    fn znode(text: &str, version: i32) -> Option<(Vec<u8>, i32)> {
         Some((text.as_bytes().to_vec(), version))
     }
 
     #[test]
-    fn a_write_is_found_by_its_text_and_version() {
-        for (found, verdict) in [
-            (holds("new", 4), WriteOutcome::Done),
-            (holds("old", 3), WriteOutcome::NotDone),
-            // It says the same, and is not ours.
-            (holds("new", 3), WriteOutcome::NotDone),
-            // Somebody else's fourth version: ours never was.
-            (holds("other", 4), WriteOutcome::NotDone),
-            (holds("other", 5), WriteOutcome::Overwritten),
-            (holds("new", 5), WriteOutcome::Overwritten),
+    fn outcome_is_inferred_from_data_and_version() {
+        for (found, expected) in [
+            (znode("new", 4), WriteOutcome::Done),
+            (znode("old", 3), WriteOutcome::NotDone),
+            // The data matches, but the version has not advanced.
+            (znode("new", 3), WriteOutcome::NotDone),
+            // Another client wrote version 4, so this write was never applied.
+            (znode("other", 4), WriteOutcome::NotDone),
+            (znode("other", 5), WriteOutcome::Overwritten),
+            (znode("new", 5), WriteOutcome::Overwritten),
             (None, WriteOutcome::Overwritten),
         ] {
-            assert_eq!(judge(&[set(3)], std::slice::from_ref(&found)), verdict, "{found:?}");
+            assert_eq!(infer_outcome(&[set(3)], std::slice::from_ref(&found)), expected, "{found:?}");
         }
         let delete = Write::Delete { path: "/c".into() };
-        assert_eq!(judge(&[create(), delete.clone()], &[holds("b", 0), None]), WriteOutcome::Done);
-        assert_eq!(judge(&[delete], &[holds("c", 7)]), WriteOutcome::NotDone);
-        assert_eq!(judge(&[create()], &[None]), WriteOutcome::NotDone);
+        assert_eq!(infer_outcome(&[create(), delete.clone()], &[znode("b", 0), None]), WriteOutcome::Done);
+        assert_eq!(infer_outcome(&[delete], &[znode("c", 7)]), WriteOutcome::NotDone);
+        assert_eq!(infer_outcome(&[create()], &[None]), WriteOutcome::NotDone);
     }
 
     #[test]
-    fn one_write_that_is_missing_is_enough() {
-        assert_eq!(judge(&[set(3), create()], &[holds("new", 4), None]), WriteOutcome::NotDone);
-        assert_eq!(judge(&[set(3), create()], &[holds("newer", 9), holds("b", 0)]), WriteOutcome::Done);
+    fn one_conclusive_write_decides_the_outcome() {
+        assert_eq!(infer_outcome(&[set(3), create()], &[znode("new", 4), None]), WriteOutcome::NotDone);
+        assert_eq!(
+            infer_outcome(&[set(3), create()], &[znode("newer", 9), znode("b", 0)]),
+            WriteOutcome::Done
+        );
     }
 }

@@ -25,10 +25,10 @@ impl Default for Layout {
 }
 
 impl Layout {
-    /// The layout below `root` and `cluster_id`; a `/` at the front of either may be left out.
+    /// Creates the layout below `root` and `cluster_id`. The leading `/` of either is optional.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] when they are no znode paths.
+    /// [`Error::InvalidName`] if either is not a valid znode path.
     pub fn new(root: &str, cluster_id: &str) -> Result<Self> {
         let mut base = String::new();
         for (key, path) in
@@ -48,12 +48,12 @@ impl Layout {
         Ok(Self { base })
     }
 
-    /// What all others are below.
+    /// The cluster's root znode, below which all other paths lie.
     pub fn base(&self) -> &str {
         &self.base
     }
 
-    /// Which version of this layout the cluster has, and when it was made.
+    /// The znode with the cluster's layout version and creation time.
     pub fn meta(&self) -> String {
         format!("{}/meta", self.base)
     }
@@ -68,7 +68,7 @@ impl Layout {
         format!("{}/leader/latch/{name}", self.base)
     }
 
-    /// Who leads, and since which epoch: discovery and fencing in one.
+    /// The znode with the current leader and its epoch. It serves both leader discovery and fencing.
     pub fn epoch(&self) -> String {
         format!("{}/leader/epoch", self.base)
     }
@@ -118,18 +118,18 @@ impl Layout {
         format!("{}/catalog/{database}/{object}", self.base)
     }
 
-    /// Which alerts last, and what is still to be told of them.
+    /// The znode with the active alerts and their pending notifications.
     pub fn alerts(&self) -> String {
         format!("{}/alerts", self.base)
     }
 
-    /// The key by which the cluster's processes know one another.
+    /// The znode with the key by which the cluster's processes authenticate each other.
     pub fn rest_key(&self) -> String {
         format!("{}/rest-key", self.base)
     }
 
-    /// The persistent parents of everything that a cluster keeps, each after the one above it, without `leader/epoch` and `meta`,
-    /// which have content.
+    /// The cluster's empty persistent znodes, parents first. `leader/epoch` and `meta` have content, and are
+    /// not included.
     pub(crate) fn parents(&self) -> [String; 6] {
         let leader = format!("{}/leader", self.base);
         [self.base.clone(), leader, self.latches(), self.task_managers(), self.jobs(), self.catalog()]
@@ -150,7 +150,7 @@ impl Layout {
         format!("{}/config-history/{scope}", self.base)
     }
 
-    /// One revision. Ten digits, so that a listing is in order.
+    /// The znode of one revision. Its number is padded to ten digits, so that names sort numerically.
     pub fn config_revision(&self, scope: &Scope, revision: u64) -> String {
         format!("{}/config-history/{scope}/{revision:010}", self.base)
     }
@@ -159,17 +159,17 @@ impl Layout {
 /// The documents of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum JobPart {
-    /// What is to run; only an upgrade replaces it.
+    /// The job's definition, which only an upgrade replaces.
     Spec,
-    /// What its users want of it.
+    /// The state that users have requested.
     Desired,
-    /// Which TaskManager has which subtask.
+    /// The placement of the job's subtasks on TaskManagers.
     Assignment,
-    /// What has become of it so far.
+    /// The job's observed state.
     Status,
-    /// Its latest and its retained checkpoints.
+    /// The pointer to the job's retained checkpoints.
     Checkpoint,
-    /// How it ended.
+    /// The job's final result.
     Result,
 }
 
@@ -201,7 +201,7 @@ impl std::fmt::Display for JobPart {
     }
 }
 
-/// Checks a name that somebody gave, as [`check_name`] does.
+/// Validates a user-supplied name with [`check_name`]. `what` describes the name in the error.
 pub(crate) fn checked(what: &str, name: &str) -> Result<()> {
     check_name(name).map_err(|reason| Error::InvalidName { what: what.into(), name: name.into(), reason })
 }
@@ -209,7 +209,7 @@ pub(crate) fn checked(what: &str, name: &str) -> Result<()> {
 /// Whether `name` can be a znode's name: ZooKeeper's rules, and at most 128 bytes.
 ///
 /// # Errors
-/// Says what is wrong with it.
+/// Describes why the name is invalid.
 pub fn check_name(name: &str) -> std::result::Result<(), String> {
     if name.is_empty() {
         return Err("a name is empty".into());
@@ -220,9 +220,11 @@ pub fn check_name(name: &str) -> std::result::Result<(), String> {
     if name == "." || name == ".." {
         return Err("`.` and `..` are not valid names".into());
     }
-    // ZooKeeper looks at UTF-16: it takes no half of a pair, and so nothing above U+FFFF.
-    let refused = |c: char| c == '/' || c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
-    match name.chars().find(|c| refused(*c)) {
+
+    // ZooKeeper checks UTF-16 code units and rejects surrogates, which excludes everything above U+FFFF.
+    let is_forbidden =
+        |c: char| c == '/' || c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
+    match name.chars().find(|c| is_forbidden(*c)) {
         Some(c) => Err(format!("{c:?} is not allowed in a name")),
         None => Ok(()),
     }
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_what_zookeeper_takes() {
+    fn names_follow_zookeeper_rules() {
         for name in ["orders", "a b", "größe", "注文", "..."] {
             assert_eq!(check_name(name), Ok(()), "{name}");
         }

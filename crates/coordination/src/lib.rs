@@ -58,7 +58,7 @@ mod tests {
         is_send(jobs::JobStore::new(cluster.clone()).cancel(""));
     }
 
-    /// They are awaited on any runtime: so it compiles.
+    /// A compile-time check that the futures can run on a multi-threaded runtime.
     #[test]
     fn futures_can_be_sent_to_another_thread() {
         let _: fn(&election::Leadership, &Cluster, &jobs::JobResult) = check;

@@ -21,18 +21,18 @@ use crate::layout::checked;
 /// The registration of a TaskManager, stored at `taskmanagers/<id>`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct TaskManagerDocument {
-    /// A name with the incarnation in it: a process that is started again has another.
+    /// The process's id. It includes the incarnation, so it changes with each restart.
     pub id: String,
     /// `host:port` for the leader.
     pub rpc_address: String,
     /// `host:port` for the data of other TaskManagers.
     pub data_address: String,
-    /// How many slots it has.
+    /// The number of task slots.
     pub slots: u32,
-    /// When the process began, in milliseconds since 1970.
+    /// When the process started, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub started_ms: u64,
-    /// What else is to be known of it.
+    /// Additional metadata, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
@@ -49,7 +49,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Waits until the document is there: at first, and again after it was lost.
+    /// Waits until the registration's znode exists, initially or after it was lost.
     ///
     /// # Errors
     /// [`Error::WatchEnded`] when the handle was closed.
@@ -61,7 +61,7 @@ impl Registration {
         self.registered.wait_for(|registered| *registered).await.map(drop).map_err(ended)
     }
 
-    /// Says something else in the document's details from now on, as soon as ZooKeeper can be reached.
+    /// Updates the registration's details. They are written as soon as ZooKeeper is reachable.
     pub fn describe(&self, details: Value) {
         self.document.send_if_modified(|document| {
             let is_new = document.details != details;
@@ -70,14 +70,15 @@ impl Registration {
         });
     }
 
-    /// Deletes the document, so that everybody knows at once.
+    /// Deletes the registration, so that watchers need not wait for the session to expire.
     ///
     /// # Errors
-    /// [`Error::ZooKeeper`]; it goes with the session then.
+    /// [`Error::ZooKeeper`]. The znode is then removed when the session ends.
     pub async fn leave(mut self) -> Result<()> {
         drop(self.task);
-        // Until the task is gone: it would register again.
+        // Wait for the task to stop, or it would recreate the znode.
         while self.registered.changed().await.is_ok() {}
+
         match self.cluster.zookeeper().delete(&self.path, None).await {
             Ok(()) | Err(ZkError::NoNode { .. }) => Ok(()),
             Err(error) => Err(error.into()),
@@ -88,30 +89,32 @@ impl Registration {
 /// The next action that a registration requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The document is there.
+    /// The znode is up to date.
     Nothing,
-    /// It has to be made.
+    /// The znode is missing.
     Create,
-    /// It says something else than the process does.
+    /// The znode's content is outdated.
     Write,
-    /// It is of an earlier session of this process: it has to go first.
+    /// The znode belongs to an earlier session of this process, and must be deleted first.
     Replace,
-    /// It is of another process, which must not be disturbed.
-    Refuse,
+    /// The znode belongs to another process, and must not be touched.
+    Conflict,
 }
 
-/// What follows from the document that is there: its text and the session that owns it.
-fn step(found: Option<(&[u8], i64)>, own: (&TaskManagerDocument, i64)) -> Step {
+/// Compares the znode's content and owning session with this process's document and session.
+fn next_step(found: Option<(&[u8], i64)>, own: (&TaskManagerDocument, i64)) -> Step {
+    let (own_document, own_session) = own;
     let Some((text, owner)) = found else { return Step::Create };
     let found = decode::<TaskManagerDocument>(text).ok();
-    let process =
+    let identity =
         |document: &TaskManagerDocument| TaskManagerDocument { details: Value::Null, ..document.clone() };
+
     match found {
-        Some(found) if owner == own.1 && found == *own.0 => Step::Nothing,
-        _ if owner == own.1 => Step::Write,
-        // What it said there may have been something else.
-        Some(found) if process(&found) == process(own.0) => Step::Replace,
-        _ => Step::Refuse,
+        Some(found) if owner == own_session && found == *own_document => Step::Nothing,
+        _ if owner == own_session => Step::Write,
+        // The details may have changed since the earlier session.
+        Some(found) if identity(&found) == identity(own_document) => Step::Replace,
+        _ => Step::Conflict,
     }
 }
 
@@ -125,19 +128,22 @@ impl Cluster {
         checked("TaskManager", &document.id)?;
         let path = self.layout().task_manager(&document.id);
         encode(&path, document)?;
+
         let mut watch = self.zookeeper().watch(&path, WatchMode::Node)?;
         let (sender, registered) = watch::channel(false);
-        let (document, mut said) = watch::channel(document.clone());
-        let (cluster, kept) = (self.clone(), path.clone());
+        let (document, mut updates) = watch::channel(document.clone());
+        let cluster = self.clone();
+        let task_path = path.clone();
+
         let task = spawn(async move {
-            let path = kept;
+            let path = task_path;
             loop {
                 tokio::select! {
                     event = watch.next() => if !matches!(event, Some(Ok(_))) { return },
-                    Ok(()) = said.changed() => {}
+                    Ok(()) = updates.changed() => {}
                 }
                 loop {
-                    let document = said.borrow_and_update().clone();
+                    let document = updates.borrow_and_update().clone();
                     match register(&cluster, &path, &document, &sender).await {
                         Ok(()) => break cluster.has_succeeded(OPERATION),
                         Err(Error::ZooKeeper(ZkError::Closed)) => return,
@@ -152,7 +158,7 @@ impl Cluster {
         Ok(Registration { cluster: self.clone(), path, document, registered, task })
     }
 
-    /// Follows which TaskManagers are there.
+    /// Watches the registered TaskManagers.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
@@ -182,12 +188,12 @@ impl Cluster {
     }
 }
 
-/// Sees to it that the document is there.
+/// Ensures that the registration's znode exists, is up to date, and belongs to this session.
 async fn register(
     cluster: &Cluster,
     path: &str,
     document: &TaskManagerDocument,
-    told: &watch::Sender<bool>,
+    registered: &watch::Sender<bool>,
 ) -> Result<()> {
     let zookeeper = cluster.zookeeper();
     let text = encode(path, document)?;
@@ -199,20 +205,22 @@ async fn register(
             Err(error) => return Err(error.into()),
         };
         let found = found.as_ref().map(|(text, stat)| (text.as_slice(), stat.ephemeral_owner));
-        let next = step(found, (document, zookeeper.status().session_id));
-        let is_there = matches!(next, Step::Nothing | Step::Write);
-        told.send_if_modified(|told| std::mem::replace(told, is_there) != *told);
-        let done = match next {
+
+        let next = next_step(found, (document, zookeeper.status().session_id));
+        let is_registered = matches!(next, Step::Nothing | Step::Write);
+        registered.send_if_modified(|registered| std::mem::replace(registered, is_registered) != *registered);
+
+        let result = match next {
             Step::Nothing => return Ok(()),
             Step::Create => zookeeper.create(path, text.clone(), CreateMode::Ephemeral).await.map(drop),
             Step::Write => zookeeper.set(path, text.clone(), None).await.map(drop),
             Step::Replace => zookeeper.delete(path, None).await,
-            Step::Refuse => {
+            Step::Conflict => {
                 let reason = "another process is registered with this id".to_owned();
                 return Err(Error::InvalidName { what: "TaskManager".into(), name: path.into(), reason });
             }
         };
-        match done {
+        match result {
             Ok(()) | Err(ZkError::NodeExists { .. }) => {}
             Err(ZkError::NoNode { .. }) => cluster.prepare().await?,
             Err(error) => return Err(error.into()),
@@ -227,22 +235,22 @@ pub struct TaskManagers {
 }
 
 impl TaskManagers {
-    /// All of them.
+    /// Iterates over the TaskManagers in id order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &TaskManagerDocument)> {
         self.members.iter().map(|(id, member)| (id.as_str(), &member.value))
     }
 
-    /// One of them.
+    /// Looks up a TaskManager by id.
     pub fn get(&self, id: &str) -> Option<&TaskManagerDocument> {
         self.members.get(id).map(|member| &member.value)
     }
 
-    /// How many there are.
+    /// The number of registered TaskManagers.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is none.
+    /// Whether no TaskManager is registered.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -265,6 +273,7 @@ impl SubtreeView for TaskManagers {
             self.members.remove(path);
             return;
         };
+
         match decode::<TaskManagerDocument>(text) {
             Ok(value) if value.id == path => {
                 let member = Versioned { value, version: stat.version };
@@ -281,20 +290,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_of_an_earlier_session_is_replaced_and_one_of_another_process_is_not() {
-        let of = |id: &str, said: &str| TaskManagerDocument {
+    fn registration_replaces_own_stale_znode_but_not_that_of_another_process() {
+        let task_manager = |id: &str, details: &str| TaskManagerDocument {
             id: id.into(),
-            details: said.into(),
+            details: details.into(),
             ..TaskManagerDocument::default()
         };
         let text = |document| encode("p", &document).expect("short");
-        let (own, before, other) = (of("own", "now"), text(of("own", "before")), text(of("other", "now")));
-        let (same, own) = (text(own.clone()), (&own, 7));
-        assert_eq!(step(None, own), Step::Create);
-        assert_eq!(step(Some((&same, 7)), own), Step::Nothing);
-        assert_eq!(step(Some((&before, 7)), own), Step::Write);
-        assert_eq!(step(Some((&before, 6)), own), Step::Replace);
-        assert_eq!(step(Some((&other, 6)), own), Step::Refuse);
-        assert_eq!(step(Some((b"no document", 6)), own), Step::Refuse);
+        let (own, before, other) = (
+            task_manager("own", "now"),
+            text(task_manager("own", "before")),
+            text(task_manager("other", "now")),
+        );
+        let same = text(own.clone());
+        let own = (&own, 7);
+        assert_eq!(next_step(None, own), Step::Create);
+        assert_eq!(next_step(Some((&same, 7)), own), Step::Nothing);
+        assert_eq!(next_step(Some((&before, 7)), own), Step::Write);
+        assert_eq!(next_step(Some((&before, 6)), own), Step::Replace);
+        assert_eq!(next_step(Some((&other, 6)), own), Step::Conflict);
+        assert_eq!(next_step(Some((b"no document", 6)), own), Step::Conflict);
     }
 }

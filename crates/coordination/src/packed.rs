@@ -23,14 +23,15 @@ const MAX_PACKED_BYTES: usize = 900 << 10;
 const ENVELOPE_PREFIX: &str = r#"{"v":2,"gzip":""#;
 const ENVELOPE_SUFFIX: &str = r#""}"#;
 
-/// What the znode is to hold instead of `text`.
+/// Compresses `text` into the content of a znode.
 ///
 /// # Errors
-/// Says how large it is, and what the limit is.
+/// If the document is too large, before or after compression.
 pub(crate) fn pack(text: &[u8]) -> Result<Vec<u8>, String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_TEXT_BYTES}; make it smaller", text.len()));
     }
+
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     let packed = encoder.write_all(text).and_then(|()| encoder.finish()).map_err(|e| e.to_string())?;
     let packed = format!("{ENVELOPE_PREFIX}{}{ENVELOPE_SUFFIX}", STANDARD.encode(packed));
@@ -45,10 +46,10 @@ pub(crate) fn pack(text: &[u8]) -> Result<Vec<u8>, String> {
     Ok(packed.into_bytes())
 }
 
-/// The text that was packed; `None` if `document` is no packed one.
+/// Decompresses `document`. Returns `None` if it is not compressed.
 ///
 /// # Errors
-/// When it is damaged or too large.
+/// If the document is corrupt or too large.
 pub(crate) fn unpack(document: &[u8]) -> Result<Option<Vec<u8>>, String> {
     let packed = document
         .strip_prefix(ENVELOPE_PREFIX.as_bytes())
@@ -57,11 +58,12 @@ pub(crate) fn unpack(document: &[u8]) -> Result<Option<Vec<u8>>, String> {
     if document.len() > MAX_PACKED_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_PACKED_BYTES}", document.len()));
     }
-    let damaged = |error: &dyn std::fmt::Display| format!("its compressed content is corrupt: {error}");
-    let packed = STANDARD.decode(packed).map_err(|e| damaged(&e))?;
+
+    let corrupt = |error: &dyn std::fmt::Display| format!("its compressed content is corrupt: {error}");
+    let packed = STANDARD.decode(packed).map_err(|e| corrupt(&e))?;
     let mut text = Vec::new();
     let limit = MAX_TEXT_BYTES as u64 + 1;
-    GzDecoder::new(packed.as_slice()).take(limit).read_to_end(&mut text).map_err(|e| damaged(&e))?;
+    GzDecoder::new(packed.as_slice()).take(limit).read_to_end(&mut text).map_err(|e| corrupt(&e))?;
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("it has more than {MAX_TEXT_BYTES} bytes when decompressed"));
     }
@@ -73,18 +75,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_packed_comes_back_and_what_is_damaged_or_too_large_is_refused() {
+    fn packing_round_trips_and_rejects_corrupt_or_oversized_input() {
         let numbers: Vec<String> = (0..100_000u64).map(|n| (n * 7_919 % 1_000_003).to_string()).collect();
         let text = numbers.join(", ").into_bytes();
         let packed = pack(&text).expect("an ordinary list");
         assert_eq!(unpack(&packed), Ok(Some(text)));
         assert_eq!(unpack(br#"{"v":1,"a":"b"}"#), Ok(None));
-        let mut damaged = packed;
-        damaged[400] ^= 1;
-        assert!(unpack(&damaged).expect_err("damaged").contains("is corrupt"));
+
+        let mut corrupt = packed;
+        corrupt[400] ^= 1;
+        assert!(unpack(&corrupt).expect_err("damaged").contains("is corrupt"));
         assert!(
             pack(&vec![b'x'; MAX_TEXT_BYTES + 1]).expect_err("too large").contains("the limit is 4194304")
         );
+
         let mut random = 7u64;
         let mut next = || {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -92,6 +96,7 @@ mod tests {
         };
         let noise: Vec<u8> = (0..1 << 20).map(|_| next()).collect();
         assert!(pack(&noise).expect_err("too large").contains("when they are compressed"));
+
         let bomb = format!(
             "{ENVELOPE_PREFIX}{}{ENVELOPE_SUFFIX}",
             STANDARD.encode(gzip(&vec![0; MAX_TEXT_BYTES + 1]))

@@ -14,48 +14,49 @@ pub const MAX_CHILDREN: usize = 1_000;
 /// A znode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Znode {
-    /// Its path in ZooKeeper.
+    /// The absolute path in ZooKeeper.
     pub path: String,
-    /// What is in it; `None`: it is not shown.
+    /// The znode's data, or `None` if it is hidden as sensitive.
     pub data: Option<Vec<u8>>,
-    /// Its length in bytes.
+    /// The length of the data in bytes.
     pub bytes: usize,
-    /// How often it was written.
+    /// The data version, which counts the updates.
     pub version: i32,
-    /// The transaction that made it, and the latest that wrote it.
+    /// The zxid of the transaction that created the znode.
     pub czxid: i64,
-    /// See [`Znode::czxid`].
+    /// The zxid of the transaction that last modified the znode.
     pub mzxid: i64,
-    /// When it was written, milliseconds since 1970.
+    /// The time of the last modification, in milliseconds since the Unix epoch.
     pub mtime_ms: i64,
-    /// The session that it ends with; 0: it stays.
+    /// The session that owns an ephemeral znode, or 0 for a persistent one.
     pub ephemeral_owner: i64,
     /// The names of its children, in order; at most [`MAX_CHILDREN`].
     pub children: Vec<String>,
-    /// How many there are.
+    /// The total number of children.
     pub num_children: usize,
 }
 
-fn is_shown(parts: &[&str]) -> bool {
+fn is_data_visible(parts: &[&str]) -> bool {
     !matches!(parts, ["secrets", ..] | ["rest-key"] | ["config" | "config-history", "alerts", ..])
 }
 
-/// Looks at a znode of the cluster; `path` is below the cluster's own (`/jobs`), and empty or `/` for that.
+/// Reads a znode. `path` is relative to the cluster's root, as in `/jobs`. The root itself is `/` or empty.
 ///
 /// # Errors
-/// [`Error::InvalidName`] for a path that is none, [`Error::NotFound`], [`Error::ZooKeeper`].
+/// [`Error::InvalidName`] for a malformed path, [`Error::NotFound`], [`Error::ZooKeeper`].
 pub async fn look(cluster: &Cluster, path: &str) -> Result<Znode> {
-    let below = path.trim_end_matches('/');
-    let parts: Vec<&str> = below.split('/').skip(1).collect();
-    let is_path = below.is_empty() || below.starts_with('/');
+    let relative = path.trim_end_matches('/');
+    let parts: Vec<&str> = relative.split('/').skip(1).collect();
+    let is_path = relative.is_empty() || relative.starts_with('/');
     if !is_path
         || parts.iter().any(|part| part.is_empty() || *part == "." || *part == "..")
-        || below.contains('\0')
+        || relative.contains('\0')
     {
         let reason = "it must be a path relative to the cluster's root, such as /jobs".to_owned();
         return Err(Error::InvalidName { what: "znode path".to_owned(), name: path.to_owned(), reason });
     }
-    let full = format!("{}{below}", cluster.layout().base());
+
+    let full = format!("{}{relative}", cluster.layout().base());
     let found = async {
         let (data, stat) = cluster.zookeeper().get(&full).await?;
         let (names, _) = cluster.zookeeper().children(&full).await?;
@@ -65,13 +66,14 @@ pub async fn look(cluster: &Cluster, path: &str) -> Result<Znode> {
         ZkError::NoNode { .. } => Error::NotFound(format!("there is no znode {full}")),
         error => error.into(),
     })?;
+
     names.sort();
     let num_children = names.len();
     names.truncate(MAX_CHILDREN);
     Ok(Znode {
         path: full,
         bytes: data.len(),
-        data: is_shown(&parts).then_some(data),
+        data: is_data_visible(&parts).then_some(data),
         version: stat.version,
         czxid: stat.czxid,
         mzxid: stat.mzxid,

@@ -9,11 +9,11 @@ use super::schema::escape;
 /// One difference.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// JSON pointer (RFC 6901); empty for the whole.
+    /// The JSON pointer (RFC 6901) of the value; empty for the root.
     pub path: String,
-    /// The value before; none if it was not there.
+    /// The old value, or `None` if it was added.
     pub old: Option<Value>,
-    /// The value after; none if it is gone.
+    /// The new value, or `None` if it was removed.
     pub new: Option<Value>,
 }
 
@@ -29,7 +29,8 @@ impl fmt::Display for Change {
     }
 }
 
-/// The changes that lead from `old` to `new`: objects by name, arrays by index, in the order of `old` and then of `new`.
+/// The changes that lead from `old` to `new`: objects by name, arrays by index, in the order of `old` and
+/// then of `new`.
 pub fn diff(old: &Value, new: &Value) -> Vec<Change> {
     let mut changes = Vec::new();
     collect(Some(old), Some(new), &mut String::new(), &mut changes);
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_told_path_by_path() {
+    fn changes_are_reported_per_path() {
         let old = json!({"threshold": 5, "gone": {"x": 1}, "list": [1, 2, 3], "same": [{"a": null}]});
         let new = json!({"threshold": 7.5, "list": [1, 4], "same": [{"a": null}], "a/b": "new"});
         let lines: Vec<String> = diff(&old, &new).iter().map(Change::to_string).collect();
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn another_type_is_one_change() {
+    fn type_change_is_a_single_change() {
         let lines: Vec<String> = diff(&json!({}), &json!([])).iter().map(Change::to_string).collect();
         assert_eq!(lines, ["~ /: {} -> []"]);
     }

@@ -14,27 +14,29 @@ pub use crate::document::{MAX_BYTES, VERSION, WARN_BYTES};
 /// The largest revision number (ten digits).
 pub const MAX_REVISION: u64 = 9_999_999_999;
 
+/// One revision of a configuration document.
+///
 /// `{"v":1,"revision":7,"author":"ada","time":"2026-11-24T19:43:44Z","comment":"…","schema":{…},"data":{…}}`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Document {
-    /// [`VERSION`].
+    /// The format version, [`VERSION`].
     pub v: u32,
     /// Number of the revision, from 1, one higher with each write.
     pub revision: u64,
-    /// Who wrote it.
+    /// The author of the revision.
     #[serde(default)]
     pub author: String,
-    /// When, RFC 3339.
+    /// The time of the write, in RFC 3339 format.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub time: String,
-    /// Why.
+    /// The author's description of the change.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
-    /// What `data` must look like: see [`Schema`].
+    /// The [`Schema`] that `data` must satisfy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schema: Option<Value>,
-    /// What jobs read.
+    /// The configuration values that jobs read.
     pub data: Value,
 }
 
@@ -43,7 +45,8 @@ const DELETED: &str = "$deleted";
 
 impl Document {
     /// The data of a tombstone: the revision that deletes a document. The znode stays, so that revisions keep
-    /// increasing and running jobs see the deletion at a barrier. Earlier releases see a document without its keys.
+    /// increasing and running jobs see the deletion at a barrier. Earlier releases see a document without its
+    /// keys.
     #[doc(hidden)]
     pub fn tombstone() -> Value {
         serde_json::json!({ DELETED: true })
@@ -55,10 +58,10 @@ impl Document {
         self.data.as_object().is_some_and(|data| data.len() == 1) && self.data[DELETED] == true
     }
 
-    /// The text of the znode.
+    /// Validates and serializes the document for its znode.
     ///
     /// # Errors
-    /// Says, one complaint a line, why the document must not be written.
+    /// Returns the validation errors, one per line.
     pub fn encode(&self) -> Result<Vec<u8>, String> {
         self.check()?;
         let text = serde_json::to_vec(self).map_err(|e| e.to_string())?;
@@ -66,13 +69,14 @@ impl Document {
         Ok(text)
     }
 
-    /// Reads a znode.
+    /// Parses and validates the content of a znode.
     ///
     /// # Errors
-    /// Says what is wrong with it. The text contains no value of the document.
+    /// Describes why the document is invalid. The message contains no value of the document.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         check_size(bytes.len())?;
-        // The version first: a later one may have other fields.
+
+        // Check the version first, because a later format may have different fields.
         #[derive(Deserialize)]
         struct Version {
             v: u32,
@@ -87,6 +91,7 @@ impl Document {
         if v != VERSION {
             return Err(format!("it has version {v}; this build reads version {VERSION}"));
         }
+
         let document: Self = serde_json::from_slice(bytes).map_err(fail)?;
         document.check()?;
         Ok(document)
@@ -107,10 +112,11 @@ impl Document {
             return Err("its data is not a JSON object".into());
         }
         secret::check(&self.data)?;
+
         let Some(schema) = &self.schema else { return Ok(()) };
         let schema = Schema::parse(schema).map_err(|e| format!("its schema is invalid: {e}"))?;
-        let complaints = schema.validate(&self.data);
-        if complaints.is_empty() { Ok(()) } else { Err(complaints.join("\n")) }
+        let errors = schema.validate(&self.data);
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
     }
 }
 
@@ -142,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_comes_back() {
+    fn document_round_trips() {
         let written = document(json!({"threshold": 5, "deep": {"a": [1, 2]}}));
         let text = written.encode().expect("valid");
         assert_eq!(Document::decode(&text), Ok(written));
@@ -152,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_document_is_refused_with_a_reason() {
+    fn invalid_document_is_rejected_with_a_reason() {
         for (text, reason) in [
             ("", "not a configuration document"),
             ("{\"threshold\": 5}", "missing field `v`"),

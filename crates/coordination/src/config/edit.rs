@@ -22,16 +22,16 @@ const MAX_DELETES: usize = 50;
 /// The current content and history of a document, as read from ZooKeeper.
 #[derive(Debug, Clone, Default)]
 pub struct StoredRevisions {
-    /// Text and version of the document's znode, if it is there.
+    /// The content and version of the document's znode, if it exists.
     pub current: Option<(Vec<u8>, i32)>,
     /// The revisions in the history, in order.
     pub revisions: Vec<u64>,
-    /// The newest valid one of them.
+    /// The newest valid revision in the history.
     pub newest: Option<Document>,
 }
 
 impl StoredRevisions {
-    /// The revision in force, and why the znode's content is not if it is another.
+    /// Returns the revision in effect, and the reason if the znode's content is ignored.
     pub fn followed(&self) -> WatchedDocument {
         let mut followed = WatchedDocument::new(self.newest.clone());
         followed.observe(self.current.as_ref().map(|(text, _)| text.as_slice()));
@@ -42,15 +42,15 @@ impl StoredRevisions {
 /// How an edit changes the document's schema.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SchemaEdit {
-    /// It stays.
+    /// Keeps the current schema.
     Keep,
-    /// This is it from now on.
+    /// Replaces the schema.
     Replace(Value),
-    /// There is none from now on.
+    /// Removes the schema.
     Drop,
 }
 
-/// The time, as documents have it: RFC 3339, to the second.
+/// Returns the current time in the format of documents: RFC 3339, in whole seconds.
 pub fn now() -> String {
     chrono::Utc::now().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
 }
@@ -58,52 +58,57 @@ pub fn now() -> String {
 /// A requested change to a configuration document.
 #[derive(Debug, Clone)]
 pub struct Edit {
-    /// Who.
+    /// The author of the change.
     pub author: String,
-    /// When, RFC 3339.
+    /// The time of the change, in RFC 3339 format.
     pub time: String,
-    /// Why.
+    /// The author's description of the change.
     pub comment: String,
     /// The new content.
     pub data: Value,
     /// The new schema.
     pub schema: SchemaEdit,
-    /// The revision that was looked at, 0 for none; if given, the write is refused when it is no longer in force.
+    /// If set, the write is rejected unless this revision is in effect. 0 requires that the document does not
+    /// exist.
     pub expected: Option<u64>,
 }
 
-/// One transaction: the document is created or set at `version`, the `archive` is created, `delete` is deleted.
+/// One transaction: the document is created or set at `version`, the `archive` is created, `delete` is
+/// deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WritePlan {
     /// The new revision.
     pub document: Document,
-    /// Its text.
+    /// The serialized document.
     pub text: Vec<u8>,
     /// The version of the znode to replace; none to create it.
     pub version: Option<i32>,
-    /// Revisions that enter the history: the new one, and a foreign edit that it replaces.
+    /// The revisions to add to the history: the new one, and any external edit that it replaces.
     pub archive: Vec<(u64, Vec<u8>)>,
-    /// Revisions that leave it.
+    /// The revisions to remove from the history.
     pub delete: Vec<u64>,
-    /// Something that the user should know.
+    /// A warning for the user.
     pub warning: Option<String>,
 }
 
-/// Plans `edit`. Revisions in `kept` (those that a retained checkpoint names) stay in the history however old they are.
+/// Plans the transaction for `edit`. Revisions in `kept`, which retained checkpoints refer to, stay in the
+/// history regardless of their age.
 ///
 /// # Errors
-/// [`Error::Conflict`] when another revision than the expected one is in force, [`Error::InvalidDocument`] when the new one
-/// would not be valid.
+/// [`Error::Conflict`] if the expected revision is not in effect; [`Error::InvalidDocument`] if the new
+/// revision is invalid.
 pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<u64>) -> Result<WritePlan> {
     let followed = found.followed();
     let in_force = followed.in_force();
-    let at = in_force.map_or(0, |document| document.revision);
+    let current_revision = in_force.map_or(0, |document| document.revision);
     let is_deleted = in_force.is_some_and(Document::is_deleted);
-    if let Some(expected) =
-        edit.expected.filter(|expected| *expected != at && !(is_deleted && *expected == 0))
+    if let Some(expected) = edit.expected
+        && expected != current_revision
+        && !(is_deleted && expected == 0)
     {
-        return Err(Error::Conflict { scope: scope.to_string(), expected, found: at });
+        return Err(Error::Conflict { scope: scope.to_string(), expected, found: current_revision });
     }
+
     let schema = match edit.schema {
         SchemaEdit::Keep => in_force.and_then(|document| document.schema.clone()),
         SchemaEdit::Replace(schema) => Some(schema),
@@ -111,7 +116,7 @@ pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<
     };
     let document = Document {
         v: VERSION,
-        revision: at.max(found.revisions.last().copied().unwrap_or(0)) + 1,
+        revision: current_revision.max(found.revisions.last().copied().unwrap_or(0)) + 1,
         author: edit.author,
         time: edit.time,
         comment: edit.comment,
@@ -121,17 +126,20 @@ pub fn plan(scope: &Scope, found: &StoredRevisions, edit: Edit, kept: &BTreeSet<
     debug_assert!(found.revisions.iter().all(|used| *used < document.revision), "a revision is used twice");
     let text =
         document.encode().map_err(|reason| Error::InvalidDocument { scope: scope.to_string(), reason })?;
+
     let mut archive = vec![(document.revision, text.clone())];
-    if let Some((foreign, _)) = &found.current
-        && at > 0
-        && !found.revisions.contains(&at)
+    if let Some((external_edit, _)) = &found.current
+        && current_revision > 0
+        && !found.revisions.contains(&current_revision)
     {
-        archive.push((at, foreign.clone()));
+        archive.push((current_revision, external_edit.clone()));
     }
+
     let mut revisions: BTreeSet<u64> = found.revisions.iter().copied().collect();
     revisions.extend(archive.iter().map(|(revision, _)| *revision));
-    let old = revisions.len().saturating_sub(MAX_REVISIONS);
-    let delete = revisions.into_iter().take(old).filter(|r| !kept.contains(r)).take(MAX_DELETES).collect();
+    let excess = revisions.len().saturating_sub(MAX_REVISIONS);
+    let delete = revisions.into_iter().take(excess).filter(|r| !kept.contains(r)).take(MAX_DELETES).collect();
+
     let warning = (text.len() > WARN_BYTES).then(|| {
         format!(
             "{scope} has {} bytes; every change sends the whole document to each job that reads it",
@@ -187,7 +195,7 @@ mod tests {
         Document::decode(text.as_bytes()).expect("valid")
     }
 
-    /// What ZooKeeper holds after `revisions` were written.
+    /// The stored state after `revisions` were written.
     fn written(revisions: std::ops::RangeInclusive<u64>) -> StoredRevisions {
         let newest = document(*revisions.end());
         let current = Some((newest.encode().expect("valid"), 3));
@@ -209,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_expected_another_revision_is_refused() {
+    fn write_with_stale_expected_revision_is_rejected() {
         let expecting = |expected| {
             let edit = Edit { expected: Some(expected), ..edit(json!({})) };
             plan(&scope(), &written(1..=7), edit, &BTreeSet::new())
@@ -231,9 +239,9 @@ mod tests {
             revisions: vec![1],
             newest: Some(first.document),
         };
-        let refused = plan(&scope(), &found, edit(json!({"threshold": "x"})), &BTreeSet::new());
+        let rejected = plan(&scope(), &found, edit(json!({"threshold": "x"})), &BTreeSet::new());
         assert!(
-            matches!(refused, Err(Error::InvalidDocument { reason, .. }) if reason.contains("/threshold"))
+            matches!(rejected, Err(Error::InvalidDocument { reason, .. }) if reason.contains("/threshold"))
         );
         let next = planned(&found, edit(json!({"threshold": 6})));
         assert_eq!(next.document.schema, Some(schema));
@@ -242,34 +250,34 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_number_is_used_once_whatever_became_of_the_znode() {
-        let mut spoilt = written(1..=7);
-        spoilt.current = Some((b"oops".to_vec(), 9));
-        let repaired = planned(&spoilt, edit(json!({})));
+    fn revision_is_not_reused_after_znode_is_corrupted_or_deleted() {
+        let mut corrupt = written(1..=7);
+        corrupt.current = Some((b"oops".to_vec(), 9));
+        let repaired = planned(&corrupt, edit(json!({})));
         assert_eq!((repaired.document.revision, repaired.version, repaired.archive.len()), (8, Some(9), 1));
         let deleted = StoredRevisions { current: None, ..written(1..=7) };
         assert_eq!(planned(&deleted, edit(json!({}))).document.revision, 8);
     }
 
     #[test]
-    fn a_foreign_edit_that_was_in_force_enters_the_history() {
+    fn valid_external_edit_is_archived() {
         let mut found = written(1..=7);
-        let foreign = document(12).encode().expect("valid");
-        found.current = Some((foreign.clone(), 9));
+        let external_edit = document(12).encode().expect("valid");
+        found.current = Some((external_edit.clone(), 9));
         let plan = planned(&found, edit(json!({})));
         assert_eq!(plan.document.revision, 13);
-        assert_eq!(plan.archive, [(13, plan.text.clone()), (12, foreign)]);
+        assert_eq!(plan.archive, [(13, plan.text.clone()), (12, external_edit)]);
     }
 
     #[test]
-    fn the_last_hundred_and_those_that_checkpoints_name_are_kept() {
+    fn history_retains_last_hundred_and_checkpointed_revisions() {
         let full = planned(&written(1..=100), edit(json!({})));
         assert_eq!(full.delete, [1]);
         let kept =
             plan(&scope(), &written(1..=103), edit(json!({})), &BTreeSet::from([2, 4])).expect("valid");
         assert_eq!(kept.delete, [1, 3]);
-        let behind = planned(&written(1..=1000), edit(json!({})));
-        assert_eq!((behind.delete.len(), behind.delete[0]), (50, 1), "bounded");
+        let backlog = planned(&written(1..=1000), edit(json!({})));
+        assert_eq!((backlog.delete.len(), backlog.delete[0]), (50, 1), "bounded");
     }
 
     #[test]
@@ -281,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_document_is_warned_of() {
+    fn large_document_causes_a_warning() {
         let warning =
             planned(&StoredRevisions::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
         assert!(warning.expect("a warning").contains("sends the whole document"));

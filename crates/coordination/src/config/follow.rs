@@ -9,11 +9,11 @@ use super::document::Document;
 /// The outcome of reading the znode again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpdateOutcome {
-    /// It holds what is in force already.
+    /// The znode holds the revision that is already in effect.
     Unchanged,
-    /// A newer revision is in force from now on.
+    /// A newer revision has taken effect.
     Changed,
-    /// It is ignored, for this reason.
+    /// The znode's content is ignored, for the given reason.
     Ignored(String),
 }
 
@@ -25,59 +25,60 @@ pub struct WatchedDocument {
 }
 
 impl WatchedDocument {
-    /// One of which `known` is known to have been in force: the newest valid one of the history.
+    /// Starts from `known`, the newest valid revision in the history.
     pub fn new(known: Option<Document>) -> Self {
         Self { in_force: known, problem: None }
     }
 
-    /// The revision in force.
+    /// The revision in effect.
     pub fn in_force(&self) -> Option<&Document> {
         self.in_force.as_ref()
     }
 
-    /// The revision in force, unless it has deleted the document.
+    /// The revision in effect, unless it is a tombstone.
     #[doc(hidden)]
     pub fn existing(&self) -> Option<&Document> {
         self.in_force().filter(|document| !document.is_deleted())
     }
 
-    /// Why what the znode holds is not in force.
+    /// The reason why the znode's content is ignored, if it is.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
 
-    /// Takes what the znode holds; `None` when there is none.
+    /// Processes the znode's current content, which is `None` if the znode does not exist.
     pub fn observe(&mut self, text: Option<&[u8]>) -> UpdateOutcome {
-        let verdict = match (text, &self.in_force) {
+        let outcome = match (text, &self.in_force) {
             (None, None) => UpdateOutcome::Unchanged,
             (None, Some(known)) => UpdateOutcome::Ignored(format!(
                 "the document was deleted; revision {} stays in effect",
                 known.revision
             )),
-            (Some(text), known) => match judge(known.as_ref(), text) {
+            (Some(text), known) => match validate_update(known.as_ref(), text) {
                 Ok(None) => UpdateOutcome::Unchanged,
                 Ok(Some(document)) => {
                     self.in_force = Some(document);
                     UpdateOutcome::Changed
                 }
                 Err(reason) => {
-                    let stays = known.as_ref().map_or("no revision is in effect".into(), |known| {
+                    let fallback = known.as_ref().map_or("no revision is in effect".into(), |known| {
                         format!("revision {} stays in effect", known.revision)
                     });
-                    UpdateOutcome::Ignored(format!("the znode's content is ignored: {reason}; {stays}"))
+                    UpdateOutcome::Ignored(format!("the znode's content is ignored: {reason}; {fallback}"))
                 }
             },
         };
-        self.problem = match &verdict {
+
+        self.problem = match &outcome {
             UpdateOutcome::Ignored(reason) => Some(reason.clone()),
             _ => None,
         };
-        verdict
+        outcome
     }
 }
 
-/// The document in `text` if it is newer than `known`, nothing if it is `known`.
-fn judge(known: Option<&Document>, text: &[u8]) -> Result<Option<Document>, String> {
+/// Decodes `text`. Returns the document if it is newer than `known`, and `None` if it equals `known`.
+fn validate_update(known: Option<&Document>, text: &[u8]) -> Result<Option<Document>, String> {
     let document = Document::decode(text)?;
     let Some(known) = known else { return Ok(Some(document)) };
     if document.revision > known.revision {
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_revisions_come_into_force() {
+    fn newer_revisions_take_effect() {
         let mut followed = WatchedDocument::default();
         assert_eq!((followed.observe(None), in_force(&followed)), (UpdateOutcome::Unchanged, None));
         assert_eq!(

@@ -1,14 +1,14 @@
 //! Sets and removes single keys in a document's data.
 //!
-//! A key has the syntax that `CONFIG` reads: names and array indices joined by dots, or a JSON pointer (RFC 6901)
-//! if it starts with `/`.
+//! A key has the syntax that `CONFIG` reads: names and array indices joined by dots, or a JSON pointer
+//! (RFC 6901) if it starts with `/`.
 
 use serde_json::{Map, Value};
 
 /// Maximum number of names in a key. Documents are parsed recursively.
 const MAX_DEPTH: usize = 64;
 
-/// The names of the key's parents, and its own.
+/// Splits a key into the names of its parents and its last name.
 fn split(key: &str) -> Result<(Vec<String>, String), String> {
     let mut names: Vec<String> = match key.strip_prefix('/') {
         Some(pointer) => pointer.split('/').map(|name| name.replace("~1", "/").replace("~0", "~")).collect(),

@@ -29,13 +29,13 @@ const TYPES: [&str; 7] = ["object", "array", "string", "number", "integer", "boo
 /// A parsed and validated schema.
 #[derive(Debug, Default)]
 pub struct Schema {
-    /// Empty: any.
+    /// The allowed types. If empty, any type is allowed.
     types: Vec<&'static str>,
     properties: BTreeMap<String, Schema>,
     required: Vec<String>,
     additional: AdditionalProperties,
     items: Option<Box<Schema>>,
-    one_of: Option<Vec<Value>>,
+    enum_values: Option<Vec<Value>>,
     minimum: Option<f64>,
     maximum: Option<f64>,
     pattern: Option<Regex>,
@@ -46,12 +46,12 @@ pub struct Schema {
 enum AdditionalProperties {
     #[default]
     Allowed,
-    Refused,
-    Like(Box<Schema>),
+    Forbidden,
+    Matching(Box<Schema>),
 }
 
 impl Schema {
-    /// Reads a schema.
+    /// Parses a schema.
     ///
     /// # Errors
     /// Names the keyword that is wrong or unknown, and where it is.
@@ -59,45 +59,57 @@ impl Schema {
         Self::parse_at(schema, "", 0)
     }
 
-    fn parse_at(schema: &Value, at: &str, depth: usize) -> Result<Self, String> {
-        let place = if at.is_empty() { "the top level" } else { at };
+    fn parse_at(schema: &Value, pointer: &str, depth: usize) -> Result<Self, String> {
+        let location = if pointer.is_empty() { "the top level" } else { pointer };
         if depth > MAX_DEPTH {
             return Err(format!("it is nested more than {MAX_DEPTH} levels deep"));
         }
         let Value::Object(keywords) = schema else {
-            return Err(format!("expected a JSON object at {place}"));
+            return Err(format!("expected a JSON object at {location}"));
         };
+
         let mut parsed = Self::default();
         for (keyword, value) in keywords {
-            let fail = |expected: &str| format!("`{keyword}` at {place} must be {expected}");
+            let fail = |expected: &str| format!("`{keyword}` at {location} must be {expected}");
             match keyword.as_str() {
                 "title" | "description" | "default" | "$schema" => {}
                 "type" => {
-                    parsed.types = types(value)
+                    parsed.types = parse_types(value)
                         .ok_or_else(|| fail(&format!("one or several of {}", TYPES.join(", "))))?
                 }
                 "properties" => {
                     let Value::Object(properties) = value else { return Err(fail("an object of schemas")) };
                     for (name, property) in properties {
-                        let at = format!("{at}/properties/{}", escape(name));
-                        parsed.properties.insert(name.clone(), Self::parse_at(property, &at, depth + 1)?);
+                        let pointer = format!("{pointer}/properties/{}", escape(name));
+                        parsed
+                            .properties
+                            .insert(name.clone(), Self::parse_at(property, &pointer, depth + 1)?);
                     }
                 }
-                "required" => parsed.required = strings(value).ok_or_else(|| fail("an array of names"))?,
+                "required" => {
+                    parsed.required = parse_strings(value).ok_or_else(|| fail("an array of names"))?
+                }
                 "additionalProperties" => {
                     parsed.additional = match value {
                         Value::Bool(true) => AdditionalProperties::Allowed,
-                        Value::Bool(false) => AdditionalProperties::Refused,
+                        Value::Bool(false) => AdditionalProperties::Forbidden,
                         other => {
-                            let at = format!("{at}/additionalProperties");
-                            AdditionalProperties::Like(Box::new(Self::parse_at(other, &at, depth + 1)?))
+                            let pointer = format!("{pointer}/additionalProperties");
+                            AdditionalProperties::Matching(Box::new(Self::parse_at(
+                                other,
+                                &pointer,
+                                depth + 1,
+                            )?))
                         }
                     };
                 }
                 "items" => {
-                    parsed.items = Some(Box::new(Self::parse_at(value, &format!("{at}/items"), depth + 1)?));
+                    parsed.items =
+                        Some(Box::new(Self::parse_at(value, &format!("{pointer}/items"), depth + 1)?));
                 }
-                "enum" => parsed.one_of = Some(value.as_array().ok_or_else(|| fail("an array"))?.clone()),
+                "enum" => {
+                    parsed.enum_values = Some(value.as_array().ok_or_else(|| fail("an array"))?.clone())
+                }
                 "minimum" => parsed.minimum = Some(value.as_f64().ok_or_else(|| fail("a number"))?),
                 "maximum" => parsed.maximum = Some(value.as_f64().ok_or_else(|| fail("a number"))?),
                 "pattern" => {
@@ -108,7 +120,7 @@ impl Schema {
                 "secret" => parsed.secret = value.as_bool().ok_or_else(|| fail("true or false"))?,
                 _ => {
                     return Err(format!(
-                        "unsupported keyword `{keyword}` at {place}; supported: type, properties, \
+                        "unsupported keyword `{keyword}` at {location}; supported: type, properties, \
                          required, additionalProperties, items, enum, minimum, maximum, pattern, \
                          secret"
                     ));
@@ -118,91 +130,105 @@ impl Schema {
         Ok(parsed)
     }
 
-    /// What is wrong with `data`: nothing, or a sentence for each place, as `/path: what`.
+    /// Validates `data`. Returns one message per violation, as `/path: reason`.
     pub fn validate(&self, data: &Value) -> Vec<String> {
-        let mut complaints = Vec::new();
-        self.check(data, &mut String::new(), &mut complaints);
-        if complaints.len() > MAX_VALIDATION_ERRORS {
-            complaints.truncate(MAX_VALIDATION_ERRORS);
-            complaints.push("… and more".into());
+        let mut errors = Vec::new();
+        self.check(data, &mut String::new(), &mut errors);
+        if errors.len() > MAX_VALIDATION_ERRORS {
+            errors.truncate(MAX_VALIDATION_ERRORS);
+            errors.push("… and more".into());
         }
-        complaints
+        errors
     }
 
-    fn check(&self, value: &Value, at: &mut String, complaints: &mut Vec<String>) {
-        if complaints.len() > MAX_VALIDATION_ERRORS {
+    fn check(&self, value: &Value, pointer: &mut String, errors: &mut Vec<String>) {
+        if errors.len() > MAX_VALIDATION_ERRORS {
             return;
         }
-        let place = if at.is_empty() { "/" } else { at.as_str() };
+
+        let location = if pointer.is_empty() { "/" } else { pointer.as_str() };
         if secret::is_secret(value) {
             return;
         }
         if self.secret {
-            complaints.push(format!(
-                "{place}: this is a secret: write {{\"$secret\": {{\"env\": \"NAME\"}}}} or {{\"$secret\": {{\"file\": \"/path\"}}}}, or seal it"
+            errors.push(format!(
+                "{location}: this is a secret: write {{\"$secret\": {{\"env\": \"NAME\"}}}} or {{\"$secret\": {{\"file\": \"/path\"}}}}, or seal it"
             ));
             return;
         }
+
         if !self.types.is_empty() && !self.types.iter().any(|t| has_type(value, t)) {
-            complaints.push(format!(
-                "{place}: it is {}, and must be {}",
+            errors.push(format!(
+                "{location}: it is {}, and must be {}",
                 type_of(value),
                 self.types.join(" or ")
             ));
             return;
         }
-        if let Some(allowed) = &self.one_of
+        if let Some(allowed) = &self.enum_values
             && !allowed.contains(value)
         {
-            complaints.push(format!(
-                "{place}: {} is not among {}",
-                short(value),
-                short(&Value::Array(allowed.clone()))
+            errors.push(format!(
+                "{location}: {} is not among {}",
+                abbreviate(value),
+                abbreviate(&Value::Array(allowed.clone()))
             ));
         }
+
         match value {
             Value::Number(number) => {
                 let number = number.as_f64().unwrap_or(f64::NAN);
                 if let Some(minimum) = self.minimum.filter(|minimum| number < *minimum) {
-                    complaints.push(format!("{place}: {} is less than the minimum {minimum}", short(value)));
+                    errors.push(format!(
+                        "{location}: {} is less than the minimum {minimum}",
+                        abbreviate(value)
+                    ));
                 }
                 if let Some(maximum) = self.maximum.filter(|maximum| number > *maximum) {
-                    complaints.push(format!("{place}: {} is more than the maximum {maximum}", short(value)));
+                    errors.push(format!(
+                        "{location}: {} is more than the maximum {maximum}",
+                        abbreviate(value)
+                    ));
                 }
             }
             Value::String(text) => {
                 if let Some(pattern) = self.pattern.as_ref().filter(|pattern| !pattern.is_match(text)) {
-                    complaints.push(format!("{place}: {} does not match `{pattern}`", short(value)));
+                    errors.push(format!("{location}: {} does not match `{pattern}`", abbreviate(value)));
                 }
             }
             Value::Array(items) => {
                 if let Some(schema) = &self.items {
                     for (i, item) in items.iter().enumerate() {
-                        below(at, &i.to_string(), |at| schema.check(item, at, complaints));
+                        with_child_pointer(pointer, &i.to_string(), |pointer| {
+                            schema.check(item, pointer, errors)
+                        });
                     }
                 }
             }
-            Value::Object(object) => self.check_object(object, at, complaints),
+            Value::Object(object) => self.check_object(object, pointer, errors),
             Value::Null | Value::Bool(_) => {}
         }
     }
 
-    fn check_object(&self, object: &Map<String, Value>, at: &mut String, complaints: &mut Vec<String>) {
-        let place = if at.is_empty() { "/" } else { at.as_str() };
+    fn check_object(&self, object: &Map<String, Value>, pointer: &mut String, errors: &mut Vec<String>) {
+        let location = if pointer.is_empty() { "/" } else { pointer.as_str() };
         for name in self.required.iter().filter(|name| !object.contains_key(*name)) {
-            complaints.push(format!("{place}: `{name}` is missing"));
+            errors.push(format!("{location}: `{name}` is missing"));
         }
+
         for (name, value) in object {
             match (self.properties.get(name), &self.additional) {
-                (Some(schema), _) => below(at, name, |at| schema.check(value, at, complaints)),
-                (None, AdditionalProperties::Allowed) => {}
-                (None, AdditionalProperties::Like(schema)) => {
-                    below(at, name, |at| schema.check(value, at, complaints))
+                (Some(schema), _) => {
+                    with_child_pointer(pointer, name, |pointer| schema.check(value, pointer, errors))
                 }
-                (None, AdditionalProperties::Refused) => {
+                (None, AdditionalProperties::Allowed) => {}
+                (None, AdditionalProperties::Matching(schema)) => {
+                    with_child_pointer(pointer, name, |pointer| schema.check(value, pointer, errors))
+                }
+                (None, AdditionalProperties::Forbidden) => {
                     let known: Vec<&str> = self.properties.keys().map(String::as_str).collect();
-                    complaints.push(format!(
-                        "{at}/{}: unknown property; allowed: {}",
+                    errors.push(format!(
+                        "{pointer}/{}: unknown property; allowed: {}",
                         escape(name),
                         known.join(", ")
                     ));
@@ -212,21 +238,21 @@ impl Schema {
     }
 }
 
-/// Runs `step` with `at` longer by `name`.
-fn below(at: &mut String, name: &str, step: impl FnOnce(&mut String)) {
-    let length = at.len();
-    at.push('/');
-    at.push_str(&escape(name));
-    step(at);
-    at.truncate(length);
+/// Runs `step` with `name` temporarily appended to `pointer`.
+fn with_child_pointer(pointer: &mut String, name: &str, step: impl FnOnce(&mut String)) {
+    let length = pointer.len();
+    pointer.push('/');
+    pointer.push_str(&escape(name));
+    step(pointer);
+    pointer.truncate(length);
 }
 
-/// A reference token of a JSON pointer (RFC 6901).
+/// Escapes `name` as a reference token of a JSON pointer (RFC 6901).
 pub(crate) fn escape(name: &str) -> String {
     name.replace('~', "~0").replace('/', "~1")
 }
 
-fn types(value: &Value) -> Option<Vec<&'static str>> {
+fn parse_types(value: &Value) -> Option<Vec<&'static str>> {
     let known = |name: &str| TYPES.into_iter().find(|t| *t == name);
     match value {
         Value::String(name) => Some(vec![known(name)?]),
@@ -235,7 +261,7 @@ fn types(value: &Value) -> Option<Vec<&'static str>> {
     }
 }
 
-fn strings(value: &Value) -> Option<Vec<String>> {
+fn parse_strings(value: &Value) -> Option<Vec<String>> {
     value.as_array()?.iter().map(|item| item.as_str().map(str::to_owned)).collect()
 }
 
@@ -255,8 +281,8 @@ fn has_type(value: &Value, name: &str) -> bool {
     type_of(value) == name || (name == "integer" && value.as_f64().is_some_and(|n| n.fract() == 0.0))
 }
 
-/// A value for a message; what could hold secrets is not shown.
-fn short(value: &Value) -> String {
+/// Formats a value for an error message. Objects are hidden, because they can contain secrets.
+fn abbreviate(value: &Value) -> String {
     if value.is_object() {
         return "this object".into();
     }
@@ -273,12 +299,12 @@ mod tests {
 
     use super::*;
 
-    fn complaints(schema: Value, data: Value) -> Vec<String> {
+    fn validation_errors(schema: Value, data: Value) -> Vec<String> {
         Schema::parse(&schema).expect("a valid schema").validate(&data)
     }
 
     #[test]
-    fn each_keyword_is_checked_where_it_stands() {
+    fn each_keyword_is_validated_at_its_path() {
         let schema = json!({
             "type": "object", "required": ["threshold"], "additionalProperties": false,
             "properties": {
@@ -291,10 +317,10 @@ mod tests {
         });
         let good =
             json!({"threshold": 1.5, "mode": "fast", "name": null, "ports": [1, 2.0], "labels": {"a": "b"}});
-        assert_eq!(complaints(schema.clone(), good), Vec::<String>::new());
+        assert_eq!(validation_errors(schema.clone(), good), Vec::<String>::new());
         let bad = json!({"mode": "slow", "name": "A1", "ports": [1, 2.5, "x"], "labels": {"a/b": 1}, "x": 0});
         assert_eq!(
-            complaints(schema.clone(), bad),
+            validation_errors(schema.clone(), bad),
             [
                 "/: `threshold` is missing",
                 r#"/mode: "slow" is not among ["fast","safe"]"#,
@@ -306,17 +332,17 @@ mod tests {
             ]
         );
         assert_eq!(
-            complaints(schema.clone(), json!({"threshold": -1})),
+            validation_errors(schema.clone(), json!({"threshold": -1})),
             ["/threshold: -1 is less than the minimum 0"]
         );
         assert_eq!(
-            complaints(schema, json!({"threshold": 101})),
+            validation_errors(schema, json!({"threshold": 101})),
             ["/threshold: 101 is more than the maximum 100"]
         );
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn invalid_or_unsupported_schema_is_rejected() {
         for (schema, reason) in [
             (
                 json!({"properties": {"a": {"minLength": 1}}}),
@@ -336,21 +362,21 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_secret_is_refused_and_not_shown() {
+    fn plaintext_secret_is_rejected_and_not_revealed() {
         let schema = json!({"properties": {"password": {"type": "string", "secret": true}}});
-        let told = complaints(schema.clone(), json!({"password": "hunter2"}));
-        assert_eq!(told.len(), 1);
+        let errors = validation_errors(schema.clone(), json!({"password": "hunter2"}));
+        assert_eq!(errors.len(), 1);
         assert!(
-            told[0].starts_with("/password: this is a secret") && !told[0].contains("hunter2"),
-            "{told:?}"
+            errors[0].starts_with("/password: this is a secret") && !errors[0].contains("hunter2"),
+            "{errors:?}"
         );
-        assert!(complaints(schema, json!({"password": {"$secret": {"env": "PASSWORD"}}})).is_empty());
+        assert!(validation_errors(schema, json!({"password": {"$secret": {"env": "PASSWORD"}}})).is_empty());
     }
 
     #[test]
-    fn complaints_are_bounded() {
+    fn validation_errors_are_bounded() {
         let data = Value::Array((0..1000).map(|_| json!("x")).collect());
-        let told = complaints(json!({"items": {"type": "integer"}}), data);
-        assert_eq!((told.len(), told[20].as_str()), (21, "… and more"));
+        let errors = validation_errors(json!({"items": {"type": "integer"}}), data);
+        assert_eq!((errors.len(), errors[20].as_str()), (21, "… and more"));
     }
 }

@@ -12,13 +12,13 @@ use crate::layout::check_name;
 /// Identifies a configuration document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
-    /// `cluster`.
+    /// `cluster`: the cluster-wide document.
     Cluster,
-    /// `job/<name>`: of the job with this name.
+    /// `job/<name>`: the document of the job with this name.
     Job(String),
-    /// `shared/<doc>`: of all jobs that read it.
+    /// `shared/<doc>`: a document that any job can read.
     Shared(String),
-    /// `alerts`: what the cluster tells of itself, and to whom. No job reads it.
+    /// `alerts`: the alert rules and their receivers. No job reads it.
     Alerts,
 }
 
@@ -37,6 +37,7 @@ impl Scope {
             None if !["job", "shared"].contains(&text) => Self::Shared(text.into()),
             _ => return Err(fail("expected <doc>, shared/<doc>, job/<name>, cluster or alerts".into())),
         };
+
         if let Self::Job(name) | Self::Shared(name) = &scope {
             check_name(name).map_err(fail)?;
         }
@@ -50,8 +51,8 @@ impl Scope {
         Ok(scope)
     }
 
-    /// What the job `job` means by the document name `doc`: `job` is its own document, `cluster` the cluster's, any
-    /// other name a shared one, with or without `shared/`.
+    /// Resolves the document name `doc` for a job. `job` is the job's own document, and `cluster` is the
+    /// cluster's. Any other name, with or without `shared/`, is a shared document.
     ///
     /// # Errors
     /// [`Error::InvalidName`] when no document can have that name.
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scopes_are_read_and_written_alike() {
+    fn scope_round_trips_through_text() {
         for text in ["cluster", "alerts", "job/a job: with spaces", "shared/rules.v2"] {
             assert_eq!(Scope::parse(text).expect("valid").to_string(), text);
         }
@@ -100,17 +101,17 @@ mod tests {
     }
 
     #[test]
-    fn a_job_calls_its_documents_by_short_names() {
-        let of = |doc| Scope::of_job("etl", doc).expect("valid").to_string();
+    fn job_resolves_short_document_names() {
+        let resolve = |doc| Scope::of_job("etl", doc).expect("valid").to_string();
         assert_eq!(
-            (of("rules"), of("job"), of("cluster")),
+            (resolve("rules"), resolve("job"), resolve("cluster")),
             ("shared/rules".into(), "job/etl".into(), "cluster".into())
         );
         assert!(Scope::of_job("etl", "a/b").is_err());
     }
 
     #[test]
-    fn a_shared_document_has_two_names() {
+    fn shared_prefix_is_optional() {
         for name in ["rules", "shared/rules"] {
             let expected = Some(Scope::Shared("rules".into()));
             assert_eq!(

@@ -57,17 +57,18 @@ enum SecretSource {
 pub struct Plain(String);
 
 impl Plain {
-    /// Takes a secret from somewhere else.
+    /// Wraps a plaintext secret.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The secret itself: for the call that needs it, not for a log.
+    /// Returns the plaintext. Never log it.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Another secret, of 64 hex digits, for one purpose: who knows it knows neither this one nor those for other purposes.
+    /// Derives a secret of 64 hex digits for `purpose`. It reveals neither this secret nor those derived for
+    /// other purposes.
     pub fn derived(&self, purpose: &str) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         Self(to_hex(hmac::sign(&key, purpose.as_bytes()).as_ref()))
@@ -81,7 +82,7 @@ impl fmt::Debug for Plain {
 }
 
 impl Secret {
-    /// A reference in a configuration key: `env:NAME` or `file:PATH`; `None`: it is neither.
+    /// Parses a reference of the form `env:NAME` or `file:PATH`. Returns `None` for any other text.
     pub fn from_reference(text: &str) -> Option<Self> {
         let form = match text.trim().split_once(':')? {
             ("env", name) => SecretSource::Env(name.to_owned()),
@@ -91,14 +92,15 @@ impl Secret {
         Some(Self { form })
     }
 
-    /// The ciphertext of `plain`.
+    /// Encrypts `plain` with a random nonce.
     ///
     /// # Errors
-    /// When it is too long, or the system has no random numbers.
+    /// If the secret is too long, or the system's random number generator fails.
     pub fn seal(plain: &Plain, key: &Key) -> Result<Self> {
         if plain.0.len() as u64 > MAX_BYTES {
             return Err(too_long());
         }
+
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
@@ -106,10 +108,10 @@ impl Secret {
         key.seal(plain, nonce).map(|text| Self { form: SecretSource::Sealed(text) })
     }
 
-    /// Looks the secret up, or opens its ciphertext with `key`.
+    /// Reads the referenced secret, or decrypts the ciphertext with `key`.
     ///
     /// # Errors
-    /// When the variable, file or key is missing, or does not fit.
+    /// If the variable, file or key is missing or invalid.
     pub fn resolve(&self, key: Option<&Key>) -> Result<Plain> {
         match &self.form {
             SecretSource::Env(name) => std::env::var(name)
@@ -127,7 +129,7 @@ impl Secret {
         }
     }
 
-    /// As it stands in a document.
+    /// Returns the JSON representation that documents use.
     pub fn to_json(&self) -> Value {
         let (form, text) = match &self.form {
             SecretSource::Env(name) => ("env", name.clone()),
@@ -141,20 +143,20 @@ impl Secret {
 /// The key that encrypts (seals) and decrypts secrets.
 pub struct Key {
     cipher: LessSafeKey,
-    /// Gives a text its nonce, where the same text is to have the same ciphertext.
-    of_nonces: hmac::Key,
-    /// Those that were in use before. They only open.
-    older: Vec<Key>,
+    /// Derives the nonce from the plaintext, for deterministic encryption.
+    nonce_key: hmac::Key,
+    /// Keys that were rotated out. They are used only to decrypt.
+    previous_keys: Vec<Key>,
 }
 
 /// Whether other processes share a key that this process did not get from its environment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sharing {
-    /// Nobody, and nobody else leads the cluster.
+    /// No other process has the key, and no other process leads the cluster.
     Alone,
-    /// All processes of the cluster.
+    /// All processes of the cluster have the key.
     Shared,
-    /// That is not known: it only opens.
+    /// Other processes may lack the key, so it is used only to decrypt.
     Unknown,
 }
 
@@ -172,22 +174,27 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// A key of 64 hex digits; behind it, with white space between them, may be those that it has taken the place of.
+    /// Parses a key of 64 hex digits. Previous keys may follow it, separated by whitespace.
     ///
     /// # Errors
-    /// When it is anything else.
+    /// If any key is malformed.
     pub fn from_hex_digits(text: &str) -> Result<Self> {
         let fail = || {
             Error::Secret("the key must be 64 hex digits; generate one with `openssl rand -hex 32`".into())
         };
-        let one = |digits: &str| {
+        let parse_key = |digits: &str| {
             let bytes = from_hex(digits).ok_or_else(fail)?;
             let cipher = UnboundKey::new(&AES_256_GCM, &bytes).map(LessSafeKey::new).map_err(|_| fail())?;
-            Ok(Self { cipher, of_nonces: hmac::Key::new(hmac::HMAC_SHA256, &bytes), older: Vec::new() })
+            Ok(Self {
+                cipher,
+                nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &bytes),
+                previous_keys: Vec::new(),
+            })
         };
-        let mut keys = text.split_whitespace().map(one);
+
+        let mut keys = text.split_whitespace().map(parse_key);
         let first = keys.next().ok_or_else(fail)??;
-        Ok(Self { older: keys.collect::<Result<_>>()?, ..first })
+        Ok(Self { previous_keys: keys.collect::<Result<_>>()?, ..first })
     }
 
     fn seal(&self, plain: &Plain, nonce: [u8; NONCE_LEN]) -> Result<String> {
@@ -198,30 +205,31 @@ impl Key {
         Ok(to_hex(&nonce) + &to_hex(&bytes))
     }
 
-    /// Ciphertext, in hex digits, that is the same whenever the text is: documents that say the same stay the same.
+    /// Encrypts `plain` deterministically, so that equal documents stay equal. Returns hex digits.
     ///
     /// # Errors
-    /// When it is too long.
+    /// If the secret is too long.
     pub fn seal_alike(&self, plain: &Plain) -> Result<String> {
         if plain.0.len() as u64 > MAX_BYTES {
             return Err(too_long());
         }
         let mut nonce = [0; NONCE_LEN];
-        // Two texts with the same nonce would have the same sum.
-        nonce.copy_from_slice(&hmac::sign(&self.of_nonces, plain.0.as_bytes()).as_ref()[..NONCE_LEN]);
+        // Two plaintexts share a nonce only if their truncated HMACs collide.
+        nonce.copy_from_slice(&hmac::sign(&self.nonce_key, plain.0.as_bytes()).as_ref()[..NONCE_LEN]);
         self.seal(plain, nonce)
     }
 
-    /// What ciphertext says.
+    /// Decrypts `sealed` with this key or a previous one.
     ///
     /// # Errors
-    /// When another key has sealed it, or it is damaged.
+    /// If the ciphertext is corrupt, or was encrypted with another key.
     pub fn open(&self, sealed: &str) -> Result<Plain> {
-        let opened = self.open_alone(sealed);
-        opened.or_else(|error| self.older.iter().find_map(|key| key.open_alone(sealed).ok()).ok_or(error))
+        let opened = self.decrypt(sealed);
+        opened
+            .or_else(|error| self.previous_keys.iter().find_map(|key| key.decrypt(sealed).ok()).ok_or(error))
     }
 
-    fn open_alone(&self, sealed: &str) -> Result<Plain> {
+    fn decrypt(&self, sealed: &str) -> Result<Plain> {
         let fail =
             || Error::Secret("decryption failed: it was sealed with another key, or is corrupt".into());
         let mut bytes = from_hex(sealed).ok_or_else(fail)?;
@@ -231,62 +239,63 @@ impl Key {
         String::from_utf8(plain.to_vec()).map(Plain).map_err(|_| fail())
     }
 
-    /// The key of this process: [`KEY_ENV`], else the file that [`KEY_FILE_ENV`] names, else what it was [given](Self::give); none if there is
-    /// nothing of these. What was given opens in any case.
+    /// Returns the key of this process, if any. In order of precedence, it comes from [`KEY_ENV`], the file
+    /// named by [`KEY_FILE_ENV`], or [`Self::give`]. A key from [`Self::give`] can always decrypt.
     ///
     /// # Errors
-    /// When there is one that cannot be used.
+    /// If a configured key is unreadable or malformed.
     pub fn of_process() -> Result<Option<Self>> {
-        let given = PROVIDED_KEY.get().map(|given| given.digits.as_str());
-        let Some(mut digits) = of_environment()? else { return given.map(Self::from_hex_digits).transpose() };
+        let provided = PROVIDED_KEY.get().map(|provided| provided.digits.as_str());
+        let Some(mut digits) = key_from_environment()? else {
+            return provided.map(Self::from_hex_digits).transpose();
+        };
         digits.push('\n');
-        digits.push_str(given.unwrap_or_default());
+        digits.push_str(provided.unwrap_or_default());
         Self::from_hex_digits(&digits).map(Some)
     }
 
-    /// Gives this process a key, once.
+    /// Provides a key for this process. Only the first successful call has an effect.
     ///
     /// # Errors
-    /// When it is none.
+    /// If `digits` is not a valid key.
     pub fn give(digits: String, sharing: Sharing) -> Result<()> {
         Self::from_hex_digits(&digits)?;
-        // The first one counts.
         let _ = PROVIDED_KEY.set(ProvidedKey { digits, sharing });
         Ok(())
     }
 
-    /// Whether the key of this process may seal what others will have to open.
+    /// Whether this process's key may encrypt secrets that other processes must decrypt.
     pub fn may_seal() -> bool {
-        is_in_environment() || PROVIDED_KEY.get().is_none_or(|given| given.sharing != Sharing::Unknown)
+        is_in_environment() || PROVIDED_KEY.get().is_none_or(|provided| provided.sharing != Sharing::Unknown)
     }
 
-    /// Whether others may be unable to open what this process can.
+    /// Whether other processes may lack this process's key.
     pub fn is_for_this_process_alone() -> bool {
-        !is_in_environment() && PROVIDED_KEY.get().is_some_and(|given| given.sharing != Sharing::Shared)
+        !is_in_environment() && PROVIDED_KEY.get().is_some_and(|provided| provided.sharing != Sharing::Shared)
     }
 }
 
-/// Whether the environment has a key, or says where it is.
+/// Whether an environment variable provides the key or its file.
 pub fn is_in_environment() -> bool {
     [KEY_ENV, KEY_FILE_ENV].iter().any(|name| std::env::var_os(name).is_some())
 }
 
-fn of_environment() -> Result<Option<String>> {
+fn key_from_environment() -> Result<Option<String>> {
     if let Ok(text) = std::env::var(KEY_ENV) {
         return Ok(Some(text));
     }
     std::env::var_os(KEY_FILE_ENV).map(|path| read_file(path.as_ref())).transpose()
 }
 
-/// Whether a value of a document stands for a secret.
+/// Whether a JSON value represents a secret.
 pub fn is_secret(value: &Value) -> bool {
     value.as_object().is_some_and(|object| object.contains_key(SECRET_MARKER))
 }
 
-/// Whether all secrets in `value` are written as they must be.
+/// Checks that all secrets in `value` are well-formed.
 ///
 /// # Errors
-/// Says which is not; without its text.
+/// Describes the malformed secret without revealing it.
 pub(crate) fn check(value: &Value) -> std::result::Result<(), String> {
     match value {
         Value::Array(items) => items.iter().try_for_each(check),
@@ -312,12 +321,13 @@ fn read_file(path: &std::path::Path) -> Result<String> {
     let mut text = match streamkeeper_text::read_file(path, MAX_BYTES) {
         Ok(text) => text,
         Err(e) if e.kind() == ErrorKind::FileTooLarge => return Err(too_long()),
-        // Nothing of a secret is shown.
+        // Replace the error, which could quote part of the secret.
         Err(e) if e.kind() == ErrorKind::InvalidData => {
             return Err(fail(&"the text is not UTF-8: save it as UTF-8"));
         }
         Err(e) => return Err(fail(&e)),
     };
+
     let end = text.strip_suffix('\n').map_or(text.len(), |t| t.strip_suffix('\r').unwrap_or(t).len());
     text.truncate(end);
     Ok(text)
@@ -349,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_with_its_key_only() {
+    fn sealed_secret_decrypts_only_with_its_key() {
         let plain = Plain::new("hunter2");
         let sealed = Secret::seal(&plain, &key("a")).expect("sealed");
         assert_ne!(sealed, Secret::seal(&plain, &key("a")).expect("sealed"), "another nonce each time");
@@ -357,28 +367,29 @@ mod tests {
         let read: Secret = serde_json::from_value(sealed.to_json()).expect("a secret");
         assert_eq!(read.resolve(Some(&key("a"))).expect("the key fits"), plain);
         assert!(read.resolve(Some(&key("b"))).is_err() && read.resolve(None).is_err());
+
         let mut text = sealed.to_json()["$secret"]["sealed"].as_str().expect("text").to_owned();
         let last = if text.ends_with('0') { "1" } else { "0" };
         text.replace_range(text.len() - 1.., last);
-        let damaged: Secret = serde_json::from_value(json!({"$secret": {"sealed": text}})).expect("a secret");
-        assert!(damaged.resolve(Some(&key("a"))).is_err());
+        let corrupt: Secret = serde_json::from_value(json!({"$secret": {"sealed": text}})).expect("a secret");
+        assert!(corrupt.resolve(Some(&key("a"))).is_err());
     }
 
     #[test]
-    fn a_key_that_was_changed_opens_what_it_sealed() {
+    fn rotated_key_still_decrypts() {
         let sealed = key("a").seal_alike(&Plain::new("hunter2")).expect("sealed");
         let both =
             Key::from_hex_digits(&format!("{}\n{}\n", "b".repeat(64), "a".repeat(64))).expect("two keys");
         assert_eq!(both.open(&sealed).expect("an old one fits").expose(), "hunter2");
-        let anew = both.seal_alike(&Plain::new("hunter2")).expect("sealed");
-        assert!(key("a").open(&anew).is_err() && key("b").open(&anew).is_ok(), "the first one seals");
+        let resealed = both.seal_alike(&Plain::new("hunter2")).expect("sealed");
+        assert!(key("a").open(&resealed).is_err() && key("b").open(&resealed).is_ok(), "the first one seals");
         for bad in ["", "abc", &format!("{} x", "a".repeat(64))] {
             assert!(Key::from_hex_digits(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn secrets_for_several_purposes_do_not_tell_of_each_other() {
+    fn derived_secrets_differ_by_purpose() {
         let secret = Plain::new("a secret of all hosts");
         let [one, other] = ["one", "other"].map(|purpose| secret.derived(purpose));
         assert!(one != other && one == secret.derived("one") && one.expose().len() == 64);
@@ -386,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resolved_secret_does_not_show_itself() {
+    fn debug_output_hides_secrets() {
         let file = std::env::temp_dir().join(format!("streamkeeper-secret-{}", std::process::id()));
         std::fs::write(&file, "hunter2\r\n").expect("written");
         let secret: Secret = serde_json::from_value(json!({"$secret": {"file": file}})).expect("a secret");
@@ -398,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_secrets_are_refused_without_showing_them() {
+    fn malformed_secrets_are_rejected_and_not_revealed() {
         for value in [
             json!({"$secret": "hunter2"}),
             json!({"$secret": {"plain": "hunter2"}}),

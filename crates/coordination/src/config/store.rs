@@ -25,32 +25,32 @@ pub struct ConfigStore {
 }
 
 impl ConfigStore {
-    /// The documents below `layout`.
+    /// Creates a store for the cluster at `layout`.
     pub fn new(zookeeper: ZooKeeper, layout: Layout) -> Self {
         Self { zookeeper, layout }
     }
 
-    /// The session.
+    /// The ZooKeeper session.
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }
 
-    /// Where the documents are.
+    /// The paths of the cluster's znodes.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Waits until all that was written before the call can be read.
+    /// Waits until all writes committed before this call are visible to this session.
     ///
     /// # Errors
-    /// [`Error::ZooKeeper`], also for who may not look into the cluster at all.
+    /// [`Error::ZooKeeper`], including when the client has no permission to read the cluster.
     pub async fn sync(&self) -> Result<()> {
         self.zookeeper.sync(self.layout.base()).await?;
-        // Of what is not there ZooKeeper says so to everybody.
+        // Check read access here: for a missing document, ZooKeeper returns `NoNode` regardless of ACLs.
         absent_is_none(self.zookeeper.get(self.layout.base()).await).map(drop)
     }
 
-    /// What there is of a document. The history is read first: the document is then never older than it.
+    /// Reads a document and its history. The history is read first, so the document is never older than it.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`].
@@ -81,13 +81,13 @@ impl ConfigStore {
     /// [`Error::ZooKeeper`].
     pub async fn revisions(&self, scope: &Scope) -> Result<Vec<u64>> {
         let children = self.children(&self.layout.config_history(scope)).await?;
-        let number = |name: &String| (name.len() == 10).then(|| name.parse().ok()).flatten();
-        let mut revisions: Vec<u64> = children.iter().filter_map(number).collect();
+        let mut revisions: Vec<u64> =
+            children.iter().filter(|name| name.len() == 10).filter_map(|name| name.parse().ok()).collect();
         revisions.sort_unstable();
         Ok(revisions)
     }
 
-    /// A revision of the history; none if it is not there, or was spoilt.
+    /// Reads a revision from the history. Returns `None` if it is missing or corrupt.
     async fn archived(&self, scope: &Scope, revision: u64) -> Result<Option<Document>> {
         let path = self.layout.config_revision(scope, revision);
         let Some((text, _)) = absent_is_none(self.zookeeper.get(&path).await)? else { return Ok(None) };
@@ -104,7 +104,7 @@ impl ConfigStore {
         }
     }
 
-    /// A revision: of the history, or the one in force if it has not entered the history yet.
+    /// Reads a revision from the history, or from the document's znode if it is not archived yet.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::ZooKeeper`].
@@ -112,14 +112,15 @@ impl ConfigStore {
         if let Some(document) = self.archived(scope, revision).await? {
             return Ok(document);
         }
+
         let found = self.find(scope).await?;
         let in_force = found.followed().in_force().cloned();
         in_force.filter(|document| document.revision == revision).ok_or_else(|| {
-            let kept = match (found.revisions.first(), found.revisions.last()) {
+            let available = match (found.revisions.first(), found.revisions.last()) {
                 (Some(first), Some(last)) => format!("the history has revisions {first} to {last}"),
                 _ => "there is no history".into(),
             };
-            Error::NotFound(format!("{scope} has no revision {revision}; {kept}"))
+            Error::NotFound(format!("{scope} has no revision {revision}; {available}"))
         })
     }
 
@@ -172,12 +173,14 @@ impl ConfigStore {
             self.sync().await?;
             let found = self.find(scope).await?;
             let planned = plan(scope, &found, edit.clone(), kept)?;
+
             if found.current.is_none() || found.revisions.is_empty() {
                 let document = self.layout.config(scope);
                 let parent = document.rsplit_once('/').map_or("/", |(parent, _)| parent);
                 self.zookeeper.create_all(parent).await?;
                 self.zookeeper.create_all(&self.layout.config_history(scope)).await?;
             }
+
             match self.zookeeper.multi(self.transaction(scope, &planned)).await {
                 Ok(_) => return Ok(planned),
                 Err(ZkError::Multi { source, .. }) if is_race(&source) => {}
@@ -212,7 +215,7 @@ impl ConfigStore {
     }
 }
 
-/// Whether somebody else came first, so that a new look is needed.
+/// Whether a concurrent write won, so that the document must be read again.
 fn is_race(error: &ZkError) -> bool {
     matches!(error, ZkError::BadVersion { .. } | ZkError::NodeExists { .. } | ZkError::NoNode { .. })
 }

@@ -29,20 +29,20 @@ const MAX_ROUNDS: usize = 20;
 /// Delay before a failed read is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The documents of some scopes, as they are now.
+/// Watches a set of configuration documents, and holds their current revisions.
 pub struct Watcher {
     store: ConfigStore,
     watch: Watch,
-    followed: BTreeMap<Scope, WatchedDocument>,
+    documents: BTreeMap<Scope, WatchedDocument>,
     /// The scope of each document's path.
     paths: BTreeMap<String, Scope>,
     dirty: BTreeSet<Scope>,
-    /// A connection is new: what others wrote before must be seen.
-    stale: bool,
+    /// Set after a reconnect: the new server may lag, so the next read must sync first.
+    needs_sync: bool,
 }
 
 impl Watcher {
-    /// Reads all documents, and follows them from there.
+    /// Reads the documents of `scopes`, and starts watching them.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`] when they cannot be read now, [`Error::InvalidDocument`] when there are more than
@@ -52,45 +52,54 @@ impl Watcher {
             let reason = format!("a job reads at most {MAX_DOCUMENTS} documents, not {}", scopes.len());
             return Err(Error::InvalidDocument { scope: "configuration".into(), reason });
         }
+
         let root = format!("{}/config", store.layout().base());
         let watch = store.zookeeper().watch(&root, WatchMode::Recursive)?;
         let paths = scopes.iter().map(|scope| (store.layout().config(scope), scope.clone())).collect();
-        let mut watcher =
-            Self { store, watch, followed: BTreeMap::new(), paths, dirty: BTreeSet::new(), stale: false };
+        let mut watcher = Self {
+            store,
+            watch,
+            documents: BTreeMap::new(),
+            paths,
+            dirty: BTreeSet::new(),
+            needs_sync: false,
+        };
         let first = watcher.watch.next().await;
-        watcher.take(first)?;
+        watcher.handle_event(first)?;
+
         watcher.store.sync().await?;
         for scope in scopes {
             let found = watcher.store.find(&scope).await?;
-            watcher.followed.insert(scope, WatchedDocument::new(found.newest));
+            watcher.documents.insert(scope, WatchedDocument::new(found.newest));
         }
         watcher.read().await?;
         Ok(watcher)
     }
 
-    /// The documents in force.
+    /// The revision in effect for each document.
     pub fn in_force(&self) -> impl Iterator<Item = (&Scope, &Document)> {
-        self.followed.iter().filter_map(|(scope, followed)| Some((scope, followed.in_force()?)))
+        self.documents.iter().filter_map(|(scope, watched)| Some((scope, watched.in_force()?)))
     }
 
-    /// What is wrong with znodes whose content is ignored.
+    /// Lists the documents whose znode content is ignored, with the reason.
     pub fn problems(&self) -> impl Iterator<Item = (&Scope, &str)> {
-        self.followed.iter().filter_map(|(scope, followed)| Some((scope, followed.problem()?)))
+        self.documents.iter().filter_map(|(scope, watched)| Some((scope, watched.problem()?)))
     }
 
-    /// Waits until a document is in another revision, or has another problem; gives the verdicts on those.
+    /// Waits until the revision or the problem of a document changes. Returns the outcome for each such
+    /// document.
     ///
     /// # Errors
-    /// When the documents cannot be followed any more: the handle was closed, or access is denied.
+    /// If the watch cannot continue, because the session was closed or access is denied.
     pub async fn changed(&mut self) -> Result<Vec<(Scope, UpdateOutcome)>> {
         loop {
             if self.dirty.is_empty() {
                 let event = self.watch.next().await;
-                self.take(event)?;
+                self.handle_event(event)?;
             }
             match self.read().await {
-                Ok(verdicts) if verdicts.is_empty() => {}
-                Ok(verdicts) => return Ok(verdicts),
+                Ok(outcomes) if outcomes.is_empty() => {}
+                Ok(outcomes) => return Ok(outcomes),
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
                     tracing::debug!("cannot read configuration documents: {error}");
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -100,44 +109,47 @@ impl Watcher {
         }
     }
 
-    /// Reads what has changed until nothing more has.
+    /// Rereads changed documents until a round passes without a notification, for at most [`MAX_ROUNDS`].
     async fn read(&mut self) -> Result<Vec<(Scope, UpdateOutcome)>> {
         let mut texts: BTreeMap<Scope, Option<Vec<u8>>> = BTreeMap::new();
         for _ in 0..MAX_ROUNDS {
-            if self.stale {
+            if self.needs_sync {
                 self.store.sync().await?;
-                self.stale = false;
+                self.needs_sync = false;
             }
+
             for scope in self.dirty.clone() {
                 let current = self.store.current(&scope).await?;
                 texts.insert(scope, current.map(|(text, _)| text));
             }
             self.dirty.clear();
-            while let Some(event) = now(self.watch.next()) {
-                self.take(event)?;
+
+            while let Some(event) = poll_once(self.watch.next()) {
+                self.handle_event(event)?;
             }
             if self.dirty.is_empty() {
                 break;
             }
         }
-        let mut verdicts = Vec::new();
+
+        let mut outcomes = Vec::new();
         for (scope, text) in texts {
-            let Some(followed) = self.followed.get_mut(&scope) else { continue };
-            let before = followed.problem().map(str::to_owned);
-            let verdict = followed.observe(text.as_deref());
-            if verdict == UpdateOutcome::Changed || followed.problem() != before.as_deref() {
-                verdicts.push((scope, verdict));
+            let Some(watched) = self.documents.get_mut(&scope) else { continue };
+            let before = watched.problem().map(str::to_owned);
+            let outcome = watched.observe(text.as_deref());
+            if outcome == UpdateOutcome::Changed || watched.problem() != before.as_deref() {
+                outcomes.push((scope, outcome));
             }
         }
-        Ok(verdicts)
+        Ok(outcomes)
     }
 
-    fn take(&mut self, event: Option<std::result::Result<WatchEvent, ZkError>>) -> Result<()> {
+    fn handle_event(&mut self, event: Option<std::result::Result<WatchEvent, ZkError>>) -> Result<()> {
         match event {
             None => Err(ZkError::Closed.into()),
             Some(Err(error)) => Err(error.into()),
             Some(Ok(WatchEvent::Watching)) => {
-                self.stale = true;
+                self.needs_sync = true;
                 self.dirty.extend(self.paths.values().cloned());
                 Ok(())
             }
@@ -149,8 +161,8 @@ impl Watcher {
     }
 }
 
-/// What `future` has ready.
-fn now<T>(future: impl Future<Output = T>) -> Option<T> {
+/// Returns the output of `future` if it is ready immediately.
+fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
         Poll::Pending => None,

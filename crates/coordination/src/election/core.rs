@@ -19,17 +19,17 @@ use super::LeaderDocument;
 /// An input of a candidate's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    /// There is a connection; the number is one higher with each new session.
+    /// The client is connected. The number increases with each new session.
     Connected(u64),
-    /// There is none; the session may go on.
+    /// The connection is lost, but the session may still be alive.
     Suspended,
-    /// The session is gone.
+    /// The session has expired.
     Lost,
-    /// What was to be seen.
-    Looked(ElectionSnapshot),
-    /// What was to be done is over, or a look has failed; nothing is known of how it went.
-    Acted,
-    /// Something may have changed.
+    /// The result of [`Action::ReadState`].
+    StateRead(ElectionSnapshot),
+    /// A write has finished, or a read has failed. Only the next read reveals the outcome.
+    ActionFinished,
+    /// A watch has fired, so the election state may have changed.
     Changed,
     /// The leader with this id is known to be dead.
     Depose(String),
@@ -39,32 +39,32 @@ pub(super) enum Event {
 /// that is elected in between is not mistaken for one that is gone, because the version has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ElectionSnapshot {
-    /// The content of `leader/epoch`; none if it is spoilt.
+    /// The content of `leader/epoch`, or `None` if it is corrupt.
     pub(super) document: Option<LeaderDocument>,
-    /// Its version.
+    /// The znode version of `leader/epoch`.
     pub(super) version: i32,
     /// The names of the latch nodes.
     pub(super) latches: Vec<String>,
 }
 
-/// An action that a candidate requests. Only one is pending at a time, until the next [`Event::Looked`] or
-/// [`Event::Acted`].
+/// An action that a candidate requests. Only one is pending at a time, until the next [`Event::StateRead`] or
+/// [`Event::ActionFinished`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Look.
-    Look,
-    /// Create a latch node, ephemeral and sequential, whose name begins with this.
+    /// Read an [`ElectionSnapshot`].
+    ReadState,
+    /// Create an ephemeral sequential latch node with this name prefix.
     Join(String),
-    /// Delete a latch node: one too many.
+    /// Delete a duplicate latch node of this candidate.
     Remove(String),
-    /// Take the leadership.
-    Take(AcquireTransaction),
+    /// Acquire leadership.
+    Acquire(AcquireTransaction),
 }
 
 /// The transaction that acquires leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AcquireTransaction {
-    /// The document; its latch node must be there.
+    /// The new leader document. The transaction checks that its latch node exists.
     pub(super) document: LeaderDocument,
     /// The version of `leader/epoch` that it replaces.
     pub(super) version: i32,
@@ -75,11 +75,11 @@ pub(super) struct AcquireTransaction {
 /// A candidate's role: standby, leader, or suspended leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CandidateRole {
-    /// Somebody else leads, or nobody.
+    /// The candidate is not the leader.
     Standby,
-    /// It leads.
+    /// The candidate is the leader.
     Leading(HeldLeadership),
-    /// It leads, as far as it knows, and has no connection; nothing is to be written.
+    /// The leader has lost its connection, and must not write until it has confirmed its leadership.
     Suspended(HeldLeadership),
 }
 
@@ -87,57 +87,57 @@ pub(super) enum CandidateRole {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HeldLeadership {
     pub(super) document: LeaderDocument,
-    /// The version of `leader/epoch` while it lasts.
+    /// The version of `leader/epoch`, which is constant during the leadership.
     pub(super) version: i32,
 }
 
 /// The state machine of one candidate.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    /// Its document, but for epoch and latch.
-    about: LeaderDocument,
-    /// Beginning of the names of its latch nodes, over all its sessions.
+    /// The candidate's leader document, without the epoch and the latch node.
+    template: LeaderDocument,
+    /// The prefix of the candidate's latch node names, across all its sessions.
     guid: String,
     /// The session, unless it is lost.
     session: Option<u64>,
     connected: bool,
-    /// Whether an action is on its way.
-    busy: bool,
-    /// Whether that was begun on the connection that there is.
-    fresh: bool,
-    /// Whether to look again once it is over.
-    stale: bool,
+    /// Whether an action is in flight.
+    action_pending: bool,
+    /// Whether the latest read started on the current connection. Only such a read can confirm leadership.
+    read_on_current_connection: bool,
+    /// Whether the state must be read again once no action is pending.
+    needs_read: bool,
     held: Option<HeldLeadership>,
-    /// Whether what is held was seen since the connection was made.
+    /// Whether a read has confirmed `held` since the last reconnect.
     confirmed: bool,
-    /// The highest epoch that it has seen.
-    highest: u64,
+    /// The highest epoch that the candidate has seen.
+    highest_epoch: u64,
+    /// The id of a leader that is known to be dead.
     depose: Option<String>,
-    /// The latch node whose end matters to it.
+    /// The latch node whose deletion the candidate waits for.
     watched: Option<String>,
 }
 
 impl Candidate {
-    /// The candidate that `about` describes. `guid` must be of no other.
-    pub(super) fn new(about: LeaderDocument, guid: String) -> Self {
+    /// Creates a candidate. `guid` must be unique among all candidates.
+    pub(super) fn new(template: LeaderDocument, guid: String) -> Self {
         Self {
-            about,
+            template,
             guid,
             session: None,
             connected: false,
-            busy: false,
-            fresh: false,
-            stale: false,
+            action_pending: false,
+            read_on_current_connection: false,
+            needs_read: false,
             held: None,
             confirmed: false,
-            highest: 0,
+            highest_epoch: 0,
             depose: None,
             watched: None,
         }
     }
 
-    /// Where it stands.
-    pub(super) fn standing(&self) -> CandidateRole {
+    pub(super) fn role(&self) -> CandidateRole {
         match &self.held {
             None => CandidateRole::Standby,
             Some(held) if self.connected && self.confirmed => CandidateRole::Leading(held.clone()),
@@ -150,7 +150,7 @@ impl Candidate {
         self.watched.as_deref()
     }
 
-    /// Takes an event; gives what to do.
+    /// Handles an event, and returns the next action, if any.
     pub(super) fn step(&mut self, event: Event) -> Option<Action> {
         match event {
             Event::Connected(session) => {
@@ -160,39 +160,40 @@ impl Candidate {
                 }
                 self.connected = true;
                 self.confirmed = false;
-                self.fresh = false;
-                self.stale = true;
+                self.read_on_current_connection = false;
+                self.needs_read = true;
             }
             Event::Suspended => self.connected = false,
             Event::Lost => {
                 self.connected = false;
                 self.revoke();
             }
-            Event::Looked(look) => {
-                self.busy = false;
-                let action = self.looked(&look);
+            Event::StateRead(snapshot) => {
+                self.action_pending = false;
+                let action = self.on_state_read(&snapshot);
                 if action.is_some() && self.connected {
-                    self.busy = true;
+                    self.action_pending = true;
                     return action;
                 }
             }
-            Event::Acted => {
-                self.busy = false;
-                self.stale = true;
+            Event::ActionFinished => {
+                self.action_pending = false;
+                self.needs_read = true;
             }
-            Event::Changed => self.stale = true,
+            Event::Changed => self.needs_read = true,
             Event::Depose(leader) => {
                 self.depose = Some(leader);
-                self.stale = true;
+                self.needs_read = true;
             }
         }
-        if self.busy || !self.stale || !self.connected {
+
+        if self.action_pending || !self.needs_read || !self.connected {
             return None;
         }
-        self.busy = true;
-        self.fresh = true;
-        self.stale = false;
-        Some(Action::Look)
+        self.action_pending = true;
+        self.read_on_current_connection = true;
+        self.needs_read = false;
+        Some(Action::ReadState)
     }
 
     fn revoke(&mut self) {
@@ -201,54 +202,59 @@ impl Candidate {
         self.watched = None;
     }
 
-    fn looked(&mut self, look: &ElectionSnapshot) -> Option<Action> {
+    fn on_state_read(&mut self, snapshot: &ElectionSnapshot) -> Option<Action> {
         let prefix = format!("{}-{}-", self.guid, self.session?);
-        let document = look.document.clone().unwrap_or_default();
-        self.highest = self.highest.max(document.epoch);
-        let is_own = document.leader == self.about.leader && document.latch.starts_with(&prefix);
-        self.held = self
-            .held
-            .take()
-            .or_else(|| is_own.then(|| HeldLeadership { document: document.clone(), version: look.version }));
-        self.held.take_if(|held| !is_own || held.version != look.version);
-        self.confirmed |= self.connected && self.fresh;
+        let document = snapshot.document.clone().unwrap_or_default();
+        self.highest_epoch = self.highest_epoch.max(document.epoch);
 
-        let mut latches: Vec<&str> = look.latches.iter().map(String::as_str).collect();
+        let is_own = document.leader == self.template.leader && document.latch.starts_with(&prefix);
+        if self.held.is_none() && is_own {
+            self.held = Some(HeldLeadership { document: document.clone(), version: snapshot.version });
+        }
+        self.held.take_if(|held| !is_own || held.version != snapshot.version);
+        self.confirmed |= self.connected && self.read_on_current_connection;
+
+        let mut latches: Vec<&str> = snapshot.latches.iter().map(String::as_str).collect();
         latches.sort_unstable_by_key(|name| (sequence(name), *name));
         let mut own: Vec<&str> = latches.iter().copied().filter(|name| name.starts_with(&prefix)).collect();
-        // Of several, the one that leads is kept.
+        // If the candidate has several latch nodes, keep the one that the leader document names.
         own.sort_by_key(|name| *name != document.latch);
         let Some(latch) = own.first().copied() else { return Some(Action::Join(prefix)) };
         if let Some(extra) = own.get(1) {
             return Some(Action::Remove((*extra).to_owned()));
         }
-        if !self.stale {
+
+        if !self.needs_read {
             self.depose.take_if(|leader| *leader != document.leader || is_own);
         }
         if self.held.is_some() {
             self.watched = None;
             return None;
         }
+
         let incumbent = latches.iter().copied().find(|name| *name == document.latch && !is_own);
         let predecessor = latches.iter().copied().take_while(|name| *name != latch).last();
         let deposes = self.depose.as_ref().is_some_and(|leader| *leader == document.leader);
-        // Its own document at another version: somebody has edited it, and nobody else will take the leadership.
+        // If `is_own` holds here, the document was edited externally. No other candidate will take over, so
+        // this one acquires leadership again.
         if deposes || is_own || (incumbent.is_none() && predecessor.is_none()) {
-            // Each leadership is one more version, so that a spoilt document does not make the epoch go back.
-            let seen = self.highest.max(u64::try_from(look.version).unwrap_or(0));
-            let about = self.about.clone();
-            return Some(Action::Take(AcquireTransaction {
-                document: LeaderDocument { epoch: seen + 1, latch: latch.to_owned(), ..about },
-                version: look.version,
+            // Each leadership increments the znode version, so the version keeps the epoch increasing even if
+            // the document is corrupt.
+            let seen = self.highest_epoch.max(u64::try_from(snapshot.version).unwrap_or(0));
+            let template = self.template.clone();
+            return Some(Action::Acquire(AcquireTransaction {
+                document: LeaderDocument { epoch: seen + 1, latch: latch.to_owned(), ..template },
+                version: snapshot.version,
                 delete: incumbent.map(str::to_owned),
             }));
         }
+
         self.watched = predecessor.or(incumbent).map(str::to_owned);
         None
     }
 }
 
-/// The number that ZooKeeper has put at the end of a latch node's name; names without one come last.
+/// Parses the sequence number that ZooKeeper appends to a latch node's name. Names without one sort last.
 fn sequence(name: &str) -> u64 {
     name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(u64::MAX)
 }
@@ -259,31 +265,31 @@ mod tests {
 
     const OWN: &str = "own-1-0000000002";
 
-    fn about(leader: &str) -> LeaderDocument {
+    fn template(leader: &str) -> LeaderDocument {
         LeaderDocument { leader: leader.into(), rpc_address: "a:1".into(), ..LeaderDocument::default() }
     }
 
     fn led_by(leader: &str, epoch: u64, latch: &str) -> LeaderDocument {
-        LeaderDocument { epoch, latch: latch.into(), ..about(leader) }
+        LeaderDocument { epoch, latch: latch.into(), ..template(leader) }
     }
 
-    fn looked(document: LeaderDocument, version: i32, latches: &[&str]) -> Event {
+    fn state_read(document: LeaderDocument, version: i32, latches: &[&str]) -> Event {
         let latches = latches.iter().map(|name| (*name).to_owned()).collect();
-        Event::Looked(ElectionSnapshot { document: Some(document), version, latches })
+        Event::StateRead(ElectionSnapshot { document: Some(document), version, latches })
     }
 
-    /// One that is connected, has a latch node, and is looking.
+    /// A connected candidate whose first read is pending.
     fn candidate() -> Candidate {
-        let mut candidate = Candidate::new(about("me"), "own".into());
-        assert_eq!(candidate.step(Event::Connected(1)), Some(Action::Look));
+        let mut candidate = Candidate::new(template("me"), "own".into());
+        assert_eq!(candidate.step(Event::Connected(1)), Some(Action::ReadState));
         candidate
     }
 
-    /// One that leads in epoch 8, since version 8.
+    /// The leader of epoch 8, at znode version 8.
     fn leader() -> Candidate {
         let mut candidate = candidate();
-        assert_eq!(candidate.step(looked(led_by("me", 8, OWN), 8, &[OWN])), None);
-        assert_eq!(candidate.standing(), leading(8));
+        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), None);
+        assert_eq!(candidate.role(), leading(8));
         candidate
     }
 
@@ -292,124 +298,135 @@ mod tests {
     }
 
     #[test]
-    fn it_joins_and_leads_where_nobody_does() {
+    fn candidate_joins_and_acquires_vacant_leadership() {
         let mut candidate = candidate();
-        let nobody = LeaderDocument::default();
-        assert_eq!(candidate.step(looked(nobody.clone(), 0, &[])), Some(Action::Join("own-1-".into())));
+        let no_leader = LeaderDocument::default();
+        assert_eq!(
+            candidate.step(state_read(no_leader.clone(), 0, &[])),
+            Some(Action::Join("own-1-".into()))
+        );
         assert_eq!(candidate.step(Event::Changed), None, "one thing at a time");
-        assert_eq!(candidate.step(Event::Acted), Some(Action::Look));
-        let take = AcquireTransaction { document: led_by("me", 1, OWN), version: 0, delete: None };
-        assert_eq!(candidate.step(looked(nobody, 0, &[OWN])), Some(Action::Take(take)));
-        assert_eq!(candidate.step(Event::Acted), Some(Action::Look));
-        assert_eq!(candidate.step(looked(led_by("me", 1, OWN), 1, &[OWN])), None);
+        assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
+        let transaction = AcquireTransaction { document: led_by("me", 1, OWN), version: 0, delete: None };
+        assert_eq!(candidate.step(state_read(no_leader, 0, &[OWN])), Some(Action::Acquire(transaction)));
+        assert_eq!(candidate.step(Event::ActionFinished), Some(Action::ReadState));
+        assert_eq!(candidate.step(state_read(led_by("me", 1, OWN), 1, &[OWN])), None);
         let held = HeldLeadership { document: led_by("me", 1, OWN), version: 1 };
-        assert_eq!(candidate.standing(), CandidateRole::Leading(held));
+        assert_eq!(candidate.role(), CandidateRole::Leading(held));
     }
 
     #[test]
-    fn a_latch_node_too_many_is_removed() {
+    fn duplicate_latch_node_is_removed() {
         let mut candidate = candidate();
         let late = "own-1-0000000009";
-        let seen = looked(led_by("a", 7, "a-1-0000000001"), 7, &[late, "a-1-0000000001", OWN]);
+        let seen = state_read(led_by("a", 7, "a-1-0000000001"), 7, &[late, "a-1-0000000001", OWN]);
         assert_eq!(candidate.step(seen), Some(Action::Remove(late.into())));
     }
 
     #[test]
-    fn the_last_before_it_is_watched_and_a_leader_behind_it_as_well() {
-        let (a, b) = ("a-1-0000000001", "b-1-0000000003");
+    fn standby_watches_its_predecessor_or_else_the_leader() {
+        let a = "a-1-0000000001";
+        let b = "b-1-0000000003";
         let mut behind = candidate();
-        assert_eq!(behind.step(looked(led_by("a", 7, a), 7, &[b, OWN, a])), None);
+        assert_eq!(behind.step(state_read(led_by("a", 7, a), 7, &[b, OWN, a])), None);
         assert_eq!(behind.watched(), Some(a));
         let mut before = candidate();
-        assert_eq!(before.step(looked(led_by("b", 7, b), 7, &[b, OWN])), None, "b has deposed somebody");
+        assert_eq!(before.step(state_read(led_by("b", 7, b), 7, &[b, OWN])), None, "b has deposed somebody");
         assert_eq!(before.watched(), Some(b));
-        assert_eq!(before.step(Event::Changed), Some(Action::Look));
-        assert!(matches!(before.step(looked(led_by("b", 7, b), 7, &[OWN])), Some(Action::Take(_))));
+        assert_eq!(before.step(Event::Changed), Some(Action::ReadState));
+        assert!(matches!(before.step(state_read(led_by("b", 7, b), 7, &[OWN])), Some(Action::Acquire(_))));
     }
 
     #[test]
-    fn suspended_is_not_lost() {
+    fn suspended_leader_resumes_after_confirming_leadership() {
         let mut leader = leader();
         leader.step(Event::Suspended);
-        let CandidateRole::Suspended(held) = leader.standing() else { panic!("{:?}", leader.standing()) };
+        let CandidateRole::Suspended(held) = leader.role() else { panic!("{:?}", leader.role()) };
         assert_eq!(CandidateRole::Leading(held), leading(8));
-        assert_eq!(leader.step(Event::Connected(1)), Some(Action::Look));
-        assert!(matches!(leader.standing(), CandidateRole::Suspended(_)), "not before it has looked");
-        leader.step(looked(led_by("me", 8, OWN), 8, &[OWN]));
-        assert_eq!(leader.standing(), leading(8));
+        assert_eq!(leader.step(Event::Connected(1)), Some(Action::ReadState));
+        assert!(matches!(leader.role(), CandidateRole::Suspended(_)), "not before it has looked");
+        leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN]));
+        assert_eq!(leader.role(), leading(8));
     }
 
     #[test]
-    fn a_look_of_before_the_connection_does_not_resume() {
+    fn read_started_before_reconnect_does_not_resume_leadership() {
         let mut leader = leader();
-        assert_eq!(leader.step(Event::Changed), Some(Action::Look));
+        assert_eq!(leader.step(Event::Changed), Some(Action::ReadState));
         leader.step(Event::Suspended);
         assert_eq!(leader.step(Event::Connected(1)), None, "it looks already");
-        assert_eq!(leader.step(looked(led_by("me", 8, OWN), 8, &[OWN])), Some(Action::Look));
-        assert!(matches!(leader.standing(), CandidateRole::Suspended(_)));
-        leader.step(looked(led_by("me", 8, OWN), 8, &[OWN]));
-        assert_eq!(leader.standing(), leading(8));
+        assert_eq!(leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), Some(Action::ReadState));
+        assert!(matches!(leader.role(), CandidateRole::Suspended(_)));
+        leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN]));
+        assert_eq!(leader.role(), leading(8));
     }
 
     #[test]
-    fn a_lost_session_revokes_and_it_rejoins_under_another_name() {
+    fn session_loss_revokes_leadership_and_candidate_rejoins() {
         let mut leader = leader();
         leader.step(Event::Lost);
-        assert_eq!(leader.standing(), CandidateRole::Standby);
-        assert_eq!(leader.step(Event::Connected(2)), Some(Action::Look));
+        assert_eq!(leader.role(), CandidateRole::Standby);
+        assert_eq!(leader.step(Event::Connected(2)), Some(Action::ReadState));
         let join = Some(Action::Join("own-2-".into()));
-        assert_eq!(leader.step(looked(led_by("me", 8, OWN), 8, &[OWN])), join);
-        assert_eq!(leader.standing(), CandidateRole::Standby);
+        assert_eq!(leader.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), join);
+        assert_eq!(leader.role(), CandidateRole::Standby);
     }
 
     #[test]
-    fn a_look_of_the_lost_session_grants_nothing() {
+    fn read_from_expired_session_does_not_grant_leadership() {
         let mut candidate = candidate();
         candidate.step(Event::Lost);
-        assert_eq!(candidate.step(looked(led_by("me", 8, OWN), 8, &[OWN])), None);
-        assert_eq!(candidate.standing(), CandidateRole::Standby);
+        assert_eq!(candidate.step(state_read(led_by("me", 8, OWN), 8, &[OWN])), None);
+        assert_eq!(candidate.role(), CandidateRole::Standby);
     }
 
     #[test]
-    fn another_leader_revokes() {
+    fn new_leader_revokes_leadership() {
         let mut leader = leader();
         leader.step(Event::Changed);
         let join = Some(Action::Join("own-1-".into()));
-        assert_eq!(leader.step(looked(led_by("b", 9, "b-1-0000000003"), 9, &["b-1-0000000003"])), join);
-        assert_eq!(leader.standing(), CandidateRole::Standby);
+        assert_eq!(leader.step(state_read(led_by("b", 9, "b-1-0000000003"), 9, &["b-1-0000000003"])), join);
+        assert_eq!(leader.role(), CandidateRole::Standby);
     }
 
     #[test]
-    fn a_dead_leader_is_deposed_and_only_that_one() {
-        let (a, b) = ("a-1-0000000001", "b-1-0000000003");
+    fn only_the_leader_reported_dead_is_deposed() {
+        let a = "a-1-0000000001";
+        let b = "b-1-0000000003";
         let mut candidate = candidate();
-        candidate.step(looked(led_by("a", 7, a), 7, &[a, OWN]));
-        assert_eq!(candidate.step(Event::Depose("a".into())), Some(Action::Look));
-        let take = AcquireTransaction { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
-        assert_eq!(candidate.step(looked(led_by("a", 7, a), 7, &[a, OWN])), Some(Action::Take(take)));
-        candidate.step(Event::Acted);
-        assert_eq!(candidate.step(looked(led_by("b", 8, b), 8, &[b, OWN])), None, "another was faster");
+        candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN]));
+        assert_eq!(candidate.step(Event::Depose("a".into())), Some(Action::ReadState));
+        let transaction =
+            AcquireTransaction { document: led_by("me", 8, OWN), version: 7, delete: Some(a.into()) };
+        assert_eq!(
+            candidate.step(state_read(led_by("a", 7, a), 7, &[a, OWN])),
+            Some(Action::Acquire(transaction))
+        );
+        candidate.step(Event::ActionFinished);
+        assert_eq!(candidate.step(state_read(led_by("b", 8, b), 8, &[b, OWN])), None, "another was faster");
         candidate.step(Event::Changed);
-        assert_eq!(candidate.step(looked(led_by("a", 9, a), 9, &[a, OWN])), None, "and that is over");
+        assert_eq!(candidate.step(state_read(led_by("a", 9, a), 9, &[a, OWN])), None, "and that is over");
     }
 
     #[test]
-    fn a_spoilt_document_is_replaced_and_the_epoch_goes_on() {
+    fn corrupt_leader_document_is_replaced_with_a_higher_epoch() {
         let mut leader = leader();
         leader.step(Event::Changed);
-        let spoilt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN.into()] };
-        let Some(Action::Take(take)) = leader.step(Event::Looked(spoilt)) else {
+        let corrupt = ElectionSnapshot { document: None, version: 9, latches: vec![OWN.into()] };
+        let Some(Action::Acquire(transaction)) = leader.step(Event::StateRead(corrupt)) else {
             panic!("takes the leadership")
         };
-        assert_eq!((take.document.epoch, take.version), (10, 9));
-        assert_eq!(leader.standing(), CandidateRole::Standby, "its writes would not get through");
+        assert_eq!((transaction.document.epoch, transaction.version), (10, 9));
+        assert_eq!(leader.role(), CandidateRole::Standby, "its writes would not get through");
     }
 
     #[test]
-    fn its_own_document_at_another_version_is_no_leadership() {
+    fn leader_reacquires_leadership_after_external_edit() {
         let mut leader = leader();
         leader.step(Event::Changed);
-        let action = leader.step(looked(led_by("me", 8, OWN), 9, &["a-1-0000000001", OWN]));
-        assert!(matches!(action, Some(Action::Take(take)) if take.version == 9 && take.document.epoch == 10));
+        let action = leader.step(state_read(led_by("me", 8, OWN), 9, &["a-1-0000000001", OWN]));
+        assert!(
+            matches!(action, Some(Action::Acquire(transaction)) if transaction.version == 9 && transaction.document.epoch == 10)
+        );
     }
 }

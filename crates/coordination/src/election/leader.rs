@@ -12,7 +12,7 @@ use crate::follow::{SubtreeView, WatchedSubtree, follow};
 /// The document in `leader/epoch`. It remains after its leader is gone, and then identifies the last leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LeaderDocument {
-    /// The epoch, from 1; 0 before anybody has led. No two leaderships have the same, and later ones have higher ones.
+    /// The leader's epoch, which strictly increases with each leadership. It is 0 before the first election.
     pub epoch: u64,
     /// The leader's id, with its incarnation.
     #[serde(default)]
@@ -23,7 +23,7 @@ pub struct LeaderDocument {
     /// `host:port` for clients.
     #[serde(default)]
     pub rest_address: String,
-    /// The name of its latch node: while that is there, the leader's session is.
+    /// The name of the leader's latch node. While it exists, the leader's session is alive.
     #[serde(default)]
     pub latch: String,
 }
@@ -43,21 +43,21 @@ impl SubtreeView for Option<LeaderDocument> {
 }
 
 impl Cluster {
-    /// The candidates whose sessions live, the leader among them, in the order in which they stood for election.
+    /// Lists the candidates with a live session, including the leader, in the order in which they joined.
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`].
     pub async fn candidates(&self) -> Result<Vec<CandidateInfo>> {
         let (mut names, _) = self.zookeeper().children(&self.layout().latches()).await?;
-        // Behind what each has chosen for itself stands a number of ten digits.
+        // Sort by the ten-digit sequence number that follows each candidate's prefix.
         names.sort_by_cached_key(|name| name.get(name.len().saturating_sub(10)..).unwrap_or(name).to_owned());
         let paths = names.iter().map(|name| self.layout().latch(name)).collect();
         let found = self.zookeeper().get_many(paths).await?;
         Ok(found.iter().flatten().filter_map(|(text, _)| document::decode(text).ok()).collect())
     }
 
-    /// Follows who leads, or led last; `None` before anybody has. The epoch that is shown never goes back. For candidates, TaskManagers
-    /// and clients alike.
+    /// Watches the current or most recent leader, which is `None` before the first election. The reported
+    /// epoch never decreases. Used by candidates, TaskManagers and clients.
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].

@@ -49,29 +49,29 @@ impl Leadership {
         }
     }
 
-    /// The epoch: what every order of this leader carries.
+    /// The epoch, which every command of this leader carries as its fencing token.
     pub fn epoch(&self) -> u64 {
         self.inner.document.epoch
     }
 
-    /// What `leader/epoch` holds.
+    /// The document that this leader wrote to `leader/epoch`.
     pub fn document(&self) -> &LeaderDocument {
         &self.inner.document
     }
 
-    /// The cluster that it leads.
+    /// The cluster of this leader.
     pub fn cluster(&self) -> &Cluster {
         &self.inner.cluster
     }
 
-    /// Whether it is known to be over. Where nothing is known yet, writes find out.
+    /// Whether the leadership is known to be revoked. Writes are fenced even before that is known.
     pub fn is_revoked(&self) -> bool {
         *self.inner.revoked.borrow()
     }
 
-    /// Waits until it is known to be over.
+    /// Waits until the leadership is known to be revoked.
     pub async fn revoked(&self) {
-        // The sender lives as long as this.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.inner.revoked.subscribe().wait_for(|revoked| *revoked).await;
     }
 
@@ -79,41 +79,42 @@ impl Leadership {
         self.inner.revoked.send_replace(true);
     }
 
-    pub(super) fn is(&self, held: &HeldLeadership) -> bool {
+    pub(super) fn matches(&self, held: &HeldLeadership) -> bool {
         self.inner.version == held.version && self.inner.document == held.document
     }
 
-    /// Does all of `writes` or nothing, if this leads.
+    /// Applies `writes` atomically, provided that this leadership is still current.
     ///
     /// # Errors
-    /// [`Error::Deposed`] and [`Error::Changed`]: nothing was written; [`Error::Unresolved`]: nobody knows;
-    /// [`Error::ZooKeeper`]: nothing was written, as there is no connection, or it was refused.
+    /// [`Error::Unresolved`] if the outcome is unknown. Nothing was written after [`Error::Deposed`],
+    /// [`Error::Changed`] or [`Error::ZooKeeper`] (no connection, or a rejected request).
     pub(crate) async fn write(&self, operation: &str, writes: &[Write]) -> Result<()> {
         let guard = Guard { epoch: self.epoch(), version: self.inner.version };
         let written =
             guard.write(&self.inner.cluster, operation, writes, self.inner.revoked.subscribe()).await;
-        // A version that is gone does not come back.
+        // The version of `leader/epoch` only increases, so a failed epoch check is final.
         if matches!(written, Err(Error::Deposed { .. })) {
             self.revoke();
         }
         written
     }
 
-    /// Reads what a write is made from, once more where the connection is lost: so an error of a lost connection is never one of a read,
-    /// which would tell of an unknown outcome where there is none.
+    /// Runs a read that prepares a write, and retries it after transient errors. A read thus never reports a
+    /// lost connection, which the caller would mistake for a write with an unknown outcome.
     pub(crate) async fn read<T, F: Future<Output = Result<T>>>(
         &self,
         operation: &str,
         read: impl Fn() -> F,
     ) -> Result<T> {
         let options = self.inner.cluster.zookeeper().options();
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match read().await {
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
-                    let waited = began.elapsed();
+                    let waited = started.elapsed();
                     if waited >= options.operation_timeout {
-                        let (operation, quorum) = (operation.to_owned(), options.quorum.clone());
+                        let operation = operation.to_owned();
+                        let quorum = options.quorum.clone();
                         return Err(ZkError::Suspended { operation, quorum, waited }.into());
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -123,17 +124,17 @@ impl Leadership {
         }
     }
 
-    /// What is known of a job's documents; whoever writes one holds the lock.
+    /// Returns the cache of a job's documents. Its lock must be held while writing any of them.
     pub(crate) fn job_cache(&self, job: &str) -> Arc<tokio::sync::Mutex<JobCache>> {
         let mut jobs = self.inner.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         jobs.entry(job.to_owned()).or_default().clone()
     }
 
-    pub(crate) fn forget_job(&self, job: &str) {
+    pub(crate) fn evict_job_cache(&self, job: &str) {
         self.inner.jobs.lock().unwrap_or_else(PoisonError::into_inner).remove(job);
     }
 
-    /// What is known of the results that are kept.
+    /// Returns the cache of retained job results.
     pub(crate) fn results(&self) -> &tokio::sync::Mutex<ResultCache> {
         &self.inner.results
     }

@@ -5,6 +5,25 @@
 //! taken over when ZooKeeper is reachable again. It is revoked only when the server expires the session, or
 //! by another leader.
 //!
+//! # Example
+//!
+//! JobManager A stalls until its session expires, and B takes over:
+//!
+//! ```text
+//! step                              latch nodes   leader/epoch
+//! A and B join                      a-1, b-2      no leader, version 0
+//! A has the lowest node: acquires   a-1, b-2      A, epoch 1, version 1
+//! A writes, checking version 1      a-1, b-2      (accepted)
+//! A's session expires               b-2           A, epoch 1, version 1
+//! B's watch on a-1 fires: acquires  b-2           B, epoch 2, version 2
+//! A writes, checking version 1      b-2           (rejected: A is fenced)
+//! ```
+//!
+//! The latch nodes only decide whose turn it is. Safety comes from the version check, so it does not depend
+//! on A noticing that it was replaced.
+//!
+//! # Modules
+//!
 //! - `core`: the candidate's pure state machine
 //! - `task`: runs a candidate against ZooKeeper
 //! - `leader`: leader retrieval, for all processes

@@ -40,7 +40,7 @@ enum Request {
         version: i32,
     },
     Do(Action),
-    /// A guarded write of the leader of this epoch.
+    /// A fenced write by the leader of this epoch.
     Write {
         leader: String,
         epoch: u64,
@@ -49,14 +49,14 @@ enum Request {
 }
 
 #[derive(Debug, Clone)]
-enum Answer {
+enum Response {
     Epoch(LeaderDocument, i32),
     Latches(ElectionSnapshot),
     Done,
     Watch,
 }
 
-/// What ZooKeeper holds.
+/// The state of the simulated ZooKeeper.
 #[derive(Default)]
 struct Server {
     document: LeaderDocument,
@@ -76,74 +76,77 @@ impl Server {
         self.last_session
     }
 
-    /// Does a request of `session`; gives the answer, and the names of the znodes that have changed.
-    fn apply(&mut self, session: u64, request: Request) -> (Option<Answer>, Vec<String>) {
+    /// Executes a request of `session`. Returns the response and the names of the changed znodes.
+    fn apply(&mut self, session: u64, request: Request) -> (Option<Response>, Vec<String>) {
         let mut changed = Vec::new();
         if !self.sessions.contains(&session) {
             return (None, changed);
         }
-        let answer = match request {
-            Request::ReadEpoch => Answer::Epoch(self.document.clone(), self.version),
+
+        let response = match request {
+            Request::ReadEpoch => Response::Epoch(self.document.clone(), self.version),
             Request::ReadLatches { document, version } => {
                 let latches = self.latches.keys().cloned().collect();
-                Answer::Latches(ElectionSnapshot { document: Some(document), version, latches })
+                Response::Latches(ElectionSnapshot { document: Some(document), version, latches })
             }
-            Request::Do(Action::Look) => unreachable!("reading the election state takes two requests"),
+            Request::Do(Action::ReadState) => unreachable!("reading the election state takes two requests"),
             Request::Do(Action::Join(prefix)) => {
                 let name = format!("{prefix}{:010}", self.sequence);
                 self.sequence += 1;
                 self.latches.insert(name.clone(), session);
                 changed.push(name);
-                Answer::Done
+                Response::Done
             }
             Request::Do(Action::Remove(name)) => {
                 self.latches.remove(&name);
                 changed.push(name);
-                Answer::Done
+                Response::Done
             }
-            Request::Do(Action::Take(take)) => {
-                let there = |name: &String| self.latches.contains_key(name);
-                let possible = there(&take.document.latch)
-                    && take.delete.as_ref().is_none_or(there)
-                    && take.version == self.version;
-                if possible {
-                    assert!(take.document.epoch > self.document.epoch, "the epoch goes back");
+            Request::Do(Action::Acquire(transaction)) => {
+                let exists = |name: &String| self.latches.contains_key(name);
+                let checks_pass = exists(&transaction.document.latch)
+                    && transaction.delete.as_ref().is_none_or(exists)
+                    && transaction.version == self.version;
+                if checks_pass {
+                    assert!(transaction.document.epoch > self.document.epoch, "the epoch goes back");
                     let old = &self.document;
                     assert!(
                         !self.latches.contains_key(&old.latch)
-                            || old.leader == take.document.leader
+                            || old.leader == transaction.document.leader
                             || (self.deposed.contains(&old.leader)
-                                && take.delete.as_ref() == Some(&old.latch)),
+                                && transaction.delete.as_ref() == Some(&old.latch)),
                         "a live leader was replaced"
                     );
-                    if let Some(name) = take.delete {
+
+                    if let Some(name) = transaction.delete {
                         self.latches.remove(&name);
                         changed.push(name);
                     }
-                    self.document = take.document;
+                    self.document = transaction.document;
                     self.version += 1;
                     changed.push("epoch".to_owned());
                 }
-                Answer::Done
+                Response::Done
             }
             Request::Write { leader, epoch, version } => {
                 if version == self.version {
-                    let by = (&leader, epoch);
-                    assert_eq!(by, (&self.document.leader, self.document.epoch), "two leaders write");
+                    let writer = (&leader, epoch);
+                    assert_eq!(writer, (&self.document.leader, self.document.epoch), "two leaders write");
                     self.accepted += 1;
                 }
-                Answer::Done
+                Response::Done
             }
         };
-        (Some(answer), changed)
+        (Some(response), changed)
     }
 
     fn expire(&mut self, session: u64) -> Vec<String> {
         self.sessions.remove(&session);
-        let gone = self.latches.iter().filter(|(_, owner)| **owner == session).map(|(name, _)| name.clone());
-        let gone: Vec<String> = gone.collect();
+        let deleted =
+            self.latches.iter().filter(|(_, owner)| **owner == session).map(|(name, _)| name.clone());
+        let deleted: Vec<String> = deleted.collect();
         self.latches.retain(|_, owner| *owner != session);
-        gone
+        deleted
     }
 }
 
@@ -154,42 +157,43 @@ struct Client {
     generation: u64,
     connected: bool,
     requests: VecDeque<Request>,
-    answers: VecDeque<Answer>,
+    responses: VecDeque<Response>,
     watched: Option<String>,
 }
 
 impl Client {
     fn new(incarnation: usize, session: u64) -> Self {
         let id = format!("jm-{incarnation}");
-        let about = LeaderDocument { leader: id.clone(), ..LeaderDocument::default() };
+        let template = LeaderDocument { leader: id.clone(), ..LeaderDocument::default() };
         Self {
-            core: Candidate::new(about, format!("guid{incarnation}")),
+            core: Candidate::new(template, format!("guid{incarnation}")),
             id,
             session,
             generation: 1,
             connected: false,
             requests: VecDeque::new(),
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             watched: None,
         }
     }
 
     fn step(&mut self, event: Event) {
         match self.core.step(event) {
-            Some(Action::Look) => self.requests.push_back(Request::ReadEpoch),
+            Some(Action::ReadState) => self.requests.push_back(Request::ReadEpoch),
             Some(action) => self.requests.push_back(Request::Do(action)),
             None => {}
         }
+
         let watched = self.core.watched().map(str::to_owned);
         if watched != self.watched {
             self.watched = watched;
-            // A watch says so when it is set.
+            // A new watch fires once when it is registered.
             if self.watched.is_some() && self.connected {
-                self.answers.push_back(Answer::Watch);
+                self.responses.push_back(Response::Watch);
             }
         }
         assert!(
-            self.connected || !matches!(self.core.standing(), CandidateRole::Leading(_)),
+            self.connected || !matches!(self.core.role(), CandidateRole::Leading(_)),
             "leads without a connection"
         );
     }
@@ -199,10 +203,10 @@ impl Client {
             return;
         }
         self.connected = false;
-        self.answers.clear();
+        self.responses.clear();
         self.step(Event::Suspended);
-        // Whatever was on its way has an unknown outcome; requests may still arrive.
-        self.step(Event::Acted);
+        // Requests in flight have an unknown outcome: they may still reach the server.
+        self.step(Event::ActionFinished);
     }
 }
 
@@ -212,44 +216,44 @@ struct World {
     clients: Vec<Client>,
     incarnations: usize,
     /// Requests of processes and connections that are gone, which may still arrive.
-    stray: Vec<(u64, Request)>,
+    delayed: Vec<(u64, Request)>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let mut server = Server::default();
         let clients = (0..CANDIDATES).map(|n| Client::new(n, server.new_session())).collect();
-        Self { random: Random(seed), server, clients, incarnations: CANDIDATES, stray: Vec::new() }
+        Self { random: Random(seed), server, clients, incarnations: CANDIDATES, delayed: Vec::new() }
     }
 
     fn notify(&mut self, changed: &[String]) {
         for client in self.clients.iter_mut().filter(|client| client.connected) {
             if changed.iter().any(|name| name == "epoch" || Some(name) == client.watched.as_ref()) {
-                client.answers.push_back(Answer::Watch);
+                client.responses.push_back(Response::Watch);
             }
         }
     }
 
-    fn arrive(&mut self, n: usize) {
+    fn deliver_request(&mut self, n: usize) {
         let client = &mut self.clients[n];
         let Some(request) = client.requests.pop_front() else { return };
-        let (answer, changed) = self.server.apply(client.session, request);
+        let (response, changed) = self.server.apply(client.session, request);
         if client.connected {
-            client.answers.extend(answer);
+            client.responses.extend(response);
         }
         self.notify(&changed);
     }
 
-    fn answer(&mut self, n: usize) {
+    fn deliver_response(&mut self, n: usize) {
         let client = &mut self.clients[n];
-        let Some(answer) = client.answers.pop_front() else { return };
-        match answer {
-            Answer::Epoch(document, version) => {
+        let Some(response) = client.responses.pop_front() else { return };
+        match response {
+            Response::Epoch(document, version) => {
                 client.requests.push_back(Request::ReadLatches { document, version });
             }
-            Answer::Latches(look) => client.step(Event::Looked(look)),
-            Answer::Done => client.step(Event::Acted),
-            Answer::Watch => client.step(Event::Changed),
+            Response::Latches(snapshot) => client.step(Event::StateRead(snapshot)),
+            Response::Done => client.step(Event::ActionFinished),
+            Response::Watch => client.step(Event::Changed),
         }
     }
 
@@ -258,7 +262,8 @@ impl World {
         if client.connected {
             return;
         }
-        // What the old connection has sent arrives before the new one is taken up, or never.
+
+        // A request on the old connection arrives before the reconnect, or never.
         if let Some(request) = client.requests.pop_front() {
             let session = client.session;
             if self.random.below(2) == 0 {
@@ -267,6 +272,7 @@ impl World {
             }
             return;
         }
+
         if !self.server.sessions.contains(&client.session) {
             client.step(Event::Lost);
             client.session = self.server.new_session();
@@ -276,13 +282,13 @@ impl World {
         client.step(Event::Connected(client.generation));
     }
 
-    fn fault(&mut self, n: usize) {
+    fn inject_fault(&mut self, n: usize) {
         match self.random.below(5) {
             0 => self.clients[n].disconnect(),
             1 => {
                 self.clients[n].disconnect();
-                let gone = self.server.expire(self.clients[n].session);
-                self.notify(&gone);
+                let deleted = self.server.expire(self.clients[n].session);
+                self.notify(&deleted);
             }
             2 => {
                 let old = std::mem::replace(
@@ -290,10 +296,10 @@ impl World {
                     Client::new(self.incarnations, self.server.new_session()),
                 );
                 self.incarnations += 1;
-                self.stray.extend(old.requests.into_iter().map(|request| (old.session, request)));
+                self.delayed.extend(old.requests.into_iter().map(|request| (old.session, request)));
                 if self.random.below(2) == 0 {
-                    let gone = self.server.expire(old.session);
-                    self.notify(&gone);
+                    let deleted = self.server.expire(old.session);
+                    self.notify(&deleted);
                 }
             }
             3 => {
@@ -302,7 +308,7 @@ impl World {
                 self.clients[n].step(Event::Depose(leader));
             }
             _ => {
-                if let Some((session, request)) = self.stray.pop() {
+                if let Some((session, request)) = self.delayed.pop() {
                     let (_, changed) = self.server.apply(session, request);
                     self.notify(&changed);
                 }
@@ -312,11 +318,13 @@ impl World {
 
     fn write(&mut self, n: usize) {
         let client = &mut self.clients[n];
-        // One that is suspended does not write; that it has not noticed yet is covered by late requests.
-        if let CandidateRole::Leading(held) = client.core.standing() {
-            let (epoch, version) = (held.document.epoch, held.version);
-            let stray = Request::Write { leader: client.id.clone(), epoch, version };
-            self.stray.push((client.session, stray));
+        // A suspended leader does not write. Delayed requests model a leader that has not yet noticed its
+        // suspension.
+        if let CandidateRole::Leading(held) = client.core.role() {
+            let epoch = held.document.epoch;
+            let version = held.version;
+            let delayed = Request::Write { leader: client.id.clone(), epoch, version };
+            self.delayed.push((client.session, delayed));
         }
     }
 
@@ -324,15 +332,15 @@ impl World {
         for _ in 0..STEPS {
             let n = self.random.below(CANDIDATES);
             match self.random.below(24) {
-                0 => self.fault(n),
+                0 => self.inject_fault(n),
                 1..=4 => self.connect(n),
-                5..=12 => self.arrive(n),
-                13..=20 => self.answer(n),
+                5..=12 => self.deliver_request(n),
+                13..=20 => self.deliver_response(n),
                 21 | 22 => self.write(n),
                 _ => {
-                    if !self.stray.is_empty() {
-                        let at = self.random.below(self.stray.len());
-                        let (session, request) = self.stray.swap_remove(at);
+                    if !self.delayed.is_empty() {
+                        let at = self.random.below(self.delayed.len());
+                        let (session, request) = self.delayed.swap_remove(at);
                         let (_, changed) = self.server.apply(session, request);
                         self.notify(&changed);
                     }
@@ -341,31 +349,33 @@ impl World {
         }
     }
 
-    /// Without faults, until nothing happens any more.
+    /// Runs without faults until the candidates converge.
     fn settle(&mut self) {
-        self.stray.clear();
-        let mine: BTreeSet<u64> = self.clients.iter().map(|client| client.session).collect();
-        for session in self.server.sessions.clone().difference(&mine) {
-            let gone = self.server.expire(*session);
-            self.notify(&gone);
+        self.delayed.clear();
+        let live_sessions: BTreeSet<u64> = self.clients.iter().map(|client| client.session).collect();
+        for session in self.server.sessions.clone().difference(&live_sessions) {
+            let deleted = self.server.expire(*session);
+            self.notify(&deleted);
         }
+
         for _ in 0..200 {
             for n in 0..CANDIDATES {
                 self.connect(n);
-                self.arrive(n);
-                self.answer(n);
+                self.deliver_request(n);
+                self.deliver_response(n);
             }
         }
-        let busy = self.clients.iter().filter(|c| !c.requests.is_empty() || !c.answers.is_empty()).count();
+
+        let busy = self.clients.iter().filter(|c| !c.requests.is_empty() || !c.responses.is_empty()).count();
         assert_eq!(busy, 0, "the candidates do not converge");
     }
 
     fn check(&self) {
         let leaders: Vec<&Client> =
-            self.clients.iter().filter(|c| matches!(c.core.standing(), CandidateRole::Leading(_))).collect();
+            self.clients.iter().filter(|c| matches!(c.core.role(), CandidateRole::Leading(_))).collect();
         let ids: Vec<&str> = leaders.iter().map(|client| client.id.as_str()).collect();
         assert_eq!(ids, [self.server.document.leader.as_str()], "expected exactly one leader, known to all");
-        if let CandidateRole::Leading(held) = leaders[0].core.standing() {
+        if let CandidateRole::Leading(held) = leaders[0].core.role() {
             assert_eq!((held.version, held.document), (self.server.version, self.server.document.clone()));
         }
         assert_eq!(
@@ -386,15 +396,17 @@ fn simulate(seed: u64) -> (u64, usize) {
 }
 
 #[test]
-fn never_two_leaders_and_always_one_in_the_end() {
-    let (mut epochs, mut accepted) = (0, 0);
+fn at_most_one_leader_writes_and_one_is_eventually_elected() {
+    let mut epochs = 0;
+    let mut accepted = 0;
     for seed in 0..SEEDS {
         let outcome = std::panic::catch_unwind(|| simulate(seed));
         let Ok((epoch, writes)) = outcome else { panic!("seed {seed} fails; run `simulate({seed})`") };
         epochs += epoch;
         accepted += writes;
     }
-    // The faults do what they are for, and so do the candidates.
+
+    // Guard against a vacuous run: faults must cause failovers, and leaders must complete writes.
     assert!(epochs > 3 * SEEDS, "{epochs} epochs");
     assert!(accepted > SEEDS as usize, "{accepted} writes");
 }

@@ -25,7 +25,7 @@ const DEPOSE_QUEUE_CAPACITY: usize = 16;
 /// The identity and addresses of a candidate, as stored in its latch node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CandidateInfo {
-    /// A name that no other process has, nor an earlier one of the same machine.
+    /// The process's id, which is unique even across restarts on the same host.
     pub id: String,
     /// `host:port` for TaskManagers and other JobManagers.
     pub rpc_address: String,
@@ -45,24 +45,24 @@ struct LatchDocument {
 /// A candidate's current role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionState {
-    /// Somebody else leads, or nobody.
+    /// The candidate is not the leader.
     Standby,
-    /// It leads.
+    /// The candidate is the leader.
     Leading(Leadership),
-    /// It leads as far as is known, but there is no connection: nothing is to be written.
+    /// The leader has lost its ZooKeeper connection, and must not write.
     Suspended(Leadership),
 }
 
 /// A change of a candidate's leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionEvent {
-    /// It leads from now on.
+    /// The candidate has become the leader.
     Granted(Leadership),
-    /// The connection is lost: nothing is to be written, and everything else goes on.
+    /// The connection is lost. Writes must wait, but the leader's other work continues.
     Suspended,
-    /// The connection is back, and it still leads.
+    /// The connection is restored, and the candidate is still the leader.
     Resumed,
-    /// It leads no more.
+    /// The candidate is no longer the leader.
     Revoked,
 }
 
@@ -80,10 +80,10 @@ pub struct Election {
 }
 
 impl Election {
-    /// Stands for election.
+    /// Joins the election.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] for an id that cannot be one; [`Error::ZooKeeper`].
+    /// [`Error::InvalidName`] if the id is not a valid znode name; [`Error::ZooKeeper`].
     pub fn start(cluster: Cluster, candidate: CandidateInfo) -> Result<Self> {
         Self::start_with_details(cluster, candidate, Value::Null)
     }
@@ -95,30 +95,33 @@ impl Election {
     #[doc(hidden)]
     pub fn start_with_details(cluster: Cluster, candidate: CandidateInfo, details: Value) -> Result<Self> {
         checked("JobManager", &candidate.id)?;
-        let about = LeaderDocument {
+        let template = LeaderDocument {
             leader: candidate.id.clone(),
             rpc_address: candidate.rpc_address.clone(),
             rest_address: candidate.rest_address.clone(),
             ..LeaderDocument::default()
         };
-        let (commands, commanded) = mpsc::channel(DEPOSE_QUEUE_CAPACITY);
-        let (state, shown) = watch::channel(ElectionState::Standby);
+
+        let (commands, command_receiver) = mpsc::channel(DEPOSE_QUEUE_CAPACITY);
+        let (state, state_receiver) = watch::channel(ElectionState::Standby);
         let epoch = cluster.zookeeper().watch(&cluster.layout().epoch(), WatchMode::Node)?;
         let guid = guid()?;
         let task = Task {
-            core: Candidate::new(about, guid.clone()),
+            core: Candidate::new(template, guid.clone()),
             latch: document::encode(&cluster.layout().latches(), &LatchDocument { candidate, details })?,
             cluster: cluster.clone(),
             epoch,
             watched: None,
             state,
         };
-        let task = spawn(task.run(commanded))?;
-        let (seen, events) = (ElectionState::Standby, VecDeque::new());
-        Ok(Self { state: shown, seen, events, commands, cluster, guid, task })
+        let task = spawn(task.run(command_receiver))?;
+
+        let seen = ElectionState::Standby;
+        let events = VecDeque::new();
+        Ok(Self { state: state_receiver, seen, events, commands, cluster, guid, task })
     }
 
-    /// Where it stands.
+    /// The candidate's current state.
     pub fn state(&self) -> ElectionState {
         self.state.borrow().clone()
     }
@@ -130,8 +133,8 @@ impl Election {
         self.state()
     }
 
-    /// The next change. What was overtaken by later changes may be left out, but a new leadership is always granted, and an old one
-    /// revoked before it. Nothing is lost if the future is dropped.
+    /// Waits for the next leadership event. Superseded changes may be skipped, but the current leadership is
+    /// always reported as granted, after the previous one is reported as revoked. Cancel safe.
     ///
     /// # Errors
     /// [`Error::WatchEnded`] when the handle was closed.
@@ -140,9 +143,10 @@ impl Election {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
+
             let ended = self.state.changed().await.is_err();
             let now = self.state.borrow_and_update().clone();
-            self.events = between(&self.seen, &now).into();
+            self.events = events_between(&self.seen, &now).into();
             self.seen = now;
             if ended && self.events.is_empty() {
                 return Err(Error::WatchEnded {
@@ -153,8 +157,9 @@ impl Election {
         }
     }
 
-    /// Takes the place of the leader with this id, which is known to be dead: its process, not just its connection. Does nothing
-    /// when it leads no more. Returns at once; it fences the leader off, so that nothing is lost if it is alive.
+    /// Requests a takeover from `leader`, whose process (not just its connection) is known to be dead.
+    /// Returns immediately, and has no effect if the leader has changed. The takeover fences the old leader,
+    /// so it is safe even if that process is alive.
     pub fn depose(&self, leader: &str) {
         if self.commands.try_send(leader.to_owned()).is_err() {
             tracing::warn!("cannot depose {leader}: too many such requests are queued");
@@ -163,14 +168,16 @@ impl Election {
 }
 
 impl Election {
-    /// Stands no more, and leaves the leadership to the next at once: for a process that is about to close its session.
+    /// Leaves the election, so that the next candidate takes over immediately. Call it before closing the
+    /// session.
     ///
     /// # Errors
-    /// [`Error::ZooKeeper`] when the latch node cannot be deleted; it goes with the session then.
+    /// [`Error::ZooKeeper`] if the latch node cannot be deleted. It is then removed when the session ends.
     pub async fn resign(mut self) -> Result<()> {
         drop(self.task);
-        // Until the task is gone, and its leadership with it.
+        // Wait for the task to stop, which revokes its leadership.
         while self.state.changed().await.is_ok() {}
+
         self.cluster.sync().await?;
         let (names, _) = self.cluster.zookeeper().children(&self.cluster.layout().latches()).await?;
         for name in names.iter().filter(|name| name.starts_with(&self.guid)) {
@@ -183,14 +190,18 @@ impl Election {
     }
 }
 
-/// What has happened between two looks.
-fn between(before: &ElectionState, now: &ElectionState) -> Vec<ElectionEvent> {
-    let of = |state: &ElectionState| match state {
+/// Returns the leadership held in `state`, and whether the leader is connected.
+fn held_leadership(state: &ElectionState) -> Option<(Leadership, bool)> {
+    match state {
         ElectionState::Standby => None,
         ElectionState::Leading(leadership) => Some((leadership.clone(), true)),
         ElectionState::Suspended(leadership) => Some((leadership.clone(), false)),
-    };
-    match (of(before), of(now)) {
+    }
+}
+
+/// Returns the events that lead from one state to the other.
+fn events_between(before: &ElectionState, now: &ElectionState) -> Vec<ElectionEvent> {
+    match (held_leadership(before), held_leadership(now)) {
         (Some((old, before)), Some((new, now))) if old == new => match (before, now) {
             (true, false) => vec![ElectionEvent::Suspended],
             (false, true) => vec![ElectionEvent::Resumed],
@@ -223,7 +234,7 @@ type PendingAction = Pin<Box<dyn Future<Output = Event> + Send>>;
 struct Task {
     core: Candidate,
     cluster: Cluster,
-    /// What the latch node holds.
+    /// The content of this candidate's latch node.
     latch: Vec<u8>,
     epoch: Watch,
     watched: Option<(String, Watch)>,
@@ -233,34 +244,36 @@ struct Task {
 impl Task {
     async fn run(mut self, mut commands: mpsc::Receiver<String>) {
         let mut status = self.cluster.zookeeper().watch_status();
-        let mut known = *status.borrow_and_update();
+        let mut last_status = *status.borrow_and_update();
         let mut running: Option<PendingAction> = None;
-        let mut event = session_event(None, known);
+        let mut event = session_event(None, last_status);
+
         loop {
             if let Some(event) = event.take()
                 && let Some(action) = self.step(event)
             {
                 running = Some(Box::pin(perform(self.cluster.clone(), action, self.latch.clone())));
             }
+
             event = tokio::select! {
                 changed = status.changed() => {
                     let now = *status.borrow_and_update();
                     if changed.is_err() || now.state == State::Closed {
                         break;
                     }
-                    let event = session_event(Some(known), now);
-                    known = now;
+                    let event = session_event(Some(last_status), now);
+                    last_status = now;
                     event
                 }
-                done = done(&mut running) => {
+                done = wait_for_action(&mut running) => {
                     running = None;
                     Some(done)
                 }
-                told = self.epoch.next() => match told {
+                notification = self.epoch.next() => match notification {
                     Some(Ok(_)) => Some(Event::Changed),
                     _ => break,
                 },
-                () = told(&mut self.watched) => Some(Event::Changed),
+                () = wait_for_latch(&mut self.watched) => Some(Event::Changed),
                 command = commands.recv() => match command {
                     Some(leader) => Some(Event::Depose(leader)),
                     None => break,
@@ -272,6 +285,7 @@ impl Task {
     fn step(&mut self, event: Event) -> Option<Action> {
         tracing::trace!(?event, "election");
         let action = self.core.step(event);
+
         let watched = self.core.watched();
         if watched != self.watched.as_ref().map(|(name, _)| name.as_str()) {
             self.watched = watched.and_then(|name| {
@@ -280,12 +294,13 @@ impl Task {
                 Some((name.to_owned(), watch))
             });
         }
-        self.show(self.core.standing());
+
+        self.publish(self.core.role());
         action
     }
 
-    /// Tells where the candidate stands, if that is new.
-    fn show(&self, standing: CandidateRole) {
+    /// Publishes the candidate's role if it has changed, and revokes a leadership that has ended.
+    fn publish(&self, role: CandidateRole) {
         self.state.send_if_modified(|state| {
             let old = match state {
                 ElectionState::Standby => None,
@@ -293,19 +308,21 @@ impl Task {
                     Some(leadership.clone())
                 }
             };
-            let (held, connected) = match &standing {
+            let (held, connected) = match &role {
                 CandidateRole::Standby => (None, false),
                 CandidateRole::Leading(held) => (Some(held), true),
                 CandidateRole::Suspended(held) => (Some(held), false),
             };
+
             let leadership = held.map(|held| match &old {
-                Some(old) if old.is(held) => old.clone(),
+                Some(old) if old.matches(held) => old.clone(),
                 _ => Leadership::new(self.cluster.clone(), held),
             });
             if let Some(old) = old.filter(|old| leadership.as_ref() != Some(old)) {
                 tracing::info!("epoch {} has ended", old.epoch());
                 old.revoke();
             }
+
             let new = match leadership {
                 None => ElectionState::Standby,
                 Some(leadership) if connected => ElectionState::Leading(leadership),
@@ -318,14 +335,14 @@ impl Task {
     }
 }
 
-/// Also when the task is aborted: a leadership without a candidate behind it is none.
+/// Revokes the leadership when the task ends, including when it is aborted.
 impl Drop for Task {
     fn drop(&mut self) {
-        self.show(CandidateRole::Standby);
+        self.publish(CandidateRole::Standby);
     }
 }
 
-/// What a change of the session means to the core.
+/// Translates a change of the session's status into an event for the state machine.
 fn session_event(before: Option<Status>, now: Status) -> Option<Event> {
     match now.state {
         State::Connected if before.is_none_or(|before| before.connections != now.connections) => {
@@ -337,19 +354,19 @@ fn session_event(before: Option<Status>, now: Status) -> Option<Event> {
     }
 }
 
-async fn done(running: &mut Option<PendingAction>) -> Event {
+async fn wait_for_action(running: &mut Option<PendingAction>) -> Event {
     match running {
         Some(running) => running.await,
         None => pending().await,
     }
 }
 
-/// Until something happens to the watched latch node.
-async fn told(watched: &mut Option<(String, Watch)>) {
+/// Waits for an event on the watched latch node.
+async fn wait_for_latch(watched: &mut Option<(String, Watch)>) {
     match watched {
         Some((_, watch)) => match watch.next().await {
             Some(Ok(_)) => {}
-            // The watch of `leader/epoch` ends, too.
+            // The watch on `leader/epoch` ends as well, and that stops the task.
             _ => pending().await,
         },
         None => pending().await,
@@ -357,16 +374,16 @@ async fn told(watched: &mut Option<(String, Watch)>) {
 }
 
 async fn perform(cluster: Cluster, action: Action, latch: Vec<u8>) -> Event {
-    let what = match &action {
-        Action::Look => "read the current leader",
+    let operation = match &action {
+        Action::ReadState => "read the current leader",
         Action::Join(_) | Action::Remove(_) => "join the leader election",
-        Action::Take(_) => "become the leader",
+        Action::Acquire(_) => "become the leader",
     };
-    let tried = match &action {
-        Action::Look => match look(&cluster).await {
-            Ok(look) => {
-                cluster.has_succeeded(what);
-                return Event::Looked(look);
+    let result = match &action {
+        Action::ReadState => match read_state(&cluster).await {
+            Ok(snapshot) => {
+                cluster.has_succeeded(operation);
+                return Event::StateRead(snapshot);
             }
             Err(Error::ZooKeeper(ZkError::NoNode { path })) => {
                 tracing::error!("{path} was deleted, which must never be done; recreating it");
@@ -382,16 +399,17 @@ async fn perform(cluster: Cluster, action: Action, latch: Vec<u8>) -> Event {
         Action::Remove(name) => {
             cluster.zookeeper().delete(&cluster.layout().latch(name), None).await.map_err(Error::from)
         }
-        Action::Take(take) => take_leadership(&cluster, take).await,
+        Action::Acquire(transaction) => acquire_leadership(&cluster, transaction).await,
     };
-    match tried {
-        Ok(()) => cluster.has_succeeded(what),
-        Err(error) => tokio::time::sleep(cluster.has_failed(what, &error)).await,
+
+    match result {
+        Ok(()) => cluster.has_succeeded(operation),
+        Err(error) => tokio::time::sleep(cluster.has_failed(operation, &error)).await,
     }
-    Event::Acted
+    Event::ActionFinished
 }
 
-async fn look(cluster: &Cluster) -> Result<ElectionSnapshot> {
+async fn read_state(cluster: &Cluster) -> Result<ElectionSnapshot> {
     cluster.sync().await?;
     let path = cluster.layout().epoch();
     let (text, stat) = cluster.zookeeper().get(&path).await?;
@@ -401,16 +419,18 @@ async fn look(cluster: &Cluster) -> Result<ElectionSnapshot> {
     Ok(ElectionSnapshot { document: document.ok(), version: stat.version, latches })
 }
 
-async fn take_leadership(cluster: &Cluster, take: &AcquireTransaction) -> Result<()> {
+async fn acquire_leadership(cluster: &Cluster, transaction: &AcquireTransaction) -> Result<()> {
     let layout = cluster.layout();
-    let text = document::encode(&layout.epoch(), &take.document)?;
-    // Any version of the latch node: that it is there says that the session is.
-    let mut multi = Multi::new().check(&layout.latch(&take.document.latch), -1);
-    if let Some(deposed) = &take.delete {
+    let text = document::encode(&layout.epoch(), &transaction.document)?;
+
+    // Any version of the latch node will do: its existence proves that the session is alive.
+    let mut multi = Multi::new().check(&layout.latch(&transaction.document.latch), -1);
+    if let Some(deposed) = &transaction.delete {
         multi = multi.delete(&layout.latch(deposed), None);
     }
-    cluster.zookeeper().multi(multi.set(&layout.epoch(), text, Some(take.version))).await?;
-    tracing::info!("{} is the leader in epoch {}", take.document.leader, take.document.epoch);
+
+    cluster.zookeeper().multi(multi.set(&layout.epoch(), text, Some(transaction.version))).await?;
+    tracing::info!("{} is the leader in epoch {}", transaction.document.leader, transaction.document.epoch);
     Ok(())
 }
 
@@ -423,15 +443,15 @@ mod tests {
     use crate::layout::Layout;
 
     #[test]
-    fn leadership_is_taken_by_who_has_a_latch_node_at_the_version_seen() {
+    fn acquiring_leadership_requires_latch_node_and_current_version() {
         let keeper = Keeper::start(ServerOptions::default()).expect("starts");
         let address = keeper.client_address().expect("listens");
         block_on(async {
             let zookeeper = ZooKeeper::connect(Options::new(address.to_string())).await.expect("connects");
             let cluster = Cluster::open(zookeeper, Layout::default()).await.expect("opens");
-            let about = LeaderDocument { epoch: 1, leader: "me".into(), ..LeaderDocument::default() };
-            let take = |latch: &str, version, delete: Option<&str>| AcquireTransaction {
-                document: LeaderDocument { latch: latch.into(), ..about.clone() },
+            let template = LeaderDocument { epoch: 1, leader: "me".into(), ..LeaderDocument::default() };
+            let transaction = |latch: &str, version, delete: Option<&str>| AcquireTransaction {
+                document: LeaderDocument { latch: latch.into(), ..template.clone() },
                 version,
                 delete: delete.map(str::to_owned),
             };
@@ -439,27 +459,30 @@ mod tests {
                 let path = cluster.layout().latch(latch);
                 cluster.zookeeper().create(&path, "", CreateMode::Ephemeral).await.expect("created");
             }
-            for refused in [take("gone", 0, None), take("a", 1, None), take("a", 0, Some("gone"))] {
-                assert!(take_leadership(&cluster, &refused).await.is_err(), "{refused:?}");
+            for rejected in
+                [transaction("gone", 0, None), transaction("a", 1, None), transaction("a", 0, Some("gone"))]
+            {
+                assert!(acquire_leadership(&cluster, &rejected).await.is_err(), "{rejected:?}");
             }
-            let seen = look(&cluster).await.expect("looks");
+            let seen = read_state(&cluster).await.expect("looks");
             assert_eq!((seen.document, seen.version), (Some(LeaderDocument::default()), 0));
-            take_leadership(&cluster, &take("a", 0, Some("b"))).await.expect("takes");
-            let seen = look(&cluster).await.expect("looks");
-            assert_eq!((seen.document, seen.version), (Some(take("a", 0, None).document), 1));
+            acquire_leadership(&cluster, &transaction("a", 0, Some("b"))).await.expect("takes");
+            let seen = read_state(&cluster).await.expect("looks");
+            assert_eq!((seen.document, seen.version), (Some(transaction("a", 0, None).document), 1));
             assert_eq!(seen.latches, ["a"]);
         });
     }
 
     #[test]
-    fn what_was_overtaken_is_left_out_but_no_change_of_leadership() {
+    fn state_transitions_map_to_leadership_events() {
         let zookeeper = ZooKeeper::open(Options::new("127.0.0.1:1")).expect("opens");
         let cluster = Cluster::at(zookeeper, Layout::default());
         let led_in = |epoch| {
             let document = LeaderDocument { epoch, ..LeaderDocument::default() };
             Leadership::new(cluster.clone(), &super::super::core::HeldLeadership { document, version: 1 })
         };
-        let (old, new) = (led_in(1), led_in(2));
+        let old = led_in(1);
+        let new = led_in(2);
         let leading = |leadership: &Leadership| ElectionState::Leading(leadership.clone());
         let suspended = |leadership: &Leadership| ElectionState::Suspended(leadership.clone());
         let granted = |leadership: &Leadership| ElectionEvent::Granted(leadership.clone());
@@ -474,7 +497,7 @@ mod tests {
             (leading(&old), leading(&new), vec![Revoked, granted(&new)]),
             (suspended(&old), suspended(&new), vec![Revoked, granted(&new), Suspended]),
         ] {
-            assert_eq!(between(&before, &now), events, "{before:?} {now:?}");
+            assert_eq!(events_between(&before, &now), events, "{before:?} {now:?}");
         }
     }
 }

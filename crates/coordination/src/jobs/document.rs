@@ -13,7 +13,7 @@ pub enum JobKind {
     /// SQL statements.
     #[default]
     Sql,
-    /// A compiled program, of which each process has the binary.
+    /// A compiled program, whose binary every process has.
     Program,
 }
 
@@ -21,38 +21,39 @@ pub enum JobKind {
 /// that change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// The job's name, for people.
+    /// The job's human-readable name.
     pub name: String,
-    /// What it is made of.
+    /// Whether the job is a SQL script or a program.
     pub kind: JobKind,
-    /// The SQL statements, with those that make the tables and views they need; of a program its arguments.
+    /// The SQL statements, including the DDL of the tables and views that they use. For a program, its
+    /// arguments.
     #[serde(default)]
     pub statements: Vec<String>,
-    /// Configuration keys and their values, Flink's.
+    /// The job's configuration, with Flink's keys.
     #[serde(default)]
     pub configuration: BTreeMap<String, String>,
-    /// How many subtasks an operator has; 0 leaves it to the cluster.
+    /// The number of subtasks per operator. 0 lets the cluster decide.
     #[serde(default)]
     pub parallelism: u32,
-    /// When it was submitted. Two specs that differ in nothing else are the same.
+    /// The submission time, which [`Self::is_same_as`] ignores.
     #[serde(default)]
     pub submitted_ms: u64,
-    /// What else whoever runs the job must know.
+    /// Additional settings for running the job, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
 
 impl JobSpec {
-    /// Whether `other` asks for the same job.
+    /// Whether `other` describes the same job.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        // To whom a cluster's znodes belong can change while its jobs stay.
+        // A cluster's ACL setting can change without changing its jobs.
         const ACL: &str = "high-availability.zookeeper.client.acl";
-        let asked = |spec: &Self| {
+        let normalize = |spec: &Self| {
             let mut spec = Self { submitted_ms: 0, ..spec.clone() };
             spec.configuration.remove(ACL);
             spec
         };
-        asked(self) == asked(other)
+        normalize(self) == normalize(other)
     }
 }
 
@@ -60,30 +61,30 @@ impl JobSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DesiredState {
-    /// That it runs.
+    /// The job should run.
     #[default]
     Running,
-    /// That it ends.
+    /// The job should be canceled.
     Canceled,
 }
 
 /// The desired state of a job, stored at `jobs/<job>/desired` and written by clients.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Desired {
-    /// What is wanted.
+    /// The requested state.
     pub state: DesiredState,
-    /// What else is wanted, such as another parallelism or another version.
+    /// Additional requests, such as a new parallelism or an upgrade.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
 
-/// Which TaskManager has which subtask: `jobs/<job>/assignment`, the ideal state, written by the leader.
+/// The intended placement of subtasks on TaskManagers, stored at `jobs/<job>/assignment` by the leader.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Assignment {
     /// The job's pipelined regions.
     #[serde(default)]
     pub regions: Vec<RegionAssignment>,
-    /// What else the leader wants to find again.
+    /// Additional scheduling state that the leader persists.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
@@ -93,14 +94,14 @@ pub struct Assignment {
 pub struct RegionAssignment {
     /// Number of the region in the job's graph.
     pub region: u32,
-    /// One higher with each assignment of the region; receivers take data of one generation only.
+    /// Incremented with each assignment of the region. Receivers accept data from one generation only.
     pub generation: u64,
-    /// How often its tasks were started, from 0.
+    /// The attempt number of the region's tasks, from 0.
     pub attempt: u32,
-    /// The checkpoint that they were restored from.
+    /// The checkpoint from which the tasks were restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<u64>,
-    /// By vertex, the TaskManagers of its subtasks, in the order of the subtasks.
+    /// For each vertex, the TaskManager of each subtask, by subtask index.
     pub subtasks: BTreeMap<String, Vec<String>>,
 }
 
@@ -108,31 +109,31 @@ pub struct RegionAssignment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum JobState {
-    /// It waits for its first assignment.
+    /// The job is waiting for its first assignment.
     #[default]
     Created,
-    /// Its tasks are being started.
+    /// The job's tasks are starting.
     Initializing,
-    /// All tasks run.
+    /// All tasks are running.
     Running,
-    /// It is to fail, and its tasks are being stopped.
+    /// The job's tasks are stopping after a fatal error.
     Failing,
-    /// It has failed.
+    /// The job has failed.
     Failed,
-    /// Its tasks are being stopped since somebody has canceled it.
+    /// The job's tasks are stopping after a cancel request.
     Cancelling,
-    /// It was canceled.
+    /// The job was canceled.
     Canceled,
-    /// It has come to its end.
+    /// The job has completed successfully.
     Finished,
-    /// Some tasks are being started again.
+    /// Some tasks are restarting.
     Restarting,
-    /// It was stopped with a savepoint.
+    /// The job was stopped with a savepoint.
     Suspended,
 }
 
 impl JobState {
-    /// Whether the job has ended, for good.
+    /// Whether the job has ended permanently.
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Failed | Self::Canceled | Self::Finished)
     }
@@ -160,36 +161,38 @@ impl fmt::Display for JobState {
 pub struct JobStatus {
     /// The job's state.
     pub state: JobState,
-    /// Since when.
+    /// When the job entered this state.
     #[serde(default)]
     pub since_ms: u64,
-    /// When it first ran; 0 before.
+    /// When the job first ran, or 0 if it has not run yet.
     #[serde(default)]
     pub started_ms: u64,
-    /// How often tasks of it were started again.
+    /// The number of restarts.
     #[serde(default)]
     pub restarts: u32,
     /// The last error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// What else is to be seen.
+    /// Additional status information, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
 
-/// Where a job's checkpoints are: `jobs/<job>/checkpoint`, written by the leader, once for each completed checkpoint.
+/// Where a job's checkpoints are: `jobs/<job>/checkpoint`, written by the leader, once for each completed
+/// checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CheckpointPointer {
-    /// Names the sequence of checkpoints that these belong to.
+    /// Identifies the checkpoint sequence to which the retained checkpoints belong.
     #[serde(default)]
     pub lineage: String,
-    /// Their directory.
+    /// The checkpoint directory.
     #[serde(default)]
     pub directory: String,
-    /// Their ids, ascending; the last is the latest. Empty before the first.
+    /// The ids of the retained checkpoints, in ascending order. Empty before the first checkpoint.
     #[serde(default)]
     pub retained: Vec<u64>,
-    /// Older ones that stay, whatever becomes of the job: rows that were lost since can be had again from these.
+    /// Older checkpoints that are pinned regardless of the job's outcome, because rows lost since then can be
+    /// recovered from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<u64>,
 }
@@ -211,28 +214,28 @@ pub struct JobResult {
     pub name: String,
     /// The spec's kind.
     pub kind: JobKind,
-    /// The error that it failed with.
+    /// The error that failed the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// When it was submitted.
+    /// When the job was submitted.
     #[serde(default)]
     pub submitted_ms: u64,
-    /// When it first ran; 0 for never.
+    /// When the job first ran, or 0 if it never ran.
     #[serde(default)]
     pub started_ms: u64,
-    /// When it ended.
+    /// When the job ended.
     #[serde(default)]
     pub ended_ms: u64,
-    /// How often tasks of it were started again.
+    /// The number of restarts.
     #[serde(default)]
     pub restarts: u32,
-    /// The parallelism it had.
+    /// The job's parallelism.
     #[serde(default)]
     pub parallelism: u32,
-    /// Its last checkpoints.
+    /// The job's final checkpoint pointer.
     #[serde(default)]
     pub checkpoint: CheckpointPointer,
-    /// What else is to be kept.
+    /// Additional information, which the store does not interpret.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
@@ -245,7 +248,7 @@ mod tests {
     use crate::document::{decode, encode};
 
     #[test]
-    fn documents_are_readable_and_come_back() {
+    fn job_documents_round_trip_as_json() {
         let pointer = CheckpointPointer {
             lineage: "a1".into(),
             directory: "file:///c".into(),
@@ -256,17 +259,19 @@ mod tests {
         let shown = String::from_utf8(text.clone()).expect("JSON");
         assert_eq!(shown, r#"{"v":1,"lineage":"a1","directory":"file:///c","retained":[4,5]}"#);
         assert_eq!((decode(&text), pointer.latest()), (Ok(pointer.clone()), Some(5)));
+
         let status = JobStatus { state: JobState::Running, ..JobStatus::default() };
         let text = encode("/x", &status).expect("valid");
         assert!(text.starts_with(br#"{"v":1,"state":"RUNNING","since_ms":0"#));
         assert_eq!(decode(&text), Ok(status));
+
         let desired: Desired = decode(br#"{"v":1,"state":"canceled"}"#).expect("the rest is optional");
         assert_eq!(desired.state, DesiredState::Canceled);
         assert!(decode::<Desired>(br#"{"v":1,"state":"paused"}"#).is_err());
     }
 
     #[test]
-    fn the_name_of_a_state_is_shown_as_it_is_written() {
+    fn job_state_displays_as_its_serialized_name() {
         for state in [JobState::Created, JobState::Cancelling, JobState::Restarting, JobState::Suspended] {
             assert_eq!(json!(state), json!(state.to_string()));
         }
@@ -274,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_is_the_same_whenever_it_was_submitted() {
+    fn spec_comparison_ignores_submission_time_and_acl() {
         let spec = JobSpec { name: "etl".into(), submitted_ms: 1, ..JobSpec::default() };
         assert!(spec.is_same_as(&JobSpec { submitted_ms: 2, ..spec.clone() }));
         assert!(!spec.is_same_as(&JobSpec { parallelism: 2, ..spec.clone() }));

@@ -9,13 +9,13 @@ pub const MAX_RESULTS: usize = 1000;
 /// Maximum number of results that one transaction removes. Later transactions remove the rest.
 const MAX_REMOVED: usize = 20;
 
-/// The results that are kept, by the time at which their jobs ended; `None` before they were read.
+/// The end time and job id of each retained result, or `None` until they are read.
 pub(crate) type ResultCache = Option<BTreeSet<(u64, String)>>;
 
-/// Those that go when there is one more: the oldest.
-pub(super) fn to_remove(kept: &BTreeSet<(u64, String)>, limit: usize) -> Vec<(u64, String)> {
-    let over = (kept.len() + 1).saturating_sub(limit);
-    kept.iter().take(over.min(MAX_REMOVED)).cloned().collect()
+/// Returns the oldest results, which must be evicted to make room for one more.
+pub(super) fn to_remove(retained: &BTreeSet<(u64, String)>, limit: usize) -> Vec<(u64, String)> {
+    let excess = (retained.len() + 1).saturating_sub(limit);
+    retained.iter().take(excess.min(MAX_REMOVED)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -23,10 +23,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_go_when_there_is_one_too_many() {
-        let kept: BTreeSet<_> = [(30, "a"), (10, "b"), (20, "c")].map(|(t, j)| (t, j.to_owned())).into();
-        assert_eq!(to_remove(&kept, 4), []);
-        assert_eq!(to_remove(&kept, 3), [(10, "b".to_owned())]);
+    fn oldest_results_are_evicted_at_the_limit() {
+        let retained: BTreeSet<_> = [(30, "a"), (10, "b"), (20, "c")].map(|(t, j)| (t, j.to_owned())).into();
+        assert_eq!(to_remove(&retained, 4), []);
+        assert_eq!(to_remove(&retained, 3), [(10, "b".to_owned())]);
         let many: BTreeSet<_> = (0..100).map(|n| (n, n.to_string())).collect();
         assert_eq!(to_remove(&many, 3).len(), MAX_REMOVED, "bounded");
     }

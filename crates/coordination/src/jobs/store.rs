@@ -28,7 +28,7 @@ const MAX_WRITE_ATTEMPTS: usize = 20;
 pub enum SubmitOutcome {
     /// The job is new.
     New,
-    /// The same job is there already.
+    /// An identical job already exists.
     AlreadyThere,
 }
 
@@ -44,37 +44,43 @@ impl JobStore {
         Self { cluster }
     }
 
-    /// Submits a job, in one transaction. Doing it again does no harm.
+    /// Submits a job in one transaction. Idempotent.
     ///
     /// # Errors
-    /// [`Error::JobExists`] when another job has this id, [`Error::JobEnded`] when it has run already; [`Error::Unresolved`] when
-    /// it may have been submitted or not; [`Error::InvalidName`], [`Error::InvalidDocument`], [`Error::TooMany`],
-    /// [`Error::ZooKeeper`].
+    /// [`Error::JobExists`] if a different job has this id; [`Error::JobEnded`] if the job has already ended;
+    /// [`Error::Unresolved`] if the outcome is unknown; [`Error::InvalidName`], [`Error::InvalidDocument`],
+    /// [`Error::TooMany`], [`Error::ZooKeeper`].
     pub async fn submit(&self, job: &str, spec: &JobSpec) -> Result<SubmitOutcome> {
         checked("job id", job)?;
         let mut attempt = Attempt::new(format!("submit job {job}"));
-        let ended = self.try_submit(job, spec, &mut attempt.unsure).await;
-        attempt.outcome(ended)
+        let result = self.try_submit(job, spec, &mut attempt.outcome_unknown).await;
+        attempt.outcome(result)
     }
 
-    async fn try_submit(&self, job: &str, spec: &JobSpec, unsure: &mut bool) -> Result<SubmitOutcome> {
+    async fn try_submit(
+        &self,
+        job: &str,
+        spec: &JobSpec,
+        outcome_unknown: &mut bool,
+    ) -> Result<SubmitOutcome> {
         let layout = self.cluster.layout();
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Result, JobPart::Spec]).await?;
             if let Some((text, _)) = &found[0] {
-                return Err(ended(job, read(&layout.job_document(job, JobPart::Result), text)?));
+                return Err(job_ended_error(job, read(&layout.job_document(job, JobPart::Result), text)?));
             }
             if let Some((text, _)) = &found[1] {
-                let known: JobSpec = read(&layout.job_document(job, JobPart::Spec), text)?;
-                if !known.is_same_as(spec) {
+                let stored: JobSpec = read(&layout.job_document(job, JobPart::Spec), text)?;
+                if !stored.is_same_as(spec) {
                     return Err(Error::JobExists { job: job.to_owned() });
                 }
-                let ours = *unsure && known.submitted_ms == spec.submitted_ms;
+                let ours = *outcome_unknown && stored.submitted_ms == spec.submitted_ms;
                 return Ok(if ours { SubmitOutcome::New } else { SubmitOutcome::AlreadyThere });
             }
-            match self.cluster.zookeeper().multi(self.creation(job, spec).await?).await {
+
+            match self.cluster.zookeeper().multi(self.create_transaction(job, spec).await?).await {
                 Ok(_) => return Ok(SubmitOutcome::New),
-                Err(error) if error.is_outcome_unknown() => *unsure = true,
+                Err(error) if error.is_outcome_unknown() => *outcome_unknown = true,
                 Err(ZkError::Multi { source, .. }) if is_race(&source) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -83,17 +89,20 @@ impl JobStore {
         Err(Error::Contended { scope: format!("job {job}"), attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    async fn creation(&self, job: &str, spec: &JobSpec) -> Result<Multi> {
-        let (zookeeper, layout) = (self.cluster.zookeeper(), self.cluster.layout());
+    async fn create_transaction(&self, job: &str, spec: &JobSpec) -> Result<Multi> {
+        let zookeeper = self.cluster.zookeeper();
+        let layout = self.cluster.layout();
         let jobs = zookeeper.exists(&layout.jobs()).await?.map_or(0, |stat| stat.num_children);
         if usize::try_from(jobs).unwrap_or(0) >= MAX_JOBS {
             return Err(Error::TooMany { what: "jobs", limit: MAX_JOBS });
         }
+
         let mut multi = Multi::new();
         let node = layout.job(job);
         if zookeeper.exists(&node).await?.is_none() {
             multi = multi.create(&node, "", CreateMode::Persistent);
         }
+
         let status = JobStatus { state: JobState::Created, since_ms: now_ms(), ..JobStatus::default() };
         for part in JobPart::LIVE {
             let path = layout.job_document(job, part);
@@ -109,16 +118,17 @@ impl JobStore {
         Ok(multi)
     }
 
-    /// Says what is wanted of a job; writes nothing if that is so already.
+    /// Sets a job's desired state. Writes nothing if it is unchanged.
     ///
     /// # Errors
-    /// [`Error::NoJob`], [`Error::JobEnded`], [`Error::Contended`], [`Error::Unresolved`], [`Error::ZooKeeper`].
+    /// [`Error::NoJob`], [`Error::JobEnded`], [`Error::Contended`], [`Error::Unresolved`],
+    /// [`Error::ZooKeeper`].
     pub async fn desire(&self, job: &str, desired: &Desired) -> Result<()> {
         self.write_desired(job, &|_| Some(desired.clone())).await
     }
 
-    /// Changes what else is wanted of a job that nobody has canceled: `change` makes the new details of those that are there, and may be asked
-    /// more than once.
+    /// Updates the details of a job's desired state, unless the job is being canceled. `change` maps the
+    /// current details to the new ones, and may be called more than once.
     ///
     /// # Errors
     /// As [`Self::desire`], and [`Error::InvalidDocument`] when it is being canceled.
@@ -127,45 +137,55 @@ impl JobStore {
         job: &str,
         change: impl Fn(Value) -> Value + Send + Sync,
     ) -> Result<()> {
-        let wish = |known: Option<Desired>| {
-            let known = known.unwrap_or_default();
-            let running = known.state == DesiredState::Running;
-            running.then(|| Desired { details: change(known.details), ..known })
+        let update = |stored: Option<Desired>| {
+            let stored = stored.unwrap_or_default();
+            if stored.state != DesiredState::Running {
+                return None;
+            }
+            Some(Desired { details: change(stored.details), ..stored })
         };
-        self.write_desired(job, &wish).await
+        self.write_desired(job, &update).await
     }
 
-    /// Writes what `wish` makes of what is wanted (`None`: nobody knows); it refuses to when the job is being canceled.
-    async fn write_desired(&self, job: &str, wish: &DesiredUpdate<'_>) -> Result<()> {
+    /// Applies `update` to a job's desired state. `update` receives `None` if the document is corrupt, and
+    /// returns `None` to reject the change because the job is being canceled.
+    async fn write_desired(&self, job: &str, update: &DesiredUpdate<'_>) -> Result<()> {
         checked("job id", job)?;
         let mut attempt = Attempt::new(format!("write the desired state of job {job}"));
-        let ended = self.try_desire(job, wish, &mut attempt.unsure).await;
-        attempt.outcome(ended)
+        let result = self.try_write_desired(job, update, &mut attempt.outcome_unknown).await;
+        attempt.outcome(result)
     }
 
-    async fn try_desire(&self, job: &str, wish: &DesiredUpdate<'_>, unsure: &mut bool) -> Result<()> {
+    async fn try_write_desired(
+        &self,
+        job: &str,
+        update: &DesiredUpdate<'_>,
+        outcome_unknown: &mut bool,
+    ) -> Result<()> {
         let path = self.cluster.layout().job_document(job, JobPart::Desired);
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let found = self.documents(job, &[JobPart::Result, JobPart::Desired]).await?;
             if let Some((text, _)) = &found[0] {
-                return Err(ended(
+                return Err(job_ended_error(
                     job,
                     read(&self.cluster.layout().job_document(job, JobPart::Result), text)?,
                 ));
             }
             let Some((text, version)) = &found[1] else { return Err(Error::NoJob { job: job.to_owned() }) };
-            // What is spoilt is replaced.
-            let known = read::<Desired>(&path, text).ok();
-            let Some(desired) = wish(known.clone()) else {
+
+            // A corrupt document is replaced.
+            let stored = read::<Desired>(&path, text).ok();
+            let Some(desired) = update(stored.clone()) else {
                 let reason = "the job is being canceled".into();
                 return Err(Error::InvalidDocument { scope: path, reason });
             };
-            if known.as_ref() == Some(&desired) {
+            if stored.as_ref() == Some(&desired) {
                 return Ok(());
             }
+
             match self.cluster.zookeeper().set(&path, encode(&path, &desired)?, Some(*version)).await {
                 Ok(_) => return Ok(()),
-                Err(error) if error.is_outcome_unknown() => *unsure = true,
+                Err(error) if error.is_outcome_unknown() => *outcome_unknown = true,
                 Err(error) if is_race(&error) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -174,7 +194,7 @@ impl JobStore {
         Err(Error::Contended { scope: format!("job {job}"), attempts: MAX_WRITE_ATTEMPTS })
     }
 
-    /// Lets a job end. The leader sees to it.
+    /// Requests that the leader cancel a job.
     ///
     /// # Errors
     /// As [`Self::desire`].
@@ -190,6 +210,7 @@ impl JobStore {
         checked("job id", job)?;
         let mut parts = JobPart::LIVE.to_vec();
         parts.push(JobPart::Result);
+
         let mut read = Job::default();
         for (part, found) in parts.iter().zip(self.documents(job, &parts).await?) {
             read.observe(*part, found.as_ref().map(|(text, version)| (text.as_slice(), *version)));
@@ -200,7 +221,7 @@ impl JobStore {
         Ok(read)
     }
 
-    /// All jobs, as they are now.
+    /// Returns a snapshot of all jobs.
     ///
     /// # Errors
     /// [`Error::ZooKeeper`], [`Error::WatchEnded`].
@@ -219,29 +240,30 @@ type DesiredUpdate<'a> = dyn Fn(Option<Desired>) -> Option<Desired> + Sync + 'a;
 /// A write that is retried until its outcome is known.
 struct Attempt {
     operation: String,
-    began: Instant,
-    /// Whether it was sent and may have happened.
-    unsure: bool,
+    started: Instant,
+    /// Whether a request was sent whose response was lost.
+    outcome_unknown: bool,
 }
 
 impl Attempt {
     fn new(operation: String) -> Self {
-        Self { operation, began: Instant::now(), unsure: false }
+        Self { operation, started: Instant::now(), outcome_unknown: false }
     }
 
-    /// What its end means: a look that failed leaves it open whether it has happened.
-    fn outcome<T>(self, ended: Result<T>) -> Result<T> {
-        match ended {
-            Err(Error::ZooKeeper(error)) if self.unsure => {
+    /// Maps a ZooKeeper error after a lost response to [`Error::Unresolved`], as the write may have been
+    /// applied.
+    fn outcome<T>(self, result: Result<T>) -> Result<T> {
+        match result {
+            Err(Error::ZooKeeper(error)) if self.outcome_unknown => {
                 tracing::debug!("{}: {error}", self.operation);
-                Err(Error::Unresolved { operation: self.operation, waited: self.began.elapsed() })
+                Err(Error::Unresolved { operation: self.operation, waited: self.started.elapsed() })
             }
-            ended => ended,
+            result => result,
         }
     }
 }
 
-/// Text and version of some documents of a job.
+/// Reads the content and version of the given documents of a job.
 pub(super) async fn documents(
     cluster: &Cluster,
     job: &str,
@@ -252,11 +274,11 @@ pub(super) async fn documents(
     Ok(found.into_iter().map(|found| found.map(|(text, stat)| (text, stat.version))).collect())
 }
 
-pub(super) fn ended(job: &str, result: JobResult) -> Error {
+pub(super) fn job_ended_error(job: &str, result: JobResult) -> Error {
     Error::JobEnded { job: job.to_owned(), result: Box::new(result) }
 }
 
-/// Whether somebody else came first, so that a new look is needed.
+/// Whether a concurrent write won, so that the documents must be read again.
 fn is_race(error: &ZkError) -> bool {
     matches!(error, ZkError::BadVersion { .. } | ZkError::NodeExists { .. } | ZkError::NoNode { .. })
 }

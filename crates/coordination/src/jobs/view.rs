@@ -18,24 +18,24 @@ use crate::layout::JobPart;
 /// The existing documents of a job: all but the result before it ends, and only the result afterwards.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Job {
-    /// What is to run.
+    /// The job's definition.
     pub spec: Option<Versioned<JobSpec>>,
-    /// What its users want of it.
+    /// The state that users have requested.
     pub desired: Option<Versioned<Desired>>,
-    /// What runs where.
+    /// The placement of the job's subtasks on TaskManagers.
     pub assignment: Option<Versioned<Assignment>>,
-    /// What has become of it so far.
+    /// The job's observed state.
     pub status: Option<Versioned<JobStatus>>,
-    /// Its checkpoints.
+    /// The pointer to the job's retained checkpoints.
     pub checkpoint: Option<Versioned<CheckpointPointer>>,
-    /// How it ended.
+    /// The job's final result.
     pub result: Option<Versioned<JobResult>>,
-    /// What is wrong with documents whose content is ignored.
+    /// The decoding error of each document whose content is ignored.
     pub problems: BTreeMap<JobPart, String>,
 }
 
 impl Job {
-    /// Whether it is to run or runs, even if somebody has spoilt or deleted its spec.
+    /// Whether the job was submitted and has not ended, even if its spec is corrupt or deleted.
     pub fn is_live(&self) -> bool {
         let was_submitted = self.spec.is_some() || self.assignment.is_some();
         self.result.is_none() && (was_submitted || self.problems.contains_key(&JobPart::Spec))
@@ -45,15 +45,15 @@ impl Job {
         *self == Self::default()
     }
 
-    /// Takes what the znode of `part` holds.
+    /// Updates `part` from the content and version of its znode.
     pub(super) fn observe(&mut self, part: JobPart, found: Option<(&[u8], i32)>) {
         let read = match part {
-            JobPart::Spec => take(&mut self.spec, found),
-            JobPart::Desired => take(&mut self.desired, found),
-            JobPart::Assignment => take(&mut self.assignment, found),
-            JobPart::Status => take(&mut self.status, found),
-            JobPart::Checkpoint => take(&mut self.checkpoint, found),
-            JobPart::Result => take(&mut self.result, found),
+            JobPart::Spec => decode_into(&mut self.spec, found),
+            JobPart::Desired => decode_into(&mut self.desired, found),
+            JobPart::Assignment => decode_into(&mut self.assignment, found),
+            JobPart::Status => decode_into(&mut self.status, found),
+            JobPart::Checkpoint => decode_into(&mut self.checkpoint, found),
+            JobPart::Result => decode_into(&mut self.result, found),
         };
         match read {
             Ok(()) => {
@@ -67,11 +67,11 @@ impl Job {
     }
 }
 
-fn take<T: DeserializeOwned>(
-    place: &mut Option<Versioned<T>>,
+fn decode_into<T: DeserializeOwned>(
+    slot: &mut Option<Versioned<T>>,
     found: Option<(&[u8], i32)>,
 ) -> std::result::Result<(), String> {
-    *place = match found {
+    *slot = match found {
         None => None,
         Some((text, version)) => Some(Versioned { value: decode(text)?, version }),
     };
@@ -85,17 +85,17 @@ pub struct JobsView {
 }
 
 impl JobsView {
-    /// All jobs that are kept, ended ones too.
+    /// All jobs, including ended ones whose result is retained.
     pub fn jobs(&self) -> impl Iterator<Item = (&str, &Arc<Job>)> {
         self.jobs.iter().map(|(id, job)| (id.as_str(), job))
     }
 
-    /// Those that have not ended.
+    /// The jobs that have not ended.
     pub fn live(&self) -> impl Iterator<Item = (&str, &Arc<Job>)> {
         self.jobs().filter(|(_, job)| job.is_live())
     }
 
-    /// One of them.
+    /// Looks up a job by id.
     pub fn job(&self, id: &str) -> Option<&Arc<Job>> {
         self.jobs.get(id)
     }
@@ -116,6 +116,7 @@ impl SubtreeView for JobsView {
         if found.is_none() && !self.jobs.contains_key(id) {
             return;
         }
+
         let job = self.jobs.entry(id.to_owned()).or_default();
         Arc::make_mut(job).observe(part, found.map(|(text, stat)| (text, stat.version)));
         if job.is_empty() {
@@ -125,7 +126,7 @@ impl SubtreeView for JobsView {
 }
 
 impl Cluster {
-    /// Follows all jobs.
+    /// Watches all jobs.
     ///
     /// # Errors
     /// [`crate::Error::ZooKeeper`], [`crate::Error::WatchEnded`].
@@ -138,7 +139,7 @@ impl Cluster {
 mod tests {
     use super::*;
 
-    fn see(view: &mut JobsView, path: &str, text: Option<&str>) {
+    fn observe_znode(view: &mut JobsView, path: &str, text: Option<&str>) {
         let stat = Stat { version: 3, ..NO_STAT };
         view.observe(path, text.map(|text| (text.as_bytes(), &stat)));
     }
@@ -158,36 +159,44 @@ mod tests {
     };
 
     #[test]
-    fn a_job_is_there_while_one_of_its_documents_is() {
+    fn job_is_listed_while_any_of_its_documents_exists() {
         let mut view = JobsView::default();
-        see(&mut view, "", Some(""));
-        see(&mut view, "j1", Some(""));
-        see(&mut view, "j1/spec", Some(r#"{"v":1,"name":"etl","kind":"sql"}"#));
-        see(&mut view, "j1/other", Some("whatever"));
+        observe_znode(&mut view, "", Some(""));
+        observe_znode(&mut view, "j1", Some(""));
+        observe_znode(&mut view, "j1/spec", Some(r#"{"v":1,"name":"etl","kind":"sql"}"#));
+        observe_znode(&mut view, "j1/other", Some("whatever"));
         assert_eq!(view.live().map(|(id, _)| id).collect::<Vec<_>>(), ["j1"]);
-        see(&mut view, "j1/result", Some(r#"{"v":1,"state":"FINISHED","name":"etl","kind":"sql"}"#));
-        see(&mut view, "j1/spec", None);
+        observe_znode(
+            &mut view,
+            "j1/result",
+            Some(r#"{"v":1,"state":"FINISHED","name":"etl","kind":"sql"}"#),
+        );
+        observe_znode(&mut view, "j1/spec", None);
         assert_eq!((view.live().count(), view.jobs().count()), (0, 1));
-        see(&mut view, "j1/result", None);
+        observe_znode(&mut view, "j1/result", None);
         assert_eq!(view.jobs().count(), 0);
-        see(&mut view, "j2/spec", None);
+        observe_znode(&mut view, "j2/spec", None);
         assert_eq!(view.jobs().count(), 0);
     }
 
     #[test]
-    fn a_spoilt_document_is_ignored_and_named() {
+    fn corrupt_document_is_ignored_and_reported() {
         let mut view = JobsView::default();
-        see(&mut view, "j1/desired", Some(r#"{"v":1,"state":"canceled"}"#));
-        see(&mut view, "j1/desired", Some("running please"));
+        observe_znode(&mut view, "j1/desired", Some(r#"{"v":1,"state":"canceled"}"#));
+        observe_znode(&mut view, "j1/desired", Some("running please"));
         let job = view.job("j1").expect("there");
         assert_eq!(job.desired.as_ref().map(|desired| desired.version), Some(3));
         assert!(job.problems[&JobPart::Desired].contains("not valid JSON"));
-        see(&mut view, "j1/desired", Some(r#"{"v":1,"state":"running"}"#));
+        observe_znode(&mut view, "j1/desired", Some(r#"{"v":1,"state":"running"}"#));
         assert_eq!(view.job("j1").expect("there").problems.len(), 0);
         assert_eq!(view.live().count(), 0, "it was not submitted");
-        see(&mut view, "j1/spec", Some("SELECT 1"));
+        observe_znode(&mut view, "j1/spec", Some("SELECT 1"));
         assert_eq!(view.live().count(), 1, "it was, and may run");
-        see(&mut view, "j1/result", Some(r#"{"v":1,"state":"FINISHED","name":"etl","kind":"sql"}"#));
+        observe_znode(
+            &mut view,
+            "j1/result",
+            Some(r#"{"v":1,"state":"FINISHED","name":"etl","kind":"sql"}"#),
+        );
         assert_eq!(view.live().count(), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! How many transactions things cost, by the server's zxid. Sessions' own, one to begin and one to end, are told apart.
+//! Counts the ZooKeeper transactions of each operation, by the server's zxid. Opening and closing a session
+//! cost one transaction each.
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::jobs::{
@@ -8,7 +9,7 @@ use streamkeeper_coordination::membership::TaskManagerDocument;
 use streamkeeper_keeper::server::Keeper;
 use streamkeeper_zookeeper::block_on;
 
-use crate::{cluster, granted, server, stand};
+use crate::{cluster, granted, join_election, server};
 
 fn zxid(keeper: &Keeper) -> i64 {
     keeper.core().ask(|core| core.last_proposed_zxid()).unwrap()
@@ -22,7 +23,7 @@ async fn cost<T>(keeper: &Keeper, work: impl Future<Output = T>) -> (T, i64) {
 }
 
 #[test]
-fn the_budget_is_kept() {
+fn operations_stay_within_their_transaction_budget() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -34,12 +35,12 @@ fn the_budget_is_kept() {
         let start = streamkeeper_coordination::election::Election::start;
         let mut election = start(leading.clone(), crate::candidate("jm-a")).unwrap();
         let leader = granted(&mut election).await;
-        let standing = zxid(&keeper);
-        let (standby, mut next) = stand(address, "jm-b").await;
+        let before_standby = zxid(&keeper);
+        let (standby, mut next) = join_election(address, "jm-b").await;
         while standby.zookeeper().children(&standby.layout().latches()).await.unwrap().0.len() < 2 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(zxid(&keeper) - standing, 2, "a session and a latch node");
+        assert_eq!(zxid(&keeper) - before_standby, 2, "a session and a latch node");
 
         let worker = cluster(address).await;
         let document = TaskManagerDocument { id: "tm-1".into(), ..TaskManagerDocument::default() };
@@ -73,7 +74,7 @@ fn the_budget_is_kept() {
         .await;
         assert_eq!(checkpoints, 10, "one a checkpoint");
 
-        // Reads by everybody are no writes.
+        // Reads and watches cost no transactions.
         let (_, idle) = cost(&keeper, async {
             for cluster in [&client, &leading, &standby, &worker] {
                 Cluster::open(cluster.zookeeper().clone(), cluster.layout().clone()).await.unwrap();
@@ -83,7 +84,7 @@ fn the_budget_is_kept() {
             }
             jobs.submit("j1", &JobSpec::default()).await.unwrap();
             jobs.get("j1").await.unwrap();
-            // Longer than it takes to ping.
+            // Wait longer than the ping interval.
             tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         })
         .await;
@@ -107,10 +108,10 @@ fn deposing_costs_one_transaction() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (_first, mut a) = stand(address, "jm-a").await;
+        let (_first, mut a) = join_election(address, "jm-a").await;
         granted(&mut a).await;
-        let (_second, mut b) = stand(address, "jm-b").await;
-        while b_latches(&_second).await < 2 {
+        let (_second, mut b) = join_election(address, "jm-b").await;
+        while latch_count(&_second).await < 2 {
             tokio::task::yield_now().await;
         }
         let (_, change) = cost(&keeper, async {
@@ -118,11 +119,11 @@ fn deposing_costs_one_transaction() {
             granted(&mut b).await
         })
         .await;
-        // The deposed one may have a new latch node by then.
+        // The deposed leader may already have created a new latch node.
         assert!(change <= 2, "{change}");
     });
 }
 
-async fn b_latches(cluster: &Cluster) -> usize {
+async fn latch_count(cluster: &Cluster) -> usize {
     cluster.zookeeper().children(&cluster.layout().latches()).await.unwrap().0.len()
 }

@@ -1,4 +1,4 @@
-//! Tables and views.
+//! Tests of the catalog store.
 
 use streamkeeper_coordination::Error;
 use streamkeeper_coordination::catalog::{CatalogObject, CatalogStore, Change, DatabaseContent, ObjectKind};
@@ -11,51 +11,55 @@ fn table(statement: &str) -> CatalogObject {
 }
 
 #[test]
-fn objects_are_made_replaced_and_dropped_at_their_version() {
+fn catalog_writes_are_conditional_on_the_version() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (catalog, other) =
-            (CatalogStore::new(cluster(address).await), CatalogStore::new(cluster(address).await));
+        let catalog = CatalogStore::new(cluster(address).await);
+        let other = CatalogStore::new(cluster(address).await);
         let mut seen = other.watch().await.unwrap();
-        let made = table("CREATE TABLE t (a INT) WITH ('connector' = 'datagen')");
-        catalog.create("default_database", "t", &made).await.unwrap();
-        let exists = catalog.create("default_database", "t", &made).await.unwrap_err();
+        let created = table("CREATE TABLE t (a INT) WITH ('connector' = 'datagen')");
+        catalog.create("default_database", "t", &created).await.unwrap();
+        let exists = catalog.create("default_database", "t", &created).await.unwrap_err();
         assert!(matches!(exists, Error::ObjectExists { .. }), "{exists}");
+
         let view = CatalogObject { kind: ObjectKind::View, ..table("CREATE VIEW v AS SELECT a FROM t") };
         catalog.create("default_database", "v", &view).await.unwrap();
         let now = seen.wait_for(|catalog| catalog.objects().count() == 2).await.unwrap();
         assert_eq!(now.get("default_database", "v").unwrap().value, view);
+
         let changed = table("CREATE TABLE t (a INT, b INT) WITH ('connector' = 'datagen')");
         assert_eq!(other.replace("default_database", "t", &changed, 0).await.unwrap(), 1);
-        let late = catalog.replace("default_database", "t", &made, 0).await.unwrap_err();
+        let late = catalog.replace("default_database", "t", &created, 0).await.unwrap_err();
         assert!(matches!(late, Error::Changed { .. }), "{late}");
+
         let late = catalog.drop_object("default_database", "t", 0).await.unwrap_err();
         assert!(matches!(late, Error::Changed { .. }), "{late}");
         catalog.drop_object("default_database", "t", 1).await.unwrap();
         catalog.drop_object("default_database", "t", 1).await.unwrap();
         seen.wait_for(|catalog| catalog.objects().count() == 1).await.unwrap();
         assert_eq!(catalog.get("default_database", "t").await.unwrap(), None);
-        assert!(catalog.create("..", "t", &made).await.is_err());
+
+        assert!(catalog.create("..", "t", &created).await.is_err());
         let large = table(&"x".repeat(300_000));
-        let refused = catalog.create("default_database", "large", &large).await.unwrap_err();
-        assert!(matches!(refused, Error::InvalidDocument { .. }), "{refused}");
+        let error = catalog.create("default_database", "large", &large).await.unwrap_err();
+        assert!(matches!(error, Error::InvalidDocument { .. }), "{error}");
     });
 }
 
 #[test]
-fn a_foreign_edit_leaves_the_last_good_statement() {
+fn corrupt_external_edit_leaves_the_last_valid_statement() {
     let keeper = server(None, None);
     let cluster = block_on(cluster(keeper.client_address().unwrap()));
     let catalog = CatalogStore::new(cluster.clone());
     block_on(async {
-        let made = table("CREATE TABLE t (a INT)");
-        catalog.create("db", "t", &made).await.unwrap();
+        let created = table("CREATE TABLE t (a INT)");
+        catalog.create("db", "t", &created).await.unwrap();
         let mut seen = catalog.watch().await.unwrap();
         let path = cluster.layout().catalog_object("db", "t");
         cluster.zookeeper().set(&path, "CREATE TABLE t (a INT)", None).await.unwrap();
         let now = seen.wait_for(|catalog| catalog.problems().count() == 1).await.unwrap();
-        assert_eq!(now.get("db", "t").unwrap().value, made);
+        assert_eq!(now.get("db", "t").unwrap().value, created);
     });
 }
 
@@ -64,7 +68,7 @@ fn object(name: &str, content: Option<&CatalogObject>, version: Option<i32>) -> 
 }
 
 #[test]
-fn changes_are_made_together_or_not_at_all() {
+fn catalog_changes_are_atomic() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -76,16 +80,17 @@ fn changes_are_made_together_or_not_at_all() {
             version,
         };
         let commented = DatabaseContent { comment: Some("mine".into()), ..DatabaseContent::default() };
-        let (one, two) = (table("CREATE TABLE a (a INT)"), table("CREATE TABLE b (b INT)"));
-        let made = [
+        let one = table("CREATE TABLE a (a INT)");
+        let two = table("CREATE TABLE b (b INT)");
+        let created = [
             database(Some(commented.clone()), None),
             object("a", Some(&one), None),
             object("b", Some(&two), None),
         ];
-        catalog.apply(&made).await.unwrap();
-        let now = seen.wait_for(|catalog| catalog.shows(&made)).await.unwrap();
+        catalog.apply(&created).await.unwrap();
+        let now = seen.wait_for(|catalog| catalog.shows(&created)).await.unwrap();
         assert_eq!(now.databases().next().unwrap().1.value, commented);
-        assert_eq!(now.as_ref(), &streamkeeper_coordination::catalog::Catalog::default().with(&made));
+        assert_eq!(now.as_ref(), &streamkeeper_coordination::catalog::Catalog::default().with(&created));
 
         let late = [object("c", Some(&one), None), object("a", Some(&two), Some(7))];
         let changed = catalog.apply(&late).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! A leader's writes when the answer does not come.
+//! Tests of fenced writes whose response is lost.
 
 use streamkeeper_coordination::election::{Election, ElectionEvent};
 use streamkeeper_coordination::jobs::{CheckpointPointer, JobSpec, JobStore, PointerUpdate};
@@ -7,7 +7,7 @@ use streamkeeper_coordination::{Cluster, Error};
 use streamkeeper_zookeeper::{Error as ZkError, Options, ZooKeeper, block_on};
 
 use crate::proxy::Proxy;
-use crate::{candidate, cluster, connect, granted, server, stand};
+use crate::{candidate, cluster, connect, granted, join_election, server};
 
 fn pointer(ids: std::ops::RangeInclusive<u64>) -> CheckpointPointer {
     let retained = ids.collect();
@@ -15,7 +15,7 @@ fn pointer(ids: std::ops::RangeInclusive<u64>) -> CheckpointPointer {
 }
 
 #[test]
-fn a_lost_answer_is_looked_up() {
+fn lost_response_is_resolved_by_reading_back() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let proxy = Proxy::new(address);
@@ -25,8 +25,9 @@ fn a_lost_answer_is_looked_up() {
         let leadership = granted(&mut election).await;
         let jobs = JobStore::new(cluster(address).await);
         jobs.submit("j1", &JobSpec::default()).await.unwrap();
+
         for n in 1..=20 {
-            proxy.swallow_next_answer();
+            proxy.drop_next_response();
             let moved = leadership.complete_checkpoint("j1", &pointer(1..=n)).await.unwrap();
             assert_eq!(moved, PointerUpdate::Written);
             let stored = jobs.get("j1").await.unwrap().checkpoint.unwrap();
@@ -37,9 +38,10 @@ fn a_lost_answer_is_looked_up() {
     });
 }
 
-/// The leader is cut off with a write on its way, and deposed meanwhile: what it is told of its write is what became of it.
+/// The leader is disconnected with a write in flight, and then deposed. The reported outcome must match what
+/// is stored.
 #[test]
-fn a_write_that_ends_with_the_leadership_is_told_rightly() {
+fn write_in_flight_during_failover_reports_its_true_outcome() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -51,24 +53,28 @@ fn a_write_that_ends_with_the_leadership_is_told_rightly() {
             let old_id = format!("old-{n}");
             let mut election = Election::start(leading, candidate(&old_id)).unwrap();
             let old = granted(&mut election).await;
-            let (_cluster, mut next) = stand(address, &format!("new-{n}")).await;
+            let (_cluster, mut next) = join_election(address, &format!("new-{n}")).await;
+
             let new_pointer = pointer(1..=n);
             proxy.refuse(true);
-            proxy.swallow_next_answer();
+            proxy.drop_next_response();
             let write = tokio::spawn({
-                let (old, pointer) = (old.clone(), new_pointer.clone());
+                let old = old.clone();
+                let pointer = new_pointer.clone();
                 async move { old.complete_checkpoint("j1", &pointer).await }
             });
-            while !proxy.has_swallowed() {
+            while !proxy.has_dropped_response() {
                 tokio::task::yield_now().await;
             }
+
             next.depose(&old_id);
             granted(&mut next).await;
             proxy.refuse(false);
-            let told = write.await.unwrap();
+
+            let reported = write.await.unwrap();
             jobs.list().await.unwrap();
             let written = jobs.get("j1").await.unwrap().checkpoint.unwrap().value == new_pointer;
-            match told {
+            match reported {
                 Ok(_) => assert!(written, "round {n}"),
                 Err(Error::Deposed { .. }) => assert!(!written, "round {n}"),
                 Err(error) => panic!("round {n}: {error}"),
@@ -79,9 +85,9 @@ fn a_write_that_ends_with_the_leadership_is_told_rightly() {
     });
 }
 
-/// The leader is cut off, and another takes its place; its write is sent as soon as it is back, before it can have learned of that.
+/// A disconnected leader is deposed. It sends its write on reconnecting, before it can learn of the takeover.
 #[test]
-fn who_was_deposed_while_away_gets_no_write_through() {
+fn leader_deposed_while_disconnected_is_fenced() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -91,22 +97,25 @@ fn who_was_deposed_while_away_gets_no_write_through() {
         let leading = Cluster::open(connect(proxy.address).await, Layout::default()).await.unwrap();
         let mut election = Election::start(leading.clone(), candidate("jm-a")).unwrap();
         let old = granted(&mut election).await;
+
         proxy.refuse(true);
-        proxy.swallow_next_answer();
-        // Something that is answered.
+        proxy.drop_next_response();
+        // Trigger a response for the proxy to drop.
         tokio::spawn(async move { while leading.sync().await.is_ok() {} });
         assert_eq!(election.next().await.unwrap(), ElectionEvent::Suspended);
-        let (_cluster, mut next) = stand(address, "jm-b").await;
+
+        let (_cluster, mut next) = join_election(address, "jm-b").await;
         next.depose("jm-a");
         let new = granted(&mut next).await;
         assert!(!old.is_revoked(), "it cannot know");
+
         let write = tokio::spawn({
             let old = old.clone();
             async move { old.complete_checkpoint("j1", &pointer(1..=1)).await }
         });
         proxy.refuse(false);
-        let refused = write.await.unwrap().unwrap_err();
-        assert!(matches!(refused, Error::Deposed { epoch: 1, .. }), "{refused}");
+        let error = write.await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::Deposed { epoch: 1, .. }), "{error}");
         assert!(old.is_revoked());
         new.complete_checkpoint("j1", &pointer(1..=2)).await.unwrap();
         assert_eq!(jobs.get("j1").await.unwrap().checkpoint.unwrap().version, 1);
@@ -114,13 +123,13 @@ fn who_was_deposed_while_away_gets_no_write_through() {
 }
 
 #[test]
-fn without_a_connection_nothing_is_sent_and_the_error_says_so() {
+fn write_without_connection_is_unresolved_if_sent_and_suspended_otherwise() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let proxy = Proxy::new(address);
     block_on(async {
         let options = Options {
-            // A write is looked up for four times as long, and the session must outlive that.
+            // Resolving a write takes up to four times this timeout, and the session must outlive that.
             operation_timeout: std::time::Duration::from_secs(1),
             ..connect(address).await.options().clone()
         };
@@ -132,16 +141,18 @@ fn without_a_connection_nothing_is_sent_and_the_error_says_so() {
         let jobs = JobStore::new(cluster(address).await);
         jobs.submit("j1", &JobSpec::default()).await.unwrap();
         leadership.complete_checkpoint("j1", &pointer(1..=1)).await.unwrap();
+
         proxy.refuse(true);
-        proxy.swallow_next_answer();
-        // The answer is swallowed, and then there is no way to look.
+        proxy.drop_next_response();
+        // The response is dropped, and the client cannot reconnect to read the outcome.
         let unknown = leadership.complete_checkpoint("j1", &pointer(1..=2)).await.unwrap_err();
         assert!(matches!(unknown, Error::Unresolved { .. }), "{unknown}");
         let suspended = leadership.complete_checkpoint("j1", &pointer(1..=2)).await.unwrap_err();
         assert!(matches!(suspended, Error::ZooKeeper(ZkError::Suspended { .. })), "{suspended}");
+
         proxy.refuse(false);
         leading.zookeeper().connected(std::time::Duration::from_secs(30)).await.unwrap();
-        // It had been written.
+        // The unresolved write had been applied.
         let again = leadership.complete_checkpoint("j1", &pointer(1..=2)).await.unwrap();
         assert_eq!(again, PointerUpdate::AlreadyThere);
         leadership.complete_checkpoint("j1", &pointer(1..=3)).await.unwrap();
@@ -149,11 +160,11 @@ fn without_a_connection_nothing_is_sent_and_the_error_says_so() {
 }
 
 #[test]
-fn a_pointer_never_goes_back() {
+fn checkpoint_pointer_never_moves_backwards() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (cluster, mut election) = stand(address, "jm-a").await;
+        let (cluster, mut election) = join_election(address, "jm-a").await;
         let leadership = granted(&mut election).await;
         let jobs = JobStore::new(cluster.clone());
         jobs.submit("j1", &JobSpec::default()).await.unwrap();
@@ -163,29 +174,32 @@ fn a_pointer_never_goes_back() {
             PointerUpdate::AlreadyThere
         );
         for lower in [pointer(4..=6), pointer(6..=7)] {
-            let refused = leadership.complete_checkpoint("j1", &lower).await.unwrap_err();
-            assert!(matches!(refused, Error::CheckpointGoesBack { latest: 7, .. }), "{refused}");
+            let error = leadership.complete_checkpoint("j1", &lower).await.unwrap_err();
+            assert!(matches!(error, Error::CheckpointGoesBack { latest: 7, .. }), "{error}");
         }
+
         let mut unordered = pointer(4..=8);
         unordered.retained.swap(0, 1);
         for invalid in [unordered, CheckpointPointer::default()] {
-            let refused = leadership.complete_checkpoint("j1", &invalid).await.unwrap_err();
-            assert!(matches!(refused, Error::InvalidDocument { .. }), "{refused}");
+            let error = leadership.complete_checkpoint("j1", &invalid).await.unwrap_err();
+            assert!(matches!(error, Error::InvalidDocument { .. }), "{error}");
         }
         let missing = leadership.complete_checkpoint("j2", &pointer(1..=1)).await.unwrap_err();
         assert!(matches!(missing, Error::NoJob { .. }), "{missing}");
-        // A foreign hand has moved it on: so it stays.
+
+        // A pointer that was advanced externally is not moved back either.
         let path = "/streamkeeper/default/jobs/j1/checkpoint";
         cluster.zookeeper().set(path, r#"{"v":1,"retained":[20]}"#, None).await.unwrap();
-        let refused = leadership.complete_checkpoint("j1", &pointer(4..=8)).await.unwrap_err();
-        assert!(matches!(refused, Error::CheckpointGoesBack { latest: 20, new: 8, .. }), "{refused}");
-        // Another leader knows no more than what is written.
-        let (_other, mut next) = stand(address, "jm-b").await;
+        let error = leadership.complete_checkpoint("j1", &pointer(4..=8)).await.unwrap_err();
+        assert!(matches!(error, Error::CheckpointGoesBack { latest: 20, new: 8, .. }), "{error}");
+
+        // A new leader has no cache, and checks against the stored pointer.
+        let (_other, mut next) = join_election(address, "jm-b").await;
         next.depose("jm-a");
         let next = granted(&mut next).await;
-        let refused = next.complete_checkpoint("j1", &pointer(4..=8)).await.unwrap_err();
-        assert!(matches!(refused, Error::CheckpointGoesBack { latest: 20, .. }), "{refused}");
-        let refused = leadership.complete_checkpoint("j1", &pointer(4..=21)).await.unwrap_err();
-        assert!(matches!(refused, Error::Deposed { .. }), "{refused}");
+        let error = next.complete_checkpoint("j1", &pointer(4..=8)).await.unwrap_err();
+        assert!(matches!(error, Error::CheckpointGoesBack { latest: 20, .. }), "{error}");
+        let error = leadership.complete_checkpoint("j1", &pointer(4..=21)).await.unwrap_err();
+        assert!(matches!(error, Error::Deposed { .. }), "{error}");
     });
 }

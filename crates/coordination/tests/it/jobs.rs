@@ -11,7 +11,7 @@ use streamkeeper_coordination::jobs::{
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_zookeeper::{State, block_on};
 
-use crate::{cluster, granted, server, stand};
+use crate::{cluster, granted, join_election, server};
 
 fn spec(name: &str) -> JobSpec {
     JobSpec { name: name.into(), statements: vec!["SELECT 1".into()], ..JobSpec::default() }
@@ -22,7 +22,7 @@ fn result(state: JobState, ended_ms: u64) -> JobResult {
 }
 
 #[test]
-fn a_job_is_submitted_once() {
+fn job_submission_is_idempotent() {
     let keeper = server(None, None);
     let jobs = JobStore::new(block_on(cluster(keeper.client_address().unwrap())));
     block_on(async {
@@ -33,13 +33,15 @@ fn a_job_is_submitted_once() {
         let other = jobs.submit("j1", &spec("other")).await.unwrap_err();
         assert!(matches!(&other, Error::JobExists { job } if job == "j1"), "{other}");
         assert_eq!(jobs.get("j1").await.unwrap().spec.unwrap().value, first);
+
         let name = jobs.submit("a/b", &spec("etl")).await.unwrap_err();
         assert!(matches!(name, Error::InvalidName { .. }), "{name}");
         let large = JobSpec { statements: vec!["x".repeat(5 << 20)], ..spec("large") };
-        let refused = jobs.submit("j2", &large).await.unwrap_err().to_string();
-        assert!(refused.contains("jobs/j2/spec") && refused.contains("the limit is 4194304"), "{refused}");
+        let error = jobs.submit("j2", &large).await.unwrap_err().to_string();
+        assert!(error.contains("jobs/j2/spec") && error.contains("the limit is 4194304"), "{error}");
         assert!(matches!(jobs.get("j2").await.unwrap_err(), Error::NoJob { .. }));
         assert!(matches!(jobs.cancel("j2").await.unwrap_err(), Error::NoJob { .. }));
+
         let list: Vec<String> = (0..100_000u64).map(|n| (n * 7_919_003 % 999_999_937).to_string()).collect();
         let ordinary = JobSpec { statements: vec![list.join(", ")], ..spec("large") };
         assert_eq!(jobs.submit("j3", &ordinary).await.unwrap(), SubmitOutcome::New);
@@ -48,14 +50,14 @@ fn a_job_is_submitted_once() {
 }
 
 #[test]
-fn a_submission_whose_answer_is_lost_is_one_job() {
+fn submission_with_lost_response_creates_one_job() {
     let keeper = server(None, None);
     let proxy = crate::proxy::Proxy::new(keeper.client_address().unwrap());
     let jobs = JobStore::new(block_on(cluster(proxy.address)));
     block_on(async {
         for n in 0..20 {
             let id = format!("j{n}");
-            proxy.swallow_next_answer();
+            proxy.drop_next_response();
             // A connection that is lost before anything was sent is an error.
             while let Err(error) = jobs.submit(&id, &spec("etl")).await {
                 assert!(matches!(error, Error::ZooKeeper(_) | Error::Unresolved { .. }), "{error}");
@@ -67,11 +69,11 @@ fn a_submission_whose_answer_is_lost_is_one_job() {
 }
 
 #[test]
-fn everybody_sees_a_job_run_and_end() {
+fn watcher_sees_job_run_and_end() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (_leading, mut election) = stand(address, "jm-a").await;
+        let (_leading, mut election) = join_election(address, "jm-a").await;
         let leader = granted(&mut election).await;
         let client = cluster(address).await;
         let jobs = JobStore::new(client.clone());
@@ -80,6 +82,7 @@ fn everybody_sees_a_job_run_and_end() {
         for id in ["j1", "j2"] {
             jobs.submit(id, &spec(id)).await.unwrap();
         }
+
         let region = RegionAssignment {
             generation: 1,
             subtasks: BTreeMap::from([("source".to_owned(), vec!["tm-1".to_owned(), "tm-2".to_owned()])]),
@@ -97,18 +100,20 @@ fn everybody_sees_a_job_run_and_end() {
             .await
             .unwrap();
         assert_eq!(now.job("j1").unwrap().assignment.as_ref().unwrap().value, assignment);
-        let wished = now.job("j1").unwrap().desired.clone();
+
+        let desired_before_cancel = now.job("j1").unwrap().desired.clone();
         jobs.cancel("j1").await.unwrap();
         jobs.cancel("j1").await.unwrap();
-        let unseen = JobUpdate { desired: wished, ..update("j1") };
-        let refused = leader.update_jobs(&[unseen]).await.unwrap_err();
-        assert!(matches!(refused, Error::Changed { .. }), "{refused}");
+        let stale_update = JobUpdate { desired: desired_before_cancel, ..update("j1") };
+        let error = leader.update_jobs(&[stale_update]).await.unwrap_err();
+        assert!(matches!(error, Error::Changed { .. }), "{error}");
         view.wait_for(|view| {
             let desired = view.job("j1").and_then(|job| job.desired.as_ref());
             desired.is_some_and(|desired| desired.value.state == DesiredState::Canceled)
         })
         .await
         .unwrap();
+
         let early = leader.end_job("j1", &result(JobState::Running, 1)).await.unwrap_err();
         assert!(matches!(early, Error::InvalidDocument { .. }), "{early}");
         let end = result(JobState::Canceled, 5);
@@ -121,9 +126,10 @@ fn everybody_sees_a_job_run_and_end() {
         assert_eq!(now.live().map(|(id, _)| id).collect::<Vec<_>>(), ["j2"]);
         let (children, _) = client.zookeeper().children(&client.layout().job("j1")).await.unwrap();
         assert_eq!(children, ["result"], "nothing else is kept");
-        // It is never run again.
-        let refused = jobs.submit("j1", &spec("j1")).await.unwrap_err();
-        assert!(matches!(&refused, Error::JobEnded { result, .. } if **result == end), "{refused}");
+
+        // An ended job is never run again.
+        let error = jobs.submit("j1", &spec("j1")).await.unwrap_err();
+        assert!(matches!(&error, Error::JobEnded { result, .. } if **result == end), "{error}");
         assert!(matches!(jobs.cancel("j1").await.unwrap_err(), Error::JobEnded { .. }));
         let other = leader.end_job("j1", &result(JobState::Failed, 6)).await.unwrap_err();
         assert!(matches!(other, Error::JobEnded { .. }), "{other}");
@@ -133,11 +139,11 @@ fn everybody_sees_a_job_run_and_end() {
 }
 
 #[test]
-fn the_oldest_results_make_room() {
+fn ending_a_job_evicts_the_oldest_results() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (cluster, mut election) = stand(address, "jm-a").await;
+        let (cluster, mut election) = join_election(address, "jm-a").await;
         let leader = granted(&mut election).await;
         let jobs = JobStore::new(cluster.clone());
         let view = cluster.watch_jobs().await.unwrap();
@@ -146,84 +152,93 @@ fn the_oldest_results_make_room() {
             jobs.submit(&id, &spec(&id)).await.unwrap();
             leader.end_job_keeping(&id, &result(JobState::Finished, n), 3).await.unwrap();
         }
-        let kept = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
-        assert_eq!(kept.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j3", "j4", "j5"]);
-        // The next leader reads them. One that a foreign hand has put something below stays, and does no harm.
-        let foreign = format!("{}/note", cluster.layout().job("j3"));
+        let retained = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
+        assert_eq!(retained.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j3", "j4", "j5"]);
+
+        // The next leader reloads the results. One with an unexpected child znode cannot be evicted, but does
+        // not prevent a job from ending.
+        let extra_child = format!("{}/note", cluster.layout().job("j3"));
         let zookeeper = cluster.zookeeper();
-        zookeeper.create(&foreign, "", streamkeeper_zookeeper::CreateMode::Persistent).await.unwrap();
-        let (_other, mut next) = stand(address, "jm-b").await;
+        zookeeper.create(&extra_child, "", streamkeeper_zookeeper::CreateMode::Persistent).await.unwrap();
+        let (_other, mut next) = join_election(address, "jm-b").await;
         next.depose("jm-a");
         let next = granted(&mut next).await;
         jobs.submit("j6", &spec("j6")).await.unwrap();
         next.end_job_keeping("j6", &result(JobState::Failed, 6), 3).await.unwrap();
-        zookeeper.delete(&foreign, None).await.unwrap();
+
+        zookeeper.delete(&extra_child, None).await.unwrap();
         jobs.submit("j7", &spec("j7")).await.unwrap();
         next.end_job_keeping("j7", &result(JobState::Failed, 7), 3).await.unwrap();
-        let kept = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
-        assert_eq!(kept.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j5", "j6", "j7"]);
+        let retained = view.clone().wait_for(|view| view.jobs().count() == 3).await.unwrap();
+        assert_eq!(retained.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["j5", "j6", "j7"]);
     });
 }
 
-/// A plain shell writes nonsense: it is shown as a problem, what was there stays in force, and the leader's next write repairs it.
+/// An invalid external edit is reported, the previous content stays in effect, and the leader's next write
+/// repairs the znode.
 #[test]
-fn a_foreign_edit_is_ignored_shown_and_replaced() {
+fn external_edit_is_ignored_reported_and_overwritten() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (cluster, mut election) = stand(address, "jm-a").await;
+        let (cluster, mut election) = join_election(address, "jm-a").await;
         let leader = granted(&mut election).await;
         JobStore::new(cluster.clone()).submit("j1", &spec("etl")).await.unwrap();
         let running = JobStatus { state: JobState::Running, ..JobStatus::default() };
         let update = JobUpdate::new("j1").status(running.clone());
         leader.update_jobs(std::slice::from_ref(&update)).await.unwrap();
+
         let mut view = cluster.watch_jobs().await.unwrap();
         let path = cluster.layout().job_document("j1", JobPart::Status);
         cluster.zookeeper().set(&path, "broken", None).await.unwrap();
         let now = view.wait_for(|view| !view.job("j1").unwrap().problems.is_empty()).await.unwrap();
         assert_eq!(now.job("j1").unwrap().status.as_ref().unwrap().value, running);
+
         leader.update_jobs(&[update]).await.unwrap();
         let now = view.wait_for(|view| view.job("j1").unwrap().problems.is_empty()).await.unwrap();
         assert_eq!(now.job("j1").unwrap().status.as_ref().unwrap().version, 3);
     });
 }
 
-/// The spec is the leader's to change: whatever a hand with a shell makes of it, the leader can put it back, and only the leader.
+/// Only the leader may change a spec, so it reverts external edits and deletions.
 #[test]
-fn a_spec_that_a_foreign_hand_has_changed_is_put_back() {
+fn externally_modified_spec_is_restored() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (cluster, mut election) = stand(address, "jm-a").await;
+        let (cluster, mut election) = join_election(address, "jm-a").await;
         let leader = granted(&mut election).await;
         let jobs = JobStore::new(cluster.clone());
         jobs.submit("j1", &spec("etl")).await.unwrap();
         let in_force = || async { jobs.get("j1").await.unwrap().spec.map(|spec| spec.value) };
         assert!(!leader.put_back_spec("j1", &spec("etl")).await.unwrap(), "nobody has changed it");
+
         let path = cluster.layout().job_document("j1", JobPart::Spec);
         for text in ["broken", r#"{"v":1,"name":"other","kind":"sql"}"#] {
             cluster.zookeeper().set(&path, text, None).await.unwrap();
             assert!(leader.put_back_spec("j1", &spec("etl")).await.unwrap());
             assert_eq!(in_force().await, Some(spec("etl")));
         }
+
         cluster.zookeeper().delete(&path, None).await.unwrap();
         assert!(leader.put_back_spec("j1", &spec("etl")).await.unwrap());
-        // An upgrade after that is written as ever.
+        // A later upgrade is written normally.
         leader.update_jobs(&[JobUpdate::new("j1").spec(spec("next"))]).await.unwrap();
         assert_eq!(in_force().await, Some(spec("next")));
+
         leader.end_job("j1", &result(JobState::Canceled, 1)).await.unwrap();
         let ended = leader.put_back_spec("j1", &spec("next")).await.unwrap_err();
         assert!(matches!(ended, Error::NoJob { .. }), "{ended}");
     });
 }
 
-/// More than one request holds: several transactions, and all is written.
+/// Updates that exceed the request size limit are split into several transactions.
 #[test]
 fn many_large_assignments_are_written() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (cluster, mut election) = stand(address, "jm-a").await;
+        let (cluster, mut election) = join_election(address, "jm-a").await;
         let leader = granted(&mut election).await;
         let jobs = JobStore::new(cluster.clone());
         let ids: Vec<String> = (0..20).map(|n| format!("j{n}")).collect();
@@ -242,7 +257,7 @@ fn many_large_assignments_are_written() {
 }
 
 #[test]
-fn a_watcher_ends_with_the_last_state_across_a_restart_of_the_server() {
+fn watcher_converges_across_server_restart() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
     let address = keeper.client_address().unwrap();
@@ -252,7 +267,7 @@ fn a_watcher_ends_with_the_last_state_across_a_restart_of_the_server() {
     keeper.stop().unwrap();
     let keeper = server(Some(address), Some(directory.path()));
     block_on(async {
-        // Through a session of its own, which sees no interruption.
+        // Write through a new session, which the restart has not interrupted.
         let late = JobStore::new(cluster(address).await);
         late.cancel("j1").await.unwrap();
         late.submit("j2", &spec("late")).await.unwrap();
@@ -267,39 +282,41 @@ fn a_watcher_ends_with_the_last_state_across_a_restart_of_the_server() {
 }
 
 #[test]
-fn what_happens_while_a_watcher_is_away_is_seen_after_it() {
+fn watcher_sees_changes_made_while_disconnected() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let proxy = crate::proxy::Proxy::new(address);
     block_on(async {
-        let here = cluster(address).await;
-        let jobs = JobStore::new(here.clone());
+        let direct = cluster(address).await;
+        let jobs = JobStore::new(direct.clone());
         jobs.submit("gone", &spec("gone")).await.unwrap();
         jobs.submit("stays", &spec("stays")).await.unwrap();
-        let away = cluster(proxy.address).await;
-        let mut view = away.watch_jobs().await.unwrap();
+        let proxied = cluster(proxy.address).await;
+        let mut view = proxied.watch_jobs().await.unwrap();
         assert_eq!(view.now().live().count(), 2);
-        let mut status = away.zookeeper().watch_status();
+
+        let mut status = proxied.zookeeper().watch_status();
         proxy.refuse(true);
-        proxy.swallow_next_answer();
-        // Something that is answered.
-        tokio::spawn(async move { while away.sync().await.is_ok() {} });
+        proxy.drop_next_response();
+        // Trigger a response for the proxy to drop.
+        tokio::spawn(async move { while proxied.sync().await.is_ok() {} });
         status.wait_for(|status| status.state == State::Suspended).await.unwrap();
+
         for part in JobPart::LIVE {
-            let path = here.layout().job_document("gone", part);
-            here.zookeeper().delete(&path, None).await.unwrap();
+            let path = direct.layout().job_document("gone", part);
+            direct.zookeeper().delete(&path, None).await.unwrap();
         }
-        here.zookeeper().delete(&here.layout().job("gone"), None).await.unwrap();
+        direct.zookeeper().delete(&direct.layout().job("gone"), None).await.unwrap();
         jobs.submit("new", &spec("new")).await.unwrap();
+
         proxy.refuse(false);
         let seen = view.changed().await.unwrap();
         assert_eq!(seen.jobs().map(|(id, _)| id).collect::<Vec<_>>(), ["new", "stays"]);
     });
 }
 
-/// While somebody writes as fast as he can, and connections come and go, nothing that was written is missing in the end.
 #[test]
-fn no_change_is_lost_in_a_storm() {
+fn watcher_misses_no_change_under_rapid_writes_and_reconnects() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let proxy = crate::proxy::Proxy::new(address);
@@ -312,12 +329,14 @@ fn no_change_is_lost_in_a_storm() {
             }
         }
     });
+
     let mut view = block_on(block_on(cluster(proxy.address)).watch_jobs()).unwrap();
     while !writer.is_finished() {
-        proxy.swallow_next_answer();
+        proxy.drop_next_response();
         std::thread::yield_now();
     }
     writer.join().unwrap();
+
     block_on(view.wait_for(|view| {
         let canceled = |job: &streamkeeper_coordination::jobs::Job| {
             job.desired.as_ref().is_some_and(|desired| desired.value.state == DesiredState::Canceled)

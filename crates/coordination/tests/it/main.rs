@@ -1,4 +1,4 @@
-//! What is kept in ZooKeeper, against the embedded keeper.
+//! Integration tests of the cluster metadata, against the embedded keeper.
 
 mod budget;
 mod catalog;
@@ -49,7 +49,7 @@ fn store(address: SocketAddr) -> ConfigStore {
     ConfigStore::new(block_on(connect(address)), Layout::default())
 }
 
-/// The cluster, through a session of its own.
+/// Opens the cluster with a new session.
 async fn cluster(address: SocketAddr) -> Cluster {
     Cluster::open(connect(address).await, Layout::default()).await.unwrap()
 }
@@ -58,13 +58,13 @@ fn candidate(id: &str) -> CandidateInfo {
     CandidateInfo { id: id.into(), rpc_address: format!("{id}:6123"), rest_address: format!("{id}:8081") }
 }
 
-/// A candidate, through a session of its own.
-async fn stand(address: SocketAddr, id: &str) -> (Cluster, Election) {
+/// Starts a candidate with a new session.
+async fn join_election(address: SocketAddr, id: &str) -> (Cluster, Election) {
     let cluster = cluster(address).await;
     (cluster.clone(), Election::start(cluster, candidate(id)).unwrap())
 }
 
-/// What the candidate is granted next.
+/// Waits until the candidate is granted leadership.
 async fn granted(election: &mut Election) -> Leadership {
     loop {
         if let ElectionEvent::Granted(leadership) = election.next().await.unwrap() {

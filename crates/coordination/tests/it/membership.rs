@@ -1,4 +1,4 @@
-//! TaskManagers come and go.
+//! Tests of TaskManager registration.
 
 use streamkeeper_coordination::Cluster;
 use streamkeeper_coordination::membership::TaskManagerDocument;
@@ -23,17 +23,19 @@ async fn owner(cluster: &Cluster, id: &str) -> Option<i64> {
 }
 
 #[test]
-fn members_are_seen_to_come_and_go() {
+fn watcher_sees_task_managers_join_and_leave() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
         let mut members = cluster(address).await.watch_task_managers().await.unwrap();
-        let (first, second) = (cluster(address).await, cluster(address).await);
+        let first = cluster(address).await;
+        let second = cluster(address).await;
         let mut a = first.register_task_manager(&document("tm-a")).unwrap();
         a.registered().await.unwrap();
         let _b = second.register_task_manager(&document("tm-b")).unwrap();
         let both = members.wait_for(|members| members.len() == 2).await.unwrap();
         assert_eq!(both.get("tm-b"), Some(&document("tm-b")));
+
         a.leave().await.unwrap();
         let one = members.wait_for(|members| members.len() == 1).await.unwrap();
         assert_eq!(one.iter().map(|(id, _)| id).collect::<Vec<_>>(), ["tm-b"]);
@@ -44,18 +46,21 @@ fn members_are_seen_to_come_and_go() {
 }
 
 #[test]
-fn a_member_does_not_disturb_another_of_the_same_id() {
+fn duplicate_id_does_not_replace_existing_registration() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
-        let (first, second) = (cluster(address).await, cluster(address).await);
+        let first = cluster(address).await;
+        let second = cluster(address).await;
         let mut registration = first.register_task_manager(&document("tm-a")).unwrap();
         registration.registered().await.unwrap();
+
         let other = TaskManagerDocument { data_address: "127.0.0.1:3".into(), ..document("tm-a") };
         let mut late = second.register_task_manager(&other).unwrap();
         let mut members = second.watch_task_managers().await.unwrap();
         assert_eq!(members.now().get("tm-a"), Some(&document("tm-a")));
-        // Only when that is gone.
+
+        // The second process registers only after the first has left.
         registration.leave().await.unwrap();
         late.registered().await.unwrap();
         members.wait_for(|members| members.get("tm-a") == Some(&other)).await.unwrap();
@@ -63,7 +68,7 @@ fn a_member_does_not_disturb_another_of_the_same_id() {
 }
 
 #[test]
-fn a_member_whose_session_was_lost_is_there_again() {
+fn registration_is_recreated_after_session_expiry() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -71,6 +76,7 @@ fn a_member_whose_session_was_lost_is_there_again() {
         let member = cluster(address).await;
         let mut registration = member.register_task_manager(&document("tm-a")).unwrap();
         registration.registered().await.unwrap();
+
         let before = owner(&observer, "tm-a").await;
         member.zookeeper().expire_session().await.unwrap();
         let after = loop {
@@ -80,7 +86,8 @@ fn a_member_whose_session_was_lost_is_there_again() {
             }
         };
         assert_eq!(after, member.zookeeper().status().session_id);
-        // Nor does a foreign hand get rid of it.
+
+        // The registration is also recreated after an external deletion.
         observer.zookeeper().delete(&observer.layout().task_manager("tm-a"), None).await.unwrap();
         while owner(&observer, "tm-a").await.is_none() {
             tokio::task::yield_now().await;

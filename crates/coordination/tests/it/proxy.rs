@@ -1,11 +1,12 @@
-//! A connection that can be cut just when an answer is on its way: the request has arrived, and nobody is told what came of it.
+//! A TCP proxy that can drop a response, so that the server executes a request but the client never learns
+//! its outcome.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Stands between a client and a server, until the test ends.
+/// Forwards connections to a server until the test ends.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     cut: Arc<AtomicBool>,
@@ -16,8 +17,11 @@ impl Proxy {
     pub(crate) fn new(server: SocketAddr) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let (cut, refuse) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (cuts, refuses) = (cut.clone(), refuse.clone());
+        let cut = Arc::new(AtomicBool::new(false));
+        let refuse = Arc::new(AtomicBool::new(false));
+        let cuts = cut.clone();
+        let refuses = refuse.clone();
+
         std::thread::spawn(move || {
             for client in listener.incoming() {
                 let client = client.unwrap();
@@ -25,22 +29,23 @@ impl Proxy {
                     continue;
                 }
                 let Ok(server) = TcpStream::connect(server) else { continue };
-                let (from, to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-                std::thread::spawn(move || pass(from, to, None));
+                let from = client.try_clone().unwrap();
+                let to = server.try_clone().unwrap();
+                std::thread::spawn(move || forward(from, to, None));
                 let cuts = cuts.clone();
-                std::thread::spawn(move || pass(server, client, Some(cuts)));
+                std::thread::spawn(move || forward(server, client, Some(cuts)));
             }
         });
         Self { address, cut, refuse }
     }
 
-    /// The next bytes from the server are swallowed, and the connection is closed.
-    pub(crate) fn swallow_next_answer(&self) {
+    /// Drops the next bytes from the server, and closes the connection.
+    pub(crate) fn drop_next_response(&self) {
         self.cut.store(true, Ordering::SeqCst);
     }
 
-    /// Whether an answer was swallowed since.
-    pub(crate) fn has_swallowed(&self) -> bool {
+    /// Whether the requested drop has happened.
+    pub(crate) fn has_dropped_response(&self) -> bool {
         !self.cut.load(Ordering::SeqCst)
     }
 
@@ -50,7 +55,7 @@ impl Proxy {
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, cut: Option<Arc<AtomicBool>>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, cut: Option<Arc<AtomicBool>>) {
     let mut bytes = [0; 65536];
     while let Ok(n) = from.read(&mut bytes) {
         let swallow = cut.as_ref().is_some_and(|cut| cut.swap(false, Ordering::SeqCst));
@@ -58,6 +63,6 @@ fn pass(mut from: TcpStream, mut to: TcpStream, cut: Option<Arc<AtomicBool>>) {
             break;
         }
     }
-    // The other direction ends by this.
+    // Shutting down both sockets also stops the thread of the other direction.
     let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
 }

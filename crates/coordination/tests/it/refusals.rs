@@ -1,4 +1,4 @@
-//! What ZooKeeper refuses: for a while, or until somebody mends it.
+//! Tests of requests that ZooKeeper rejects, temporarily or until an administrator intervenes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions
 use streamkeeper_keeper::storage::sim::SimDisk;
 use streamkeeper_zookeeper::{Access, CreateMode, Options, ZooKeeper, block_on};
 
-use crate::{candidate, cluster, granted, server, stand};
+use crate::{candidate, cluster, granted, join_election, server};
 
 #[test]
-fn a_full_disk_refuses_for_a_while_and_the_leader_stays() {
-    let (directory, disk) = (tempfile::tempdir().unwrap(), SimDisk::new());
+fn full_disk_is_transient_and_does_not_revoke_leadership() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = SimDisk::new();
     let storage =
         StorageOptions { disk: AnyDisk(Arc::new(disk.clone())), ..StorageOptions::new(directory.path()) };
     let keeper = Keeper::start(ServerOptions { storage: Some(storage), ..ServerOptions::default() }).unwrap();
@@ -23,14 +24,16 @@ fn a_full_disk_refuses_for_a_while_and_the_leader_stays() {
     block_on(async {
         let jobs = JobStore::new(cluster(address).await);
         jobs.submit("j1", &JobSpec::default()).await.unwrap();
-        let (_cluster, mut election) = stand(address, "jm").await;
+        let (_cluster, mut election) = join_election(address, "jm").await;
         let leadership = granted(&mut election).await;
+
         disk.set_room(Some(0));
         let pointer = |retained| CheckpointPointer { retained, ..CheckpointPointer::default() };
-        let refused = leadership.complete_checkpoint("j1", &pointer(vec![1])).await.unwrap_err();
-        assert!(matches!(&refused, Error::ZooKeeper(error) if error.is_transient()), "{refused}");
-        let refused = jobs.submit("j2", &JobSpec::default()).await.unwrap_err();
-        assert!(refused.to_string().contains("its disk is full"), "{refused}");
+        let rejected = leadership.complete_checkpoint("j1", &pointer(vec![1])).await.unwrap_err();
+        assert!(matches!(&rejected, Error::ZooKeeper(error) if error.is_transient()), "{rejected}");
+        let rejected = jobs.submit("j2", &JobSpec::default()).await.unwrap_err();
+        assert!(rejected.to_string().contains("its disk is full"), "{rejected}");
+
         disk.set_room(None);
         let moved = loop {
             match leadership.complete_checkpoint("j1", &pointer(vec![1])).await {
@@ -45,7 +48,7 @@ fn a_full_disk_refuses_for_a_while_and_the_leader_stays() {
 }
 
 #[test]
-fn a_chroot_that_is_missing_is_made() {
+fn missing_chroot_is_created() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     block_on(async {
@@ -58,32 +61,35 @@ fn a_chroot_that_is_missing_is_made() {
 }
 
 #[test]
-fn who_may_not_stand_for_election_says_why_until_it_may() {
+fn permission_error_is_reported_until_it_is_fixed() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
-    let login = Some(("ann".to_owned(), "secret".to_owned()));
+    let credentials = Some(("ann".to_owned(), "secret".to_owned()));
     block_on(async {
-        let owner = Options { digest: login, access: Access::Creator, ..Options::new(address.to_string()) };
+        let owner =
+            Options { digest: credentials, access: Access::Creator, ..Options::new(address.to_string()) };
         let owner = ZooKeeper::connect(owner).await.unwrap();
         let layout = Layout::default();
-        let above = layout.base().rsplit_once('/').unwrap().0;
-        owner.create(above, "", CreateMode::Persistent).await.unwrap();
+        let parent = layout.base().rsplit_once('/').unwrap().0;
+        owner.create(parent, "", CreateMode::Persistent).await.unwrap();
+
         let stranger = ZooKeeper::connect(Options::new(address.to_string())).await.unwrap();
         let stranger = Cluster::at(stranger, layout.clone());
-        let waits = tokio::spawn({
+        let opening = tokio::spawn({
             let stranger = stranger.clone();
             async move { stranger.made().await }
         });
-        let told = loop {
+        let message = loop {
             match stranger.trouble() {
-                Some(told) => break told,
+                Some(message) => break message,
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
-        assert!(told.contains("not permitted by the znode's ACL"), "{told}");
-        // Somebody mends it: there is an open one in its place.
-        owner.delete(above, None).await.unwrap();
-        waits.await.unwrap();
+        assert!(message.contains("not permitted by the znode's ACL"), "{message}");
+
+        // Delete the protected znode, so that the waiting client can create its own.
+        owner.delete(parent, None).await.unwrap();
+        opening.await.unwrap();
         assert_eq!(stranger.trouble(), None);
     });
 }

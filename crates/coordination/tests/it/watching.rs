@@ -1,4 +1,4 @@
-//! Following documents: newer revisions, spoilt ones, and a server that restarts.
+//! Tests of watching configuration documents: new revisions, corrupt ones, and server restarts.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,11 @@ fn revisions(watcher: &Watcher) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn changes_come_and_spoilt_documents_change_nothing() {
+fn watcher_applies_new_revisions_and_ignores_corrupt_ones() {
     let keeper = server(None, None);
     let store = store(keeper.client_address().unwrap());
-    let (rules, other) = (scope("shared/rules"), scope("shared/other"));
+    let rules = scope("shared/rules");
+    let other = scope("shared/other");
     block_on(async {
         let scopes = BTreeSet::from([rules.clone(), scope("job/etl")]);
         let mut watcher = Watcher::start(store.clone(), scopes.clone()).await.unwrap();
@@ -26,14 +27,17 @@ fn changes_come_and_spoilt_documents_change_nothing() {
         store.write(&rules, edit(json!({"threshold": 5})), &BTreeSet::new()).await.unwrap();
         assert_eq!(watcher.changed().await.unwrap(), [(rules.clone(), UpdateOutcome::Changed)]);
         assert_eq!(revisions(&watcher), [("shared/rules".into(), 1)]);
+
         let path = store.layout().config(&rules);
         store.zookeeper().set(&path, "nonsense", None).await.unwrap();
-        let verdicts = watcher.changed().await.unwrap();
-        assert!(matches!(&verdicts[..], [(_, UpdateOutcome::Ignored(_))]), "{verdicts:?}");
+        let outcomes = watcher.changed().await.unwrap();
+        assert!(matches!(&outcomes[..], [(_, UpdateOutcome::Ignored(_))]), "{outcomes:?}");
         assert_eq!(watcher.problems().count(), 1);
-        // Whoever comes now gets the last good revision from the history.
+
+        // A new watcher gets the last valid revision from the history.
         let late = Watcher::start(store.clone(), scopes).await.unwrap();
         assert_eq!((revisions(&late), late.problems().count()), (revisions(&watcher), 1));
+
         store.write(&rules, edit(json!({"threshold": 6})), &BTreeSet::new()).await.unwrap();
         assert_eq!(watcher.changed().await.unwrap(), [(rules, UpdateOutcome::Changed)]);
         assert_eq!((revisions(&watcher), watcher.problems().count()), (vec![("shared/rules".into(), 2)], 0));
@@ -42,30 +46,32 @@ fn changes_come_and_spoilt_documents_change_nothing() {
     });
 }
 
-/// Two documents written one after the other are never seen the other way round.
+/// Writes to two documents are never observed out of order.
 #[test]
-fn what_is_shown_was_there_at_one_moment() {
+fn watcher_shows_consistent_snapshots() {
     let keeper = server(None, None);
     let address = keeper.client_address().unwrap();
     let writer = std::thread::spawn(move || {
         let store = store(address);
         for n in 1..=60 {
-            // In the order of names the watcher reads `a` first.
+            // The watcher reads in name order, which is the opposite of this write order.
             for name in ["shared/b", "shared/a"] {
                 block_on(store.write(&scope(name), edit(json!({"n": n})), &BTreeSet::new())).unwrap();
             }
         }
     });
+
     let store = store(address);
     block_on(async {
         let scopes = BTreeSet::from([scope("shared/a"), scope("shared/b")]);
         let mut watcher = Watcher::start(store, scopes.clone()).await.unwrap();
         loop {
             let seen = revisions(&watcher);
-            let of = |name: &str| {
+            let revision_of = |name: &str| {
                 seen.iter().find(|(scope, _)| scope == name).map_or(0, |(_, revision)| *revision)
             };
-            let (a, b) = (of("shared/a"), of("shared/b"));
+            let a = revision_of("shared/a");
+            let b = revision_of("shared/b");
             assert!(b == a || b == a + 1, "a at {a}, b at {b}");
             if a == 60 {
                 break;
@@ -77,7 +83,7 @@ fn what_is_shown_was_there_at_one_moment() {
 }
 
 #[test]
-fn a_change_during_a_restart_of_the_server_is_seen_after_it() {
+fn watcher_sees_change_made_during_server_restart() {
     let directory = tempfile::tempdir().unwrap();
     let keeper = server(None, Some(directory.path()));
     let at = keeper.client_address().unwrap();
@@ -85,6 +91,7 @@ fn a_change_during_a_restart_of_the_server_is_seen_after_it() {
     let follower = store(at);
     block_on(follower.write(&rules, edit(json!({"n": 1})), &BTreeSet::new())).unwrap();
     let mut watcher = block_on(Watcher::start(follower, BTreeSet::from([rules.clone()]))).unwrap();
+
     keeper.stop().unwrap();
     let _keeper = server(Some(at), Some(directory.path()));
     let writer = store(at);

@@ -10,16 +10,16 @@ impl Core {
         &mut self,
         session_id: i64,
         cxid: i32,
-        asked_by: Option<(ConnectionId, i64)>,
+        requested_by: Option<(ConnectionId, i64)>,
     ) {
         self.sessions.set_closing(session_id);
         let header = self.prep.next_header(session_id, cxid, self.now.wall_ms);
         let txn = self.prep.close_session(&self.tree, &header, session_id);
-        match asked_by {
+        match requested_by {
             Some((id, received_ms)) => {
                 self.propose_for(header, txn, id, op::CLOSE_SESSION, cxid, received_ms)
             }
-            None => self.log(header, txn, false),
+            None => self.propose(header, txn, false),
         }
     }
 
@@ -35,11 +35,11 @@ impl Core {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.queue.push_back(QueuedRequest::Write { xid, op, received_ms });
         }
-        self.log(header, txn, true);
+        self.propose(header, txn, true);
     }
 
-    /// Proposes a transaction. `asked`: by a client.
-    pub(super) fn log(&mut self, header: TxnHeader, txn: Txn, asked: bool) {
+    /// Proposes a transaction: queues it for the log, and holds it until it is committed.
+    pub(super) fn propose(&mut self, header: TxnHeader, txn: Txn, from_client: bool) {
         let digest = self.prep.digest();
         let logged = LoggedTxn { header, txn, digest };
         logged.write(&mut self.proposals.bytes);
@@ -48,26 +48,36 @@ impl Core {
         self.proposals.ends.push((header.zxid, end));
         self.count_proposed(bytes);
         self.counters.figures.proposed(bytes);
+
         let digest = digest.map(|digest| digest.tree_digest);
-        let mut audited = self.auditing.take();
-        if self.options.audit && !asked {
-            audited = AuditRecord::of_server(&logged.txn).map(Box::new);
+        let mut audit_record = self.pending_audit_record.take();
+        if self.options.audit && !from_client {
+            audit_record = AuditRecord::of_server(&logged.txn).map(Box::new);
         }
-        self.proposed.push_back(ProposedTxn { header, txn: logged.txn, asked, bytes, digest, audited });
+        self.proposed.push_back(ProposedTxn {
+            header,
+            txn: logged.txn,
+            from_client,
+            bytes,
+            digest,
+            audit_record,
+        });
     }
 
     pub(super) fn apply(&mut self, proposed: ProposedTxn) {
-        let ProposedTxn { header, txn, asked, bytes, digest, audited } = proposed;
+        let ProposedTxn { header, txn, from_client, bytes, digest, audit_record } = proposed;
         debug_assert!(header.zxid > self.tree.last_zxid(), "0x{:x} is applied late", header.zxid);
         let owner = self.sessions.get(header.client_id).and_then(|session| session.owner);
-        let connection = owner.filter(|_| asked);
+        let connection = if from_client { owner } else { None };
+
         self.count_applied(bytes);
         self.counters.transactions += 1;
         // The clock may have been set back.
         if let Ok(latency_ms) = u64::try_from(self.now.wall_ms - header.time_ms) {
-            let of_member = self.standing.is_some().then_some(self.part);
-            self.counters.figures.applied(latency_ms, of_member);
+            let member_role = self.member_status.is_some().then_some(self.write_role);
+            self.counters.figures.applied(latency_ms, member_role);
         }
+
         match txn {
             Txn::CreateSession { timeout_ms } => {
                 self.durable_sessions.insert(header.client_id, timeout_ms);
@@ -77,34 +87,42 @@ impl Core {
             }
             _ => {}
         }
-        let closes = matches!(txn, Txn::CloseSession { .. });
-        let ephemerals: Vec<Entry> = match closes && self.options.audit {
-            true => self.tree.ephemerals_of(header.client_id).into_iter().map(Entry::of_ephemeral).collect(),
-            false => Vec::new(),
+
+        let closes_session = matches!(txn, Txn::CloseSession { .. });
+        let ephemerals: Vec<Entry> = if closes_session && self.options.audit {
+            self.tree.ephemerals_of(header.client_id).into_iter().map(Entry::of_ephemeral).collect()
+        } else {
+            Vec::new()
         };
-        let (watches, connections, access, events) =
-            (&mut self.watches, &mut self.connections, &self.access, &mut self.events);
-        let (dirty, counters) = (&mut self.dirty, &mut self.counters);
-        let (limit_bytes, mut slow) = (self.options.limits.unread_notification_bytes, Vec::new());
+
+        let watches = &mut self.watches;
+        let connections = &mut self.connections;
+        let access = &self.access;
+        let events = &mut self.events;
+        let dirty = &mut self.dirty;
+        let counters = &mut self.counters;
+        let limit_bytes = self.options.limits.unread_notification_bytes;
+        let mut slow_clients = Vec::new();
         let applied = self.tree.apply(&header, txn, |change| {
             if change.event != EventType::NodeChildrenChanged {
                 counters.figures.written(change.path, change.data_bytes);
             }
-            let told = watches.trigger(change.event, change.path);
-            if told.is_empty() {
+            let watchers = watches.trigger(change.event, change.path);
+            if watchers.is_empty() {
                 return;
             }
-            counters.figures.triggered(change.event, told.len());
+
+            counters.figures.triggered(change.event, watchers.len());
             events.clear();
             write_event(events, change.event, change.path, header.zxid);
-            for id in told {
+            for id in watchers {
                 let Some(connection) = connections.get_mut(&id) else { continue };
-                // Who may not read a znode is not told of it either (CVE-2024-23944).
+                // A client without read permission on a znode gets no notification for it (CVE-2024-23944).
                 if access.check(change.acls, crate::acl::perms::READ, &connection.ids).is_err() {
                     continue;
                 }
                 if connection.notify(events, limit_bytes) {
-                    slow.push(id);
+                    slow_clients.push(id);
                 }
                 counters.traffic.sent += 1;
                 counters.watches_fired += 1;
@@ -114,7 +132,10 @@ impl Core {
                 }
             }
         });
-        slow.into_iter().for_each(|id| self.drop_slow(id));
+        for id in slow_clients {
+            self.close_slow_client(id);
+        }
+
         if digest.is_some() {
             self.digests.note(header.zxid, || self.tree.digest());
         }
@@ -126,44 +147,54 @@ impl Core {
                  please report this bug"
             );
         }
-        if let Some(audited) = audited {
-            audited.write(header.client_id, connection.and_then(|id| self.connections.get(&id)), &applied);
+
+        if let Some(audit_record) = audit_record {
+            audit_record.write(
+                header.client_id,
+                connection.and_then(|id| self.connections.get(&id)),
+                &applied,
+            );
         }
         for entry in ephemerals {
             let connection = connection.and_then(|id| self.connections.get(&id));
             entry.write(header.client_id, connection, None, applied.err);
         }
+
         if let Some(id) = connection {
-            self.answer_write(id, header.cxid, &applied);
+            self.respond_to_write(id, header.cxid, &applied);
         }
-        if closes {
+
+        if closes_session {
             debug_assert_eq!(
                 self.tree.ephemerals_of(header.client_id),
                 [""; 0],
                 "ephemerals outlive their session"
             );
             self.sessions.remove(header.client_id);
-            owner.into_iter().for_each(|id| self.close(id));
+            if let Some(id) = owner {
+                self.close(id);
+            }
         }
     }
 
-    /// Answers the write whose transaction was applied, and the reads that waited for it.
-    pub(super) fn answer_write(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
+    /// Responds to the write whose transaction was applied, and to the reads queued after it.
+    pub(super) fn respond_to_write(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if connection.phase == Phase::Closing {
             return;
         }
         match connection.queue.front() {
             Some(QueuedRequest::Write { xid, .. }) if *xid == cxid => {}
-            _ => return self.answer_write_later(id, cxid, applied),
+            _ => return self.queue_write_response(id, cxid, applied),
         }
+
         if let Some(QueuedRequest::Write { xid, op, received_ms }) = connection.queue.pop_front() {
-            self.answer_applied(id, xid, op, applied, received_ms);
+            self.respond_with_result(id, xid, op, applied, received_ms);
         }
         self.resume(id);
     }
 
-    pub(super) fn answer_applied(
+    pub(super) fn respond_with_result(
         &mut self,
         id: ConnectionId,
         xid: i32,
@@ -172,13 +203,14 @@ impl Core {
         received_ms: i64,
     ) {
         if applied.err == Code::SessionMoved as i32 {
-            // Another server's clients speak for the session now.
+            // The session has moved to another server.
             return self.close(id);
         }
         if op == op::CREATE_SESSION {
-            self.count_answer(id, xid, op, received_ms);
-            return self.answer_connect(id, true);
+            self.count_response(id, xid, op, received_ms);
+            return self.respond_to_connect(id, true);
         }
+
         let mut body = std::mem::take(&mut self.body);
         body.clear();
         let multi = op == op::MULTI && applied.op == op::MULTI;
@@ -189,16 +221,16 @@ impl Core {
             write_result(applied, op, &mut body);
         }
         let err = if multi { 0 } else { applied.err };
-        self.answer(id, xid, op, err, &body, received_ms);
+        self.respond(id, xid, op, err, &body, received_ms);
         self.body = body;
     }
 
-    /// Answers a read that had to wait.
-    pub(super) fn answer_queued(&mut self, id: ConnectionId, frame: &[u8], received_ms: i64) {
+    /// Serves a read that was queued.
+    pub(super) fn serve_queued_read(&mut self, id: ConnectionId, frame: &[u8], received_ms: i64) {
         let mut reader = Reader::new(frame);
         if let Ok(header) = RequestHeader::read(&mut reader) {
             let request = read_request(header, &mut reader);
-            self.answer_read(id, header, request, received_ms);
+            self.serve_read(id, header, request, received_ms);
         }
     }
 
@@ -206,27 +238,28 @@ impl Core {
         let options = &self.options;
         let interval_ms = options.container_check_interval_ms.max(1);
         self.next_container_check_ms = self.now.monotonic_ms + interval_ms;
-        let at_most = (options.container_max_per_minute as i64).saturating_mul(interval_ms) / 60_000;
+        let max_removals = (options.container_max_per_minute as i64).saturating_mul(interval_ms) / 60_000;
         let paths: Vec<String> = self
             .tree
             .removable(self.now.wall_ms, options.container_max_never_used_ms)
             .into_iter()
-            .take(at_most.max(1) as usize)
+            .take(max_removals.max(1) as usize)
             .map(str::to_owned)
             .collect();
+
         let server = [Id::new("super", "")];
         for path in paths {
             let header = self.prep.next_header(0, 0, self.now.wall_ms);
             let request = Request::DeleteContainer { path: path.into() };
-            let who = Requester { session_id: 0, ids: &server };
-            let txn = self.prep.prepare(&self.tree, &self.access, who, &header, &request);
-            // A container that got a child meanwhile stays.
-            self.log(header, txn.unwrap_or_else(|code| Txn::Error(code as i32)), false);
+            let requester = Requester { session_id: 0, ids: &server };
+            let txn = self.prep.prepare(&self.tree, &self.access, requester, &header, &request);
+            // If the container has gained a child, this logs an error transaction instead.
+            self.propose(header, txn.unwrap_or_else(|code| Txn::Error(code as i32)), false);
         }
     }
 }
 
-/// The answer's body to a write of type `op`.
+/// Encodes the response body for a write of type `op`.
 pub(super) fn write_result(applied: &TxnResult, op: i32, body: &mut Vec<u8>) {
     let path = applied.path.as_deref().unwrap_or_default();
     let stat = applied.stat.unwrap_or_default();

@@ -14,7 +14,7 @@ use crate::txn::Txn;
 pub(super) enum AuditRecord {
     /// A write.
     One(Entry),
-    /// The parts of a multi; `None`: a part that changes nothing.
+    /// The operations of a multi, with `None` for those that change nothing.
     Multi(Vec<Option<Entry>>),
 }
 
@@ -48,12 +48,12 @@ impl Entry {
         })
     }
 
-    /// An ephemeral that goes with its session.
+    /// The entry for an ephemeral that is deleted with its session.
     pub(super) fn of_ephemeral(path: &str) -> Entry {
         Entry::new("ephemeralZNodeDeletionOnSessionCloseOrExpire", path)
     }
 
-    /// Writes the line. `znode`: as it came to be, where that is not as it was asked for.
+    /// Logs the entry. `znode` overrides the requested path, as for a sequential znode.
     pub(super) fn write(
         &self,
         session_id: i64,
@@ -81,7 +81,7 @@ impl Entry {
 }
 
 impl AuditRecord {
-    /// A request of a client's; `None` for what is not audited.
+    /// The record of a client request, or `None` if the request is not audited.
     pub(super) fn of(request: &Request) -> Option<AuditRecord> {
         match request {
             Request::Multi(parts) => Some(AuditRecord::Multi(parts.iter().map(Entry::of).collect())),
@@ -89,7 +89,7 @@ impl AuditRecord {
         }
     }
 
-    /// What the server does by itself.
+    /// The record of a transaction that the server initiated.
     pub(super) fn of_server(txn: &Txn) -> Option<AuditRecord> {
         match txn {
             Txn::Delete { path, .. } => Some(AuditRecord::One(Entry::new("delete", path))),
@@ -97,7 +97,7 @@ impl AuditRecord {
         }
     }
 
-    /// Writes the lines: of a multi one for each change, or one that it failed.
+    /// Logs the record. A successful multi gets one line per change, and a failed one a single line.
     pub(super) fn write(&self, session_id: i64, connection: Option<&Connection>, applied: &TxnResult) {
         match self {
             AuditRecord::One(entry) => {
@@ -121,7 +121,7 @@ impl AuditRecord {
     }
 }
 
-/// Why a multi failed: the error of the part that did, rather than that of the others, which are not done because of it.
+/// Returns the error of the operation that failed a multi, in preference to those of the skipped operations.
 fn failure_of(applied: &TxnResult) -> Option<i32> {
     if applied.op != op::MULTI {
         return Some(applied.err).filter(|err| *err != 0);
@@ -130,7 +130,7 @@ fn failure_of(applied: &TxnResult) -> Option<i32> {
     failures().find(|err| *err != Code::RuntimeInconsistency as i32).or_else(|| failures().next())
 }
 
-/// A mode's name as ZooKeeper's audit log has it.
+/// The name of a create mode in ZooKeeper's audit log.
 fn mode_name(mode: CreateMode) -> &'static str {
     match (mode.ephemeral, mode.sequential, mode.container, mode.ttl) {
         (true, false, ..) => "ephemeral",
@@ -143,7 +143,7 @@ fn mode_name(mode: CreateMode) -> &'static str {
     }
 }
 
-/// A list as ZooKeeper's audit log has it, but with commas between its entries.
+/// Formats an ACL like ZooKeeper's audit log, but with commas between the entries.
 fn acls_text(acls: &[Acl]) -> String {
     let letters = [
         (perms::CREATE, 'c'),
@@ -153,16 +153,16 @@ fn acls_text(acls: &[Acl]) -> String {
         (perms::ADMIN, 'a'),
     ];
     let text = |acl: &Acl| {
-        let given: String =
+        let granted: String =
             letters.iter().filter(|(bit, _)| acl.perms & bit != 0).map(|(_, letter)| letter).collect();
-        format!("{}:{}:{given}", acl.id.scheme, user_of(&acl.id))
+        format!("{}:{}:{granted}", acl.id.scheme, user_of(&acl.id))
     };
     acls.iter().map(text).collect::<Vec<_>>().join(",")
 }
 
-/// Writes a line about the server itself: that it started, or stops.
+/// Logs the start or stop of the server.
 pub(crate) fn server(operation: &'static str, result: &'static str) {
-    // Who runs it, as the system says; it need not.
+    // The operating system user, if the environment names one.
     let user = std::env::var("USER").unwrap_or_default();
     tracing::info!(target: "audit", user = %user, operation, result);
 }

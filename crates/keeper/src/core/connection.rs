@@ -12,27 +12,27 @@ use crate::sasl::SaslServer;
 /// A request that is waiting for its response. Requests are queued in arrival order.
 #[derive(Debug)]
 pub(super) enum QueuedRequest {
-    /// A write, which is answered when its transaction is applied: the session's next one with this number. A session that comes back waits
-    /// in the same way for the leader's word.
+    /// A write, which waits until the session's next transaction with this xid is applied. A reconnecting
+    /// session waits in the same way for the leader to revalidate it.
     Write { xid: i32, op: i32, received_ms: i64 },
-    /// A `sync`, which waits for all that the leader has committed before it.
+    /// A `sync`, which waits until all earlier commits of the leader are applied.
     Sync { frame: Box<[u8]>, received_ms: i64 },
-    /// A read that came behind a write of its own session, whole.
+    /// An encoded read that is queued after a write of its session.
     Read { frame: Box<[u8]>, received_ms: i64 },
-    /// The answer of a write that is done, behind reads that wait until the client takes their answers.
-    Answer { frames: Box<[u8]> },
-    /// A request that is refused in its turn.
-    Refused { xid: i32, op: i32, code: Code, received_ms: i64 },
+    /// A finished response that must wait for earlier ones, such as reads held back by a slow client.
+    Response { frames: Box<[u8]> },
+    /// A rejected request, whose error is sent in request order.
+    Rejected { xid: i32, op: i32, code: Code, received_ms: i64 },
 }
 
 /// The lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Nothing has come yet.
+    /// No packet has arrived yet.
     New,
-    /// It has a session, or one is being created for it.
+    /// The connection has a session, or one is being created.
     Open,
-    /// Nothing that it sends counts any more; it closes when what is in `out` has gone.
+    /// Further packets are ignored. The connection closes once its output is flushed.
     Closing,
 }
 
@@ -49,7 +49,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// A request was answered after this time.
+    /// Records the latency of a completed request.
     pub fn answered(&mut self, latency_ms: u64) {
         self.requests += 1;
         self.latency_total_ms += latency_ms;
@@ -57,7 +57,7 @@ impl Traffic {
         self.latency_max_ms = self.latency_max_ms.max(latency_ms);
     }
 
-    /// The mean latency as ZooKeeper tells it, to four places.
+    /// The mean latency, rounded to four decimal places as in ZooKeeper.
     pub fn latency_rounded_ms(&self) -> f64 {
         (self.latency_avg_ms() * 10_000.0).round() / 10_000.0
     }
@@ -75,23 +75,23 @@ pub struct Connection {
     pub peer: IpAddr,
     /// The client's port.
     pub peer_port: u16,
-    /// Whether it came over TLS.
+    /// Whether the connection uses TLS.
     pub secure: bool,
-    /// How far it is.
+    /// The connection's lifecycle phase.
     pub phase: Phase,
-    /// Its session, or 0.
+    /// The session id, or 0 if there is no session.
     pub session_id: i64,
-    /// Its session's timeout in ms.
+    /// The session timeout, in ms.
     pub timeout_ms: i32,
-    /// Whom it has proved to be; `ip:<address>` from the start.
+    /// The client's authenticated identities, which always include `ip:<address>`.
     pub ids: Vec<Id>,
     /// Bytes to be sent.
     pub out: Vec<u8>,
-    /// How many of them have been sent.
+    /// The number of bytes of `out` that have been sent.
     pub(super) sent: usize,
     /// Whether the client knows the read-only flag of the connect packets.
     pub(super) knows_read_only: bool,
-    /// How far its SASL exchange is, if it has begun one.
+    /// The state of the SASL exchange, if the client has started one.
     pub(super) sasl: Option<SaslServer>,
     pub(super) queue: VecDeque<QueuedRequest>,
     pub(super) queued_bytes: usize,
@@ -99,11 +99,11 @@ pub struct Connection {
     pub(super) notification_bytes: usize,
     /// Whether the connection is in the core's list of those with something to send.
     pub(super) dirty: bool,
-    /// What `cons` prints.
+    /// The statistics that the `cons` command prints.
     pub traffic: Traffic,
-    /// When it was opened, ms since 1970.
+    /// When the connection was opened, in ms since the Unix epoch.
     pub established_ms: i64,
-    /// The last request's type, id, zxid and the time of its answer.
+    /// The opcode of the last request. The following fields hold its cxid, zxid, response time and latency.
     pub last_op: i32,
     #[allow(missing_docs)]
     pub last_cxid: i32,
@@ -116,7 +116,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Where the client is.
+    /// The client's socket address.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.peer, self.peer_port)
     }
@@ -148,12 +148,12 @@ impl Connection {
         }
     }
 
-    /// Bytes that the client has not taken.
+    /// The number of output bytes that have not been sent yet.
     pub fn unsent_bytes(&self) -> usize {
         self.out.len().saturating_sub(self.sent)
     }
 
-    /// Number of requests that wait for their answer.
+    /// The number of requests that await a response.
     pub fn outstanding(&self) -> usize {
         self.queue.len()
     }

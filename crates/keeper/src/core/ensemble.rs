@@ -19,49 +19,49 @@ use crate::txns::Txns;
 /// How this server handles writes: it proposes them, forwards them to the leader, or has no leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteRole {
-    /// It makes a transaction of it: it stands alone, or leads.
+    /// The server is standalone or the leader, and turns writes into transactions.
     Makes,
-    /// It passes it on to the leader.
+    /// The server is a learner, and forwards writes to the leader.
     Learns,
-    /// It has no leader, and serves nobody, or only who wants no more than to read.
+    /// The server has no leader, and serves at most read-only clients.
     Waits,
 }
 
 /// The status that an ensemble member reports. It is at most half a tick old.
 #[derive(Debug, Clone)]
 pub struct MemberStatus {
-    /// The server's number.
+    /// The server's id.
     pub id: ServerId,
-    /// What it does.
+    /// The server's state in the election protocol.
     pub state: State,
-    /// Who leads, while this server serves clients.
+    /// The leader, while this server serves clients.
     pub leader: Option<ServerId>,
-    /// From whom it learns, while it serves clients and does not lead: an observer may learn from a follower.
+    /// The server from which a serving learner replicates. For an observer, this can be a follower.
     pub source: Option<ServerId>,
-    /// Since when it serves clients, by the monotonic clock.
+    /// When the server started serving clients, on the monotonic clock.
     pub since_ms: i64,
-    /// Those who learn from it.
+    /// The learners that replicate from this server.
     pub learners: Vec<Learner>,
-    /// How many `sync` requests of learners wait, if it leads.
+    /// On a leader, the number of pending `sync` requests from learners.
     pub pending_syncs: usize,
-    /// The ensemble.
+    /// The current membership.
     pub members: Members,
-    /// Whether other members are proposed.
+    /// Whether a reconfiguration is in progress.
     pub changes: bool,
-    /// How patient its members are with each other.
+    /// The ensemble's timeouts and options.
     pub settings: Settings,
 }
 
 /// A follower or observer that replicates from this server.
 #[derive(Debug, Clone)]
 pub struct Learner {
-    /// Who it is.
+    /// The learner's server id.
     pub id: ServerId,
-    /// Whether it has no vote.
+    /// Whether the learner is an observer, which does not vote.
     pub observer: bool,
-    /// Whether it has all that it had lacked.
+    /// Whether the learner has finished synchronization.
     pub synchronized: bool,
-    /// What goes over its connection.
+    /// The traffic counters of the learner's connection.
     pub traffic: Arc<LinkTraffic>,
 }
 
@@ -69,30 +69,31 @@ pub struct Learner {
 #[derive(Debug, Default)]
 #[allow(missing_docs)]
 pub struct LinkTraffic {
-    /// The other end.
+    /// The remote address.
     pub peer: Option<SocketAddr>,
-    /// Since 1970.
+    /// When the connection was established, in ms since the Unix epoch.
     pub established_ms: i64,
-    /// What waits to be sent. Of bytes, those of transactions.
+    /// The number of items in the send queue.
     pub waiting: AtomicUsize,
+    /// The size of the transactions in the send queue.
     pub waiting_bytes: AtomicUsize,
-    /// How long something waited lately, in ms.
+    /// The most recent queueing delay, in ms.
     pub waited_ms: AtomicU64,
     pub sent: AtomicU64,
     pub received: AtomicU64,
-    /// Writes that the other server has passed on.
+    /// The number of writes that the other server has forwarded.
     pub requests: AtomicU64,
     /// The last transaction that was sent, or -1.
     pub last_zxid: AtomicI64,
 }
 
 impl LinkTraffic {
-    /// Of a connection that begins.
+    /// Creates the counters for a new connection.
     pub fn new(peer: Option<SocketAddr>, established_ms: i64) -> Self {
         LinkTraffic { peer, established_ms, last_zxid: AtomicI64::new(-1), ..LinkTraffic::default() }
     }
 
-    /// As if nothing had gone over it yet.
+    /// Resets the packet and request counters, and the last zxid.
     pub fn reset(&self) {
         for count in [&self.sent, &self.received, &self.requests] {
             count.store(0, Ordering::Relaxed);
@@ -105,75 +106,79 @@ impl LinkTraffic {
 #[derive(Debug, Default)]
 pub(super) struct LeaderForwarding {
     packets: Vec<Packet>,
-    /// Connections whose `sync` the leader will answer, in this order. Observers stand there as their speakers.
+    /// The connections with a pending `sync`, in the order of the leader's responses. An observer is listed
+    /// under its [`learner_connection_id`].
     syncs: VecDeque<ConnectionId>,
-    /// Sessions of which observers want to know whether they are there, in the order of the leader's answers.
+    /// The sessions being revalidated for observers, in the order of the leader's responses.
     revalidations: VecDeque<(i64, LinkId)>,
-    /// Sessions of which observers have heard, with their timeouts in ms.
+    /// The sessions that observers have reported as active, with their timeouts in ms.
     touched: BTreeMap<i64, i32>,
-    /// What the audit log will say of writes on their way, by session and number.
-    audited: HashMap<(i64, i32), Box<AuditRecord>>,
+    /// The audit records of forwarded writes, by session id and cxid.
+    audit_records: HashMap<(i64, i32), Box<AuditRecord>>,
 }
 
 const LEARNER_CONNECTION_BIT: ConnectionId = 1 << 63;
 
-/// Under this id a learner speaks for the sessions of its clients.
-fn speaker(link: LinkId) -> ConnectionId {
+/// The pseudo connection id under which a learner owns the sessions of its clients.
+fn learner_connection_id(link: LinkId) -> ConnectionId {
     link | LEARNER_CONNECTION_BIT
 }
 
 impl Core {
-    /// What this server does with a write.
+    /// How this server handles writes.
     pub fn part(&self) -> WriteRole {
-        self.part
+        self.write_role
     }
 
-    /// The server has no leader. All connections close; what is proposed is still applied ([`Core::committed`]), but for what the log was not
-    /// given yet.
+    /// Enters the leaderless role, and closes all connections. Proposals that were handed to the log can
+    /// still be applied ([`Core::committed`]); the others are discarded.
     pub fn look(&mut self) {
         let unlogged = std::mem::take(&mut self.proposals).ends.len();
         for proposed in self.proposed.drain(self.proposed.len() - unlogged..).collect::<Vec<_>>() {
             self.count_applied(proposed.bytes);
         }
-        self.part = WriteRole::Waits;
-        self.await_readers();
+
+        self.write_role = WriteRole::Waits;
+        self.schedule_read_only_mode();
         self.to_leader = LeaderForwarding::default();
         self.close_all();
         self.sessions.clear();
     }
 
-    /// The server leads, and makes the transactions of this epoch. All sessions have a whole timeout to come back.
+    /// Enters the leader role for `epoch`. Every session gets a full timeout to reconnect.
     pub fn lead(&mut self, epoch: i64) {
         self.close_all();
-        self.part = WriteRole::Makes;
-        self.renew_prep();
+        self.write_role = WriteRole::Makes;
+        self.reset_prep();
         self.prep.skip_to(zxid::first_of(epoch));
+
         self.sessions.clear();
         for (id, timeout_ms) in &self.durable_sessions {
             self.sessions.track(*id, *timeout_ms, self.now.monotonic_ms);
         }
     }
 
-    /// The server has a leader.
+    /// Enters the learner role, and closes all connections.
     pub fn follow(&mut self) {
         self.close_all();
-        self.part = WriteRole::Learns;
+        self.write_role = WriteRole::Learns;
         self.sessions.clear();
     }
 
-    /// How this server stands in its ensemble; `None`: it belongs to none.
+    /// This server's status in its ensemble, or `None` if it is standalone.
     pub fn standing(&self) -> Option<&MemberStatus> {
-        self.standing.as_ref()
+        self.member_status.as_ref()
     }
 
-    /// Whether clients are served: always by a server that stands alone, and by a member that has a leader or is one, or takes readers.
+    /// Whether the server serves clients: it is standalone, has or is a leader, or is in read-only mode.
     pub fn is_serving(&self) -> bool {
-        self.standing.as_ref().is_none_or(|standing| standing.leader.is_some()) || self.serves_readers()
+        self.member_status.as_ref().is_none_or(|member_status| member_status.leader.is_some())
+            || self.serves_readers()
     }
 
     /// For how long this member has been serving clients as leader or learner, in ms.
     pub fn serving_ms(&self) -> i64 {
-        self.standing.as_ref().map_or(0, |standing| self.now.monotonic_ms - standing.since_ms)
+        self.member_status.as_ref().map_or(0, |member_status| self.now.monotonic_ms - member_status.since_ms)
     }
 
     /// All sessions of the ensemble with their timeouts in ms, as of the applied transactions.
@@ -181,15 +186,15 @@ impl Core {
         &self.durable_sessions
     }
 
-    /// The server stands otherwise in its ensemble.
+    /// Updates this server's status in its ensemble.
     pub fn set_standing(&mut self, standing: MemberStatus) {
-        self.standing = Some(standing);
+        self.member_status = Some(standing);
     }
 
-    /// Who belongs to the ensemble, as clients read it in `/zookeeper/config`.
+    /// Publishes the membership in `/zookeeper/config`.
     pub fn set_members(&mut self, members: &Members) {
         let text = members.to_string();
-        // The transaction that made them so has told it already, and when.
+        // A reconfig transaction has already written the znode, and its timestamp must be preserved.
         if self.tree.get(reconfig::CONFIG).and_then(|node| node.data()) != Some(text.as_bytes()) {
             self.tree.set_config(&text, members.version, self.now.wall_ms);
         }
@@ -197,45 +202,58 @@ impl Core {
 
     fn close_all(&mut self) {
         let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.close(id));
+        for id in ids {
+            self.close(id);
+        }
     }
 
-    /// What a learner has to say to its leader, in order.
+    /// Takes the packets that this learner must send to its leader, in order.
     pub fn take_packets(&mut self) -> Vec<Packet> {
         std::mem::take(&mut self.to_leader.packets)
     }
 
-    /// Sessions that this server's clients have spoken for since the last call, with their timeouts in ms.
+    /// Takes the sessions that were active since the last call, with their timeouts in ms.
     pub fn take_touched(&mut self) -> Vec<(i64, i32)> {
-        let mut heard = self.sessions.take_heard();
-        heard.extend(std::mem::take(&mut self.to_leader.touched));
-        heard
+        let mut touched = self.sessions.take_heard();
+        touched.extend(std::mem::take(&mut self.to_leader.touched));
+        touched
     }
 
-    /// The leader's transactions have come. They are applied when they are committed.
+    /// Queues transactions from the leader, to be applied when they are committed.
     ///
     /// # Errors
-    /// One of them is of no kind that is known here. None of them is taken then.
+    /// If a transaction cannot be decoded. None of them is queued in that case.
     pub fn learn(&mut self, txns: &Txns) -> Result<(), JuteError> {
-        let read = |(_, bytes): (i64, &[u8])| LoggedTxn::read(bytes).map(|logged| (logged, bytes.len()));
-        for (LoggedTxn { header, txn, digest }, bytes) in
-            txns.iter().map(read).collect::<Result<Vec<_>, _>>()?
-        {
+        let decoded = txns
+            .iter()
+            .map(|(_, bytes)| LoggedTxn::read(bytes).map(|logged| (logged, bytes.len())))
+            .collect::<Result<Vec<_>, _>>()?;
+
+        for (LoggedTxn { header, txn, digest }, bytes) in decoded {
             self.count_proposed(bytes);
-            // Before a learner serves, it may have a snapshot with parts of these transactions: Apache's leaders go on while they send one.
-            let comparable = self.options.prep.digest && self.part == WriteRole::Learns;
+            // Digests are comparable only once the learner serves. Apache's leaders send fuzzy snapshots,
+            // which may already contain parts of these transactions.
+            let comparable = self.options.prep.digest && self.write_role == WriteRole::Learns;
             let digest = digest.filter(|digest| comparable && digest.version == crate::digest::VERSION);
             let digest = digest.map(|digest| digest.tree_digest);
-            let audited = match self.options.audit {
-                true => self.to_leader.audited.remove(&(header.client_id, header.cxid)),
-                false => None,
+            let audit_record = if self.options.audit {
+                self.to_leader.audit_records.remove(&(header.client_id, header.cxid))
+            } else {
+                None
             };
-            self.proposed.push_back(ProposedTxn { header, txn, asked: true, bytes, digest, audited });
+            self.proposed.push_back(ProposedTxn {
+                header,
+                txn,
+                from_client: true,
+                bytes,
+                digest,
+                audit_record,
+            });
         }
         Ok(())
     }
 
-    /// Passes a write on to the leader. `frame`: the request with its header.
+    /// Forwards a write or `sync` to the leader. `frame` is the request with its header.
     pub(super) fn forward(
         &mut self,
         id: ConnectionId,
@@ -254,6 +272,7 @@ impl Core {
             }
             _ => connection.queue.push_back(QueuedRequest::Write { xid, op, received_ms }),
         }
+
         let request = frame.get(RequestHeader::BYTES..).unwrap_or_default().into();
         let ids = connection.ids.clone();
         self.to_leader.packets.push(Packet::Request(ForwardedRequest {
@@ -265,15 +284,23 @@ impl Core {
         }));
     }
 
-    /// Notes what the audit log is to say of a write that was passed on.
+    /// Saves the audit record of a forwarded write until its transaction arrives.
     pub(super) fn audit_forwarded(&mut self, session_id: i64, cxid: i32, request: &Request) {
-        if let Some(audited) = AuditRecord::of(request).filter(|_| self.options.audit) {
-            self.to_leader.audited.insert((session_id, cxid), Box::new(audited));
+        if let Some(audit_record) = AuditRecord::of(request)
+            && self.options.audit
+        {
+            self.to_leader.audit_records.insert((session_id, cxid), Box::new(audit_record));
         }
     }
 
-    /// Asks the leader for a new session, or whether one is there that has come to this server.
-    pub(super) fn ask_for_session(&mut self, id: ConnectionId, session_id: i64, timeout_ms: i32, new: bool) {
+    /// Asks the leader to create a session, or to revalidate one that has reconnected to this server.
+    pub(super) fn create_or_revalidate_session(
+        &mut self,
+        id: ConnectionId,
+        session_id: i64,
+        timeout_ms: i32,
+        is_new: bool,
+    ) {
         let received_ms = self.now.monotonic_ms;
         self.sessions.track(session_id, timeout_ms, received_ms);
         if let Some(old) = self.sessions.attach(session_id, Some(id), timeout_ms).filter(|old| *old != id) {
@@ -281,18 +308,21 @@ impl Core {
             self.sessions.track(session_id, timeout_ms, received_ms);
             self.sessions.attach(session_id, Some(id), timeout_ms);
         }
+
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.queue.push_back(QueuedRequest::Write { xid: 0, op: op::CREATE_SESSION, received_ms });
         }
-        match new {
-            true => self.request_session(session_id, timeout_ms),
-            false => self.to_leader.packets.push(Packet::Revalidate { session_id, timeout_ms }),
+        if is_new {
+            self.request_session(session_id, timeout_ms)
+        } else {
+            self.to_leader.packets.push(Packet::Revalidate { session_id, timeout_ms })
         }
     }
 
-    /// Has the leader make a session known to all.
+    /// Asks the leader to create a global session.
     pub(super) fn request_session(&mut self, session_id: i64, timeout_ms: i32) {
-        let (op, request) = (op::CREATE_SESSION, timeout_ms.to_be_bytes().into());
+        let op = op::CREATE_SESSION;
+        let request = timeout_ms.to_be_bytes().into();
         self.to_leader.packets.push(Packet::Request(ForwardedRequest {
             session_id,
             cxid: 0,
@@ -302,52 +332,59 @@ impl Core {
         }));
     }
 
-    /// The leader has answered whether a session is there. The link of the observer that is to hear it, if one has asked.
+    /// Handles the leader's response to a session revalidation. If an observer requested it, returns the link
+    /// to which the response must be relayed.
     pub fn revalidated(&mut self, session_id: i64, valid: bool) -> Option<LinkId> {
         let revalidations = &mut self.to_leader.revalidations;
-        if revalidations.front().is_some_and(|(of, _)| *of == session_id)
+        if revalidations.front().is_some_and(|(pending_session, _)| *pending_session == session_id)
             && let Some((_, link)) = revalidations.pop_front()
         {
-            // The client may have been this server's own.
+            // The session may have moved from this server to the observer.
             let owner = self.sessions.get(session_id).and_then(|session| session.owner);
-            if let Some(old) = owner.filter(|_| valid) {
+            if valid && let Some(old) = owner {
                 self.close(old);
             }
             return Some(link);
         }
+
         let id = self.sessions.get(session_id)?.owner?;
         let connection = self.connections.get_mut(&id)?;
         if matches!(connection.queue.front(), Some(QueuedRequest::Write { op: op::CREATE_SESSION, .. })) {
             connection.queue.pop_front();
-            self.answer_connect(id, valid);
+            self.respond_to_connect(id, valid);
             self.resume(id);
         }
         None
     }
 
-    /// All that the leader had committed before the oldest `sync` is applied here. The link of the observer whose it was, if it was one's.
+    /// Completes the oldest pending `sync`, now that all earlier commits are applied. If an observer
+    /// requested it, returns the link to which the response must be relayed.
     pub fn synced(&mut self) -> Option<LinkId> {
         let id = self.to_leader.syncs.pop_front()?;
         if id & LEARNER_CONNECTION_BIT != 0 {
             return Some(id & !LEARNER_CONNECTION_BIT);
         }
+
         let connection = self.connections.get_mut(&id)?;
         if let Some(queued) =
             connection.queue.iter_mut().find(|queued| matches!(queued, QueuedRequest::Sync { .. }))
             && let QueuedRequest::Sync { frame, received_ms } = queued
         {
-            let (frame, received_ms) = (std::mem::take(frame), *received_ms);
+            let frame = std::mem::take(frame);
+            let received_ms = *received_ms;
             *queued = QueuedRequest::Read { frame, received_ms };
             self.resume(id);
         }
         None
     }
 
-    /// A learner's client has a request. It is answered by its transaction. One of an observer that learns from this learner goes on to the leader.
+    /// Handles a request that a learner has forwarded. A leader proposes a transaction, which also serves as
+    /// the response. A follower relays its observer's request to the leader.
     pub fn requested(&mut self, link: LinkId, forwarded: &ForwardedRequest) {
         let ForwardedRequest { session_id, cxid, op, request, ids } = forwarded;
-        let (session_id, learner) = (*session_id, speaker(link));
-        match self.part {
+        let session_id = *session_id;
+        let learner = learner_connection_id(link);
+        match self.write_role {
             WriteRole::Makes => {}
             WriteRole::Learns => {
                 if *op == op::SYNC {
@@ -357,6 +394,7 @@ impl Core {
             }
             WriteRole::Waits => return,
         }
+
         let mut reader = Reader::new(request);
         match *op {
             op::CREATE_SESSION => {
@@ -364,49 +402,56 @@ impl Core {
                 self.sessions.track(session_id, timeout_ms, self.now.monotonic_ms);
                 self.sessions.attach(session_id, Some(learner), timeout_ms);
                 let header = self.prep.next_header(session_id, *cxid, self.now.wall_ms);
-                return self.log(header, Txn::CreateSession { timeout_ms }, true);
+                return self.propose(header, Txn::CreateSession { timeout_ms }, true);
             }
             op::CLOSE_SESSION => return self.propose_close(session_id, *cxid, None),
             _ => {}
         }
+
         self.sessions.touch(session_id, self.now.monotonic_ms);
         let header = self.prep.next_header(session_id, *cxid, self.now.wall_ms);
         let txn = match Request::read(*op, &mut reader) {
             Ok(Some(request)) if is_write(&request) => {
-                let who = Requester { session_id, ids };
-                let known = match self.is_learners_own(session_id, &request) {
-                    true => Ok(()),
-                    false => self.sessions.check(session_id, learner),
+                let requester = Requester { session_id, ids };
+                let session_check = if self.is_local_to_learner(session_id, &request) {
+                    Ok(())
+                } else {
+                    self.sessions.check(session_id, learner)
                 };
-                let members = self.members_asked_for(&request, header.zxid);
-                known.and_then(|()| match members {
-                    None => self.prep.prepare(&self.tree, &self.access, who, &header, &request),
-                    Some(members) => self.prep.reconfig(&self.tree, &self.access, who, &header, &members?),
+                let members = self.requested_membership(&request, header.zxid);
+                session_check.and_then(|()| match members {
+                    None => self.prep.prepare(&self.tree, &self.access, requester, &header, &request),
+                    Some(members) => {
+                        self.prep.reconfig(&self.tree, &self.access, requester, &header, &members?)
+                    }
                 })
             }
             _ => Err(Code::MarshallingError),
         };
-        self.log(header, txn.unwrap_or_else(|code| Txn::Error(code as i32)), true);
+        self.propose(header, txn.unwrap_or_else(|code| Txn::Error(code as i32)), true);
     }
 
-    /// Whether a session is there that has come to a learner, which speaks for it from now on. `None`: the leader is asked, and
-    /// [`Core::revalidated`] will tell.
+    /// Checks a session that has reconnected to a learner, and makes the learner its owner if it is valid. A
+    /// follower asks the leader and returns `None`; the result then arrives through [`Core::revalidated`].
     pub fn revalidate(&mut self, link: LinkId, session_id: i64, timeout_ms: i32) -> Option<bool> {
-        if self.part == WriteRole::Learns {
+        if self.write_role == WriteRole::Learns {
             self.to_leader.revalidations.push_back((session_id, link));
             self.to_leader.packets.push(Packet::Revalidate { session_id, timeout_ms });
             return None;
         }
+
         let valid = !self.is_local(session_id) && self.sessions.touch(session_id, self.now.monotonic_ms);
-        if valid && let Some(old) = self.sessions.attach(session_id, Some(speaker(link)), timeout_ms) {
+        if valid
+            && let Some(old) = self.sessions.attach(session_id, Some(learner_connection_id(link)), timeout_ms)
+        {
             self.close(old);
         }
         Some(valid)
     }
 
-    /// Learners have heard of these sessions.
+    /// Keeps alive the sessions that a learner has reported as active.
     pub fn touch_all(&mut self, sessions: &[(i64, i32)]) {
-        if self.part == WriteRole::Learns {
+        if self.write_role == WriteRole::Learns {
             return self.to_leader.touched.extend(sessions.iter().copied());
         }
         for (session_id, _) in sessions {

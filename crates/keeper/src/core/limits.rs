@@ -14,17 +14,21 @@ use crate::watch::ConnectionId;
 /// The server's memory limits.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Bytes of all transactions that are proposed and not applied: at more, a client with an unanswered request is not read from.
+    /// The limit on the total size of unapplied proposals. At the limit, clients with a pending request are
+    /// backpressured.
     pub outstanding_bytes: usize,
-    /// The longest answer. A longer one is an error (`BadArguments`).
+    /// The maximum size of a response. A larger one is replaced by `BadArguments`.
     pub answer_bytes: usize,
-    /// Notifications to a client that does not read: at more, it is closed. It will ask what it has missed when it comes back.
+    /// The limit on a client's unread notifications. Above it, the connection is closed, and the client
+    /// catches up when it reconnects.
     pub unread_notification_bytes: usize,
-    /// Paths that one connection watches, with what a watch costs besides. One more is an error (`ThrottledOp`).
+    /// The memory limit for one connection's watches, including overhead. Further watches fail with
+    /// `ThrottledOp`.
     pub watch_bytes: usize,
-    /// Bytes of all large requests at work (`largeRequestMaxBytes`): the connection that sends one more is closed.
+    /// The limit on the total size of large requests in flight (`largeRequestMaxBytes`). A connection that
+    /// exceeds it is closed.
     pub large_request_bytes: usize,
-    /// From how many bytes on a request is large (`largeRequestThreshold`); `None`: none is.
+    /// The size above which a request is large (`largeRequestThreshold`). `None` disables the limit.
     pub large_request_threshold: Option<usize>,
 }
 
@@ -47,29 +51,33 @@ const MAX_IDENTITIES: usize = 64;
 const MAX_IDENTITY_BYTES: usize = 16 << 10;
 
 impl Connection {
-    /// Whether one more identity of this many bytes is too much.
+    /// Whether another identity of `more_bytes` would exceed the limits.
     pub(super) fn has_too_many_ids(&self, more_bytes: usize) -> bool {
         let bytes = |id: &crate::acl::Id| id.scheme.len() + id.id.len();
         self.ids.len() >= MAX_IDENTITIES
             || self.ids.iter().map(bytes).sum::<usize>() + more_bytes > MAX_IDENTITY_BYTES
     }
 
-    /// Puts a notification on its way, unless the client is closing. Whether too much of them has not been read: then it is closing now,
-    /// and gets nothing any more.
+    /// Queues a notification, unless the connection is closing. Returns `true` if the unread notifications
+    /// exceed the limit; the output is then discarded, and the connection starts closing.
     pub(super) fn notify(&mut self, event: &[u8], limit_bytes: usize) -> bool {
         if self.phase == Phase::Closing {
             return false;
         }
+
         if self.out.is_empty() {
             self.notification_bytes = 0;
         }
         self.notification_bytes += event.len();
-        // What is sent goes from the front, answers and notifications alike: the smaller of both is what surely has not been read.
+        // Responses and notifications share the output buffer, so estimate the unread notifications as the
+        // smaller of the two counts.
         if self.notification_bytes.min(self.unsent_bytes()) > limit_bytes {
             self.phase = Phase::Closing;
-            (self.out, self.sent) = (Vec::new(), 0);
+            self.out = Vec::new();
+            self.sent = 0;
             return true;
         }
+
         self.out.extend_from_slice(event);
         self.traffic.sent += 1;
         false
@@ -77,7 +85,7 @@ impl Connection {
 }
 
 impl Core {
-    /// Whether a client has to wait before more is read from it.
+    /// Whether the server must stop reading from a client for now.
     pub fn throttled(&self, id: ConnectionId) -> bool {
         let options = &self.options;
         let busy = self.proposed.len() >= options.max_outstanding
@@ -85,41 +93,42 @@ impl Core {
         self.connections.get(&id).is_some_and(|connection| {
             connection.outstanding() >= options.max_outstanding
                 || connection.queued_bytes + connection.unsent_bytes() >= options.max_queued_bytes
-                // A client that waits for nothing gets its turn even so: none is kept out altogether.
+                // A client with no pending request may always send one, so that no client starves.
                 || busy && connection.outstanding() > 0
         })
     }
 
-    /// A packet came that is longer than the limit; only its beginning is here. Answers an error where its header can be read.
+    /// Rejects a packet that exceeds the size limit, given its first bytes. Responds with an error if the
+    /// header can be decoded, and closes the connection otherwise.
     pub fn oversized_packet(&mut self, id: ConnectionId, beginning: &[u8]) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match (connection.phase, RequestHeader::read(&mut Reader::new(beginning))) {
             (Phase::Closing, _) => {}
             (Phase::New, _) | (_, Err(_)) => self.close(id),
-            (Phase::Open, Ok(header)) => self.refuse(id, header, Code::BadArguments),
+            (Phase::Open, Ok(header)) => self.reject(id, header, Code::BadArguments),
         }
     }
 
-    /// Answers a request with an error, in its turn.
-    pub(super) fn refuse(&mut self, id: ConnectionId, header: RequestHeader, code: Code) {
+    /// Responds to a request with an error, in request order.
+    pub(super) fn reject(&mut self, id: ConnectionId, header: RequestHeader, code: Code) {
         let RequestHeader { xid, op } = header;
         match self.connections.get_mut(&id) {
             Some(connection) if !connection.queue.is_empty() => {
                 let received_ms = self.now.monotonic_ms;
-                connection.queue.push_back(QueuedRequest::Refused { xid, op, code, received_ms });
+                connection.queue.push_back(QueuedRequest::Rejected { xid, op, code, received_ms });
             }
             _ => self.fail(id, header, code),
         }
     }
 
-    /// The writes that a connection waits for could not be logged.
-    pub(super) fn refuse_queued_writes(&mut self, id: ConnectionId) {
+    /// Fails a connection's pending writes, which could not be logged.
+    pub(super) fn reject_queued_writes(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         for queued in &mut connection.queue {
             match *queued {
                 QueuedRequest::Write { op: op::CREATE_SESSION, .. } => return self.close(id),
                 QueuedRequest::Write { xid, op, received_ms } => {
-                    *queued = QueuedRequest::Refused { xid, op, code: Code::NotReadOnly, received_ms };
+                    *queued = QueuedRequest::Rejected { xid, op, code: Code::NotReadOnly, received_ms };
                 }
                 _ => {}
             }
@@ -127,40 +136,44 @@ impl Core {
         self.resume(id);
     }
 
-    /// A write is done, but reads before it wait until the client takes their answers: keeps its answer behind them.
-    pub(super) fn answer_write_later(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
+    /// Queues the response of an applied write after earlier reads, which are held back by a slow client.
+    pub(super) fn queue_write_response(&mut self, id: ConnectionId, cxid: i32, applied: &TxnResult) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let is_write = |queued: &QueuedRequest| matches!(queued, QueuedRequest::Write { .. });
-        // The session may have come from another server or connection, with writes on their way that nobody waits for any more.
-        let Some(at) = connection.queue.iter().position(is_write) else { return };
-        let QueuedRequest::Write { xid, op, received_ms } = connection.queue[at] else { return };
+        // The write may have come from the session's previous connection, in which case no request here
+        // awaits it.
+        let Some(index) = connection.queue.iter().position(is_write) else { return };
+        let QueuedRequest::Write { xid, op, received_ms } = connection.queue[index] else { return };
         if xid != cxid {
             return;
         }
-        // What has gone of it is counted beside it, and stays so.
+
+        // Swap out the buffer to capture the response. `connection.sent` is untouched, so it stays valid for
+        // `out`.
         let out = std::mem::take(&mut connection.out);
-        self.answer_applied(id, xid, op, applied, received_ms);
+        self.respond_with_result(id, xid, op, applied, received_ms);
         if let Some(connection) = self.connections.get_mut(&id) {
             let frames = std::mem::replace(&mut connection.out, out).into_boxed_slice();
             connection.queued_bytes += frames.len();
-            connection.queue[at] = QueuedRequest::Answer { frames };
+            connection.queue[index] = QueuedRequest::Response { frames };
         }
     }
 
-    /// Whether a request of this many bytes is large, and one too many. Its connection is closed then, as with Apache.
-    pub(super) fn refuses_large_request(&mut self, id: ConnectionId, bytes: usize) -> bool {
+    /// Closes the connection, as Apache does, if a request of this size exceeds the budget for large
+    /// requests. Returns whether it did.
+    pub(super) fn reject_if_over_large_budget(&mut self, id: ConnectionId, bytes: usize) -> bool {
         let limits = &self.options.limits;
-        let refused = limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
+        let rejected = limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
             && self.proposed_large_bytes + bytes > limits.large_request_bytes;
-        if refused {
+        if rejected {
             tracing::warn!(bytes, "closed a client connection: too many large requests are in progress");
             self.counters.large_requests_rejected += 1;
             self.close(id);
         }
-        refused
+        rejected
     }
 
-    /// A transaction of this many bytes was proposed.
+    /// Adds a proposed transaction to the outstanding bytes.
     pub(super) fn count_proposed(&mut self, bytes: usize) {
         self.proposed_bytes += bytes;
         if self.is_large(bytes) {
@@ -168,7 +181,7 @@ impl Core {
         }
     }
 
-    /// A transaction of this many bytes is no longer proposed.
+    /// Removes an applied or discarded transaction from the outstanding bytes.
     pub(super) fn count_applied(&mut self, bytes: usize) {
         self.proposed_bytes -= bytes;
         if self.is_large(bytes) {
@@ -176,36 +189,31 @@ impl Core {
         }
     }
 
-    /// Nothing is proposed.
-    pub(super) fn count_nothing_proposed(&mut self) {
-        (self.proposed_bytes, self.proposed_large_bytes) = (0, 0);
+    pub(super) fn reset_proposed_bytes(&mut self) {
+        self.proposed_bytes = 0;
+        self.proposed_large_bytes = 0;
     }
 
     fn is_large(&self, bytes: usize) -> bool {
         self.options.limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
     }
 
-    /// Whether an answer has become too long.
-    pub(super) fn check_answer(&self, body: &[u8]) -> Result<(), Code> {
-        match body.len() > self.options.limits.answer_bytes {
-            true => Err(Code::BadArguments),
-            false => Ok(()),
-        }
+    pub(super) fn check_response_size(&self, body: &[u8]) -> Result<(), Code> {
+        if body.len() > self.options.limits.answer_bytes { Err(Code::BadArguments) } else { Ok(()) }
     }
 
-    /// Sets a watch, if the connection may have one more.
+    /// Registers a watch, unless the connection has reached its limit.
     pub(super) fn watch(&mut self, id: ConnectionId, path: &str, bits: u8) -> Result<(), Code> {
-        match self.watches.add_within(path, id, bits, self.options.limits.watch_bytes) {
-            true => Ok(()),
-            false => {
-                self.counters.watches_refused += 1;
-                Err(Code::ThrottledOp)
-            }
+        if self.watches.add_within(path, id, bits, self.options.limits.watch_bytes) {
+            Ok(())
+        } else {
+            self.counters.watches_refused += 1;
+            Err(Code::ThrottledOp)
         }
     }
 
-    /// A client that did not read its notifications is closing: lets go of all that is held for it.
-    pub(super) fn drop_slow(&mut self, id: ConnectionId) {
+    /// Closes the connection of a client that does not read its notifications, and frees its resources.
+    pub(super) fn close_slow_client(&mut self, id: ConnectionId) {
         self.counters.slow_clients_closed += 1;
         if let Some(connection) = self.connections.get(&id) {
             tracing::warn!(peer = %connection.peer, "closed the connection of a client that does not read its notifications");
@@ -213,7 +221,8 @@ impl Core {
         self.close(id);
     }
 
-    /// Answers reads that had to wait, as far as the client takes their answers. Must be called when bytes have gone out to a client.
+    /// Serves queued requests while the output buffer has room. Must be called after bytes are sent to a
+    /// client.
     pub fn resume(&mut self, id: ConnectionId) {
         while let Some(connection) = self.connections.get_mut(&id) {
             if connection.unsent_bytes() >= self.options.max_queued_bytes {
@@ -223,15 +232,16 @@ impl Core {
                 None | Some(QueuedRequest::Write { .. } | QueuedRequest::Sync { .. }) => return,
                 Some(_) => {}
             }
+
             match connection.queue.pop_front() {
                 Some(QueuedRequest::Read { frame, received_ms }) => {
                     connection.queued_bytes -= frame.len();
-                    self.answer_queued(id, &frame, received_ms);
+                    self.serve_queued_read(id, &frame, received_ms);
                 }
-                Some(QueuedRequest::Refused { xid, op, code, received_ms }) => {
-                    self.answer(id, xid, op, code as i32, &[], received_ms);
+                Some(QueuedRequest::Rejected { xid, op, code, received_ms }) => {
+                    self.respond(id, xid, op, code as i32, &[], received_ms);
                 }
-                Some(QueuedRequest::Answer { frames }) => {
+                Some(QueuedRequest::Response { frames }) => {
                     connection.queued_bytes -= frames.len();
                     connection.out.extend_from_slice(&frames);
                     self.mark_dirty(id);
@@ -241,7 +251,7 @@ impl Core {
         }
     }
 
-    /// The type under which a request is counted: types that ZooKeeper does not know count as one.
+    /// The opcode under which a request is counted. All unknown opcodes share one counter.
     pub(super) fn counted_op(op: i32) -> i32 {
         if op::name(op) == "unknown" { op::ERROR } else { op }
     }

@@ -12,36 +12,37 @@ use crate::proto::CreateMode;
 const READ_ONLY_DELAY_MS: i64 = 2000;
 
 impl Core {
-    /// Whether this server has no leader and serves those who only want to read.
+    /// Whether this server has no leader and serves read-only clients.
     pub fn serves_readers(&self) -> bool {
-        self.part == WriteRole::Waits
-            && self.readers_from_ms.is_some_and(|from_ms| from_ms <= self.now.monotonic_ms)
+        self.write_role == WriteRole::Waits
+            && self.read_only_mode_at_ms.is_some_and(|from_ms| from_ms <= self.now.monotonic_ms)
     }
 
-    /// The server has no leader: readers may come if it stays so.
-    pub(super) fn await_readers(&mut self) {
+    /// Schedules read-only mode, which starts if the server is still leaderless after a delay.
+    pub(super) fn schedule_read_only_mode(&mut self) {
         let wait_ms = READ_ONLY_DELAY_MS.max(self.options.tick_ms.into());
-        self.readers_from_ms = self.options.read_only_mode.then(|| self.now.monotonic_ms + wait_ms);
+        self.read_only_mode_at_ms = self.options.read_only_mode.then(|| self.now.monotonic_ms + wait_ms);
     }
 
-    /// Whether new sessions are this server's alone.
+    /// Whether new sessions are local to this server.
     pub(super) fn makes_local_sessions(&self) -> bool {
-        self.options.local_sessions || self.part == WriteRole::Waits
+        self.options.local_sessions || self.write_role == WriteRole::Waits
     }
 
     pub(super) fn is_local(&self, session_id: i64) -> bool {
         self.sessions.get(session_id).is_some_and(|session| session.local)
     }
 
-    /// When [`Core::tick`] is due without transactions to make.
+    /// When [`Core::tick`] is due on a server that does not propose transactions.
     pub(super) fn next_local_tick_ms(&self) -> i64 {
-        match self.options.local_sessions || self.serves_readers() {
-            true => self.sessions.next_deadline_ms().unwrap_or(i64::MAX),
-            false => i64::MAX,
+        if self.options.local_sessions || self.serves_readers() {
+            self.sessions.next_deadline_ms().unwrap_or(i64::MAX)
+        } else {
+            i64::MAX
         }
     }
 
-    /// Ends the local sessions of clients that were silent for too long.
+    /// Ends the local sessions that have timed out.
     pub(super) fn expire_local(&mut self) {
         for session_id in self.sessions.expire_local(self.now.monotonic_ms) {
             self.counters.stale_sessions_expired += 1;
@@ -51,45 +52,48 @@ impl Core {
 
     pub(super) fn end_local(&mut self, session_id: i64) {
         let owner = self.sessions.remove(session_id).and_then(|session| session.owner);
-        owner.into_iter().for_each(|id| self.close(id));
+        if let Some(id) = owner {
+            self.close(id);
+        }
     }
 
-    /// A client's session must be known to all before it owns what this request would make.
+    /// Upgrades a local session to a global one if `request` creates an ephemeral.
     ///
     /// # Errors
-    /// It stays local.
+    /// `EphemeralOnLocalSession` if upgrading is disabled.
     pub(super) fn upgrade_for(&mut self, id: ConnectionId, request: &Request) -> Result<(), Code> {
         let session_id = self.session_of(id);
-        if !makes_ephemeral(request) || !self.is_local(session_id) {
+        if !creates_ephemeral(request) || !self.is_local(session_id) {
             return Ok(());
         }
         if !self.options.upgrade_sessions {
             return Err(Code::EphemeralOnLocalSession);
         }
+
         let Some(timeout_ms) = self.sessions.make_global(session_id) else { return Ok(()) };
-        match self.part {
+        match self.write_role {
             WriteRole::Makes => {
                 let header = self.prep.next_header(session_id, 0, self.now.wall_ms);
-                self.log(header, Txn::CreateSession { timeout_ms }, false);
+                self.propose(header, Txn::CreateSession { timeout_ms }, false);
             }
             _ => self.request_session(session_id, timeout_ms),
         }
         Ok(())
     }
 
-    /// Whether a learner's client may write whose session this leader does not know: it is the learner's own.
-    pub(super) fn is_learners_own(&self, session_id: i64, request: &Request) -> bool {
+    /// Whether a write from an unknown session is allowed because the session is local to a learner.
+    pub(super) fn is_local_to_learner(&self, session_id: i64, request: &Request) -> bool {
         self.options.local_sessions
             && (session_id >> 56) & 0xff != self.options.server_id
             && self.sessions.get(session_id).is_none()
-            && !makes_ephemeral(request)
+            && !creates_ephemeral(request)
     }
 }
 
-fn makes_ephemeral(request: &Request) -> bool {
+fn creates_ephemeral(request: &Request) -> bool {
     match request {
         Request::Create(create) => CreateMode::from_flags(create.flags).is_some_and(|mode| mode.ephemeral),
-        Request::Multi(parts) => parts.iter().any(makes_ephemeral),
+        Request::Multi(parts) => parts.iter().any(creates_ephemeral),
         _ => false,
     }
 }

@@ -68,9 +68,9 @@ const DEFAULT_TRACE_MASK: i64 = 306;
 /// The current monotonic and wall-clock time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// Of a monotonic clock, in ms.
+    /// The monotonic time, in ms.
     pub monotonic_ms: i64,
-    /// Since 1970, in ms.
+    /// The wall-clock time, in ms since the Unix epoch.
     pub wall_ms: i64,
 }
 
@@ -79,14 +79,14 @@ pub struct Now {
 struct ProposedTxn {
     header: TxnHeader,
     txn: Txn,
-    /// Whether a client has asked for it, who waits for the answer if it is this server's.
-    asked: bool,
-    /// Its length in the log.
+    /// Whether a client requested the transaction. If connected to this server, it awaits a response.
+    from_client: bool,
+    /// The transaction's encoded size.
     bytes: usize,
-    /// The digest that the tree must have behind it.
+    /// The expected digest of the tree after the transaction.
     digest: Option<i64>,
-    /// What the audit log says of it, if there is one.
-    audited: Option<Box<AuditRecord>>,
+    /// The audit record, if auditing is enabled.
+    audit_record: Option<Box<AuditRecord>>,
 }
 
 /// Counters for monitoring. They increase monotonically, except for those that describe the current content
@@ -109,7 +109,7 @@ pub struct Counters {
     pub large_requests_rejected: u64,
     pub slow_clients_closed: u64,
     pub watches_refused: u64,
-    /// What takes more than a number.
+    /// Metrics that are more than a single counter.
     pub figures: CoreMetrics,
 }
 
@@ -135,30 +135,32 @@ pub struct Core {
     now: Now,
     started: Now,
     next_container_check_ms: i64,
-    part: WriteRole,
-    standing: Option<MemberStatus>,
+    write_role: WriteRole,
+    member_status: Option<MemberStatus>,
     to_leader: ensemble::LeaderForwarding,
     read_only: bool,
-    /// From when on readers are served, if there is no leader until then.
-    readers_from_ms: Option<i64>,
-    /// Whether it has been told that sessions are refused, since writes are.
-    told_of_refused_sessions: bool,
+    /// When read-only mode starts, if the server is still leaderless by then.
+    read_only_mode_at_ms: Option<i64>,
+    /// Whether the rejection of new sessions has been logged since the disk became full.
+    logged_session_rejection: bool,
     counters: Counters,
     digests: DigestLog,
     trace_mask: i64,
-    /// What the audit log says of the request that is being proposed.
-    auditing: Option<Box<AuditRecord>>,
+    /// The audit record of the request that is being proposed.
+    pending_audit_record: Option<Box<AuditRecord>>,
     body: Vec<u8>,
     events: Vec<u8>,
 }
 
 impl Core {
-    /// A server over a tree and the sessions that were there with it. Their clients have a whole timeout to come back.
+    /// Creates a server from a recovered tree and its sessions. Every session gets a full timeout to
+    /// reconnect.
     pub fn new(tree: Tree, sessions: BTreeMap<i64, i32>, options: CoreOptions, now: Now) -> Self {
         let mut tracked = Sessions::new(options.tick_ms.into(), options.server_id, now.wall_ms);
         for (id, timeout_ms) in &sessions {
             tracked.track(*id, *timeout_ms, now.monotonic_ms);
         }
+
         let seed = options
             .authentication
             .nonce(0)
@@ -182,28 +184,28 @@ impl Core {
             now,
             started: now,
             next_container_check_ms: now.monotonic_ms + options.container_check_interval_ms,
-            part: WriteRole::Makes,
-            standing: None,
+            write_role: WriteRole::Makes,
+            member_status: None,
             to_leader: ensemble::LeaderForwarding::default(),
             read_only: false,
-            readers_from_ms: None,
-            told_of_refused_sessions: false,
+            read_only_mode_at_ms: None,
+            logged_session_rejection: false,
             counters: Counters::default(),
             digests: DigestLog::default(),
             trace_mask: DEFAULT_TRACE_MASK,
-            auditing: None,
+            pending_audit_record: None,
             body: Vec::new(),
             events: Vec::new(),
             options,
         }
     }
 
-    /// Sets the clock. Comes before each batch of other calls.
+    /// Sets the clock. Call it before each batch of other calls.
     pub fn set_now(&mut self, now: Now) {
         self.now = now;
     }
 
-    /// A client has connected. `certificate`: the identities of a verified client certificate.
+    /// Registers a client connection. `certificate` holds the identities of its verified client certificate.
     pub fn open(&mut self, peer: IpAddr, peer_port: u16, secure: bool, certificate: &[Id]) -> ConnectionId {
         let id = self.next_connection;
         self.next_connection += 1;
@@ -213,7 +215,7 @@ impl Core {
         id
     }
 
-    /// A connection is gone. Its session lives on, for its timeout.
+    /// Removes a closed connection. Its session stays alive until it times out.
     pub fn closed(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.remove(&id) {
             self.detach(connection.session_id, id);
@@ -221,31 +223,34 @@ impl Core {
         }
     }
 
-    /// A connection is over TLS, with the identities of the client's certificate, if it has one.
+    /// Marks a connection as using TLS, and adds the identities of its client certificate.
     pub fn secured(&mut self, id: ConnectionId, identities: Vec<Id>) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.secure = true;
-            identities.into_iter().for_each(|identity| connection.add_id(identity));
+            for identity in identities {
+                connection.add_id(identity);
+            }
         }
     }
 
-    /// A packet has come, without its length.
+    /// Handles a packet from a client. `frame` excludes the length prefix.
     pub fn packet(&mut self, id: ConnectionId, frame: &[u8]) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.traffic.received += 1;
         self.counters.traffic.received += 1;
         self.counters.figures.bytes_received += frame.len() as u64 + 4;
+
         match connection.phase {
             Phase::New => self.connect(id, frame),
             Phase::Open => {
                 let session_id = connection.session_id;
-                match self.part {
+                match self.write_role {
                     WriteRole::Makes => drop(self.sessions.touch(session_id, self.now.monotonic_ms)),
                     WriteRole::Learns | WriteRole::Waits => {
                         self.sessions.hear(session_id, self.now.monotonic_ms)
                     }
                 }
-                if !self.refuses_large_request(id, frame.len()) {
+                if !self.reject_if_over_large_budget(id, frame.len()) {
                     self.request(id, frame, self.now.monotonic_ms);
                 }
             }
@@ -253,7 +258,7 @@ impl Core {
         }
     }
 
-    /// A four-letter command has come.
+    /// Counts a four-letter command as received traffic.
     pub fn command_received(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.traffic.received += 1;
@@ -267,7 +272,7 @@ impl Core {
         (!self.proposals.ends.is_empty()).then(|| std::mem::take(&mut self.proposals))
     }
 
-    /// All transactions up to `zxid` are durable: applies them and answers.
+    /// Applies all transactions up to `zxid`, which must be durable, and responds to their clients.
     pub fn committed(&mut self, zxid: i64) {
         while self.proposed.front().is_some_and(|proposed| proposed.header.zxid <= zxid) {
             if let Some(proposed) = self.proposed.pop_front() {
@@ -277,20 +282,22 @@ impl Core {
         self.prep.applied(zxid);
     }
 
-    /// Nothing that waits to be logged could be: all of it is undone and refused, and so is every write from now on, until
-    /// [`Core::set_read_only`] is called with `false`.
+    /// Handles a failed log write: rolls back and rejects all pending proposals. Further writes are rejected
+    /// until [`Core::set_read_only`] is called with `false`.
     pub fn log_failed(&mut self) {
         self.read_only = true;
         self.proposals = Proposals::default();
         self.proposed.clear();
-        self.count_nothing_proposed();
+        self.reset_proposed_bytes();
         let last_zxid = self.prep.last_zxid();
-        self.renew_prep();
+        self.reset_prep();
         self.prep.skip_to(last_zxid);
+
         let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
         for id in ids {
-            self.refuse_queued_writes(id);
+            self.reject_queued_writes(id);
         }
+
         let lost: Vec<i64> = self
             .sessions
             .iter()
@@ -300,61 +307,68 @@ impl Core {
         for id in lost {
             self.sessions.remove(id);
         }
-        // Ends of sessions that could not be logged come again.
+        // Sessions whose close could not be logged will expire again.
         self.sessions.reopen_all(self.now.monotonic_ms);
     }
 
-    /// Takes another tree and other sessions in place of all that was; every connection closes.
+    /// Replaces the tree and the sessions, and closes every connection.
     pub fn replace(&mut self, tree: Tree, sessions: BTreeMap<i64, i32>) {
         self.tree = tree;
         self.digests.clear();
-        self.renew_prep();
+        self.reset_prep();
+
         self.sessions.clear();
         for (id, timeout_ms) in &sessions {
             self.sessions.track(*id, *timeout_ms, self.now.monotonic_ms);
         }
         self.durable_sessions = sessions;
+
         self.proposed.clear();
-        self.count_nothing_proposed();
+        self.reset_proposed_bytes();
         self.proposals = Proposals::default();
         let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.close(id));
+        for id in ids {
+            self.close(id);
+        }
     }
 
-    /// Nothing is outstanding.
-    fn renew_prep(&mut self) {
+    /// Discards the outstanding changes, and keeps their counters.
+    fn reset_prep(&mut self) {
         let counts = self.prep.counts;
         self.prep = Prep::new(&self.tree, self.options.prep.clone());
         self.prep.counts = counts;
     }
 
-    /// Whether writes are refused, because the disk is full.
+    /// Whether writes are rejected because the disk is full.
     pub fn read_only(&self) -> bool {
         self.read_only
     }
 
-    /// Lets writes in again, or keeps them out. No session expires while they are kept out.
+    /// Disables or enables writes. No session expires while they are disabled.
     pub fn set_read_only(&mut self, read_only: bool) {
         self.read_only = read_only;
-        self.told_of_refused_sessions &= read_only;
+        self.logged_session_rejection &= read_only;
         self.sessions.reopen_all(self.now.monotonic_ms);
     }
 
-    /// Time has passed: sessions expire, containers and TTL nodes go.
+    /// Expires sessions, and removes empty containers and expired TTL nodes.
     pub fn tick(&mut self) {
-        if self.part != WriteRole::Makes {
+        if self.write_role != WriteRole::Makes {
             return self.expire_local();
         }
         if self.read_only {
             return;
         }
+
         for session_id in self.sessions.expire(self.now.monotonic_ms) {
             self.counters.stale_sessions_expired += 1;
-            match self.is_local(session_id) {
-                true => self.end_local(session_id),
-                false => self.propose_close(session_id, 0, None),
+            if self.is_local(session_id) {
+                self.end_local(session_id)
+            } else {
+                self.propose_close(session_id, 0, None)
             }
         }
+
         if self.now.monotonic_ms >= self.next_container_check_ms {
             self.remove_containers();
         }
@@ -362,7 +376,7 @@ impl Core {
 
     /// When [`Core::tick`] is due, on the monotonic clock in ms.
     pub fn next_tick_ms(&self) -> i64 {
-        if self.part != WriteRole::Makes {
+        if self.write_role != WriteRole::Makes {
             return self.next_local_tick_ms();
         }
         let sessions = self.sessions.next_deadline_ms().unwrap_or(i64::MAX);
@@ -380,32 +394,33 @@ impl Core {
         dirty
     }
 
-    /// A connection.
+    /// Looks up a connection.
     pub fn connection(&self, id: ConnectionId) -> Option<&Connection> {
         self.connections.get(&id)
     }
 
-    /// The bytes that go out to a connection, and how many of them have gone: for the shell to send, and to take from the front.
+    /// A connection's output buffer, and the number of its bytes already sent. The I/O layer sends and drains
+    /// it.
     pub fn outgoing(&mut self, id: ConnectionId) -> Option<(&mut Vec<u8>, &mut usize)> {
         self.connections.get_mut(&id).map(|connection| (&mut connection.out, &mut connection.sent))
     }
 
-    /// The bytes that go out to a connection.
+    /// A connection's output buffer.
     pub fn output(&mut self, id: ConnectionId) -> Option<&mut Vec<u8>> {
         self.connections.get_mut(&id).map(|connection| &mut connection.out)
     }
 
-    /// The tree.
+    /// The znode tree, as of the applied transactions.
     pub fn tree(&self) -> &Tree {
         &self.tree
     }
 
-    /// The watches.
+    /// The watches of all connections.
     pub fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    /// The sessions.
+    /// The sessions that this server tracks.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }
@@ -425,22 +440,22 @@ impl Core {
         &self.counters
     }
 
-    /// The shell has refused a connection, since there are too many.
+    /// Counts a connection that the I/O layer rejected at the connection limit.
     pub fn count_rejected(&mut self) {
         self.counters.connections_rejected += 1;
     }
 
-    /// The shell closes a connection that has asked for no session in time.
+    /// Counts a connection that the I/O layer closed because it requested no session in time.
     pub fn count_sessionless(&mut self) {
         self.counters.sessionless_expired += 1;
     }
 
-    /// The same, for the shell to count on.
+    /// The monitoring counters, for the I/O layer to update.
     pub fn counters_mut(&mut self) -> &mut Counters {
         &mut self.counters
     }
 
-    /// Sets all that is counted to zero (`srst`), but for failed logins, as ZooKeeper does.
+    /// Resets the counters (`srst`). As in ZooKeeper, the count of authentication failures is retained.
     pub fn reset_counters(&mut self) {
         let mut figures = std::mem::take(&mut self.counters.figures);
         figures.reset();
@@ -449,17 +464,17 @@ impl Core {
         self.counters = Counters { figures, auth_failed, ..Counters::default() };
     }
 
-    /// How many changes of znodes were outstanding so far, and how many of them are not any more.
+    /// The total numbers of outstanding znode changes that were queued and removed.
     pub fn outstanding_changes(&self) -> (u64, u64) {
         self.prep.counts
     }
 
-    /// Digests of the tree behind some of the transactions.
+    /// The tree's digests after a sample of the transactions.
     pub fn digests(&self) -> &DigestLog {
         &self.digests
     }
 
-    /// The trace mask, which has no effect but to be told.
+    /// The trace mask. It is only reported, and has no effect.
     pub fn trace_mask(&self) -> i64 {
         self.trace_mask
     }
@@ -469,13 +484,15 @@ impl Core {
         self.trace_mask = mask;
     }
 
-    /// Forgets every connection's latencies, packet counts and last request (`crst`).
+    /// Resets every connection's latencies, packet counts and last request (`crst`).
     pub fn reset_connection_counters(&mut self) {
         for connection in self.connections.values_mut() {
             connection.traffic = Traffic::default();
             connection.last_op = 0;
-            (connection.last_cxid, connection.last_zxid) = (-1, -1);
-            (connection.last_response_ms, connection.last_latency_ms) = (0, 0);
+            connection.last_cxid = -1;
+            connection.last_zxid = -1;
+            connection.last_response_ms = 0;
+            connection.last_latency_ms = 0;
         }
     }
 
@@ -484,17 +501,17 @@ impl Core {
         self.now.monotonic_ms - self.started.monotonic_ms
     }
 
-    /// A time of the monotonic clock as a date, as Java writes it, in UTC.
+    /// Formats a monotonic time as a UTC date, in Java's format.
     pub fn wall_time_of(&self, monotonic_ms: i64) -> String {
         crate::time::date(self.now.wall_ms + monotonic_ms - self.now.monotonic_ms)
     }
 
-    /// Number of requests that wait for their answer.
+    /// The number of transactions that are proposed but not yet applied.
     pub fn outstanding_requests(&self) -> usize {
         self.proposed.len()
     }
 
-    /// The zxid given out last.
+    /// The most recently assigned zxid.
     pub fn last_proposed_zxid(&self) -> i64 {
         self.prep.last_zxid()
     }
@@ -514,7 +531,7 @@ impl Core {
         }
     }
 
-    /// Closes a connection once what is on its way to it has gone. Its session lives on.
+    /// Closes a connection once its output is flushed. Its session stays alive.
     pub fn close(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.phase = Phase::Closing;
@@ -527,11 +544,11 @@ impl Core {
         self.mark_dirty(id);
     }
 
-    /// A connection no longer speaks for its session.
+    /// Ends a connection's ownership of its session.
     fn detach(&mut self, session_id: i64, id: ConnectionId) {
         self.sessions.detach(session_id, id);
-        // A learner only knows of sessions that are with it.
-        if self.part == WriteRole::Learns
+        // A learner tracks a global session only while its client is connected.
+        if self.write_role == WriteRole::Learns
             && self.sessions.get(session_id).is_some_and(|session| session.owner.is_none() && !session.local)
         {
             self.sessions.remove(session_id);
@@ -546,12 +563,12 @@ impl Core {
         self.connections.get(&id).map_or(&[], |connection| &connection.ids)
     }
 
-    /// Whether [`Core::take_dirty`] has something.
+    /// Whether [`Core::take_dirty`] would return any connection.
     pub fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// The share of new sessions that is refused by chance.
+    /// The fraction of new sessions that the connection throttle rejects at random.
     pub fn connection_drop_share(&self) -> f64 {
         self.bucket.drop_share()
     }

@@ -6,53 +6,54 @@ use crate::access::Access;
 /// The configuration of the server core.
 #[derive(Debug, Clone)]
 pub struct CoreOptions {
-    /// The server's number, which begins its sessions' ids.
+    /// The server's id, which is the top byte of its session ids.
     pub server_id: i64,
     /// The unit of session timeouts, in ms.
     pub tick_ms: i32,
-    /// Bounds of session timeouts, in ms.
+    /// The minimum session timeout, in ms.
     pub min_session_timeout_ms: i32,
-    /// See `min_session_timeout_ms`.
+    /// The maximum session timeout, in ms.
     pub max_session_timeout_ms: i32,
-    /// How often containers and TTL nodes are looked at, in ms.
+    /// The interval between checks for removable containers and TTL nodes, in ms.
     pub container_check_interval_ms: i64,
-    /// How many of them go a minute at most.
+    /// The maximum number of containers and TTL nodes removed per minute.
     pub container_max_per_minute: usize,
-    /// After how long a container goes that never had a child, in ms; 0: never.
+    /// The age at which a container that never had a child is removed, in ms. 0 disables this.
     pub container_max_never_used_ms: i64,
-    /// A client with this many unanswered requests is not read from; nor, when all together have so many, is a client that has any.
+    /// The number of pending requests at which a client is backpressured. If the whole server has this many,
+    /// every client with a pending request is.
     pub max_outstanding: usize,
-    /// A client with this many bytes of reads behind its own writes, or of answers that it does not take, is not read from.
+    /// The size of queued reads and unsent responses at which a client is backpressured.
     pub max_queued_bytes: usize,
-    /// Limits of memory.
+    /// The memory limits.
     pub limits: Limits,
-    /// How fast sessions may come.
+    /// The rate limit for new sessions.
     pub connection_throttle: ConnectionThrottle,
-    /// Whether a new session is known to its server alone (`localSessionsEnabled`), in an ensemble.
+    /// Whether new sessions are local to their ensemble member (`localSessionsEnabled`).
     pub local_sessions: bool,
-    /// Whether such a session becomes one like others when it needs to (`localSessionsUpgradingEnabled`).
+    /// Whether a local session becomes global when it creates an ephemeral (`localSessionsUpgradingEnabled`).
     pub upgrade_sessions: bool,
-    /// Whether a server without a leader serves those who only want to read (`readonlymode.enabled`).
+    /// Whether a leaderless server serves read-only clients (`readonlymode.enabled`).
     pub read_only_mode: bool,
     /// Whether a leader serves clients (`leaderServes`).
     pub leader_serves: bool,
-    /// So many voters must be left when the members change: 2, or 1 with `standaloneEnabled=false`.
+    /// The minimum number of voters after a reconfiguration: 2, or 1 with `standaloneEnabled=false`.
     pub min_voters: usize,
     /// Whether changes are written to the audit log (`audit.enable`).
     pub audit: bool,
-    /// Settings of requests.
+    /// The request validation settings.
     pub prep: PrepOptions,
-    /// Settings of permissions.
+    /// The access control settings.
     pub access: Access,
-    /// How clients prove who they are.
+    /// The client authentication settings.
     pub authentication: crate::authentication::Authentication,
 }
 
 impl Default for CoreOptions {
-    /// What a configuration comes to in which nothing is set.
+    /// The options that result from an empty configuration.
     fn default() -> Self {
         CoreOptions {
-            // A standalone server of Apache's begins its sessions' ids with 1 as well.
+            // A standalone Apache server also prefixes its session ids with 1.
             server_id: 1,
             tick_ms: 3000,
             min_session_timeout_ms: 6000,

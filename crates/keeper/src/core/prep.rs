@@ -29,7 +29,7 @@ const MAX_CLOSE_SESSION_PATH_BYTES: usize = 1_000_000;
 #[derive(Debug, Clone)]
 struct Pending {
     zxid: i64,
-    /// `None`: it will be gone.
+    /// `None` if the znode is being deleted.
     node: Option<PendingNode>,
 }
 
@@ -45,22 +45,21 @@ struct PendingNode {
 /// The session and identities of the client that made a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Requester<'a> {
-    /// The session.
     pub session_id: i64,
-    /// Whom the connection has proved to be.
+    /// The client's authenticated identities.
     pub ids: &'a [Id],
 }
 
 /// Settings that decide what is a valid request.
 #[derive(Debug, Clone, Default)]
 pub struct PrepOptions {
-    /// Whether hard quotas refuse (`enforceQuota`).
+    /// Whether writes that exceed a hard quota are rejected (`enforceQuota`).
     pub enforce_quota: bool,
-    /// Whether `reconfig` is enabled; a standalone server answers that it cannot.
+    /// Whether `reconfig` is enabled. A standalone server rejects it regardless.
     pub reconfig_enabled: bool,
     /// Whether transactions carry the tree's digest (`digest.enabled`).
     pub digest: bool,
-    /// Whether `closeSession` names the ephemerals that go (`closeSessionTxn.enabled`).
+    /// Whether `closeSession` lists the deleted ephemerals (`closeSessionTxn.enabled`).
     pub close_session_paths: bool,
 }
 
@@ -69,22 +68,22 @@ pub struct PrepOptions {
 pub(super) struct Prep {
     changes: HashMap<Arc<str>, Pending>,
     queue: VecDeque<(i64, Arc<str>)>,
-    /// What the changes of a multi replaced, to take them back.
-    journal: Option<Vec<(Arc<str>, Option<Pending>)>>,
+    /// The entries that the current multi has replaced, for rolling it back.
+    undo_log: Option<Vec<(Arc<str>, Option<Pending>)>>,
     last_zxid: i64,
     digest: i64,
     options: PrepOptions,
-    /// How many changes were outstanding so far, and how many of them are not any more.
+    /// The total numbers of outstanding changes that were queued and removed.
     pub(super) counts: (u64, u64),
 }
 
 impl Prep {
-    /// Nothing outstanding over this tree.
+    /// Starts from `tree`, with no outstanding changes.
     pub(super) fn new(tree: &Tree, options: PrepOptions) -> Self {
         Prep {
             changes: HashMap::new(),
             queue: VecDeque::new(),
-            journal: None,
+            undo_log: None,
             last_zxid: tree.last_zxid(),
             digest: tree.digest(),
             options,
@@ -92,33 +91,33 @@ impl Prep {
         }
     }
 
-    /// The zxid given out last.
+    /// The most recently assigned zxid.
     pub(super) fn last_zxid(&self) -> i64 {
         self.last_zxid
     }
 
-    /// The next zxid is above `zxid`.
+    /// Ensures that the next zxid is greater than `zxid`.
     pub(super) fn skip_to(&mut self, zxid: i64) {
         self.last_zxid = self.last_zxid.max(zxid);
     }
 
-    /// The next transaction's header.
+    /// Assigns the next zxid, and returns the transaction's header.
     pub(super) fn next_header(&mut self, client_id: i64, cxid: i32, time_ms: i64) -> TxnHeader {
         self.last_zxid += 1;
         TxnHeader { client_id, cxid, zxid: self.last_zxid, time_ms }
     }
 
-    /// The digest of the tree once all that is outstanding is applied.
+    /// The digest that the tree will have after all outstanding changes.
     pub(super) fn digest(&self) -> Option<TxnDigest> {
         self.options.digest.then_some(TxnDigest { version: digest::VERSION, tree_digest: self.digest })
     }
 
-    /// All transactions up to `zxid` have been applied to the tree.
+    /// Drops the outstanding changes up to `zxid`, which the tree now contains.
     pub(super) fn applied(&mut self, zxid: i64) {
-        while self.queue.front().is_some_and(|(of, _)| *of <= zxid) {
+        while self.queue.front().is_some_and(|(change_zxid, _)| *change_zxid <= zxid) {
             self.counts.1 += 1;
-            if let Some((of, path)) = self.queue.pop_front()
-                && self.changes.get(&path).is_some_and(|pending| pending.zxid == of)
+            if let Some((change_zxid, path)) = self.queue.pop_front()
+                && self.changes.get(&path).is_some_and(|pending| pending.zxid == change_zxid)
             {
                 self.changes.remove(&path);
             }
@@ -130,26 +129,27 @@ impl Prep {
         &mut self,
         tree: &Tree,
         access: &Access,
-        who: Requester,
+        requester: Requester,
         header: &TxnHeader,
         request: &Request,
     ) -> Result<Txn, Code> {
         match request {
-            Request::Multi(parts) => self.multi(tree, access, who, header, parts),
-            request => self.one(tree, access, who, header, request),
+            Request::Multi(parts) => self.prepare_multi(tree, access, requester, header, parts),
+            request => self.prepare_single(tree, access, requester, header, request),
         }
     }
 
-    fn multi(
+    fn prepare_multi(
         &mut self,
         tree: &Tree,
         access: &Access,
-        who: Requester,
+        requester: Requester,
         header: &TxnHeader,
         parts: &[Request],
     ) -> Result<Txn, Code> {
-        let (queued, digest) = (self.queue.len(), self.digest);
-        self.journal = Some(Vec::new());
+        let queued = self.queue.len();
+        let digest = self.digest;
+        self.undo_log = Some(Vec::new());
         let mut failed = false;
         let mut bytes = 0;
         let txns = parts
@@ -158,7 +158,7 @@ impl Prep {
                 if failed || bytes > MAX_TXN_BYTES {
                     return Txn::Error(Code::RuntimeInconsistency as i32);
                 }
-                let txn = self.one(tree, access, who, header, part).unwrap_or_else(|code| {
+                let txn = self.prepare_single(tree, access, requester, header, part).unwrap_or_else(|code| {
                     failed = true;
                     Txn::Error(code as i32)
                 });
@@ -166,11 +166,12 @@ impl Prep {
                 txn
             })
             .collect();
-        let journal = self.journal.take().unwrap_or_default();
+
+        let undo_log = self.undo_log.take().unwrap_or_default();
         if failed || bytes > MAX_TXN_BYTES {
             self.queue.truncate(queued);
             self.digest = digest;
-            for (path, before) in journal.into_iter().rev() {
+            for (path, before) in undo_log.into_iter().rev() {
                 match before {
                     Some(before) => drop(self.changes.insert(path, before)),
                     None => drop(self.changes.remove(&path)),
@@ -180,20 +181,20 @@ impl Prep {
         if bytes > MAX_TXN_BYTES { Err(Code::BadArguments) } else { Ok(Txn::Multi(txns)) }
     }
 
-    fn one(
+    fn prepare_single(
         &mut self,
         tree: &Tree,
         access: &Access,
-        who: Requester,
+        requester: Requester,
         header: &TxnHeader,
         request: &Request,
     ) -> Result<Txn, Code> {
         match request {
-            Request::Create(create) => self.create(tree, access, who, header, create),
+            Request::Create(create) => self.create(tree, access, requester, header, create),
             Request::Delete { path, version } => {
                 let parent_path = parent_of_deletable(path)?;
                 let parent = self.find(tree, parent_path)?;
-                access.check(&parent.acls, perms::DELETE, who.ids)?;
+                access.check(&parent.acls, perms::DELETE, requester.ids)?;
                 let node = self.find(tree, path)?;
                 next_version(node.stat.version, *version)?;
                 if node.children > 0 {
@@ -204,8 +205,8 @@ impl Prep {
             }
             Request::DeleteContainer { path } => {
                 let parent_path = parent_of_deletable(path)?;
-                // Apache lets any client do this; here it takes the right to delete.
-                access.check(&self.find(tree, parent_path)?.acls, perms::DELETE, who.ids)?;
+                // Apache allows this for any client. Here it requires the DELETE permission.
+                access.check(&self.find(tree, parent_path)?.acls, perms::DELETE, requester.ids)?;
                 let node = self.find(tree, path)?;
                 if node.children > 0 {
                     return Err(Code::NotEmpty);
@@ -219,67 +220,72 @@ impl Prep {
             }
             Request::SetData { path, data, version } => {
                 let mut node = self.find_valid(tree, path)?;
-                access.check(&node.acls, perms::WRITE, who.ids)?;
+                access.check(&node.acls, perms::WRITE, requester.ids)?;
                 let bytes = data.map_or(0, |data| data.len() as i64);
                 if self.options.enforce_quota {
                     tree.check_quota(path, bytes - node.data_bytes, 0)?;
                 }
                 let version = next_version(node.stat.version, *version)?;
-                let before = node_digest(path, &node);
+
+                let digest_before = node_digest(path, &node);
                 node.stat.version = version;
                 node.stat.mtime = header.time_ms;
                 node.stat.mzxid = header.zxid;
                 node.data_bytes = bytes;
                 node.content_crc = digest::content_crc(path, *data);
-                self.record(header.zxid, path, before, Some(node));
+                self.record(header.zxid, path, digest_before, Some(node));
                 Ok(Txn::SetData { path: (**path).into(), data: data.map(Box::from), version })
             }
             Request::SetAcl { path, acl, version } => {
                 if !path::is_valid(path) {
                     return Err(Code::BadArguments);
                 }
-                let acls = access.fixup(acl, who.ids)?;
+                let acls = access.fixup(acl, requester.ids)?;
                 let mut node = self.find(tree, path)?;
-                access.check(&node.acls, perms::ADMIN, who.ids)?;
+                access.check(&node.acls, perms::ADMIN, requester.ids)?;
                 let version = next_version(node.stat.aversion, *version)?;
-                let before = node_digest(path, &node);
+
+                let digest_before = node_digest(path, &node);
                 node.stat.aversion = version;
                 node.acls = acls.clone();
-                self.record(header.zxid, path, before, Some(node));
+                self.record(header.zxid, path, digest_before, Some(node));
                 Ok(Txn::SetAcl { path: (**path).into(), acl: acls, version })
             }
             Request::Check { path, version } => {
                 let node = self.find_valid(tree, path)?;
-                access.check(&node.acls, perms::READ, who.ids)?;
+                access.check(&node.acls, perms::READ, requester.ids)?;
                 let version = next_version(node.stat.version, *version)?;
                 Ok(Txn::Check { path: (**path).into(), version })
             }
-            // Not a write, or a multi within a multi, which the decoder refuses.
+            // Either not a write, or a nested multi, which the decoder rejects.
             _ => Err(Code::MarshallingError),
         }
     }
 
-    /// Whether a znode is about to change.
-    pub(super) fn changes(&self, path: &str) -> bool {
+    /// Whether a znode has an outstanding change.
+    pub(super) fn has_outstanding_change(&self, path: &str) -> bool {
         self.changes.contains_key(path)
     }
 
-    /// Other members, as text.
+    /// Prepares the transaction that writes the new membership to `/zookeeper/config`.
     pub(super) fn reconfig(
         &mut self,
         tree: &Tree,
         access: &Access,
-        who: Requester,
+        requester: Requester,
         header: &TxnHeader,
         members: &str,
     ) -> Result<Txn, Code> {
         let mut node = self.find(tree, CONFIG)?;
-        access.check(&node.acls, perms::WRITE, who.ids)?;
-        let before = node_digest(CONFIG, &node);
-        (node.stat.version, node.stat.mtime, node.stat.mzxid) = (-1, header.time_ms, header.zxid);
+        access.check(&node.acls, perms::WRITE, requester.ids)?;
+
+        let digest_before = node_digest(CONFIG, &node);
+        node.stat.version = -1;
+        node.stat.mtime = header.time_ms;
+        node.stat.mzxid = header.zxid;
         node.data_bytes = members.len() as i64;
         node.content_crc = digest::content_crc(CONFIG, Some(members.as_bytes()));
-        self.record(header.zxid, CONFIG, before, Some(node));
+        self.record(header.zxid, CONFIG, digest_before, Some(node));
         Ok(Txn::Reconfig { path: CONFIG.into(), data: Some(members.as_bytes().into()), version: -1 })
     }
 
@@ -287,7 +293,7 @@ impl Prep {
         &mut self,
         tree: &Tree,
         access: &Access,
-        who: Requester,
+        requester: Requester,
         header: &TxnHeader,
         create: &CreateRequest,
     ) -> Result<Txn, Code> {
@@ -299,15 +305,20 @@ impl Prep {
         if mode.ttl != ttl_owner.is_some() && (mode.ttl || create.ttl_ms >= 0) {
             return Err(Code::BadArguments);
         }
-        let asked = &*create.path;
-        let (parent_path, _) =
-            path::split(asked).filter(|_| !asked.contains('\0')).ok_or(Code::BadArguments)?;
-        let acl = access.fixup(&create.acl, who.ids)?;
+
+        let requested_path = &*create.path;
+        let (parent_path, _) = path::split(requested_path).ok_or(Code::BadArguments)?;
+        if requested_path.contains('\0') {
+            return Err(Code::BadArguments);
+        }
+        let acl = access.fixup(&create.acl, requester.ids)?;
         let mut parent = self.find(tree, parent_path)?;
-        access.check(&parent.acls, perms::CREATE, who.ids)?;
-        let path = match mode.sequential {
-            true => format!("{asked}{:010}", parent.stat.cversion).into(),
-            false => create.path.clone(),
+        access.check(&parent.acls, perms::CREATE, requester.ids)?;
+
+        let path = if mode.sequential {
+            format!("{requested_path}{:010}", parent.stat.cversion).into()
+        } else {
+            create.path.clone()
         };
         if !path::is_valid(&path) {
             return Err(Code::BadArguments);
@@ -318,22 +329,26 @@ impl Prep {
         if matches!(Owner::of(parent.stat.ephemeral_owner, tree.extended_types()), Owner::Session(_)) {
             return Err(Code::NoChildrenForEphemerals);
         }
+
         let data_bytes = create.data.map_or(0, |data| data.len() as i64);
         if self.options.enforce_quota {
             tree.check_quota(&path, data_bytes, 1)?;
         }
+
         let (kind, ephemeral_owner) = match create.op {
             op::CREATE_CONTAINER => (CreateKind::Container, owner::CONTAINER),
             op::CREATE_TTL => (CreateKind::Ttl(create.ttl_ms), ttl_owner.ok_or(Code::BadArguments)?),
-            op::CREATE2 => (CreateKind::Plain2, if mode.ephemeral { who.session_id } else { 0 }),
-            _ => (CreateKind::Plain, if mode.ephemeral { who.session_id } else { 0 }),
+            op::CREATE2 => (CreateKind::Plain2, if mode.ephemeral { requester.session_id } else { 0 }),
+            _ => (CreateKind::Plain, if mode.ephemeral { requester.session_id } else { 0 }),
         };
-        let before = node_digest(parent_path, &parent);
+
+        let digest_before = node_digest(parent_path, &parent);
         let parent_cversion = parent.stat.cversion.wrapping_add(1);
         parent.stat.cversion = parent_cversion;
         parent.stat.pzxid = header.zxid;
         parent.children += 1;
-        self.record(header.zxid, parent_path, before, Some(parent));
+        self.record(header.zxid, parent_path, digest_before, Some(parent));
+
         let stat = StatPersisted {
             czxid: header.zxid,
             mzxid: header.zxid,
@@ -346,6 +361,7 @@ impl Prep {
         let content_crc = digest::content_crc(&path, create.data);
         let node = PendingNode { stat, children: 0, acls: acl.clone(), data_bytes, content_crc };
         self.record(header.zxid, &path, 0, Some(node));
+
         Ok(Txn::Create(CreateTxn {
             kind,
             path: path.into(),
@@ -356,7 +372,7 @@ impl Prep {
         }))
     }
 
-    /// A session's end: its ephemerals go, those on the way included.
+    /// Prepares the close of a session, which deletes its ephemerals, including those not yet applied.
     pub(super) fn close_session(&mut self, tree: &Tree, header: &TxnHeader, session_id: i64) -> Txn {
         let mut paths: Vec<Arc<str>> = tree.ephemerals_of(session_id).into_iter().map(Arc::from).collect();
         let owned = |pending: &Pending| {
@@ -366,30 +382,34 @@ impl Prep {
         paths.extend(self.changes.iter().filter(|(_, pending)| owned(pending)).map(|(path, _)| path.clone()));
         paths.sort_unstable();
         paths.dedup();
+
         for path in &paths {
             if let Some((parent_path, _)) = path::split(path) {
-                // Both were seen above; an ephemeral has no children.
+                // This cannot fail: the ephemeral and its parent exist, and an ephemeral has no children.
                 let _ = self.delete(tree, header.zxid, parent_path, path);
             }
         }
+
         let bytes: usize = paths.iter().map(|path| path.len() + 4).sum();
-        let named = self.options.close_session_paths && bytes <= MAX_CLOSE_SESSION_PATH_BYTES;
-        Txn::CloseSession { paths: named.then(|| paths.iter().map(|path| Box::from(&**path)).collect()) }
+        let lists_paths = self.options.close_session_paths && bytes <= MAX_CLOSE_SESSION_PATH_BYTES;
+        Txn::CloseSession {
+            paths: lists_paths.then(|| paths.iter().map(|path| Box::from(&**path)).collect()),
+        }
     }
 
-    /// Records that `path` goes.
+    /// Records the deletion of `path` as an outstanding change.
     fn delete(&mut self, tree: &Tree, zxid: i64, parent_path: &str, path: &str) -> Result<(), Code> {
         let mut parent = self.find(tree, parent_path)?;
         let node = self.find(tree, path)?;
-        let before = node_digest(parent_path, &parent);
+        let digest_before = node_digest(parent_path, &parent);
         parent.children -= 1;
         parent.stat.pzxid = zxid;
-        self.record(zxid, parent_path, before, Some(parent));
+        self.record(zxid, parent_path, digest_before, Some(parent));
         self.record(zxid, path, node_digest(path, &node), None);
         Ok(())
     }
 
-    /// The znode as it will be.
+    /// Returns a znode's state after the outstanding changes.
     fn find(&self, tree: &Tree, path: &str) -> Result<PendingNode, Code> {
         let path = if path.is_empty() { "/" } else { path };
         if let Some(pending) = self.changes.get(path) {
@@ -406,19 +426,17 @@ impl Prep {
     }
 
     fn find_valid(&self, tree: &Tree, path: &str) -> Result<PendingNode, Code> {
-        match path::is_valid(path) {
-            true => self.find(tree, path),
-            false => Err(Code::BadArguments),
-        }
+        if path::is_valid(path) { self.find(tree, path) } else { Err(Code::BadArguments) }
     }
 
     fn record(&mut self, zxid: i64, path: &str, digest_before: i64, node: Option<PendingNode>) {
         let path: Arc<str> = if path.is_empty() { "/".into() } else { path.into() };
         let digest_after = node.as_ref().map_or(0, |node| node_digest(&path, node));
         self.digest = self.digest.wrapping_sub(digest_before).wrapping_add(digest_after);
+
         let before = self.changes.insert(path.clone(), Pending { zxid, node });
-        if let Some(journal) = &mut self.journal {
-            journal.push((path.clone(), before));
+        if let Some(undo_log) = &mut self.undo_log {
+            undo_log.push((path.clone(), before));
         }
         self.queue.push_back((zxid, path));
         self.counts.0 += 1;
@@ -441,7 +459,8 @@ fn is_special(path: &str) -> bool {
     matches!(path, "/" | "/zookeeper" | "/zookeeper/quota" | "/zookeeper/config")
 }
 
-/// The version behind one that must be `expected` (-1: any). It is never -1, which no client could then expect (ZOOKEEPER-4743).
+/// Checks `current` against `expected` (-1 matches any), and returns the next version. It skips -1, which a
+/// client could not match exactly (ZOOKEEPER-4743).
 fn next_version(current: i32, expected: i32) -> Result<i32, Code> {
     if expected != -1 && expected != current {
         return Err(Code::BadVersion);

@@ -8,7 +8,7 @@ use crate::tree::NodeRef;
 use crate::watch::{self, ConnectionId};
 
 impl Core {
-    /// Appends the answer's body to `body`, or says why there is none.
+    /// Serves a read, and appends the response body to `body`.
     pub(super) fn read(
         &mut self,
         id: ConnectionId,
@@ -23,8 +23,9 @@ impl Core {
                 }
                 let node = self.tree.get(path);
                 if let Some(node) = node {
-                    self.allow(id, node, perms::READ)?;
+                    self.check_permission(id, node, perms::READ)?;
                 }
+
                 let stat = node.map(NodeRef::stat);
                 if stat.is_some() {
                     self.counters.figures.read(path, 0);
@@ -40,8 +41,8 @@ impl Core {
             }
             Request::GetAcl { path } => {
                 let node = self.tree.get(path).ok_or(Code::NoNode)?;
-                self.allow(id, node, perms::READ | perms::ADMIN)?;
-                match self.allow(id, node, perms::ADMIN) {
+                self.check_permission(id, node, perms::READ | perms::ADMIN)?;
+                match self.check_permission(id, node, perms::ADMIN) {
                     Ok(()) => write_acls(node.acls(), body),
                     Err(_) => write_acls(&without_digests(node.acls()), body),
                 }
@@ -49,7 +50,7 @@ impl Core {
             }
             Request::GetAllChildrenNumber { path } => {
                 let node = self.tree.get(path).ok_or(Code::NoNode)?;
-                self.allow(id, node, perms::READ)?;
+                self.check_permission(id, node, perms::READ)?;
                 body.int(length_as_int(self.tree.descendants(node)));
             }
             Request::GetEphemerals { prefix } => {
@@ -66,23 +67,23 @@ impl Core {
                 for part in parts {
                     let start = body.len();
                     MultiHeader { op: part.op(), done: false, err: 0 }.write(body);
-                    let answered = match part {
-                        // Its watch flags count for nothing, as in ZooKeeper.
+                    let result = match part {
+                        // As in ZooKeeper, a multi-read ignores watch flags.
                         Request::GetData { path, .. } => self.get_data(id, path, false, body),
                         Request::GetChildren { path, .. } => self.get_children(id, path, false, false, body),
                         _ => Err(Code::MarshallingError),
                     };
-                    if let Err(code) = answered {
+                    if let Err(code) = result {
                         body.truncate(start);
                         MultiHeader { op: op::ERROR, done: false, err: code as i32 }.write(body);
                         body.int(code as i32);
                     }
-                    self.check_answer(body)?;
+                    self.check_response_size(body)?;
                 }
                 MultiHeader::END.write(body);
             }
             Request::Sync { path } => body.string(path),
-            // Some of them set is nothing that a client understands.
+            // A client cannot handle partially restored watches, so close the connection.
             Request::SetWatches(watches) if self.set_watches(id, watches).is_err() => self.close(id),
             Request::SetWatches(_) => {}
             Request::AddWatch { path, mode } => {
@@ -105,12 +106,12 @@ impl Core {
             Request::WhoAmI => {
                 let ids = self.ids_of(id);
                 body.int(length_as_int(ids.len()));
-                for known in ids {
-                    body.string(&known.scheme);
-                    body.string(crate::access::user_of(known));
+                for identity in ids {
+                    body.string(&identity.scheme);
+                    body.string(crate::access::user_of(identity));
                 }
             }
-            // Writes go another way.
+            // Writes are dispatched before they get here.
             _ => return Err(Code::MarshallingError),
         }
         Ok(())
@@ -124,7 +125,8 @@ impl Core {
         body: &mut Vec<u8>,
     ) -> Result<(), Code> {
         let node = self.tree.get(path).ok_or(Code::NoNode)?;
-        self.allow(id, node, perms::READ)?;
+        self.check_permission(id, node, perms::READ)?;
+
         self.counters.figures.read(path, node.data().map_or(0, <[u8]>::len));
         body.buffer(node.data());
         node.stat().write(body);
@@ -143,15 +145,17 @@ impl Core {
         body: &mut Vec<u8>,
     ) -> Result<(), Code> {
         let node = self.tree.get(path).ok_or(Code::NoNode)?;
-        self.allow(id, node, perms::READ)?;
+        self.check_permission(id, node, perms::READ)?;
+
         body.int(length_as_int(node.children_count() as usize));
         let mut bytes = 0;
         for name in node.children() {
             bytes += name.len();
             body.string(name);
-            self.check_answer(body)?;
+            self.check_response_size(body)?;
         }
         self.counters.figures.read(path, bytes);
+
         if with_stat {
             node.stat().write(body);
         }
@@ -161,7 +165,7 @@ impl Core {
         Ok(())
     }
 
-    /// Sets a reconnected client's watches again, and tells at once what it has missed.
+    /// Restores a reconnected client's watches, and immediately fires those whose event it missed.
     fn set_watches(&mut self, id: ConnectionId, watches: &SetWatches) -> Result<(), Code> {
         let since = watches.relative_zxid;
         for path in &watches.data {
@@ -193,12 +197,12 @@ impl Core {
         Ok(())
     }
 
-    fn allow(&self, id: ConnectionId, node: NodeRef, perm: i32) -> Result<(), Code> {
+    fn check_permission(&self, id: ConnectionId, node: NodeRef, perm: i32) -> Result<(), Code> {
         self.access.check(node.acls(), perm, self.ids_of(id))
     }
 }
 
-/// What those may see of a list who may not change it: no password hashes.
+/// Masks the password hashes in an ACL, for clients without the ADMIN permission.
 fn without_digests(acls: &Acls) -> Vec<Acl> {
     let masked = |acl: &Acl| {
         let id = match acl.id.id.split_once(':') {

@@ -2,49 +2,49 @@
 //! `PrepRequestProcessor`.
 
 use super::*;
-use crate::ensemble::Members;
+use crate::ensemble::{Member, Members};
 use crate::proto::Reconfiguration;
 
 /// The znode from which clients read the ensemble's membership.
 pub(super) const CONFIG: &str = "/zookeeper/config";
 
 impl Core {
-    /// The members that a request asks for, as text; `None`: it asks for something else. `zxid`: of its transaction.
-    pub(super) fn members_asked_for(&self, request: &Request, zxid: i64) -> Option<Result<String, Code>> {
+    /// Validates a reconfig request, and returns the new membership as text, with `zxid` as its version.
+    /// Returns `None` for any other request.
+    pub(super) fn requested_membership(&self, request: &Request, zxid: i64) -> Option<Result<String, Code>> {
         let Request::Reconfig(change) = request else { return None };
-        Some(self.judge(change, zxid).inspect_err(|code| {
+        Some(self.validate_reconfig(change, zxid).inspect_err(|code| {
             tracing::warn!(?change, %code, "rejected a reconfiguration of the ensemble");
         }))
     }
 
-    fn judge(&self, change: &Reconfiguration, zxid: i64) -> Result<String, Code> {
+    fn validate_reconfig(&self, change: &Reconfiguration, zxid: i64) -> Result<String, Code> {
         if !self.options.prep.reconfig_enabled {
             return Err(Code::ReconfigDisabled);
         }
-        let standing = self.standing.as_ref().ok_or(Code::Unimplemented)?;
-        if standing.changes || self.prep.changes(CONFIG) {
+        let member_status = self.member_status.as_ref().ok_or(Code::Unimplemented)?;
+        if member_status.changes || self.prep.has_outstanding_change(CONFIG) {
             return Err(Code::ReconfigInProgress);
         }
-        let current = &standing.members;
+        let current = &member_status.members;
         if change.version != -1 && change.version != current.version {
             return Err(Code::BadVersion);
         }
+
         let mut members = match &change.members {
-            Some(members) => whole(members)?,
-            None => changed(current, change.joining.as_deref(), change.leaving.as_deref())?,
+            Some(members) => parse_full_membership(members)?,
+            None => apply_incremental_change(current, change.joining.as_deref(), change.leaving.as_deref())?,
         };
         members.version = zxid;
         if members.voters().count() < self.options.min_voters {
             return Err(Code::BadArguments);
         }
+
         let synchronized = |id| {
-            id == standing.id
-                || standing.learners.iter().any(|learner| learner.id == id && learner.synchronized)
+            id == member_status.id
+                || member_status.learners.iter().any(|learner| learner.id == id && learner.synchronized)
         };
-        match members.is_quorum(synchronized) {
-            true => Ok(members.to_string()),
-            false => Err(Code::NewConfigNoQuorum),
-        }
+        if members.is_quorum(synchronized) { Ok(members.to_string()) } else { Err(Code::NewConfigNoQuorum) }
     }
 }
 
@@ -52,38 +52,39 @@ fn entries(text: &str) -> impl Iterator<Item = &str> {
     text.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
 }
 
-/// All members anew.
-fn whole(text: &str) -> Result<Members, Code> {
+fn parse_full_membership(text: &str) -> Result<Members, Code> {
     let is_known =
         |entry: &str| ["server.", "group", "weight", "version"].iter().any(|key| entry.starts_with(key));
     let lines: Vec<&str> = entries(text).collect();
-    match lines.iter().all(|line| is_known(line)) {
-        true => Members::parse(&lines.join("\n")).map_err(|_| Code::BadArguments),
-        false => Err(Code::BadArguments),
+    if lines.iter().all(|line| is_known(line)) {
+        Members::parse(&lines.join("\n")).map_err(|_| Code::BadArguments)
+    } else {
+        Err(Code::BadArguments)
     }
 }
 
-/// The members of before, without some, and with others.
-fn changed(current: &Members, joining: Option<&str>, leaving: Option<&str>) -> Result<Members, Code> {
+fn apply_incremental_change(
+    current: &Members,
+    joining: Option<&str>,
+    leaving: Option<&str>,
+) -> Result<Members, Code> {
     if current.has_groups() {
         return Err(Code::BadArguments);
     }
+
     let mut members = current.clone();
     for id in entries(leaving.unwrap_or_default()) {
         members.remove(id.parse().map_err(|_| Code::BadArguments)?);
     }
+
     for entry in entries(joining.unwrap_or_default()) {
         let joining = Members::parse(entry).map_err(|_| Code::BadArguments)?;
         let (id, member) = joining.iter().next().ok_or(Code::BadArguments)?;
-        let ports = |member: &crate::ensemble::Member| -> Vec<(String, u16)> {
-            let of = |address: &crate::ensemble::Address| {
-                [address.quorum_port, address.election_port].map(|port| (address.host.clone(), port))
-            };
-            member.addresses.iter().flat_map(of).collect()
-        };
-        let own = ports(member);
-        let is_taken =
-            members.iter().any(|(other, of)| other != id && ports(of).iter().any(|port| own.contains(port)));
+
+        let new_ports = server_ports(member);
+        let is_taken = members.iter().any(|(other, existing)| {
+            other != id && server_ports(existing).iter().any(|port| new_ports.contains(port))
+        });
         if is_taken || member.client.iter().all(Option::is_none) {
             return Err(Code::BadArguments);
         }
@@ -92,13 +93,24 @@ fn changed(current: &Members, joining: Option<&str>, leaving: Option<&str>) -> R
     Ok(members)
 }
 
+/// The quorum and election ports of a member, each with its host.
+fn server_ports(member: &Member) -> Vec<(String, u16)> {
+    member
+        .addresses
+        .iter()
+        .flat_map(|address| {
+            [address.quorum_port, address.election_port].map(|port| (address.host.clone(), port))
+        })
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::ensemble::State;
 
     #[test]
-    fn members_are_judged_as_apache_does() {
+    fn reconfig_is_validated_like_apache() {
         let prep = PrepOptions { reconfig_enabled: true, ..PrepOptions::default() };
         let mut core = Core::new(
             Tree::new(true),
@@ -106,7 +118,7 @@ mod tests {
             CoreOptions { prep, ..CoreOptions::default() },
             Now::default(),
         );
-        let judge =
+        let validate_reconfig =
             |core: &Core, joining: Option<&str>, leaving: Option<&str>, members: Option<&str>, version| {
                 let text = |text: Option<&str>| text.map(|text| text.to_owned().into());
                 let change = Reconfiguration {
@@ -115,9 +127,14 @@ mod tests {
                     members: text(members),
                     version,
                 };
-                core.members_asked_for(&Request::Reconfig(change), 0x1_0000_0009).unwrap()
+                core.requested_membership(&Request::Reconfig(change), 0x1_0000_0009).unwrap()
             };
-        assert_eq!(judge(&core, None, Some("3"), None, -1), Err(Code::Unimplemented), "it stands alone");
+        assert_eq!(
+            validate_reconfig(&core, None, Some("3"), None, -1),
+            Err(Code::Unimplemented),
+            "it stands alone"
+        );
+
         let text = "server.1=a:1:2;5\nserver.2=b:1:2;5\nserver.3=c:1:2;5\nversion=100000000";
         let learner =
             |id, synchronized| Learner { id, observer: false, synchronized, traffic: Default::default() };
@@ -133,13 +150,19 @@ mod tests {
             settings: crate::ensemble::Settings::default(),
             changes: false,
         });
+
         let all = "server.1=a:1:2:participant;0.0.0.0:5\nserver.2=b:1:2:participant;0.0.0.0:5\n";
         let left = format!("{all}version=100000009");
-        assert_eq!(judge(&core, None, Some("3"), None, -1), Ok(left.clone()));
-        assert_eq!(judge(&core, None, Some("3"), None, 0x1_0000_0000), Ok(left.clone()));
-        assert_eq!(judge(&core, None, None, Some("server.1=a:1:2;5,server.2=b:1:2;5"), -1), Ok(left));
-        let joined = judge(&core, Some("server.4=d:1:2:observer;6"), Some("3"), None, -1).unwrap();
+        assert_eq!(validate_reconfig(&core, None, Some("3"), None, -1), Ok(left.clone()));
+        assert_eq!(validate_reconfig(&core, None, Some("3"), None, 0x1_0000_0000), Ok(left.clone()));
+        assert_eq!(
+            validate_reconfig(&core, None, None, Some("server.1=a:1:2;5,server.2=b:1:2;5"), -1),
+            Ok(left)
+        );
+        let joined =
+            validate_reconfig(&core, Some("server.4=d:1:2:observer;6"), Some("3"), None, -1).unwrap();
         assert!(joined.contains("\nserver.4=d:1:2:observer;0.0.0.0:6\n"), "{joined}");
+
         for (joining, leaving, members, version, code) in [
             (None, Some("3"), None, 7, Code::BadVersion),
             (None, Some("x"), None, -1, Code::BadArguments),
@@ -150,14 +173,15 @@ mod tests {
             (None, Some("2"), None, -1, Code::NewConfigNoQuorum),
         ] {
             assert_eq!(
-                judge(&core, joining, leaving, members, version),
+                validate_reconfig(&core, joining, leaving, members, version),
                 Err(code),
                 "{joining:?} {leaving:?} {members:?}"
             );
         }
-        core.standing.as_mut().unwrap().changes = true;
-        assert_eq!(judge(&core, None, Some("3"), None, -1), Err(Code::ReconfigInProgress));
+
+        core.member_status.as_mut().unwrap().changes = true;
+        assert_eq!(validate_reconfig(&core, None, Some("3"), None, -1), Err(Code::ReconfigInProgress));
         core.options.prep.reconfig_enabled = false;
-        assert_eq!(judge(&core, None, Some("3"), None, -1), Err(Code::ReconfigDisabled));
+        assert_eq!(validate_reconfig(&core, None, Some("3"), None, -1), Err(Code::ReconfigDisabled));
     }
 }

@@ -5,11 +5,11 @@ use super::responses::frame_into;
 use super::*;
 
 impl Core {
-    /// The first packet: a new session, or one to go on with.
+    /// Handles the connect request, which creates a session or resumes one.
     pub(super) fn connect(&mut self, id: ConnectionId, frame: &[u8]) {
         self.counters.figures.connect_requests += 1;
         let Ok(request) = ConnectRequest::read(&mut Reader::new(frame)) else { return self.close(id) };
-        // The client has seen what this server does not have: it must find a server that does.
+        // The client has seen a newer zxid than this server has, and must connect to another server.
         if request.last_zxid_seen > self.tree.last_zxid() {
             tracing::info!(
                 last_zxid_seen = format_args!("0x{:x}", request.last_zxid_seen),
@@ -18,50 +18,58 @@ impl Core {
             );
             return self.close(id);
         }
-        let bounds = (self.options.min_session_timeout_ms, self.options.max_session_timeout_ms);
-        let timeout_ms = request.timeout_ms.max(bounds.0).min(bounds.1);
-        let new = request.session_id == 0;
-        let served = match self.part {
+
+        let timeout_ms = request
+            .timeout_ms
+            .max(self.options.min_session_timeout_ms)
+            .min(self.options.max_session_timeout_ms);
+        let is_new = request.session_id == 0;
+        let accepts_client = match self.write_role {
             WriteRole::Makes => self.options.leader_serves,
             WriteRole::Learns => true,
-            // A session that others know may be over for them.
+            // Reject global sessions, because the rest of the ensemble may have expired them.
             WriteRole::Waits => {
                 self.serves_readers()
                     && request.read_only == Some(true)
                     && !self.durable_sessions.contains_key(&request.session_id)
             }
         };
-        if !served {
+        if !accepts_client {
             return self.close(id);
         }
-        if new && self.read_only {
-            if !std::mem::replace(&mut self.told_of_refused_sessions, true) {
+        if is_new && self.read_only {
+            if !std::mem::replace(&mut self.logged_session_rejection, true) {
                 tracing::warn!("rejecting all new sessions: the disk is full");
             }
             return self.close(id);
         }
-        if !self.bucket.take(new, self.now.monotonic_ms) {
+        if !self.bucket.take(is_new, self.now.monotonic_ms) {
             self.counters.connections_throttled += 1;
             return self.close(id);
         }
-        let session_id = if new { self.sessions.next_id() } else { request.session_id };
+
+        let session_id = if is_new { self.sessions.next_id() } else { request.session_id };
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.phase = Phase::Open;
         connection.knows_read_only = request.read_only.is_some();
         connection.timeout_ms = timeout_ms;
         connection.session_id = session_id;
-        if new && self.makes_local_sessions() {
+
+        if is_new && self.makes_local_sessions() {
             self.sessions.track_local(session_id, timeout_ms, self.now.monotonic_ms);
             self.sessions.attach(session_id, Some(id), timeout_ms);
-            return self.answer_connect(id, true);
+            return self.respond_to_connect(id, true);
         }
-        if self.part == WriteRole::Learns && !self.is_local(session_id) {
-            return match new || request.passwd == passwd::of_session(session_id) {
-                true => self.ask_for_session(id, session_id, timeout_ms, new),
-                false => self.answer_connect(id, false),
+
+        if self.write_role == WriteRole::Learns && !self.is_local(session_id) {
+            return if is_new || request.passwd == passwd::of_session(session_id) {
+                self.create_or_revalidate_session(id, session_id, timeout_ms, is_new)
+            } else {
+                self.respond_to_connect(id, false)
             };
         }
-        if new {
+
+        if is_new {
             self.sessions.track(session_id, timeout_ms, self.now.monotonic_ms);
             self.sessions.attach(session_id, Some(id), timeout_ms);
             let header = self.prep.next_header(session_id, 0, self.now.wall_ms);
@@ -76,22 +84,23 @@ impl Core {
             );
             return;
         }
+
         self.counters.connections_revalidated += 1;
-        let known = request.passwd == passwd::of_session(session_id)
+        let is_valid = request.passwd == passwd::of_session(session_id)
             && self.sessions.get(session_id).is_some_and(|session| !session.closing);
-        if known {
-            // The session moves here; what the old connection still sends does not count.
+        if is_valid {
+            // The session moves to this connection, and further requests on the old one are ignored.
             if let Some(old) = self.sessions.attach(session_id, Some(id), timeout_ms).filter(|old| *old != id)
             {
                 self.close(old);
             }
             self.sessions.touch(session_id, self.now.monotonic_ms);
         }
-        self.answer_connect(id, known);
+        self.respond_to_connect(id, is_valid);
     }
 
-    pub(super) fn answer_connect(&mut self, id: ConnectionId, valid: bool) {
-        let read_only = self.part == WriteRole::Waits;
+    pub(super) fn respond_to_connect(&mut self, id: ConnectionId, valid: bool) {
+        let read_only = self.write_role == WriteRole::Waits;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let passwd = if valid { passwd::of_session(connection.session_id) } else { [0; 16] };
         let response = ConnectResponse {
@@ -104,6 +113,7 @@ impl Core {
         frame_into(&mut connection.out, |out| response.write(out));
         connection.traffic.sent += 1;
         self.counters.traffic.sent += 1;
+
         if valid {
             self.mark_dirty(id);
         } else {
@@ -112,17 +122,19 @@ impl Core {
         }
     }
 
-    /// A request: answered at once, proposed, or queued behind earlier writes of its session.
+    /// Dispatches a request: serves it immediately, proposes it, or queues it after earlier writes of its
+    /// session.
     pub(super) fn request(&mut self, id: ConnectionId, frame: &[u8], received_ms: i64) {
         let mut reader = Reader::new(frame);
         let Ok(header) = RequestHeader::read(&mut reader) else { return self.close(id) };
         let request = read_request(header, &mut reader);
         match request {
-            // Who proves who it is must not wait, nor must a ping.
+            // Like pings, authentication requests bypass the queue.
             Ok(Some(Request::Auth { scheme, auth })) => return self.authenticate(id, header, &scheme, auth),
             Ok(Some(Request::Sasl { token })) => return self.sasl(id, header, token),
             _ => {}
         }
+
         if let Err(code) = self.options.authentication.enforce(self.ids_of(id)) {
             self.reply(id, header.xid, 0, code as i32, &[]);
             return self.close(id);
@@ -131,41 +143,42 @@ impl Core {
             && let Ok(Some(request)) = &request
             && let Err(code) = self.upgrade_for(id, request)
         {
-            return self.refuse(id, header, code);
+            return self.reject(id, header, code);
         }
+
         match request {
-            Ok(Some(Request::Ping)) => self.answer_ping(id),
+            Ok(Some(Request::Ping)) => self.respond_to_ping(id),
             Ok(Some(Request::CloseSession)) if self.is_local(self.session_of(id)) => {
-                self.answer_in_turn(id, header, Ok(Some(Request::CloseSession)), frame, received_ms);
+                self.serve_or_queue_read(id, header, Ok(Some(Request::CloseSession)), frame, received_ms);
             }
             Err(_) if matches!(header.op, op::AUTH | op::SASL) => self.close(id),
             Ok(Some(request))
-                if self.part == WriteRole::Waits && (is_write(&request) || header.op == op::SYNC) =>
+                if self.write_role == WriteRole::Waits && (is_write(&request) || header.op == op::SYNC) =>
             {
-                self.refuse(id, header, Code::NotReadOnly);
+                self.reject(id, header, Code::NotReadOnly);
             }
-            Err(_) if self.part == WriteRole::Waits && header.op == op::MULTI => {
-                self.refuse(id, header, Code::NotReadOnly);
+            Err(_) if self.write_role == WriteRole::Waits && header.op == op::MULTI => {
+                self.reject(id, header, Code::NotReadOnly);
             }
             Ok(Some(request))
-                if self.part == WriteRole::Learns && (is_write(&request) || header.op == op::SYNC) =>
+                if self.write_role == WriteRole::Learns && (is_write(&request) || header.op == op::SYNC) =>
             {
                 self.audit_forwarded(self.session_of(id), header.xid, &request);
                 self.forward(id, header, frame, received_ms);
             }
-            Err(_) if self.part == WriteRole::Learns && header.op == op::MULTI => {
+            Err(_) if self.write_role == WriteRole::Learns && header.op == op::MULTI => {
                 self.forward(id, header, frame, received_ms);
             }
             Ok(Some(request)) if is_write(&request) => self.write(id, header, &request, received_ms),
             Err(_) if header.op == op::MULTI => {
                 self.write_error(id, header, Code::MarshallingError, received_ms)
             }
-            request => self.answer_in_turn(id, header, request, frame, received_ms),
+            request => self.serve_or_queue_read(id, header, request, frame, received_ms),
         }
     }
 
-    /// Answers what changes nothing, behind earlier writes of its session.
-    fn answer_in_turn(
+    /// Serves a read, or queues it if earlier requests are pending or the output buffer is full.
+    fn serve_or_queue_read(
         &mut self,
         id: ConnectionId,
         header: RequestHeader,
@@ -179,10 +192,10 @@ impl Core {
             connection.queue.push_back(QueuedRequest::Read { frame: frame.into(), received_ms });
             return;
         }
-        self.answer_read(id, header, request, received_ms);
+        self.serve_read(id, header, request, received_ms);
     }
 
-    pub(super) fn answer_read(
+    pub(super) fn serve_read(
         &mut self,
         id: ConnectionId,
         header: RequestHeader,
@@ -192,19 +205,19 @@ impl Core {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
         let session_id = self.session_of(id);
-        let known = self.sessions.check(session_id, id);
-        let mut ends = false;
-        let answered = match request {
-            _ if known == Err(Code::SessionMoved) => return self.close(id),
-            _ if known.is_err() => known,
-            // Of a local session: others are transactions.
+        let session_check = self.sessions.check(session_id, id);
+        let mut closes_session = false;
+        let result = match request {
+            _ if session_check == Err(Code::SessionMoved) => return self.close(id),
+            _ if session_check.is_err() => session_check,
+            // Only a local session gets here. Closing a global session is a transaction.
             Ok(Some(Request::CloseSession)) => {
-                ends = true;
+                closes_session = true;
                 Ok(())
             }
             Ok(Some(request)) => self.read(id, &request, &mut body),
             Ok(None) => {
-                // As Apache does: there is no telling what such a client means.
+                // Like Apache, close the connection after an unknown opcode.
                 self.reply(id, header.xid, -1, Code::Unimplemented as i32, &[]);
                 return self.close(id);
             }
@@ -213,22 +226,23 @@ impl Core {
                 Err(Code::MarshallingError)
             }
         };
-        let err = match answered {
+
+        let err = match result {
             Ok(()) => 0,
             Err(code) => {
                 body.clear();
                 code as i32
             }
         };
-        self.answer(id, header.xid, header.op, err, &body, received_ms);
+        self.respond(id, header.xid, header.op, err, &body, received_ms);
         self.body = body;
-        if ends {
+        if closes_session {
             self.end_local(session_id);
         }
     }
 
-    pub(super) fn answer_ping(&mut self, id: ConnectionId) {
-        self.answer(id, xid::PING, op::PING, 0, &[], self.now.monotonic_ms);
+    pub(super) fn respond_to_ping(&mut self, id: ConnectionId) {
+        self.respond(id, xid::PING, op::PING, 0, &[], self.now.monotonic_ms);
     }
 
     pub(super) fn write(
@@ -240,33 +254,38 @@ impl Core {
     ) {
         if self.read_only {
             self.counters.refused_read_only += 1;
-            return self.refuse(id, header, Code::NotReadOnly);
+            return self.reject(id, header, Code::NotReadOnly);
         }
+
         let session_id = self.session_of(id);
         if let Request::CloseSession = request {
             return self.propose_close(session_id, header.xid, Some((id, received_ms)));
         }
-        let known = self.sessions.check(session_id, id);
-        if known == Err(Code::SessionMoved) {
+        let session_check = self.sessions.check(session_id, id);
+        if session_check == Err(Code::SessionMoved) {
             return self.close(id);
         }
+
         let txn_header = self.prep.next_header(session_id, header.xid, self.now.wall_ms);
-        let members = self.members_asked_for(request, txn_header.zxid);
+        let members = self.requested_membership(request, txn_header.zxid);
         let ids = self.connections.get(&id).map_or(&[][..], |connection| &connection.ids);
-        let who = Requester { session_id, ids };
-        let txn = known
+        let requester = Requester { session_id, ids };
+        let txn = session_check
             .and_then(|()| match members {
-                None => self.prep.prepare(&self.tree, &self.access, who, &txn_header, request),
-                Some(members) => self.prep.reconfig(&self.tree, &self.access, who, &txn_header, &members?),
+                None => self.prep.prepare(&self.tree, &self.access, requester, &txn_header, request),
+                Some(members) => {
+                    self.prep.reconfig(&self.tree, &self.access, requester, &txn_header, &members?)
+                }
             })
             .unwrap_or_else(|code| Txn::Error(code as i32));
+
         if self.options.audit {
-            self.auditing = AuditRecord::of(request).map(Box::new);
+            self.pending_audit_record = AuditRecord::of(request).map(Box::new);
         }
         self.propose_for(txn_header, txn, id, header.op, header.xid, received_ms);
     }
 
-    /// A write that fails takes its place in the order, and a zxid.
+    /// Proposes an error transaction: even a failed write is ordered, and consumes a zxid.
     pub(super) fn write_error(
         &mut self,
         id: ConnectionId,
@@ -275,11 +294,11 @@ impl Core {
         received_ms: i64,
     ) {
         if self.read_only {
-            return self.refuse(id, header, Code::NotReadOnly);
+            return self.reject(id, header, Code::NotReadOnly);
         }
         let txn_header = self.prep.next_header(self.session_of(id), header.xid, self.now.wall_ms);
         if self.options.audit && header.op == op::MULTI {
-            self.auditing = Some(Box::new(AuditRecord::Multi(Vec::new())));
+            self.pending_audit_record = Some(Box::new(AuditRecord::Multi(Vec::new())));
         }
         self.propose_for(txn_header, Txn::Error(code as i32), id, header.op, header.xid, received_ms);
     }
@@ -292,20 +311,24 @@ impl Core {
         auth: &[u8],
     ) {
         let bytes = scheme.len() + auth.len();
-        let proved = match self.connections.get(&id) {
+        let identities = match self.connections.get(&id) {
             Some(connection) if connection.has_too_many_ids(bytes) => Err(Code::AuthFailed),
             _ => self.options.authentication.authenticate(scheme, auth, self.ids_of(id)),
         };
         if scheme == "ensemble" {
-            let all = self.options.authentication.ensemble_names.as_ref().is_some_and(Vec::is_empty);
-            self.counters.figures.ensemble_auth(proved.is_ok(), all || auth.is_empty());
+            let accepts_any_name =
+                self.options.authentication.ensemble_names.as_ref().is_some_and(Vec::is_empty);
+            self.counters.figures.ensemble_auth(identities.is_ok(), accepts_any_name || auth.is_empty());
         }
-        match proved {
-            Ok(proved) => {
+
+        match identities {
+            Ok(identities) => {
                 if let Some(connection) = self.connections.get_mut(&id) {
-                    proved.into_iter().for_each(|identity| connection.add_id(identity));
+                    for identity in identities {
+                        connection.add_id(identity);
+                    }
                 }
-                self.reply_behind_connect(id, header.xid, 0, &[]);
+                self.reply_after_connect(id, header.xid, 0, &[]);
             }
             Err(code) => {
                 self.counters.auth_failed += 1;
@@ -316,7 +339,7 @@ impl Core {
     }
 }
 
-/// A request's body. A check by itself is no request: it has a meaning within a multi only, as in ZooKeeper 3.9.
+/// Decodes a request's body. As in ZooKeeper 3.9, `check` is valid only inside a multi.
 pub(super) fn read_request<'a>(
     header: RequestHeader,
     reader: &mut Reader<'a>,

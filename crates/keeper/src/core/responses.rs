@@ -9,7 +9,7 @@ impl Core {
             self.events.clear();
             write_event(&mut self.events, event, path, zxid);
             if connection.notify(&self.events, limit_bytes) {
-                return self.drop_slow(id);
+                return self.close_slow_client(id);
             }
             self.counters.traffic.sent += 1;
             self.counters.watches_fired += 1;
@@ -19,11 +19,11 @@ impl Core {
     }
 
     pub(super) fn fail(&mut self, id: ConnectionId, header: RequestHeader, code: Code) {
-        self.answer(id, header.xid, header.op, code as i32, &[], self.now.monotonic_ms);
+        self.respond(id, header.xid, header.op, code as i32, &[], self.now.monotonic_ms);
     }
 
-    /// Answers a request, and counts it.
-    pub(super) fn answer(
+    /// Sends a response, and updates the request statistics.
+    pub(super) fn respond(
         &mut self,
         id: ConnectionId,
         xid: i32,
@@ -32,17 +32,17 @@ impl Core {
         body: &[u8],
         received_ms: i64,
     ) {
-        self.count_answer(id, xid, op, received_ms);
+        self.count_response(id, xid, op, received_ms);
         self.reply(id, xid, self.tree.last_zxid(), err, body);
     }
 
-    pub(super) fn count_answer(&mut self, id: ConnectionId, xid: i32, op: i32, received_ms: i64) {
+    pub(super) fn count_response(&mut self, id: ConnectionId, xid: i32, op: i32, received_ms: i64) {
         let zxid = self.tree.last_zxid();
         let latency_ms = (self.now.monotonic_ms - received_ms).max(0) as u64;
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.traffic.answered(latency_ms);
             connection.last_op = op;
-            // A ping's number is no client's: what `cons` tells is the last real one.
+            // Pings have a reserved negative xid. `cons` reports the last xid that the client assigned.
             if xid >= 0 {
                 connection.last_cxid = xid;
             }
@@ -50,6 +50,7 @@ impl Core {
             connection.last_latency_ms = latency_ms;
             connection.last_response_ms = self.now.wall_ms;
         }
+
         self.counters.traffic.answered(latency_ms);
         self.counters.figures.answered(op, latency_ms);
         *self.counters.requests_by_op.entry(Self::counted_op(op)).or_default() += 1;
@@ -69,20 +70,22 @@ impl Core {
         self.mark_dirty(id);
     }
 
-    /// Answers who the client is. It may say so along with its first packet, and that one is answered first.
-    pub(super) fn reply_behind_connect(&mut self, id: ConnectionId, xid: i32, err: i32, body: &[u8]) {
+    /// Responds to an authentication request. A client may pipeline it with the connect request, whose
+    /// response must be sent first.
+    pub(super) fn reply_after_connect(&mut self, id: ConnectionId, xid: i32, err: i32, body: &[u8]) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let connecting =
             matches!(connection.queue.front(), Some(QueuedRequest::Write { op: op::CREATE_SESSION, .. }));
         if !connecting {
             return self.reply(id, xid, 0, err, body);
         }
+
         let out = std::mem::take(&mut connection.out);
         self.reply(id, xid, 0, err, body);
         if let Some(connection) = self.connections.get_mut(&id) {
             let frames = std::mem::replace(&mut connection.out, out).into_boxed_slice();
             connection.queued_bytes += frames.len();
-            connection.queue.push_back(QueuedRequest::Answer { frames });
+            connection.queue.push_back(QueuedRequest::Response { frames });
         }
     }
 
@@ -95,7 +98,7 @@ impl Core {
     }
 }
 
-/// Appends what `write` writes, with its length before it.
+/// Appends the output of `write` as a length-prefixed frame.
 pub(super) fn frame_into(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.int(0);

@@ -7,49 +7,52 @@ use crate::proto::{Code, RequestHeader};
 use crate::watch::ConnectionId;
 
 impl Core {
-    /// A client sends a token, and gets one back. Who has proved to be a user gets that identity, and `super` if it is a super user.
+    /// Performs one step of a SASL exchange. On success, the client gets its user's identity, and also
+    /// `super` for a super user.
     ///
-    /// A client that fails is told so and its connection closed, unless `allowSaslFailedClients` lets it stay as nobody. Where SASL is
-    /// not configured, the answer is no error but no token either, as Apache's is; nobody is proved to be anybody by that.
+    /// On failure, the client gets an error and is disconnected, unless `allowSaslFailedClients` lets it stay
+    /// unauthenticated. If SASL is not configured, the response has neither an error nor a token, as in
+    /// Apache, and grants no identity.
     pub(super) fn sasl(&mut self, id: ConnectionId, header: RequestHeader, token: &[u8]) {
         let authentication = &self.options.authentication;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let Some(settings) = &authentication.sasl else {
             tracing::info!(peer = %connection.peer, "a client attempted SASL authentication, which is not configured");
-            return self.answer_sasl(id, header, 0, None);
+            return self.respond_to_sasl(id, header, 0, None);
         };
+
         let mut exchange = connection.sasl.take().unwrap_or_default();
-        let stepped = exchange.step(token, &settings.users, || authentication.nonce(id));
+        let result = exchange.step(token, &settings.users, || authentication.nonce(id));
         connection.sasl = Some(exchange);
-        match stepped {
-            Ok(answer) => {
-                if let Some(user) = answer.user {
+        match result {
+            Ok(reply) => {
+                if let Some(user) = reply.user {
                     connection.add_id(Id::new("sasl", &user));
                     if settings.super_users.contains(&user) {
                         connection.add_id(Id::new("super", ""));
                     }
                     tracing::info!(peer = %connection.peer, user, "a client authenticated with SASL");
                 }
-                self.answer_sasl(id, header, 0, Some(&answer.token));
+                self.respond_to_sasl(id, header, 0, Some(&reply.token));
             }
             Err(error) => {
                 tracing::warn!(peer = %connection.peer, %error, "SASL authentication of a client failed");
                 self.counters.auth_failed += 1;
                 let required = authentication.requires_sasl();
                 if settings.allow_failed && !required {
-                    return self.answer_sasl(id, header, 0, None);
+                    return self.respond_to_sasl(id, header, 0, None);
                 }
                 let code = if required { Code::SessionClosedRequireSaslAuth } else { Code::AuthFailed };
-                self.answer_sasl(id, header, code as i32, None);
+                self.respond_to_sasl(id, header, code as i32, None);
                 self.close(id);
             }
         }
     }
 
-    fn answer_sasl(&mut self, id: ConnectionId, header: RequestHeader, err: i32, token: Option<&[u8]>) {
+    fn respond_to_sasl(&mut self, id: ConnectionId, header: RequestHeader, err: i32, token: Option<&[u8]>) {
         let mut body = Vec::new();
         body.buffer(token);
-        self.reply_behind_connect(id, header.xid, err, &body);
+        self.reply_after_connect(id, header.xid, err, &body);
     }
 }
 
@@ -93,13 +96,14 @@ mod tests {
         SaslSettings { users: users.collect(), super_users: vec!["super".to_owned()], allow_failed: false }
     }
 
-    /// Sends a token: the answer's error and token, and whether the connection is still open.
+    /// Sends a token. Returns the response's error code and token, and whether the connection is still open.
     fn send(core: &mut Core, id: ConnectionId, token: &[u8]) -> (i32, Option<Vec<u8>>, bool) {
         let mut frame = Vec::new();
         frame.int(7);
         frame.int(op::SASL);
         frame.buffer(Some(token));
         core.packet(id, &frame);
+
         let out = std::mem::take(core.output(id).unwrap());
         let mut reader = Reader::new(&out);
         assert_eq!(reader.int().unwrap(), length_as_int(out.len() - 4));
@@ -110,17 +114,22 @@ mod tests {
         (header.err, token, core.connection(id).unwrap().phase == Phase::Open)
     }
 
-    /// Goes through an exchange: the last answer.
-    fn prove(core: &mut Core, id: ConnectionId, user: &str, password: &str) -> (i32, Option<Vec<u8>>, bool) {
+    /// Runs a full SASL exchange, and returns the last response.
+    fn authenticate(
+        core: &mut Core,
+        id: ConnectionId,
+        user: &str,
+        password: &str,
+    ) -> (i32, Option<Vec<u8>>, bool) {
         let (err, challenge, open) = send(core, id, b"");
         assert_eq!((err, open), (0, true));
         let mut client = SaslClient::new(user, password);
         let response = client.respond(&challenge.unwrap(), "cnonce").unwrap();
-        let answer = send(core, id, &response);
-        if let (_, Some(token), _) = &answer {
+        let reply = send(core, id, &response);
+        if let (_, Some(token), _) = &reply {
             client.finish(token).unwrap();
         }
-        answer
+        reply
     }
 
     fn ids(core: &Core, id: ConnectionId) -> Vec<Id> {
@@ -128,25 +137,25 @@ mod tests {
     }
 
     #[test]
-    fn clients_become_who_they_prove_to_be() {
+    fn successful_sasl_exchange_grants_the_user_identity() {
         let settings = sasl(&[("bob", "pw"), ("super", "s")]);
         let authentication = Authentication { sasl: Some(settings), ..Authentication::default() };
         let (mut core, id) = server(authentication.clone());
-        let (err, token, open) = prove(&mut core, id, "bob", "pw");
+        let (err, token, open) = authenticate(&mut core, id, "bob", "pw");
         assert_eq!((err, token.is_some(), open), (0, true, true));
         assert_eq!(ids(&core, id), [Id::new("sasl", "bob")]);
         // There is no second exchange.
         assert_eq!(send(&mut core, id, b""), (Code::AuthFailed as i32, None, false));
 
         let (mut core, id) = server(authentication);
-        prove(&mut core, id, "super", "s");
+        authenticate(&mut core, id, "super", "s");
         assert_eq!(ids(&core, id), [Id::new("sasl", "super"), Id::new("super", "")]);
     }
 
     #[test]
-    fn clients_that_fail_are_told_and_closed_unless_they_may_stay() {
+    fn failed_sasl_exchange_closes_connection_unless_failures_are_allowed() {
         let settings = sasl(&[("bob", "pw")]);
-        for (allow_failed, required, wanted) in [
+        for (allow_failed, required, expected) in [
             (false, false, (Code::AuthFailed as i32, None, false)),
             (true, false, (0, None, true)),
             (false, true, (Code::SessionClosedRequireSaslAuth as i32, None, false)),
@@ -158,13 +167,13 @@ mod tests {
                 ..Authentication::default()
             };
             let (mut core, id) = server(authentication);
-            assert_eq!(prove(&mut core, id, "bob", "wrong"), wanted, "{allow_failed} {required}");
+            assert_eq!(authenticate(&mut core, id, "bob", "wrong"), expected, "{allow_failed} {required}");
             assert_eq!(ids(&core, id), []);
         }
     }
 
     #[test]
-    fn without_users_there_is_neither_an_error_nor_a_token() {
+    fn unconfigured_sasl_returns_neither_error_nor_token() {
         // As recorded from ZooKeeper 3.9.4 without a JAAS configuration.
         let (mut core, id) = server(Authentication::default());
         assert_eq!(send(&mut core, id, b""), (0, None, true));

@@ -7,15 +7,15 @@ use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::ResponseBody;
 use crate::proto::CreateRequest;
 
-/// A core and its clock; nothing is durable until [`Bench::commit`].
-struct Bench {
+/// A core with a manual clock. Nothing is durable until [`Harness::commit`].
+struct Harness {
     core: Core,
     now: Now,
 }
 
-impl Bench {
+impl Harness {
     fn new() -> Self {
-        Bench::with(|_| {})
+        Harness::with(|_| {})
     }
 
     fn with(set: impl FnOnce(&mut CoreOptions)) -> Self {
@@ -27,27 +27,28 @@ impl Bench {
             ..CoreOptions::default()
         };
         set(&mut options);
-        Bench { core: Core::new(Tree::new(true), BTreeMap::new(), options, now), now }
+        Harness { core: Core::new(Tree::new(true), BTreeMap::new(), options, now), now }
     }
 
-    fn pass(&mut self, ms: i64) {
+    fn advance_clock(&mut self, ms: i64) {
         self.now.monotonic_ms += ms;
         self.now.wall_ms += ms;
         self.core.set_now(self.now);
         self.core.tick();
     }
 
-    /// All that is proposed becomes durable.
+    /// Commits all proposals.
     fn commit(&mut self) {
         while let Some(proposals) = self.core.take_proposals() {
             let (zxid, _) = proposals.ends.last().copied().unwrap();
             self.core.committed(zxid);
         }
-        // What was foreseen when a transaction was proposed is what came of it.
+        // The digests predicted at proposal time must match the applied tree.
         assert_eq!(self.core.counters().digest_mismatches, 0);
     }
 
-    /// Opens a connection with a first packet, and returns what it is answered, once that is durable.
+    /// Opens a connection and commits its connect request. Returns the session id and password of the
+    /// response.
     fn connect(
         &mut self,
         session_id: i64,
@@ -99,15 +100,16 @@ impl Bench {
         frames
     }
 
-    /// The answers to a connection as `xid:err`, notifications as `event path`.
-    fn told(&mut self, id: ConnectionId) -> Vec<String> {
+    /// Takes a connection's output, with responses as `xid:err` and notifications as `event path`.
+    fn received(&mut self, id: ConnectionId) -> Vec<String> {
         let describe = |frame: Vec<u8>| {
             let mut reader = Reader::new(&frame);
             let header = ReplyHeader::read(&mut reader).unwrap();
             if header.xid != xid::NOTIFICATION {
                 return format!("{}:{}", header.xid, header.err);
             }
-            let (event, _) = (reader.int().unwrap(), reader.int().unwrap());
+            let event = reader.int().unwrap();
+            let _ = reader.int().unwrap();
             format!("event {event} {}", reader.string().unwrap())
         };
         self.frames(id).into_iter().map(describe).collect()
@@ -134,41 +136,46 @@ fn set(path: &'static str) -> Request<'static> {
 const NO_NODE: i32 = Code::NoNode as i32;
 
 #[test]
-fn nothing_is_answered_or_shown_before_it_is_durable() {
-    let mut bench = Bench::new();
-    let (a, b) = (bench.client(), bench.client());
-    bench.send(b, 1, &Request::Exists { path: "/a".into(), watch: true });
-    assert_eq!(bench.told(b), [format!("1:{NO_NODE}")]);
-    bench.send(a, 1, &create("/a", 0));
-    bench.send(b, 2, &get("/a", false));
-    assert_eq!(bench.told(a), [""; 0]);
-    assert_eq!(bench.told(b), [format!("2:{NO_NODE}")], "a read of another session waits for nothing");
-    bench.commit();
-    assert_eq!(bench.told(a), ["1:0"]);
-    assert_eq!(bench.told(b), ["event 1 /a"]);
+fn write_is_not_acknowledged_or_visible_before_it_is_durable() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    let b = harness.client();
+    harness.send(b, 1, &Request::Exists { path: "/a".into(), watch: true });
+    assert_eq!(harness.received(b), [format!("1:{NO_NODE}")]);
+
+    harness.send(a, 1, &create("/a", 0));
+    harness.send(b, 2, &get("/a", false));
+    assert_eq!(harness.received(a), [""; 0]);
+    assert_eq!(harness.received(b), [format!("2:{NO_NODE}")], "a read of another session waits for nothing");
+
+    harness.commit();
+    assert_eq!(harness.received(a), ["1:0"]);
+    assert_eq!(harness.received(b), ["event 1 /a"]);
 }
 
 #[test]
-fn a_client_is_answered_in_its_order_but_for_pings() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/a", 0));
-    bench.send(a, 2, &get("/a", true));
-    bench.send(a, 3, &set("/a"));
-    bench.send(a, 4, &Request::Exists { path: "/b".into(), watch: false });
-    bench.send(a, -2, &Request::Ping);
-    assert_eq!(bench.told(a), ["-2:0"], "a ping waits for nothing");
-    bench.commit();
-    // The watch that the read set fires before the write that came behind it is answered.
-    assert_eq!(bench.told(a), ["1:0", "2:0", "event 3 /a", "3:0", &format!("4:{NO_NODE}")]);
+fn responses_follow_request_order_except_pings() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/a", 0));
+    harness.send(a, 2, &get("/a", true));
+    harness.send(a, 3, &set("/a"));
+    harness.send(a, 4, &Request::Exists { path: "/b".into(), watch: false });
+    harness.send(a, -2, &Request::Ping);
+    assert_eq!(harness.received(a), ["-2:0"], "a ping waits for nothing");
+
+    harness.commit();
+    // The read's watch fires before the response to the following write.
+    assert_eq!(harness.received(a), ["1:0", "2:0", "event 3 /a", "3:0", &format!("4:{NO_NODE}")]);
 }
 
 #[test]
-fn who_says_who_he_is_along_with_the_first_packet_is_answered_behind_it() {
-    let mut bench = Bench::new();
-    let id = bench.core.open(IpAddr::from([127, 0, 0, 1]), 1, false, &[]);
+fn pipelined_auth_response_follows_connect_response() {
+    let mut harness = Harness::new();
+    let id = harness.core.open(IpAddr::from([127, 0, 0, 1]), 1, false, &[]);
     let mut frame = Vec::new();
-    let (timeout_ms, passwd) = (4000, &[][..]);
+    let timeout_ms = 4000;
+    let passwd = &[][..];
     ConnectRequest {
         protocol_version: 0,
         last_zxid_seen: 0,
@@ -178,171 +185,182 @@ fn who_says_who_he_is_along_with_the_first_packet_is_answered_behind_it() {
         read_only: None,
     }
     .write(&mut frame);
-    bench.core.packet(id, &frame);
-    bench.send(id, -4, &Request::Auth { scheme: "digest".into(), auth: b"ann:secret" });
-    assert_eq!(bench.frames(id).len(), 0, "the session is not there yet");
-    bench.commit();
-    let frames = bench.frames(id);
+    harness.core.packet(id, &frame);
+    harness.send(id, -4, &Request::Auth { scheme: "digest".into(), auth: b"ann:secret" });
+    assert_eq!(harness.frames(id).len(), 0, "the session is not there yet");
+
+    harness.commit();
+    let frames = harness.frames(id);
     let response = ConnectResponse::read(&mut Reader::new(&frames[0])).unwrap();
     assert_ne!(response.session_id, 0);
     assert_eq!(ReplyHeader::read(&mut Reader::new(&frames[1])).unwrap().xid, -4);
 }
 
 #[test]
-fn a_read_behind_a_write_sees_that_write_and_no_later_one() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/a", 0));
-    bench.send(a, 2, &get("/a", false));
-    bench.send(a, 3, &Request::Delete { path: "/a".into(), version: -1 });
-    bench.send(a, 4, &get("/a", false));
-    bench.commit();
-    assert_eq!(bench.told(a), ["1:0", "2:0", "3:0", &format!("4:{NO_NODE}")]);
+fn queued_read_sees_earlier_writes_but_not_later_ones() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/a", 0));
+    harness.send(a, 2, &get("/a", false));
+    harness.send(a, 3, &Request::Delete { path: "/a".into(), version: -1 });
+    harness.send(a, 4, &get("/a", false));
+    harness.commit();
+    assert_eq!(harness.received(a), ["1:0", "2:0", "3:0", &format!("4:{NO_NODE}")]);
 }
 
 #[test]
-fn requests_are_judged_by_what_is_on_its_way() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/a", 0));
-    bench.send(a, 2, &create("/a/s-", 2));
-    bench.send(a, 3, &create("/a/s-", 2));
-    bench.send(a, 4, &Request::Delete { path: "/a".into(), version: -1 });
-    bench.commit();
-    assert_eq!(bench.told(a), ["1:0", "2:0", "3:0", &format!("4:{}", Code::NotEmpty as i32)]);
-    assert!(bench.core.tree().get("/a/s-0000000001").is_some());
+fn requests_are_validated_against_outstanding_changes() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/a", 0));
+    harness.send(a, 2, &create("/a/s-", 2));
+    harness.send(a, 3, &create("/a/s-", 2));
+    harness.send(a, 4, &Request::Delete { path: "/a".into(), version: -1 });
+    harness.commit();
+    assert_eq!(harness.received(a), ["1:0", "2:0", "3:0", &format!("4:{}", Code::NotEmpty as i32)]);
+    assert!(harness.core.tree().get("/a/s-0000000001").is_some());
 }
 
 #[test]
 fn a_failed_transaction_takes_a_zxid() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    let before = bench.core.tree().last_zxid();
-    bench.send(a, 1, &Request::Delete { path: "/nope".into(), version: -1 });
-    bench.send(a, 2, &Request::Multi(vec![create("/m", 0), set("/nope")]));
-    bench.commit();
-    assert_eq!(bench.told(a), [format!("1:{NO_NODE}"), "2:0".into()]);
-    assert_eq!(bench.core.tree().last_zxid(), before + 2);
-    assert!(bench.core.tree().get("/m").is_none());
+    let mut harness = Harness::new();
+    let a = harness.client();
+    let before = harness.core.tree().last_zxid();
+    harness.send(a, 1, &Request::Delete { path: "/nope".into(), version: -1 });
+    harness.send(a, 2, &Request::Multi(vec![create("/m", 0), set("/nope")]));
+    harness.commit();
+    assert_eq!(harness.received(a), [format!("1:{NO_NODE}"), "2:0".into()]);
+    assert_eq!(harness.core.tree().last_zxid(), before + 2);
+    assert!(harness.core.tree().get("/m").is_none());
 }
 
 #[test]
-fn a_failed_multi_leaves_nothing_behind_for_those_on_its_heels() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/kept", 0));
-    bench.send(a, 2, &Request::Multi(vec![set("/kept"), create("/m", 0), set("/nope")]));
-    bench.send(a, 3, &create("/m/x", 0));
-    bench.send(a, 4, &Request::SetData { path: "/kept".into(), data: None, version: 0 });
-    bench.commit();
-    assert_eq!(bench.told(a), ["1:0", "2:0", &format!("3:{NO_NODE}"), "4:0"]);
+fn failed_multi_is_rolled_back_before_later_requests() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/kept", 0));
+    harness.send(a, 2, &Request::Multi(vec![set("/kept"), create("/m", 0), set("/nope")]));
+    harness.send(a, 3, &create("/m/x", 0));
+    harness.send(a, 4, &Request::SetData { path: "/kept".into(), data: None, version: 0 });
+    harness.commit();
+    assert_eq!(harness.received(a), ["1:0", "2:0", &format!("3:{NO_NODE}"), "4:0"]);
 }
 
 #[test]
-fn a_lost_session_is_never_replaced_in_silence() {
-    let mut bench = Bench::new();
-    let (a, session) = bench.connect(0, &[], 0);
+fn invalid_or_expired_session_is_rejected_not_replaced() {
+    let mut harness = Harness::new();
+    let (a, session) = harness.connect(0, &[], 0);
     let (session_id, passwd) = session.unwrap();
-    bench.send(a, 1, &create("/e", 1));
-    bench.commit();
-    bench.core.closed(a);
-    // Another password, another session: refused, and told so by the number 0.
-    assert_eq!(bench.connect(session_id, &[0; 16], 0).1.unwrap().0, 0);
-    assert_eq!(bench.connect(session_id + 1, &passwd, 0).1.unwrap().0, 0);
-    let (b, answer) = bench.connect(session_id, &passwd, 0);
+    harness.send(a, 1, &create("/e", 1));
+    harness.commit();
+    harness.core.closed(a);
+
+    // A wrong password or session id is rejected with session id 0.
+    assert_eq!(harness.connect(session_id, &[0; 16], 0).1.unwrap().0, 0);
+    assert_eq!(harness.connect(session_id + 1, &passwd, 0).1.unwrap().0, 0);
+    let (b, answer) = harness.connect(session_id, &passwd, 0);
     assert_eq!(answer.unwrap(), (session_id, passwd.clone()));
-    bench.core.closed(b);
-    bench.pass(3999);
-    assert!(bench.core.tree().get("/e").is_some());
-    bench.pass(1002);
-    bench.commit();
-    assert!(bench.core.tree().get("/e").is_none(), "its ephemeral goes with it");
-    assert_eq!(bench.connect(session_id, &passwd, 0).1.unwrap().0, 0, "and it does not come back");
+
+    harness.core.closed(b);
+    harness.advance_clock(3999);
+    assert!(harness.core.tree().get("/e").is_some());
+    harness.advance_clock(1002);
+    harness.commit();
+    assert!(harness.core.tree().get("/e").is_none(), "its ephemeral goes with it");
+    assert_eq!(harness.connect(session_id, &passwd, 0).1.unwrap().0, 0, "and it does not come back");
 }
 
 #[test]
 fn reads_keep_a_session_alive() {
-    let mut bench = Bench::new();
-    let a = bench.client();
+    let mut harness = Harness::new();
+    let a = harness.client();
     for xid in 1..5 {
-        bench.pass(3000);
-        bench.send(a, xid, &get("/", false));
-        bench.commit();
-        assert_eq!(bench.told(a), [format!("{xid}:0")]);
+        harness.advance_clock(3000);
+        harness.send(a, xid, &get("/", false));
+        harness.commit();
+        assert_eq!(harness.received(a), [format!("{xid}:0")]);
     }
-    bench.pass(6000);
-    bench.commit();
-    assert!(bench.is_closing(a));
+    harness.advance_clock(6000);
+    harness.commit();
+    assert!(harness.is_closing(a));
 }
 
 #[test]
-fn a_client_that_has_seen_more_is_sent_away() {
-    let mut bench = Bench::new();
-    let ahead = bench.core.tree().last_zxid() + 1;
-    let (id, answer) = bench.connect(0, &[], ahead);
-    assert!(answer.is_none() && bench.is_closing(id));
+fn client_with_newer_zxid_is_rejected() {
+    let mut harness = Harness::new();
+    let ahead = harness.core.tree().last_zxid() + 1;
+    let (id, answer) = harness.connect(0, &[], ahead);
+    assert!(answer.is_none() && harness.is_closing(id));
 }
 
 #[test]
 fn a_session_moves_to_its_newest_connection() {
-    let mut bench = Bench::new();
-    let (a, session) = bench.connect(0, &[], 0);
+    let mut harness = Harness::new();
+    let (a, session) = harness.connect(0, &[], 0);
     let (session_id, passwd) = session.unwrap();
-    bench.send(a, 1, &create("/a", 0));
-    let (b, _) = bench.connect(session_id, &passwd, 0);
-    assert!(bench.is_closing(a));
-    bench.send(a, 2, &create("/late", 0));
-    bench.send(b, 1, &get("/a", false));
-    bench.commit();
-    assert_eq!(bench.told(b), ["1:0"], "what it had asked before is done");
-    assert!(bench.core.tree().get("/late").is_none(), "what the old connection sends afterwards is not");
+    harness.send(a, 1, &create("/a", 0));
+    let (b, _) = harness.connect(session_id, &passwd, 0);
+    assert!(harness.is_closing(a));
+    harness.send(a, 2, &create("/late", 0));
+    harness.send(b, 1, &get("/a", false));
+    harness.commit();
+    assert_eq!(harness.received(b), ["1:0"], "what it had asked before is done");
+    assert!(harness.core.tree().get("/late").is_none(), "what the old connection sends afterwards is not");
 }
 
 #[test]
-fn a_sessions_end_is_one_transaction_with_what_is_on_its_way() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/e", 1));
-    bench.send(a, 2, &create("/f", 1));
-    bench.send(a, 3, &Request::Delete { path: "/e".into(), version: -1 });
-    bench.send(a, 4, &Request::CloseSession);
-    let before = bench.core.last_proposed_zxid();
-    bench.commit();
-    assert_eq!(bench.told(a), ["1:0", "2:0", "3:0", "4:0"]);
-    assert_eq!(bench.core.tree().last_zxid(), before);
-    assert!(bench.core.tree().get("/f").is_none() && bench.is_closing(a) && bench.core.sessions().is_empty());
+fn session_close_deletes_outstanding_ephemerals_in_one_transaction() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/e", 1));
+    harness.send(a, 2, &create("/f", 1));
+    harness.send(a, 3, &Request::Delete { path: "/e".into(), version: -1 });
+    harness.send(a, 4, &Request::CloseSession);
+    let before = harness.core.last_proposed_zxid();
+    harness.commit();
+    assert_eq!(harness.received(a), ["1:0", "2:0", "3:0", "4:0"]);
+    assert_eq!(harness.core.tree().last_zxid(), before);
+    assert!(
+        harness.core.tree().get("/f").is_none()
+            && harness.is_closing(a)
+            && harness.core.sessions().is_empty()
+    );
 }
 
 #[test]
-fn what_could_not_be_logged_is_refused_and_undone() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(a, 1, &create("/kept", 0));
-    bench.commit();
-    bench.send(a, 2, &create("/lost", 0));
-    bench.send(a, 3, &get("/kept", false));
-    let lost = bench.core.take_proposals().unwrap();
-    bench.core.log_failed();
+fn log_failure_rejects_and_rolls_back_pending_writes() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(a, 1, &create("/kept", 0));
+    harness.commit();
+
+    harness.send(a, 2, &create("/lost", 0));
+    harness.send(a, 3, &get("/kept", false));
+    let lost = harness.core.take_proposals().unwrap();
+    harness.core.log_failed();
     let refused = Code::NotReadOnly as i32;
-    assert_eq!(bench.told(a), ["1:0".into(), format!("2:{refused}"), "3:0".into()]);
-    bench.send(a, 4, &create("/later", 0));
-    bench.pass(100_000);
-    assert_eq!(bench.told(a), [format!("4:{refused}")]);
-    assert!(bench.core.take_proposals().is_none(), "no session expires while nothing can be logged");
-    bench.core.set_read_only(false);
-    bench.send(a, 5, &create("/lost", 0));
-    let again = bench.core.take_proposals().unwrap();
+    assert_eq!(harness.received(a), ["1:0".into(), format!("2:{refused}"), "3:0".into()]);
+
+    harness.send(a, 4, &create("/later", 0));
+    harness.advance_clock(100_000);
+    assert_eq!(harness.received(a), [format!("4:{refused}")]);
+    assert!(harness.core.take_proposals().is_none(), "no session expires while nothing can be logged");
+
+    harness.core.set_read_only(false);
+    harness.send(a, 5, &create("/lost", 0));
+    let again = harness.core.take_proposals().unwrap();
     assert!(again.ends[0].0 > lost.ends[0].0);
-    bench.core.committed(again.ends[0].0);
-    assert_eq!(bench.told(a), ["5:0"]);
+    harness.core.committed(again.ends[0].0);
+    assert_eq!(harness.received(a), ["5:0"]);
 }
 
 #[test]
-fn who_may_not_read_a_znode_is_not_told_of_it() {
-    let mut bench = Bench::new();
-    let (a, b) = (bench.client(), bench.client());
-    bench.send(b, 1, &Request::AddWatch { path: "/".into(), mode: 1 });
-    bench.send(a, 1, &Request::Auth { scheme: "digest".into(), auth: b"u:p" });
+fn watcher_without_read_permission_is_not_notified() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    let b = harness.client();
+    harness.send(b, 1, &Request::AddWatch { path: "/".into(), mode: 1 });
+    harness.send(a, 1, &Request::Auth { scheme: "digest".into(), auth: b"u:p" });
     let acl = [crate::acl::Acl { perms: 31, id: Id::new("auth", "") }].into();
     let private = Request::Create(CreateRequest {
         op: op::CREATE,
@@ -352,23 +370,23 @@ fn who_may_not_read_a_znode_is_not_told_of_it() {
         flags: 0,
         ttl_ms: -1,
     });
-    bench.send(a, 2, &private);
-    bench.send(a, 3, &create("/open", 0));
-    bench.commit();
-    assert_eq!(bench.told(b), ["1:0", "event 1 /open"]);
+    harness.send(a, 2, &private);
+    harness.send(a, 3, &create("/open", 0));
+    harness.commit();
+    assert_eq!(harness.received(b), ["1:0", "event 1 /open"]);
 }
 
 #[test]
-fn answers_have_their_requests_form() {
-    let mut bench = Bench::new();
-    let a = bench.client();
-    bench.send(
+fn multi_response_has_one_result_per_operation() {
+    let mut harness = Harness::new();
+    let a = harness.client();
+    harness.send(
         a,
         1,
         &Request::Multi(vec![create("/m", 0), set("/m"), Request::Check { path: "/m".into(), version: 1 }]),
     );
-    bench.commit();
-    let frame = bench.frames(a).remove(0);
+    harness.commit();
+    let frame = harness.frames(a).remove(0);
     let ResponseBody::Parts(parts) = ResponseBody::read(op::MULTI, &mut Reader::new(&frame[16..])).unwrap()
     else {
         panic!()
@@ -378,11 +396,11 @@ fn answers_have_their_requests_form() {
     assert_eq!(parts[0].answer, ResponseBody::Path("/m".into()));
 }
 
-/// Keeps what is logged, as `target: fields`.
+/// Captures log events as `target: fields`.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<String>>>);
+struct LogCapture(Arc<Mutex<Vec<String>>>);
 
-impl tracing::Subscriber for Lines {
+impl tracing::Subscriber for LogCapture {
     fn enabled(&self, _: &tracing::Metadata) -> bool {
         true
     }
@@ -406,30 +424,30 @@ impl tracing::Subscriber for Lines {
     fn exit(&self, _: &tracing::span::Id) {}
 }
 
-/// What `run` logs whose line has `wanted` in it.
-fn logged(wanted: &str, run: impl FnOnce()) -> Vec<String> {
-    let lines = Lines::default();
+/// Returns the lines logged by `run` that contain `pattern`.
+fn logged(pattern: &str, run: impl FnOnce()) -> Vec<String> {
+    let lines = LogCapture::default();
     tracing::subscriber::with_default(lines.clone(), run);
     let lines = lines.0.lock().unwrap().clone();
-    lines.into_iter().filter(|line| line.contains(wanted)).collect()
+    lines.into_iter().filter(|line| line.contains(pattern)).collect()
 }
 
 #[test]
-fn refused_sessions_are_told_of_once_while_the_disk_is_full() {
+fn session_rejection_is_logged_once_per_full_disk() {
     let lines = logged("new session", || {
-        let mut bench = Bench::new();
+        let mut harness = Harness::new();
         for _ in 0..2 {
-            bench.core.set_read_only(true);
-            (0..3).for_each(|_| drop(bench.connect(0, &[], 0)));
-            bench.core.set_read_only(false);
-            bench.client();
+            harness.core.set_read_only(true);
+            (0..3).for_each(|_| drop(harness.connect(0, &[], 0)));
+            harness.core.set_read_only(false);
+            harness.client();
         }
     });
     assert_eq!(lines.len(), 2, "{lines:?}");
 }
 
 #[test]
-fn the_audit_log_names_operation_and_znode_also_of_what_fails() {
+fn audit_log_records_successful_and_failed_operations() {
     let create = |path: &'static str, flags| {
         Request::Create(CreateRequest {
             op: op::CREATE,
@@ -442,8 +460,8 @@ fn the_audit_log_names_operation_and_znode_also_of_what_fails() {
     };
     let delete = |path: &'static str| Request::Delete { path: path.into(), version: -1 };
     let lines = logged("audit:", || {
-        let mut bench = Bench::with(|options| options.audit = true);
-        let client = bench.client();
+        let mut harness = Harness::with(|options| options.audit = true);
+        let client = harness.client();
         let acl = OPEN_ACL_UNSAFE.clone();
         for (at, request) in [
             create("/a", 0),
@@ -459,10 +477,11 @@ fn the_audit_log_names_operation_and_znode_also_of_what_fails() {
         .iter()
         .enumerate()
         {
-            bench.send(client, at as i32, request);
-            bench.commit();
+            harness.send(client, at as i32, request);
+            harness.commit();
         }
     });
+
     let lines: Vec<&str> = lines.iter().map(|line| &line[line.find("ip=").unwrap()..]).collect();
     let ip = "ip=127.0.0.1 operation=";
     let expected = [
@@ -480,7 +499,7 @@ fn the_audit_log_names_operation_and_znode_also_of_what_fails() {
     assert_eq!(lines, expected.map(|line| format!("{ip}{line}")));
     assert!(
         logged("audit:", || {
-            Bench::new().client();
+            Harness::new().client();
         })
         .is_empty()
     );

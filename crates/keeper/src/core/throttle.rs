@@ -6,19 +6,21 @@
 pub struct ConnectionThrottle {
     /// Tokens that the bucket holds (`connection_throttle_tokens`); 0: no throttle.
     pub max_tokens: u32,
-    /// How long it takes to put in `fill_count` tokens, in ms (`connection_throttle_fill_time`).
+    /// The refill interval, in ms (`connection_throttle_fill_time`).
     pub fill_time_ms: i64,
-    /// See `fill_time_ms` (`connection_throttle_fill_count`).
+    /// The number of tokens added per refill interval (`connection_throttle_fill_count`).
     pub fill_count: u32,
-    /// How often the share of the refused changes, in ms (`connection_throttle_freeze_time`); `None`: it is 0.
+    /// The interval between adjustments of the drop probability, in ms (`connection_throttle_freeze_time`).
+    /// `None` disables random drops.
     pub freeze_time_ms: Option<i64>,
-    /// By how much the share grows when the bucket is empty (`connection_throttle_drop_increase`).
+    /// The increase of the drop probability when the bucket is empty (`connection_throttle_drop_increase`).
     pub drop_increase: f64,
-    /// By how much it shrinks (`connection_throttle_drop_decrease`).
+    /// The decrease of the drop probability when the bucket recovers (`connection_throttle_drop_decrease`).
     pub drop_decrease: f64,
-    /// It shrinks when no more than this share of the tokens is taken (`connection_throttle_decrease_ratio`).
+    /// The drop probability decreases when at most this fraction of the tokens is used
+    /// (`connection_throttle_decrease_ratio`).
     pub decrease_ratio: f64,
-    /// What a new session costs, and one that comes back (`connection_throttle_…_session_weight`).
+    /// The token costs of a new session and of a resumed one (`connection_throttle_…_session_weight`).
     pub weights: (u32, u32),
 }
 
@@ -42,8 +44,8 @@ impl Default for ConnectionThrottle {
 pub(super) struct Bucket {
     settings: ConnectionThrottle,
     tokens: u32,
-    filled_ms: i64,
-    changed_ms: i64,
+    last_refill_ms: i64,
+    last_adjustment_ms: i64,
     drop_share: f64,
     random: u64,
 }
@@ -52,51 +54,61 @@ impl Bucket {
     /// A full bucket.
     pub(super) fn new(settings: ConnectionThrottle, now_ms: i64, seed: u64) -> Self {
         let tokens = settings.max_tokens;
-        Bucket { settings, tokens, filled_ms: now_ms, changed_ms: now_ms, drop_share: 0.0, random: seed }
+        Bucket {
+            settings,
+            tokens,
+            last_refill_ms: now_ms,
+            last_adjustment_ms: now_ms,
+            drop_share: 0.0,
+            random: seed,
+        }
     }
 
-    /// Takes the tokens of a session; false if it is refused.
-    pub(super) fn take(&mut self, new: bool, now_ms: i64) -> bool {
+    /// Takes the tokens for a session. Returns `false` if the session is rejected.
+    pub(super) fn take(&mut self, is_new: bool, now_ms: i64) -> bool {
         let settings = &self.settings;
         if settings.max_tokens == 0 {
             return true;
         }
-        let since_ms = now_ms - self.filled_ms;
-        if since_ms > settings.fill_time_ms {
-            let more = since_ms.saturating_mul(settings.fill_count.into()) / settings.fill_time_ms.max(1);
-            let more = u32::try_from(more).unwrap_or(u32::MAX);
-            self.tokens = self.tokens.saturating_add(more).min(settings.max_tokens);
-            self.filled_ms = now_ms;
+
+        let elapsed_ms = now_ms - self.last_refill_ms;
+        if elapsed_ms > settings.fill_time_ms {
+            let refill = elapsed_ms.saturating_mul(settings.fill_count.into()) / settings.fill_time_ms.max(1);
+            let refill = u32::try_from(refill).unwrap_or(u32::MAX);
+            self.tokens = self.tokens.saturating_add(refill).min(settings.max_tokens);
+            self.last_refill_ms = now_ms;
         }
-        let cost = if new { settings.weights.0 } else { settings.weights.1 };
+
+        let cost = if is_new { settings.weights.0 } else { settings.weights.1 };
         if self.settings.freeze_time_ms.is_some_and(|freeze_ms| self.is_dropped(freeze_ms, now_ms)) {
             return false;
         }
         if self.tokens < cost {
-            self.changed_ms = now_ms;
+            self.last_adjustment_ms = now_ms;
             return false;
         }
         self.tokens -= cost;
         true
     }
 
-    /// The share of sessions that is refused by chance.
+    /// The fraction of sessions that are rejected at random.
     pub(super) fn drop_share(&self) -> f64 {
         self.drop_share
     }
 
     fn is_dropped(&mut self, freeze_ms: i64, now_ms: i64) -> bool {
         let settings = &self.settings;
-        if now_ms - self.changed_ms > freeze_ms {
+        if now_ms - self.last_adjustment_ms > freeze_ms {
             let taken = f64::from(settings.max_tokens - self.tokens);
             if self.tokens == 0 {
                 self.drop_share = (self.drop_share + settings.drop_increase).min(1.0);
             } else if taken <= (f64::from(settings.max_tokens) * settings.decrease_ratio).round() {
                 self.drop_share = (self.drop_share - settings.drop_decrease).max(0.0);
             }
-            self.changed_ms = now_ms;
+            self.last_adjustment_ms = now_ms;
         }
-        // xorshift64: which ones are refused need not be a secret.
+
+        // xorshift64 suffices, because the drops need not be unpredictable.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
@@ -109,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_take_tokens_and_time_brings_them_back() {
+    fn sessions_consume_tokens_that_refill_over_time() {
         let settings = ConnectionThrottle {
             max_tokens: 10,
             fill_time_ms: 100,
@@ -129,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_refused_by_chance_while_the_bucket_is_empty() {
+    fn drop_probability_rises_while_the_bucket_is_empty() {
         let settings = ConnectionThrottle {
             max_tokens: 1,
             fill_time_ms: 1_000_000,
@@ -144,7 +156,7 @@ mod tests {
         assert_eq!(bucket.drop_share(), 0.5);
         bucket.take(true, 2);
         assert_eq!(bucket.drop_share(), 1.0);
-        // Full again: fewer are refused each time.
+        // With a full bucket, the drop probability falls on each attempt.
         (0..4).for_each(|at| {
             bucket.tokens = 1;
             bucket.take(true, 3 + at);

@@ -5,14 +5,32 @@
 //! votes decides, once no better vote arrives for a short time. A server that joins late asks those that have
 //! already decided, and follows the leader that a quorum of them names, provided that this leader confirms
 //! that it leads.
+//!
+//! # Example
+//!
+//! Votes are ordered by `(epoch, zxid, server id)`. Server 3 led epoch 1 and has crashed. Server 1 has logged
+//! one transaction more than server 2:
+//!
+//! ```text
+//! server 1, last zxid 0x100000008               server 2, last zxid 0x100000007
+//!
+//! votes for 1                                   votes for 2
+//! keeps its vote           <-- vote for 2 ---
+//!                          --- vote for 1 -->   adopts it: the zxid is higher
+//! has 2 of 3 votes: leads  <-- vote for 1 ---   has 2 of 3 votes: follows
+//! ```
+//!
+//! A committed transaction is on a quorum of disks, and any two quorums overlap, so the winner has it. Here
+//! both servers decide immediately, because every reachable voter agrees. If server 3 were connected but
+//! silent, they would wait [`FINALIZE_WAIT_MS`] for its vote.
 
 use std::collections::BTreeMap;
 
 use super::members::{Configuration, ServerId};
 use super::notification::{Notification, State, Vote};
 
-/// How long a quorum of equal votes waits for a better candidate, in ms. Apache's number.
-const SETTLE_MS: i64 = 200;
+/// How long a quorum of equal votes waits for a better candidate, in ms: Apache's `finalizeWait`.
+const FINALIZE_WAIT_MS: i64 = 200;
 /// The initial and maximum delay before an unanswered vote is resent, in ms. Apache's servers back off for up
 /// to a minute, but a partitioned server rejoins only when it sends a vote.
 const RESEND_MS: (i64, i64) = (200, 1000);
@@ -26,9 +44,9 @@ const MAX_PROPOSED_VOTER_RESENDS: u32 = 3;
 /// The actions that an election step requests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// All voters should hear the vote.
-    pub tell_all: bool,
-    /// The election is over: this server leads.
+    /// Whether to send this server's vote to all voters.
+    pub broadcast_vote: bool,
+    /// The winning vote, once the election is decided.
     pub elected: Option<Vote>,
 }
 
@@ -37,23 +55,23 @@ pub(super) struct Outcome {
 pub(super) struct Election {
     id: ServerId,
     round: i64,
-    /// A vote for itself.
-    own: Vote,
+    /// This server's vote for itself.
+    own_vote: Vote,
     vote: Vote,
-    /// Only who has a vote now can be elected, and not who may get one.
-    only_current: bool,
+    /// Whether candidates must be voters of the current configuration, and not only of the proposed one.
+    current_voters_only: bool,
     /// Votes of this round.
     votes: BTreeMap<ServerId, (Vote, State)>,
     /// Votes of servers that have a leader, with their rounds.
-    settled: BTreeMap<ServerId, (Vote, i64, State)>,
-    /// The last decision was too early: a better candidate came, whom this server does not reach itself.
-    hasty: bool,
-    /// When the vote is decided, if nothing better comes.
-    settles_ms: Option<i64>,
-    resend_ms: i64,
-    resend_after_ms: i64,
-    /// How often the vote was told again since this server looks for a leader.
-    resent: u32,
+    decided_votes: BTreeMap<ServerId, (Vote, i64, State)>,
+    /// Whether a better candidate, which this server cannot reach directly, appeared after the last decision.
+    decided_too_early: bool,
+    /// When the election is decided, unless a better vote arrives first.
+    finalize_at_ms: Option<i64>,
+    resend_at_ms: i64,
+    resend_delay_ms: i64,
+    /// The number of resends since the election started.
+    resend_count: u32,
 }
 
 impl Election {
@@ -61,191 +79,223 @@ impl Election {
         Election {
             id,
             round: 0,
-            own: NO_VOTE,
+            own_vote: NO_VOTE,
             vote: NO_VOTE,
-            only_current: false,
+            current_voters_only: false,
             votes: BTreeMap::new(),
-            settled: BTreeMap::new(),
-            hasty: false,
-            settles_ms: None,
-            resend_ms: i64::MAX,
-            resend_after_ms: RESEND_MS.0,
-            resent: 0,
+            decided_votes: BTreeMap::new(),
+            decided_too_early: false,
+            finalize_at_ms: None,
+            resend_at_ms: i64::MAX,
+            resend_delay_ms: RESEND_MS.0,
+            resend_count: 0,
         }
     }
 
-    /// The vote as of now.
+    /// This server's current vote.
     pub(super) fn vote(&self) -> Vote {
         self.vote
     }
 
-    /// Whether who looks for a leader as well votes for a better candidate.
-    pub(super) fn loses_to(&self, told: &Notification, servers: &Configuration) -> bool {
-        told.state == State::Looking
-            && told.round >= self.round
-            && servers.is_voter(told.from)
-            && servers.is_voter(told.vote.leader)
-            && self.is_better(told.vote, self.vote, servers)
+    /// Whether the sender is also looking for a leader, and votes for a better candidate.
+    pub(super) fn loses_to(&self, notification: &Notification, servers: &Configuration) -> bool {
+        notification.state == State::Looking
+            && notification.round >= self.round
+            && servers.is_voter(notification.from)
+            && servers.is_voter(notification.vote.leader)
+            && self.is_better(notification.vote, self.vote, servers)
     }
 
-    /// Whether who looks for a leader as well cannot have heard this server's vote: it would vote for the same. It may have had a leader when the
-    /// vote came.
-    pub(super) fn was_missed(&self, told: &Notification, servers: &Configuration) -> bool {
-        told.round < self.round || told.round == self.round && self.is_better(self.vote, told.vote, servers)
+    /// Whether the sender must have missed this server's vote, as it would otherwise have adopted it. It may
+    /// still have had a leader when the vote arrived.
+    pub(super) fn sender_missed_vote(&self, notification: &Notification, servers: &Configuration) -> bool {
+        notification.round < self.round
+            || notification.round == self.round && self.is_better(self.vote, notification.vote, servers)
     }
 
-    /// The election that is over was decided too early. The next one waits for better candidates: others may reach one whom this server does
-    /// not reach, and each new round would make them forget him.
-    pub(super) fn regret(&mut self) {
-        self.hasty = true;
+    /// Makes the next election wait for better candidates. Other servers may reach a candidate that this one
+    /// cannot, and each new round would discard their votes for it.
+    pub(super) fn mark_decided_too_early(&mut self) {
+        self.decided_too_early = true;
     }
 
     /// Votes for a leader that was named without an election.
     pub(super) fn designate(&mut self, vote: Vote) {
         self.vote = vote;
-        self.settles_ms = None;
+        self.finalize_at_ms = None;
     }
 
-    /// The number of this election.
+    /// The election round, which is Apache's logical clock.
     pub(super) fn round(&self) -> i64 {
         self.round
     }
 
-    /// Begins a new round, with what this server has to offer: its newest transaction and the epoch of its history.
+    /// Starts a new round. A voter proposes itself, with its last zxid and its current epoch.
     pub(super) fn start(&mut self, zxid: i64, epoch: i64, servers: &Configuration, now_ms: i64) -> Outcome {
-        self.own = match servers.is_voter(self.id) {
-            true => Vote { leader: self.id, zxid, epoch },
-            false => NO_VOTE,
-        };
+        self.own_vote =
+            if servers.is_voter(self.id) { Vote { leader: self.id, zxid, epoch } } else { NO_VOTE };
         self.round += 1;
-        self.settled.clear();
-        (self.only_current, self.resent) = (false, 0);
-        self.resend_after_ms = RESEND_MS.0;
-        self.begin_round(self.own);
+        self.decided_votes.clear();
+        self.current_voters_only = false;
+        self.resend_count = 0;
+        self.resend_delay_ms = RESEND_MS.0;
+        self.begin_round(self.own_vote);
         self.decide(servers, &|_| false, now_ms, true)
     }
 
     /// Whether a candidate wins over another.
     fn is_better(&self, new: Vote, than: Vote, servers: &Configuration) -> bool {
         let key = |vote: Vote| (vote.epoch, vote.zxid, vote.leader);
-        let can_lead = !self.only_current || servers.current.is_voter(new.leader);
+        let can_lead = !self.current_voters_only || servers.current.is_voter(new.leader);
         can_lead && servers.current.weight(new.leader) > 0 && key(new) > key(than)
     }
 
     fn begin_round(&mut self, vote: Vote) {
         self.vote = vote;
         self.votes.clear();
-        self.settles_ms = None;
+        self.finalize_at_ms = None;
     }
 
-    /// A voter tells its vote. `is_reachable`: whether there is a connection to a server.
-    pub(super) fn hear(
+    /// Handles another server's vote. `is_reachable` tests whether there is a connection to a server.
+    pub(super) fn on_notification(
         &mut self,
-        told: &Notification,
+        notification: &Notification,
         servers: &Configuration,
         is_reachable: &dyn Fn(ServerId) -> bool,
         now_ms: i64,
     ) -> Outcome {
-        if !servers.is_voter(told.from) {
+        if !servers.is_voter(notification.from) {
             return Outcome::default();
         }
-        if told.vote == NO_VOTE && told.state == State::Looking && told.round > self.round {
-            // Who has nobody to vote for yet hears no votes of earlier rounds, and his own may be needed.
-            self.round = told.round;
-            self.resend_after_ms = RESEND_MS.0;
-            self.begin_round(self.own);
+        if notification.vote == NO_VOTE
+            && notification.state == State::Looking
+            && notification.round > self.round
+        {
+            // The sender has no candidate yet, and ignores votes of earlier rounds. Join its round, because a
+            // quorum may need its vote.
+            self.round = notification.round;
+            self.resend_delay_ms = RESEND_MS.0;
+            self.begin_round(self.own_vote);
             return self.decide(servers, is_reachable, now_ms, true);
         }
-        if !servers.is_voter(told.vote.leader) {
+        if !servers.is_voter(notification.vote.leader) {
             return Outcome::default();
         }
-        match told.state {
+
+        match notification.state {
             State::Observing => Outcome::default(),
-            State::Looking => {
-                let mut changed = false;
-                if told.round > self.round {
-                    self.round = told.round;
-                    self.resend_after_ms = RESEND_MS.0;
-                    let own = self.own;
-                    self.begin_round(if self.is_better(told.vote, own, servers) { told.vote } else { own });
-                    changed = true;
-                } else if told.round < self.round {
-                    return Outcome::default();
-                } else if self.is_better(told.vote, self.vote, servers) {
-                    self.vote = told.vote;
-                    self.settles_ms = None;
-                    changed = true;
-                }
-                self.votes.insert(told.from, (told.vote, told.state));
-                self.decide(servers, is_reachable, now_ms, changed)
-            }
-            State::Following | State::Leading => {
-                // Members that were proposed and never came need not agree: the leader has found its quorum already.
-                if told.round == self.round {
-                    self.votes.insert(told.from, (told.vote, told.state));
-                    let agree = |id| match self.votes.get(&id) {
-                        Some((vote, State::Looking)) => *vote == told.vote,
-                        Some((vote, _)) => is_same_leader(vote, &told.vote),
-                        None => false,
-                    };
-                    let leads = |id| matches!(self.votes.get(&id), Some((_, State::Leading)));
-                    let leader = told.vote.leader;
-                    if servers.have_leader(agree) && (leader == self.id || leads(leader)) {
-                        return self.join(told);
-                    }
-                }
-                self.settled.insert(told.from, (told.vote, told.round, told.state));
-                let agree =
-                    |id| self.settled.get(&id).is_some_and(|(vote, ..)| is_same_leader(vote, &told.vote));
-                let leads = |id| matches!(self.settled.get(&id), Some((_, _, State::Leading)));
-                let leader = told.vote.leader;
-                // Whom the others take for their leader though it is looking has lost its leadership, unless it is this very round's.
-                let can_lead = if leader == self.id { told.round == self.round } else { leads(leader) };
-                if servers.have_leader(agree) && can_lead {
-                    return self.join(told);
-                }
-                Outcome::default()
-            }
+            State::Looking => self.on_looking_vote(notification, servers, is_reachable, now_ms),
+            State::Following | State::Leading => self.on_decided_vote(notification, servers),
         }
     }
 
-    fn join(&mut self, told: &Notification) -> Outcome {
-        (self.round, self.vote) = (told.round, told.vote);
-        (self.settles_ms, self.hasty) = (None, false);
-        Outcome { tell_all: false, elected: Some(told.vote) }
+    /// Handles the vote of a server that is also looking for a leader.
+    fn on_looking_vote(
+        &mut self,
+        notification: &Notification,
+        servers: &Configuration,
+        is_reachable: &dyn Fn(ServerId) -> bool,
+        now_ms: i64,
+    ) -> Outcome {
+        let mut changed = false;
+        if notification.round > self.round {
+            self.round = notification.round;
+            self.resend_delay_ms = RESEND_MS.0;
+            let own_vote = self.own_vote;
+            self.begin_round(if self.is_better(notification.vote, own_vote, servers) {
+                notification.vote
+            } else {
+                own_vote
+            });
+            changed = true;
+        } else if notification.round < self.round {
+            return Outcome::default();
+        } else if self.is_better(notification.vote, self.vote, servers) {
+            self.vote = notification.vote;
+            self.finalize_at_ms = None;
+            changed = true;
+        }
+
+        self.votes.insert(notification.from, (notification.vote, notification.state));
+        self.decide(servers, is_reachable, now_ms, changed)
     }
 
-    /// Whether the votes of this round have decided. They need not wait if nobody could bring a better one: all others that can be reached
-    /// have voted for the same.
+    /// Handles the vote of a server that already follows or leads.
+    fn on_decided_vote(&mut self, notification: &Notification, servers: &Configuration) -> Outcome {
+        // Members of a proposed configuration need not agree, because the leader already has its
+        // quorum.
+        if notification.round == self.round {
+            self.votes.insert(notification.from, (notification.vote, notification.state));
+            let agree = |id| match self.votes.get(&id) {
+                Some((vote, State::Looking)) => *vote == notification.vote,
+                Some((vote, _)) => is_same_leader(vote, &notification.vote),
+                None => false,
+            };
+            let leads = |id| matches!(self.votes.get(&id), Some((_, State::Leading)));
+            let leader = notification.vote.leader;
+            if servers.have_leader(agree) && (leader == self.id || leads(leader)) {
+                return self.join(notification);
+            }
+        }
+
+        self.decided_votes
+            .insert(notification.from, (notification.vote, notification.round, notification.state));
+        let agree = |id| {
+            self.decided_votes.get(&id).is_some_and(|(vote, ..)| is_same_leader(vote, &notification.vote))
+        };
+        let leads = |id| matches!(self.decided_votes.get(&id), Some((_, _, State::Leading)));
+        let leader = notification.vote.leader;
+        // If the others name this server while it is looking, it has lost that leadership, unless
+        // they elected it in this round.
+        let can_lead = if leader == self.id { notification.round == self.round } else { leads(leader) };
+        if servers.have_leader(agree) && can_lead {
+            return self.join(notification);
+        }
+        Outcome::default()
+    }
+
+    fn join(&mut self, notification: &Notification) -> Outcome {
+        self.round = notification.round;
+        self.vote = notification.vote;
+        self.finalize_at_ms = None;
+        self.decided_too_early = false;
+        Outcome { broadcast_vote: false, elected: Some(notification.vote) }
+    }
+
+    /// Checks whether this round's votes decide the election. The wait for a better vote is skipped if all
+    /// reachable voters agree.
     fn decide(
         &mut self,
         servers: &Configuration,
         is_reachable: &dyn Fn(ServerId) -> bool,
         now_ms: i64,
-        tell_all: bool,
+        broadcast_vote: bool,
     ) -> Outcome {
-        if tell_all {
-            self.resend_ms = now_ms + self.resend_after_ms;
+        if broadcast_vote {
+            self.resend_at_ms = now_ms + self.resend_delay_ms;
         }
         if servers.is_voter(self.id) {
             self.votes.insert(self.id, (self.vote, State::Looking));
         }
+
         let agrees = |id| matches!(self.votes.get(&id), Some((vote, State::Looking)) if *vote == self.vote);
         if !servers.is_quorum(agrees) {
-            self.settles_ms = None;
-            return Outcome { tell_all, elected: None };
+            self.finalize_at_ms = None;
+            return Outcome { broadcast_vote, elected: None };
         }
-        // Who decides alone gives the other one time to be heard.
-        let is_known = !self.hasty && servers.is_majority(agrees);
-        if is_known && servers.voters().into_iter().all(|id| agrees(id) || !is_reachable(id)) {
-            self.settles_ms = None;
-            return Outcome { tell_all, elected: Some(self.vote) };
+
+        // A server that the oracle allows to decide alone still waits for the other server's vote.
+        let may_skip_wait = !self.decided_too_early && servers.is_majority(agrees);
+        if may_skip_wait && servers.voters().into_iter().all(|id| agrees(id) || !is_reachable(id)) {
+            self.finalize_at_ms = None;
+            return Outcome { broadcast_vote, elected: Some(self.vote) };
         }
-        self.settles_ms.get_or_insert(now_ms + SETTLE_MS);
-        Outcome { tell_all, elected: None }
+
+        self.finalize_at_ms.get_or_insert(now_ms + FINALIZE_WAIT_MS);
+        Outcome { broadcast_vote, elected: None }
     }
 
-    /// A server cannot be reached any more, for whose vote the others may not have to wait; or an oracle was asked.
+    /// Reevaluates the votes after a server became unreachable, or the oracle was consulted.
     pub(super) fn reconsider(
         &mut self,
         servers: &Configuration,
@@ -257,37 +307,41 @@ impl Election {
 
     /// When [`Election::tick`] is due.
     pub(super) fn next_tick_ms(&self) -> i64 {
-        self.settles_ms.map_or(self.resend_ms, |settles_ms| settles_ms.min(self.resend_ms))
+        self.finalize_at_ms.map_or(self.resend_at_ms, |finalize_at_ms| finalize_at_ms.min(self.resend_at_ms))
     }
 
-    /// Time has passed.
+    /// Finalizes the election or resends the vote, if either is due.
     pub(super) fn tick(&mut self, servers: &Configuration, now_ms: i64) -> Outcome {
-        if self.settles_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            (self.settles_ms, self.hasty) = (None, false);
-            return Outcome { tell_all: false, elected: Some(self.vote) };
+        if self.finalize_at_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+            self.finalize_at_ms = None;
+            self.decided_too_early = false;
+            return Outcome { broadcast_vote: false, elected: Some(self.vote) };
         }
-        let tell_all = self.resend_ms <= now_ms;
-        if tell_all {
-            self.resend_after_ms = (2 * self.resend_after_ms).min(RESEND_MS.1);
-            self.resend_ms = now_ms + self.resend_after_ms;
-            self.resent += 1;
-            if self.resent == MAX_PROPOSED_VOTER_RESENDS && !self.only_current {
-                self.only_current = true;
+
+        let broadcast_vote = self.resend_at_ms <= now_ms;
+        if broadcast_vote {
+            self.resend_delay_ms = (2 * self.resend_delay_ms).min(RESEND_MS.1);
+            self.resend_at_ms = now_ms + self.resend_delay_ms;
+            self.resend_count += 1;
+
+            if self.resend_count == MAX_PROPOSED_VOTER_RESENDS && !self.current_voters_only {
+                self.current_voters_only = true;
                 if !servers.current.is_voter(self.id) {
-                    self.own = NO_VOTE;
+                    self.own_vote = NO_VOTE;
                 }
                 if !servers.current.is_voter(self.vote.leader) {
                     self.round += 1;
-                    self.begin_round(self.own);
+                    self.begin_round(self.own_vote);
                     return self.decide(servers, &|_| true, now_ms, true);
                 }
             }
         }
-        Outcome { tell_all, elected: None }
+        Outcome { broadcast_vote, elected: None }
     }
 }
 
-/// Votes of servers that have a leader differ in what they say of its history: some are from before it had its epoch.
+/// Compares the votes of servers that have a leader. The zxids are ignored, because some votes predate the
+/// leader's epoch.
 fn is_same_leader(one: &Vote, other: &Vote) -> bool {
     (one.leader, one.epoch) == (other.leader, other.epoch)
 }

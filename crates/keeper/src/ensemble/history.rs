@@ -15,57 +15,58 @@ const RECENT_BYTES: usize = 4 << 20;
 /// How a learner is synchronized: DIFF, TRUNC or SNAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncPlan {
-    /// All transactions behind this one, which it has.
+    /// Send all transactions after this zxid, which the learner has.
     Diff(i64),
-    /// It must forget what it has behind this one, and gets all that follow.
+    /// The learner truncates its log to this zxid, and then receives all later transactions.
     Trunc(i64),
-    /// A snapshot.
+    /// Send a full snapshot.
     Snap,
 }
 
 /// The zxid ranges in a server's log, and a cache of its most recent transactions.
 #[derive(Debug)]
 pub(super) struct History {
-    /// All transactions above this one are in the log.
+    /// The log holds all transactions after this zxid.
     since: i64,
     /// The zxids in the log, first and last, one range for each epoch.
     epochs: Vec<(i64, i64)>,
-    /// The newest of them.
+    /// The cache of the newest transactions.
     recent: VecDeque<Txns>,
     recent_bytes: usize,
 }
 
 impl History {
-    /// The log holds all transactions above `since`, those of `epochs`: first and last of each epoch.
+    /// Describes a log that starts after `since`. `epochs` holds the first and last zxid of each epoch.
     pub(super) fn new(since: i64, epochs: Vec<(i64, i64)>) -> Self {
         History { since, epochs, recent: VecDeque::new(), recent_bytes: 0 }
     }
 
-    /// The newest transaction.
     pub(super) fn last_zxid(&self) -> i64 {
         self.epochs.last().map_or(self.since, |(_, last)| *last)
     }
 
-    /// All transactions above this one are in the log, and can be cut from it.
+    /// The zxid after which the log starts. The log cannot be truncated to an earlier one.
     pub(super) fn since(&self) -> i64 {
         self.since
     }
 
     /// The newest transaction that is not above `zxid`.
     pub(super) fn last_up_to(&self, zxid: i64) -> i64 {
-        let of_epoch = self.epochs.iter().rev().find(|(first, _)| *first <= zxid);
-        of_epoch.map_or(self.since, |(_, last)| zxid.min(*last))
+        let range = self.epochs.iter().rev().find(|(first, _)| *first <= zxid);
+        range.map_or(self.since, |(_, last)| zxid.min(*last))
     }
 
-    /// Transactions go to the log. All up to `durable` are on the disk.
+    /// Records appended transactions. Only those up to `durable` may be evicted from the cache.
     pub(super) fn add(&mut self, txns: &Txns, durable: i64) {
-        let (first, last) = (txns.first_zxid(), txns.last_zxid());
+        let first = txns.first_zxid();
+        let last = txns.last_zxid();
         match self.epochs.last_mut() {
             Some(epoch) if zxid::epoch(epoch.1) == zxid::epoch(last) => epoch.1 = last,
             _ if zxid::epoch(first) == zxid::epoch(last) => self.epochs.push((first, last)),
             // A batch rarely reaches into the next epoch.
             _ => txns.iter().for_each(|(zxid, _)| self.add_one(zxid)),
         }
+
         self.recent_bytes += txns.byte_len();
         self.recent.push_back(txns.clone());
         while self.recent_bytes > RECENT_BYTES
@@ -83,7 +84,7 @@ impl History {
         }
     }
 
-    /// The log was cut behind `zxid`.
+    /// Records that the transactions after `zxid` were truncated.
     pub(super) fn truncate(&mut self, zxid: i64) {
         self.epochs.retain_mut(|(first, last)| {
             *last = zxid.min(*last);
@@ -94,8 +95,8 @@ impl History {
         self.recent_bytes = self.recent.iter().map(Txns::byte_len).sum();
     }
 
-    /// The log no longer has what is not above `zxid`.
-    pub(super) fn forget(&mut self, zxid: i64) {
+    /// Records that the transactions up to `zxid` were purged from the log.
+    pub(super) fn purge_up_to(&mut self, zxid: i64) {
         if zxid > self.since {
             self.since = zxid;
             self.epochs.retain_mut(|(first, last)| {
@@ -105,42 +106,51 @@ impl History {
         }
     }
 
-    /// How a learner gets what it lacks whose newest transaction is `of_peer`. All up to `committed` are committed, and `epoch` is the
-    /// leader's.
-    pub(super) fn plan(&self, of_peer: i64, committed: i64, epoch: i64) -> SyncPlan {
-        if of_peer == committed {
+    /// Chooses how to synchronize a learner whose last zxid is `learner_zxid`. `committed` is the last
+    /// committed zxid, and `epoch` is the leader's.
+    pub(super) fn plan(&self, learner_zxid: i64, committed: i64, epoch: i64) -> SyncPlan {
+        if learner_zxid == committed {
             return SyncPlan::Diff(committed);
         }
-        if of_peer < self.since {
+        if learner_zxid < self.since {
             return SyncPlan::Snap;
         }
-        if zxid::counter(of_peer) == 0 {
-            // It has nothing at all, or all with which an epoch began: that was committed then, and is in every later leader's history.
-            return if zxid::epoch(of_peer) <= epoch { SyncPlan::Diff(of_peer) } else { SyncPlan::Snap };
+        if zxid::counter(learner_zxid) == 0 {
+            // The learner is empty, or has exactly the initial history of an epoch. That history was
+            // committed, so every later leader has it.
+            return if zxid::epoch(learner_zxid) <= epoch {
+                SyncPlan::Diff(learner_zxid)
+            } else {
+                SyncPlan::Snap
+            };
         }
-        let of_epoch = self.epochs.iter().find(|(_, last)| zxid::epoch(*last) == zxid::epoch(of_peer));
-        let newest = match of_epoch {
+
+        let range = self.epochs.iter().find(|(_, last)| zxid::epoch(*last) == zxid::epoch(learner_zxid));
+        let newest = match range {
             Some((_, last)) => (*last).min(committed),
-            None if zxid::epoch(self.since) == zxid::epoch(of_peer) && zxid::counter(self.since) > 0 => {
+            None if zxid::epoch(self.since) == zxid::epoch(learner_zxid) && zxid::counter(self.since) > 0 => {
                 self.since
             }
-            // What it has of this epoch was never committed. It cannot go back into another epoch: Apache's servers do not.
+            // The learner's transactions of this epoch were never committed. Apache's servers do not truncate
+            // across epochs, so it needs a snapshot.
             None => return SyncPlan::Snap,
         };
-        if of_peer <= newest { SyncPlan::Diff(of_peer) } else { SyncPlan::Trunc(newest) }
+        if learner_zxid <= newest { SyncPlan::Diff(learner_zxid) } else { SyncPlan::Trunc(newest) }
     }
 
-    /// The transactions behind `after` up to `up_to`: the newest from memory, and before those what has to be read from the log, if anything:
-    /// behind the first zxid, up to the second.
+    /// Locates the transactions in `(after, up_to]`. Returns the range that must be read from the log, if
+    /// any, in the same form, and the cached transactions that follow it.
     pub(super) fn between(&self, after: i64, up_to: i64) -> (Option<(i64, i64)>, Vec<Txns>) {
         let recent: Vec<Txns> = self
             .recent
             .iter()
             .filter_map(|txns| txns.after(after).and_then(|txns| txns.up_to(up_to)))
             .collect();
+
         let first = recent.first().map(Txns::first_zxid);
         let missing = self.epochs.iter().any(|(from, to)| {
-            let (from, to) = ((after + 1).max(*from), up_to.min(*to));
+            let from = (after + 1).max(*from);
+            let to = up_to.min(*to);
             from <= to && first.is_none_or(|first| from < first)
         });
         let last_on_disk = first.map_or(up_to, |first| first - 1);
@@ -171,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn each_learner_gets_the_least_that_makes_it_equal() {
+    fn sync_plan_is_the_cheapest_that_reconciles_the_learner() {
         let history = history();
         let committed = history.last_zxid();
-        for (of_peer, plan) in [
+        for (learner_zxid, plan) in [
             (zxid(3, 2), SyncPlan::Diff(zxid(3, 2))),
             (zxid(3, 1), SyncPlan::Diff(zxid(3, 1))),
             (zxid(1, 7), SyncPlan::Diff(zxid(1, 7))),
@@ -188,10 +198,10 @@ mod tests {
             (zxid(3, 4), SyncPlan::Trunc(zxid(3, 2))),
             (zxid(2, 1), SyncPlan::Snap),
         ] {
-            assert_eq!(history.plan(of_peer, committed, 4), plan, "0x{of_peer:x}");
+            assert_eq!(history.plan(learner_zxid, committed, 4), plan, "0x{learner_zxid:x}");
         }
         assert_eq!(
-            [zxid(3, 0), zxid(3, 1), zxid(4, 0), 7].map(|of| history.last_up_to(of)),
+            [zxid(3, 0), zxid(3, 1), zxid(4, 0), 7].map(|limit| history.last_up_to(limit)),
             [zxid(1, 9), zxid(3, 1), zxid(3, 2), zxid(1, 5)]
         );
         assert_eq!(History::new(0, vec![]).plan(0, 0, 1), SyncPlan::Diff(0));
@@ -202,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_memory_is_read_from_the_log() {
+    fn uncached_transactions_are_read_from_the_log() {
         let history = history();
         let last = history.last_zxid();
         let (from_log, recent) = history.between(zxid(1, 9), last);
@@ -214,11 +224,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_or_removed_is_not_offered() {
+    fn truncated_or_purged_transactions_are_not_offered() {
         let mut history = history();
         history.truncate(zxid(1, 8));
         assert_eq!((history.last_zxid(), history.between(0, i64::MAX).1), (zxid(1, 8), vec![]));
-        history.forget(zxid(1, 7));
+        history.purge_up_to(zxid(1, 7));
         assert_eq!(history.plan(zxid(1, 6), zxid(1, 8), 2), SyncPlan::Snap);
         assert_eq!(history.plan(zxid(1, 7), zxid(1, 8), 2), SyncPlan::Diff(zxid(1, 7)));
         history.truncate(zxid(1, 3));
@@ -226,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_but_for_what_the_disk_does_not_have() {
+    fn cache_is_bounded_except_for_transactions_not_yet_durable() {
         let mut history = History::new(0, vec![]);
         let last = 3 * RECENT_BYTES as i64 / 100;
         (1..=last).for_each(|counter| history.add(&txns(&[counter]), last / 2));

@@ -18,13 +18,13 @@ pub(super) type Reason = String;
 /// The Zab phase of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
-    /// A quorum must come, so that the next epoch is above all that they have promised.
+    /// Waiting for a quorum to connect, to choose an epoch above all that its members have accepted.
     Discovery,
-    /// A quorum must promise to follow it.
-    Promises,
-    /// A quorum must have its history.
+    /// Waiting for a quorum to accept the new epoch.
+    EpochProposal,
+    /// Waiting for a quorum to store the leader's history.
     Synchronization,
-    /// It leads.
+    /// The leader is established, and proposes transactions.
     Broadcast,
 }
 
@@ -33,21 +33,21 @@ enum Phase {
 pub(super) struct Leader {
     phase: Phase,
     epoch: i64,
-    /// The history that it was elected for: epoch and newest transaction.
-    elected_for: (i64, i64),
-    /// Voters that have come, and that have promised, and that have its history.
+    /// This server's current epoch and last zxid when it was elected.
+    history_at_election: (i64, i64),
+    /// The voters that have completed each step, indexed by the `VOTERS_*` constants.
     voters: [BTreeSet<ServerId>; 3],
-    /// Those who have promised and have more than this server, and would get a vote by the proposed configuration.
-    ahead: BTreeSet<ServerId>,
+    /// Servers that accepted the epoch and have a newer history, but vote only in the proposed configuration.
+    proposed_voters_ahead: BTreeSet<ServerId>,
     learners: Learners,
     proposed: i64,
     committed: i64,
     outstanding: OutstandingTxns,
-    /// The transaction that proposes other members, while it is not committed.
+    /// The zxid of the uncommitted reconfig transaction, if any.
     reconfig: Option<i64>,
-    /// Learners that wait for all that was proposed before their `sync`.
+    /// Pending `sync` requests: the zxid that must commit first, and the learner's link.
     syncs: VecDeque<(i64, LinkId)>,
-    /// When a quorum must be there.
+    /// The deadline for a quorum to synchronize (`initLimit`).
     deadline_ms: i64,
     next_ping_ms: i64,
 }
@@ -57,15 +57,15 @@ const VOTERS_EPOCH_ACKED: usize = 1;
 const VOTERS_SYNCHRONIZED: usize = 2;
 
 impl Leader {
-    /// Begins to lead. All that is in the log counts as committed: whoever follows gets it.
+    /// Starts discovery. The whole log counts as committed, because every follower will receive it.
     pub(super) fn new(common: &mut CommonPeerState) -> Self {
         let last = common.history.last_zxid();
         let mut leader = Leader {
             phase: Phase::Discovery,
             epoch: common.epochs.accepted + 1,
-            elected_for: (common.epochs.current, last),
+            history_at_election: (common.epochs.current, last),
             voters: Default::default(),
-            ahead: BTreeSet::new(),
+            proposed_voters_ahead: BTreeSet::new(),
             learners: Learners::new(),
             proposed: last,
             committed: last,
@@ -85,70 +85,78 @@ impl Leader {
         (self.phase > Phase::Discovery).then_some(self.epoch)
     }
 
-    /// Whether it leads, and not only tries to.
+    /// Whether a quorum has synchronized, so that the leader can propose transactions.
     pub(super) fn is_established(&self) -> bool {
         self.phase == Phase::Broadcast
     }
 
-    /// Those who learn from it.
     pub(super) fn learners(&self) -> &Learners {
         &self.learners
     }
 
-    /// How many `sync` requests of learners wait for what was proposed before them.
+    /// The number of `sync` requests that wait for earlier proposals to commit.
     pub(super) fn pending_syncs(&self) -> usize {
         self.syncs.len()
     }
 
-    /// Whether a server has this one's history and acknowledges what is proposed.
-    pub(super) fn has(&self, id: ServerId, common: &CommonPeerState) -> bool {
+    /// Whether a server is this leader or one of its synchronized followers.
+    pub(super) fn is_synchronized(&self, id: ServerId, common: &CommonPeerState) -> bool {
         let follows = |learner: &Learner| {
             learner.info.id == id && !learner.info.observer && learner.step >= Step::Synchronized
         };
         id == common.id || self.learners.values().any(follows)
     }
 
-    /// Whether another voter has this one's history.
-    pub(super) fn has_voter(&self, common: &CommonPeerState) -> bool {
-        common.servers.voters().into_iter().any(|id| id != common.id && self.has(id, common))
+    /// Whether any other voter is synchronized.
+    pub(super) fn has_synchronized_voter(&self, common: &CommonPeerState) -> bool {
+        common.servers.voters().into_iter().any(|id| id != common.id && self.is_synchronized(id, common))
     }
 
-    /// Goes on as far as the voters that are there permit.
+    /// Advances through every phase whose quorum is complete.
     fn advance(&mut self, common: &mut CommonPeerState) {
         let is_quorum = |voters: &BTreeSet<ServerId>, common: &CommonPeerState| {
             common.servers.is_quorum(|id| voters.contains(&id))
         };
+
         if self.phase == Phase::Discovery && is_quorum(&self.voters[VOTERS_CONNECTED], common) {
-            self.phase = Phase::Promises;
+            self.phase = Phase::EpochProposal;
             if !common.servers.is_majority(|id| self.voters[VOTERS_CONNECTED].contains(&id)) {
-                // The other one may have opened the next epoch alone as well: two of them must never be taken for one.
+                // With an oracle, the other server may also have started an epoch alone. One uses even epochs
+                // and the other odd ones, so that they never collide.
                 let is_first = common.servers.current.voters().next() == Some(common.id);
                 self.epoch += i64::from((self.epoch % 2 == 0) != is_first);
             }
             common.save_accepted(self.epoch);
             self.voters[VOTERS_EPOCH_ACKED].insert(common.id);
             for (link, learner) in &mut self.learners {
-                learners::ask(*link, learner, self.epoch, common);
+                learners::send_epoch(*link, learner, self.epoch, common);
             }
         }
-        if self.phase == Phase::Promises && !self.ahead.is_empty() && self.is_first_to_change(common) {
-            self.voters[VOTERS_EPOCH_ACKED].append(&mut self.ahead);
+
+        if self.phase == Phase::EpochProposal
+            && !self.proposed_voters_ahead.is_empty()
+            && self.reconfig_was_never_committed(common)
+        {
+            self.voters[VOTERS_EPOCH_ACKED].append(&mut self.proposed_voters_ahead);
         }
-        if self.phase == Phase::Promises && is_quorum(&self.voters[VOTERS_EPOCH_ACKED], common) {
+        if self.phase == Phase::EpochProposal && is_quorum(&self.voters[VOTERS_EPOCH_ACKED], common) {
             self.phase = Phase::Synchronization;
             common.save_current(self.epoch);
-            common.name_configuration(self.epoch);
+            common.version_initial_configuration(self.epoch);
             self.voters[VOTERS_SYNCHRONIZED].insert(common.id);
-            let promised: Vec<(LinkId, i64)> = self
+            let epoch_acked: Vec<(LinkId, i64)> = self
                 .learners
                 .iter()
                 .filter_map(|(link, learner)| match learner.step {
-                    Step::Promised(last_zxid) => Some((*link, last_zxid)),
+                    Step::EpochAcked(last_zxid) => Some((*link, last_zxid)),
                     _ => None,
                 })
                 .collect();
-            promised.into_iter().for_each(|(link, last_zxid)| self.synchronize(link, last_zxid, common));
+            for (link, last_zxid) in epoch_acked {
+                self.synchronize(link, last_zxid, common);
+            }
         }
+
         if self.phase == Phase::Synchronization && is_quorum(&self.voters[VOTERS_SYNCHRONIZED], common) {
             self.phase = Phase::Broadcast;
             common.activate_configuration();
@@ -164,41 +172,47 @@ impl Leader {
         }
     }
 
-    /// Whether the proposed configuration was never in force: too many of the voters have not even heard of it. Then nothing is committed that a
-    /// quorum of these voters does not have, and whoever else has more can forget it. Apache's leader gives up there, and nobody else can lead:
-    /// who has most is no candidate for those who do not know the proposal.
-    fn is_first_to_change(&self, common: &CommonPeerState) -> bool {
+    /// Whether so many current voters lack the proposed configuration that it cannot have been committed. A
+    /// quorum of the current voters then has every committed transaction, and a proposed voter with a newer
+    /// history can safely be truncated.
+    ///
+    /// Apache's leader steps down here, and no other server can lead: the one with the newest history is not
+    /// a candidate for servers that lack the proposal.
+    fn reconfig_was_never_committed(&self, common: &CommonPeerState) -> bool {
         let Some(next) = &common.servers.next else { return false };
-        let lacks = |id: ServerId| {
-            let has_less = |step: Step| matches!(step, Step::Promised(last_zxid) if last_zxid < next.version);
-            self.learners.values().any(|learner| learner.info.id == id && has_less(learner.step))
+        let lacks_reconfig = |id: ServerId| {
+            let is_before_reconfig =
+                |step: Step| matches!(step, Step::EpochAcked(last_zxid) if last_zxid < next.version);
+            self.learners.values().any(|learner| learner.info.id == id && is_before_reconfig(learner.step))
         };
-        !common.servers.current.is_quorum(|id| !lacks(id))
+        !common.servers.current.is_quorum(|id| !lacks_reconfig(id))
     }
 
-    /// Another server has come to learn.
-    pub(super) fn greeted(
+    /// Handles the first packet of a learner.
+    pub(super) fn on_learner_info(
         &mut self,
         link: LinkId,
         info: LearnerInfo,
         common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
-        let (id, accepted) = (info.id, info.accepted_epoch);
+        let id = info.id;
+        let accepted = info.accepted_epoch;
         if !learners::admit(&mut self.learners, link, info, common) {
             return Ok(());
         }
-        let voter = common.servers.is_voter(id);
+
+        let is_voter = common.servers.is_voter(id);
         if self.phase > Phase::Discovery {
-            if accepted > self.epoch && voter {
+            if accepted > self.epoch && is_voter {
                 return Err(format!("server {id} has already accepted epoch {accepted}"));
             }
             if let Some(learner) = self.learners.get_mut(&link) {
-                learners::ask(link, learner, self.epoch, common);
+                learners::send_epoch(link, learner, self.epoch, common);
             }
         }
         if self.phase == Phase::Discovery {
             self.epoch = self.epoch.max(accepted + 1);
-            if voter {
+            if is_voter {
                 self.voters[VOTERS_CONNECTED].insert(id);
             }
             self.advance(common);
@@ -206,7 +220,7 @@ impl Leader {
         Ok(())
     }
 
-    /// A learner has sent something.
+    /// Handles a packet from a learner.
     pub(super) fn packet(
         &mut self,
         link: LinkId,
@@ -214,33 +228,41 @@ impl Leader {
         common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
         let Some(learner) = self.learners.get_mut(&link) else { return Ok(()) };
-        learner.heard_ms = common.now_ms;
-        let (id, step) = (learner.info.id, learner.step);
+        learner.last_packet_ms = common.now_ms;
+        let id = learner.info.id;
+        let step = learner.step;
+
         match packet {
-            Packet::AckEpoch { last_zxid, current_epoch } if step == Step::Asked => {
-                learner.step = Step::Promised(last_zxid);
-                let voter = common.servers.is_voter(id);
-                if let (Phase::Promises, Some(epoch)) = (self.phase, current_epoch) {
-                    let has_more = (epoch, last_zxid) > self.elected_for;
-                    if has_more && common.servers.current.is_voter(id) {
+            Packet::AckEpoch { last_zxid, current_epoch } if step == Step::EpochSent => {
+                learner.step = Step::EpochAcked(last_zxid);
+                let is_voter = common.servers.is_voter(id);
+                if let (Phase::EpochProposal, Some(epoch)) = (self.phase, current_epoch) {
+                    let has_newer_history = (epoch, last_zxid) > self.history_at_election;
+                    if has_newer_history && common.servers.current.is_voter(id) {
                         return Err(format!(
                             "server {id} has a newer history: epoch {epoch}, transaction 0x{last_zxid:x}"
                         ));
                     }
-                    // Who is only proposed to have a vote must give way if a quorum does without it.
-                    if voter {
-                        let promised =
-                            if has_more { &mut self.ahead } else { &mut self.voters[VOTERS_EPOCH_ACKED] };
-                        promised.insert(id);
+                    // A proposed voter with a newer history is truncated if a quorum does not depend on it.
+                    if is_voter {
+                        let epoch_acked = if has_newer_history {
+                            &mut self.proposed_voters_ahead
+                        } else {
+                            &mut self.voters[VOTERS_EPOCH_ACKED]
+                        };
+                        epoch_acked.insert(id);
                     }
                     self.advance(common);
-                } else if self.phase == Phase::Promises {
-                    // It has promised this epoch before, and cannot do so twice. Others may; else the next epoch must do.
-                    let may_promise = |id| {
-                        let asked = |learner: &Learner| learner.info.id == id && learner.step == Step::Asked;
-                        self.voters[VOTERS_EPOCH_ACKED].contains(&id) || self.learners.values().any(asked)
+                } else if self.phase == Phase::EpochProposal {
+                    // The learner accepted this epoch earlier, so its acknowledgement does not count. If the
+                    // others cannot form a quorum, step down and retry with the next epoch.
+                    let can_ack_epoch = |id| {
+                        let awaits_ack =
+                            |learner: &Learner| learner.info.id == id && learner.step == Step::EpochSent;
+                        self.voters[VOTERS_EPOCH_ACKED].contains(&id)
+                            || self.learners.values().any(awaits_ack)
                     };
-                    if !common.servers.is_quorum(may_promise) {
+                    if !common.servers.is_quorum(can_ack_epoch) {
                         return Err(format!(
                             "server {id} has already accepted epoch {} from another leader",
                             self.epoch
@@ -251,7 +273,7 @@ impl Leader {
                 }
             }
             Packet::Acks { last, .. } if zxid::counter(last) == 0 => {
-                // The second one, behind UPTODATE, says nothing new.
+                // This acknowledges NEWLEADER. The duplicate after UPTODATE is ignored.
                 if step == Step::Synchronizing && last == zxid::first_of(self.epoch) {
                     learner.step = Step::Synchronized;
                     if self.phase == Phase::Broadcast {
@@ -267,19 +289,22 @@ impl Leader {
                 learner.acked = learner.acked.max(last.min(self.proposed));
                 self.commit(common);
             }
-            Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => match self.outstanding.is_empty() {
-                true => common.effects.push(Effect::Send(link, Packet::Sync)),
-                false => self.syncs.push_back((self.proposed, link)),
-            },
+            Packet::Request(ForwardedRequest { op: op::SYNC, .. }) => {
+                if self.outstanding.is_empty() {
+                    common.effects.push(Effect::Send(link, Packet::Sync))
+                } else {
+                    self.syncs.push_back((self.proposed, link))
+                }
+            }
             Packet::Request(request) if self.phase == Phase::Broadcast => {
                 common.effects.push(Effect::Request(link, request));
             }
-            packet => learners::hear(&mut self.learners, link, packet, common),
+            packet => learners::on_other_packet(&mut self.learners, link, packet, common),
         }
         Ok(())
     }
 
-    /// Sends a learner what it lacks; from now on it gets all that is proposed.
+    /// Sends a learner its missing transactions. From now on, it also receives every new one.
     fn synchronize(&mut self, link: LinkId, last_zxid: i64, common: &mut CommonPeerState) {
         let Some(learner) = self.learners.get_mut(&link) else { return };
         let committed = learners::send_history(link, learner, last_zxid, self.committed, self.epoch, common);
@@ -288,14 +313,15 @@ impl Leader {
             let outstanding = self.outstanding.iter().filter_map(|txns| txns.after(committed));
             effects.extend(outstanding.map(|txns| Effect::Send(link, Packet::Proposals(txns))));
         }
+
         let config = common.servers.next.as_ref().unwrap_or(&common.servers.current).to_string();
         effects.push(Effect::Send(link, Packet::NewLeader { epoch: self.epoch, config }));
     }
 
-    /// A link is gone.
+    /// Removes the learner of a closed link.
     pub(super) fn closed(&mut self, link: LinkId) {
         self.learners.remove(&link);
-        self.syncs.retain(|(_, of)| *of != link);
+        self.syncs.retain(|(_, sync_link)| *sync_link != link);
     }
 
     /// When [`Leader::tick`] is due.
@@ -303,39 +329,45 @@ impl Leader {
         self.next_ping_ms
     }
 
-    /// Twice a tick: tells the learners that it is there, and sees whether a quorum of them is.
+    /// Pings the learners, and checks that a quorum is still alive. Runs twice per tick.
     pub(super) fn tick(&mut self, common: &mut CommonPeerState) -> Result<(), Reason> {
         if common.now_ms < self.next_ping_ms {
             return Ok(());
         }
         self.next_ping_ms = common.now_ms + (common.settings.tick_ms / 2).max(1);
+
         let now_ms = common.now_ms;
-        // Who answers and stores nothing holds all writes up.
-        let (acked, proposed) = (self.committed, self.proposed);
+        // Track overdue acknowledgements: a follower that responds to pings but logs nothing can stall all
+        // writes.
+        let acked = self.committed;
+        let proposed = self.proposed;
         for learner in self.learners.values_mut().filter(|learner| learner.step == Step::Serving) {
-            let has = learner.acked.max(acked);
-            learner.owes = learner.owes.filter(|(zxid, _)| *zxid > has);
-            if learner.owes.is_none() && has < proposed && !learner.info.observer {
-                learner.owes = Some((proposed, now_ms));
+            let acked_or_committed = learner.acked.max(acked);
+            learner.awaited_ack = learner.awaited_ack.filter(|(zxid, _)| *zxid > acked_or_committed);
+            if learner.awaited_ack.is_none() && acked_or_committed < proposed && !learner.info.observer {
+                learner.awaited_ack = Some((proposed, now_ms));
             }
         }
-        learners::part_with_silent(&mut self.learners, common);
+        learners::disconnect_timed_out(&mut self.learners, common);
+
         if self.phase < Phase::Broadcast {
-            return match now_ms > self.deadline_ms {
-                true => Err("no quorum of followers synchronized in time (initLimit)".to_owned()),
-                false => Ok(()),
+            return if now_ms > self.deadline_ms {
+                Err("no quorum of followers synchronized in time (initLimit)".to_owned())
+            } else {
+                Ok(())
             };
         }
-        if !common.servers.is_quorum(|id| self.has(id, common)) {
+        if !common.servers.is_quorum(|id| self.is_synchronized(id, common)) {
             return Err("it has lost its quorum of followers".to_owned());
         }
-        // An oracle may have let it go on without those who have not acknowledged what waits.
+
+        // The oracle may now allow outstanding proposals to commit without the missing acknowledgements.
         self.commit(common);
         learners::ping(&self.learners, self.proposed, common);
         Ok(())
     }
 
-    /// Ends its leadership.
+    /// Steps down, and disconnects all learners.
     pub(super) fn resign(self, common: &mut CommonPeerState) {
         common.effects.extend(self.learners.into_keys().map(Effect::HangUp));
     }

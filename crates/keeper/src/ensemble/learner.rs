@@ -18,21 +18,21 @@ const MAX_CONNECT_ATTEMPTS: u32 = 5;
 /// The Zab phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The leader is being dialled; or it will be again, at this time.
+    /// Connecting to the leader, or waiting until the given time to retry.
     Dialling(Option<i64>),
-    /// It has told who it is.
-    Greeted,
-    /// It has given its promise.
-    Promised,
-    /// It is to get a snapshot.
+    /// FOLLOWERINFO or OBSERVERINFO was sent. Waiting for the leader's epoch.
+    InfoSent,
+    /// ACKEPOCH was sent. Waiting for DIFF, TRUNC or SNAP.
+    EpochAcked,
+    /// Waiting for the announced snapshot.
     Snapshot,
-    /// It gets what it lacks.
+    /// Receiving the missing transactions.
     Synchronizing,
-    /// It has all that it lacked, up to this transaction, and acknowledges it when all is on the disk.
+    /// NEWLEADER has arrived, and is acknowledged once the log is durable up to this zxid.
     Storing(i64),
-    /// It has the leader's history.
+    /// The leader's history is durable. Waiting for UPTODATE.
     Synchronized,
-    /// It serves clients.
+    /// Serving clients.
     Serving,
 }
 
@@ -40,41 +40,41 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Learner {
     leader: ServerId,
-    /// From whom it learns: the leader, or a follower.
+    /// The server to replicate from: the leader, or a follower.
     source: ServerId,
     link: Option<LinkId>,
     phase: Phase,
-    dials: u32,
-    /// Whether it has come without a vote.
+    connect_attempts: u32,
+    /// Whether this server connected as an observer.
     observer: bool,
     epoch: i64,
-    /// The newest transaction that has come.
+    /// The last zxid received.
     received: i64,
-    /// The first one of this epoch that has come.
-    first: i64,
-    /// The newest transaction of which the leader has said that it is committed.
+    /// The first zxid received in this epoch.
+    first_in_epoch: i64,
+    /// The last zxid that the leader has reported as committed.
     committed: i64,
-    /// The newest transaction that the leader knows to be on this server's disk.
+    /// The last zxid acknowledged to the leader.
     acked: i64,
-    /// By when the leader must be heard of.
+    /// The deadline for the leader's next packet.
     deadline_ms: i64,
-    /// Observers that learn from this server.
+    /// The observers that replicate from this server.
     relay: Relay,
 }
 
 impl Learner {
-    /// Begins to follow.
+    /// Starts connecting to `leader`.
     pub(super) fn new(leader: ServerId, common: &mut CommonPeerState) -> Self {
         let mut learner = Learner {
             leader,
             source: leader,
             link: None,
             phase: Phase::Dialling(None),
-            dials: 0,
+            connect_attempts: 0,
             observer: common.servers.current.is_observer(common.id),
             epoch: 0,
             received: common.history.last_zxid(),
-            first: 0,
+            first_in_epoch: 0,
             committed: 0,
             acked: 0,
             deadline_ms: common.now_ms + common.settings.init_limit * common.settings.tick_ms,
@@ -84,67 +84,73 @@ impl Learner {
         learner
     }
 
-    /// Connects to whom it is to learn from. An observer tries one follower after the other if they serve observers, and then the leader.
+    /// Connects to the replication source. If followers serve observers, an observer tries them in turn
+    /// before the leader.
     fn dial(&mut self, common: &mut CommonPeerState) {
         self.phase = Phase::Dialling(None);
-        self.dials += 1;
+        self.connect_attempts += 1;
+
         let leader = self.leader;
         let followers: Vec<ServerId> =
-            match self.observer && common.settings.relays && self.dials <= MAX_CONNECT_ATTEMPTS {
-                true => common.servers.current.voters().filter(|id| *id != leader).collect(),
-                false => Vec::new(),
+            if self.observer && common.settings.relays && self.connect_attempts <= MAX_CONNECT_ATTEMPTS {
+                common.servers.current.voters().filter(|id| *id != leader).collect()
+            } else {
+                Vec::new()
             };
-        // Observers begin with different ones.
+        // Offset by the server id, to spread observers over the followers.
         let next = common.relays_tried.wrapping_add(common.id as usize);
-        let Some(follower) = next.checked_rem(followers.len()).and_then(|at| followers.get(at)) else {
+        let Some(follower) = next.checked_rem(followers.len()).and_then(|index| followers.get(index)) else {
             self.source = leader;
             return common.effects.push(Effect::Dial(leader));
         };
+
         common.relays_tried += 1;
         self.source = *follower;
         common.effects.push(Effect::DialRelay(*follower));
     }
 
-    /// Whom it follows.
     pub(super) fn leader(&self) -> ServerId {
         self.leader
     }
 
-    /// From whom it learns.
+    /// The server from which this learner replicates.
     pub(super) fn source(&self) -> ServerId {
         self.source
     }
 
-    /// Observers that learn from this server.
     pub(super) fn relay(&self) -> &Relay {
         &self.relay
     }
 
-    /// An observer has come, to learn from this server. Whether it can.
-    pub(super) fn greeted(&mut self, link: LinkId, info: LearnerInfo, common: &mut CommonPeerState) -> bool {
-        let can = info.observer && common.settings.relays && self.is_serving() && !self.observer;
-        if can {
-            self.relay.greeted(link, info, self.epoch, common);
+    /// Handles the first packet of an observer. Returns whether this server can serve it.
+    pub(super) fn on_learner_info(
+        &mut self,
+        link: LinkId,
+        info: LearnerInfo,
+        common: &mut CommonPeerState,
+    ) -> bool {
+        let can_relay = info.observer && common.settings.relays && self.is_serving() && !self.observer;
+        if can_relay {
+            self.relay.on_learner_info(link, info, self.epoch, common);
         }
-        can
+        can_relay
     }
 
-    /// The epoch, once the leader's history is here.
+    /// The leader's epoch, once this learner is synchronized.
     pub(super) fn epoch(&self) -> Option<i64> {
         matches!(self.phase, Phase::Synchronized | Phase::Serving).then_some(self.epoch)
     }
 
-    /// Whether it serves clients.
     pub(super) fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    /// Whether it waits for this server to answer.
+    /// Whether a connection attempt to server `id` is in progress.
     pub(super) fn is_dialling(&self, id: ServerId) -> bool {
         self.phase == Phase::Dialling(None) && self.source == id
     }
 
-    /// The leader answers, or does not.
+    /// Handles the result of a connection attempt. `link` is `None` if it failed.
     pub(super) fn dialled(
         &mut self,
         link: Option<LinkId>,
@@ -153,7 +159,7 @@ impl Learner {
         match link {
             Some(link) => {
                 self.link = Some(link);
-                self.phase = Phase::Greeted;
+                self.phase = Phase::InfoSent;
                 let greeting = Packet::LearnerInfo {
                     id: common.id,
                     observer: self.observer,
@@ -169,14 +175,14 @@ impl Learner {
 
     fn dial_again(&mut self, common: &CommonPeerState) -> Result<(), Reason> {
         let relays = u32::from(self.observer && common.settings.relays);
-        if self.dials >= MAX_CONNECT_ATTEMPTS * (1 + relays) {
+        if self.connect_attempts >= MAX_CONNECT_ATTEMPTS * (1 + relays) {
             return Err("it is not the leader, or is unreachable".to_owned());
         }
         self.phase = Phase::Dialling(Some(common.now_ms + RECONNECT_DELAY_MS));
         Ok(())
     }
 
-    /// The leader has sent something.
+    /// Handles a packet from the leader, or from one of this server's observers.
     pub(super) fn packet(
         &mut self,
         link: LinkId,
@@ -187,23 +193,26 @@ impl Learner {
             self.relay.packet(link, packet, self.epoch, self.committed, common);
             return Ok(());
         }
+
         let settings = &common.settings;
         let limit = match self.phase {
             Phase::Synchronized | Phase::Serving => settings.sync_limit,
             _ => settings.init_limit,
         };
         self.deadline_ms = common.now_ms + limit * settings.tick_ms;
+
         let synchronizing = matches!(
             self.phase,
             Phase::Synchronizing | Phase::Storing(_) | Phase::Synchronized | Phase::Serving
         );
         match packet {
-            Packet::LeaderInfo { epoch } if self.phase == Phase::Greeted => {
-                self.promise(link, epoch, common)?
+            Packet::LeaderInfo { epoch } if self.phase == Phase::InfoSent => {
+                self.accept_epoch(link, epoch, common)?
             }
-            Packet::Diff(_) if self.phase == Phase::Promised => self.begin_synchronization(self.received),
-            Packet::Trunc(to) if self.phase == Phase::Promised && to < common.history.since() => {
-                // The snapshot is of a leader that never came to lead. What is committed of it must not be lost before there is another.
+            Packet::Diff(_) if self.phase == Phase::EpochAcked => self.begin_synchronization(self.received),
+            Packet::Trunc(to) if self.phase == Phase::EpochAcked && to < common.history.since() => {
+                // The local snapshot came from a leader that was never established, and cannot be truncated.
+                // Keep it until a new one arrives, so that its committed transactions are not lost.
                 tracing::warn!(
                     to = format_args!("0x{to:x}"),
                     "a snapshot is newer than the truncation point, and must be replaced"
@@ -213,7 +222,7 @@ impl Learner {
                 common.effects.push(Effect::HangUp(link));
                 self.dial(common);
             }
-            Packet::Trunc(to) if self.phase == Phase::Promised => {
+            Packet::Trunc(to) if self.phase == Phase::EpochAcked => {
                 tracing::warn!(
                     from = format_args!("0x{:x}", self.received),
                     to = format_args!("0x{to:x}"),
@@ -222,7 +231,7 @@ impl Learner {
                 common.truncated(to);
                 self.begin_synchronization(to);
             }
-            Packet::Snap(_) if self.phase == Phase::Promised => self.phase = Phase::Snapshot,
+            Packet::Snap(_) if self.phase == Phase::EpochAcked => self.phase = Phase::Snapshot,
             Packet::Proposals(txns) if synchronizing => drop(self.learn(txns, common)?),
             Packet::Committed(txns) if synchronizing => {
                 let last = txns.last_zxid();
@@ -252,7 +261,7 @@ impl Learner {
                 if common.settings.reconfig {
                     let members = Members::parse(&config)
                         .map_err(|error| format!("its configuration is invalid: {error}"))?;
-                    // One that this server has heard of and the leader has not will never be.
+                    // A proposed configuration that the leader lacks will never be committed.
                     common.servers.next.take_if(|next| *next != members);
                     common.propose_configuration(members);
                 }
@@ -264,9 +273,12 @@ impl Learner {
                 if common.successor.is_some() {
                     return Ok(());
                 }
+
                 self.phase = Phase::Serving;
-                let begin = zxid::first_of(self.epoch);
-                common.effects.push(Effect::Send(link, Packet::Acks { first: begin, last: begin }));
+                let epoch_start = zxid::first_of(self.epoch);
+                common
+                    .effects
+                    .push(Effect::Send(link, Packet::Acks { first: epoch_start, last: epoch_start }));
                 let role = if self.observer { Role::Observing(link) } else { Role::Following(link) };
                 common.effects.push(Effect::Role(role));
                 self.logged(common);
@@ -277,28 +289,31 @@ impl Learner {
                 common.effects.push(Effect::Revalidated(session_id, valid));
             }
             packet => {
-                return Err(common.breach(format!("it sent an unexpected packet: {packet:?}")));
+                return Err(common.protocol_violation(format!("it sent an unexpected packet: {packet:?}")));
             }
         }
         Ok(())
     }
 
-    /// The leader names the epoch that it wants to open.
-    fn promise(&mut self, link: LinkId, epoch: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
+    /// Accepts the leader's proposed epoch, and responds with ACKEPOCH.
+    fn accept_epoch(&mut self, link: LinkId, epoch: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
         let accepted = common.epochs.accepted;
         if epoch < accepted {
             return Err(format!(
                 "it proposed epoch {epoch}, but epoch {accepted} was already accepted from another leader"
             ));
         }
-        // A promise that was given before counts for whom it was given to.
+
+        // If the epoch was accepted earlier, possibly from another leader, it must not count towards a quorum
+        // again.
         let current_epoch = (epoch > accepted).then_some(common.epochs.current);
         if epoch > accepted {
             common.save_accepted(epoch);
         }
         self.epoch = epoch;
-        self.phase = Phase::Promised;
-        // Nobody has the beginning of an epoch that does not exist yet: who claims it gets a snapshot from every leader.
+        self.phase = Phase::EpochAcked;
+
+        // To force a snapshot, claim a zxid of a future epoch, which no leader has.
         let last_zxid = match (common.needs_snapshot, current_epoch) {
             (true, None) => zxid::first_of(epoch + 1),
             _ => self.received,
@@ -307,7 +322,7 @@ impl Learner {
         Ok(())
     }
 
-    /// The snapshot has come.
+    /// Installs the snapshot that SNAP announced.
     pub(super) fn snapshot(
         &mut self,
         link: LinkId,
@@ -315,7 +330,7 @@ impl Learner {
         common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
         if self.link != Some(link) || self.phase != Phase::Snapshot {
-            return Err(common.breach("it sent a snapshot without announcing it".to_owned()));
+            return Err(common.protocol_violation("it sent a snapshot without announcing it".to_owned()));
         }
         let zxid = snapshot.tree.last_zxid();
         common.install(snapshot);
@@ -323,13 +338,15 @@ impl Learner {
         Ok(())
     }
 
-    /// All that this server has, up to `zxid`, is the leader's too, and committed.
+    /// Starts synchronization from `zxid`, up to which the local history is committed and matches the
+    /// leader's.
     fn begin_synchronization(&mut self, zxid: i64) {
-        (self.received, self.committed) = (zxid, zxid);
+        self.received = zxid;
+        self.committed = zxid;
         self.phase = Phase::Synchronizing;
     }
 
-    /// A configuration is in force, and who leads by it. Whoever has another leader or another part than before begins anew.
+    /// Activates the proposed configuration. If the leader or this server's role changes, discovery restarts.
     fn activate(&mut self, leader: ServerId, common: &mut CommonPeerState) {
         if common.settings.reconfig {
             common.activate_configuration();
@@ -339,23 +356,29 @@ impl Learner {
         }
     }
 
-    /// Logs transactions, and keeps them for their commit. The last one's zxid, if there is any that was not here before.
+    /// Logs the transactions that are new, and queues them for commit. Returns the last zxid, or `None` if
+    /// all were duplicates.
     fn learn(&mut self, txns: Txns, common: &mut CommonPeerState) -> Result<Option<i64>, Reason> {
         let Some(txns) = txns.after(self.received) else { return Ok(None) };
         let first = txns.first_zxid();
-        let continues = first == self.received + 1;
-        if !continues && zxid::epoch(first) == zxid::epoch(self.received) && zxid::counter(self.received) > 0
+        let is_consecutive = first == self.received + 1;
+        if !is_consecutive
+            && zxid::epoch(first) == zxid::epoch(self.received)
+            && zxid::counter(self.received) > 0
         {
             let received = self.received;
-            return Err(common
-                .breach(format!("transaction 0x{first:x} arrived after 0x{received:x}: some are missing")));
+            return Err(common.protocol_violation(format!(
+                "transaction 0x{first:x} arrived after 0x{received:x}: some are missing"
+            )));
         }
+
         if self.received < zxid::first_of(self.epoch) {
-            self.first = txns.after(zxid::first_of(self.epoch)).map_or(0, |txns| txns.first_zxid());
+            self.first_in_epoch = txns.after(zxid::first_of(self.epoch)).map_or(0, |txns| txns.first_zxid());
         }
         self.received = txns.last_zxid();
         common.effects.push(Effect::Learn(txns.clone()));
         common.log(&txns);
+
         if common.settings.relays && !self.observer {
             self.relay.learn(txns.clone());
         }
@@ -369,9 +392,9 @@ impl Learner {
 
     fn commit(&mut self, zxid: i64, common: &mut CommonPeerState) -> Result<(), Reason> {
         if zxid > self.received {
-            return Err(
-                common.breach(format!("it committed transaction 0x{zxid:x}, which was never received"))
-            );
+            return Err(common.protocol_violation(format!(
+                "it committed transaction 0x{zxid:x}, which was never received"
+            )));
         }
         if zxid > self.committed {
             self.committed = zxid;
@@ -381,21 +404,23 @@ impl Learner {
         Ok(())
     }
 
-    /// More is on the disk: acknowledges it.
+    /// Acknowledges the transactions that have become durable.
     pub(super) fn logged(&mut self, common: &mut CommonPeerState) {
         let Some(link) = self.link else { return };
         match self.phase {
             Phase::Storing(last) if common.durable >= last => {
-                // The history is on the disk before the epoch says that it is.
+                // Save the epoch only after its history is durable.
                 common.save_current(self.epoch);
                 self.phase = Phase::Synchronized;
-                // What is not committed yet waits for this server's word, one by one.
+                // Uncommitted proposals still need individual acknowledgements.
                 self.acked = self.committed;
-                let begin = zxid::first_of(self.epoch);
-                common.effects.push(Effect::Send(link, Packet::Acks { first: begin, last: begin }));
+                let epoch_start = zxid::first_of(self.epoch);
+                common
+                    .effects
+                    .push(Effect::Send(link, Packet::Acks { first: epoch_start, last: epoch_start }));
             }
             Phase::Serving if !self.observer => {
-                let first = (self.acked + 1).max(zxid::first_of(self.epoch) + 1).max(self.first);
+                let first = (self.acked + 1).max(zxid::first_of(self.epoch) + 1).max(self.first_in_epoch);
                 let last = common.durable;
                 if last >= first {
                     self.acked = last;
@@ -406,15 +431,16 @@ impl Learner {
         }
     }
 
-    /// A link is gone.
+    /// Handles a closed link to the leader or to an observer.
     pub(super) fn closed(&mut self, link: LinkId, common: &mut CommonPeerState) -> Result<(), Reason> {
         if self.link != Some(link) {
             self.relay.learners.remove(&link);
             return Ok(());
         }
+
         self.link = None;
         match self.phase {
-            Phase::Greeted => self.dial_again(common),
+            Phase::InfoSent => self.dial_again(common),
             _ => Err("the connection to it was lost".to_owned()),
         }
     }
@@ -427,7 +453,7 @@ impl Learner {
         }
     }
 
-    /// Time has passed.
+    /// Checks the leader's timeout, retries the connection, and pings observers.
     pub(super) fn tick(&mut self, common: &mut CommonPeerState) -> Result<(), Reason> {
         if common.now_ms > self.deadline_ms {
             return Err("it timed out".to_owned());
@@ -441,7 +467,7 @@ impl Learner {
         Ok(())
     }
 
-    /// Gives its leader up.
+    /// Disconnects from the leader and from all observers.
     pub(super) fn leave(self, common: &mut CommonPeerState) {
         common.effects.extend(self.link.map(Effect::HangUp));
         self.relay.end(common);

@@ -12,17 +12,17 @@ use crate::txns::Txns;
 /// The synchronization phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
-    /// It has come.
-    Greeted,
-    /// It has been told the epoch.
-    Asked,
-    /// It has given its promise, and its newest transaction.
-    Promised(i64),
-    /// It gets what it lacks, and all that is proposed.
+    /// The learner has connected and identified itself.
+    Connected,
+    /// LEADERINFO was sent with the epoch.
+    EpochSent,
+    /// The learner has accepted the epoch, and reported its last zxid.
+    EpochAcked(i64),
+    /// The learner is receiving its missing transactions, and all new ones.
     Synchronizing,
-    /// It has the history with which the epoch began, and all since.
+    /// The learner has acknowledged NEWLEADER, so it has the leader's history.
     Synchronized,
-    /// It serves clients.
+    /// UPTODATE was sent, and the learner serves clients.
     Serving,
 }
 
@@ -31,17 +31,17 @@ pub(super) enum Step {
 pub(super) struct Learner {
     pub info: LearnerInfo,
     pub step: Step,
-    /// It has all transactions up to this one on its disk.
+    /// The last zxid that the learner has acknowledged as durable.
     pub acked: i64,
-    /// A transaction that it has not acknowledged, and since when.
-    pub owes: Option<(i64, i64)>,
-    pub heard_ms: i64,
+    /// A zxid that the learner has not acknowledged, and when the wait for it started.
+    pub awaited_ack: Option<(i64, i64)>,
+    pub last_packet_ms: i64,
 }
 
 /// The connected learners, by link.
 pub(super) type Learners = BTreeMap<LinkId, Learner>;
 
-/// Takes another one, unless it knows a later configuration. Whether it does.
+/// Registers a learner, unless it has a newer configuration. Returns whether it was admitted.
 pub(super) fn admit(
     learners: &mut Learners,
     link: LinkId,
@@ -53,24 +53,26 @@ pub(super) fn admit(
         common.effects.push(Effect::HangUp(link));
         return false;
     }
-    // Its connection from before is dead, whether this server knows it or not.
-    let before = learners.iter().find(|(_, learner)| learner.info.id == info.id).map(|(link, _)| *link);
-    if let Some(before) = before {
-        learners.remove(&before);
-        common.effects.push(Effect::HangUp(before));
+
+    // The learner's previous connection is dead, even if this server has not noticed yet.
+    let old_link = learners.iter().find(|(_, learner)| learner.info.id == info.id).map(|(link, _)| *link);
+    if let Some(old_link) = old_link {
+        learners.remove(&old_link);
+        common.effects.push(Effect::HangUp(old_link));
     }
-    let heard_ms = common.now_ms;
-    learners.insert(link, Learner { info, step: Step::Greeted, acked: 0, owes: None, heard_ms });
+
+    let last_packet_ms = common.now_ms;
+    learners
+        .insert(link, Learner { info, step: Step::Connected, acked: 0, awaited_ack: None, last_packet_ms });
     true
 }
 
-/// Tells a learner the epoch that it is to follow.
-pub(super) fn ask(link: LinkId, learner: &mut Learner, epoch: i64, common: &mut CommonPeerState) {
-    learner.step = Step::Asked;
+pub(super) fn send_epoch(link: LinkId, learner: &mut Learner, epoch: i64, common: &mut CommonPeerState) {
+    learner.step = Step::EpochSent;
     common.effects.push(Effect::Send(link, Packet::LeaderInfo { epoch }));
 }
 
-/// Sends a learner all that it lacks and that is committed. Up to where.
+/// Sends a learner the committed transactions that it lacks. Returns the last committed zxid in the history.
 pub(super) fn send_history(
     link: LinkId,
     learner: &mut Learner,
@@ -80,7 +82,7 @@ pub(super) fn send_history(
     common: &mut CommonPeerState,
 ) -> i64 {
     learner.step = Step::Synchronizing;
-    learner.heard_ms = common.now_ms;
+    learner.last_packet_ms = common.now_ms;
     let committed = common.history.last_up_to(committed);
     let plan = common.history.plan(last_zxid, committed, epoch);
     tracing::info!(
@@ -90,6 +92,7 @@ pub(super) fn send_history(
         ?plan,
         "synchronizing a learner"
     );
+
     let effects = &mut common.effects;
     let after = match plan {
         SyncPlan::Diff(after) => {
@@ -105,6 +108,7 @@ pub(super) fn send_history(
             None
         }
     };
+
     if let Some(after) = after {
         let (from_log, recent) = common.history.between(after, committed);
         if let Some((after, up_to)) = from_log {
@@ -115,8 +119,13 @@ pub(super) fn send_history(
     committed
 }
 
-/// A learner has sent what any may send at any time, or what has no place.
-pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common: &mut CommonPeerState) {
+/// Handles the packets that are valid in any phase. Any other packet disconnects the learner.
+pub(super) fn on_other_packet(
+    learners: &mut Learners,
+    link: LinkId,
+    packet: Packet,
+    common: &mut CommonPeerState,
+) {
     match packet {
         Packet::Ping { touched, .. } => {
             let touched = touched.unwrap_or_default();
@@ -128,7 +137,7 @@ pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common
             common.effects.push(Effect::Revalidate(link, session_id, timeout_ms));
         }
         packet => {
-            let what = common.breach(format!("{packet:?}"));
+            let what = common.protocol_violation(format!("{packet:?}"));
             let server = learners.remove(&link).map(|learner| learner.info.id);
             tracing::warn!(server, what, "a learner sent an unexpected packet");
             common.effects.push(Effect::HangUp(link));
@@ -136,34 +145,38 @@ pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common
     }
 }
 
-/// Hangs up on those who were silent for too long, or store nothing: they hold all writes up.
-pub(super) fn part_with_silent(learners: &mut Learners, common: &mut CommonPeerState) {
-    let (settings, now_ms) = (&common.settings, common.now_ms);
-    let (sync_ms, init_ms) = (settings.sync_limit * settings.tick_ms, settings.init_limit * settings.tick_ms);
+/// Disconnects learners that are silent or do not acknowledge proposals in time, as they can stall all
+/// writes.
+pub(super) fn disconnect_timed_out(learners: &mut Learners, common: &mut CommonPeerState) {
+    let settings = &common.settings;
+    let now_ms = common.now_ms;
+    let sync_ms = settings.sync_limit * settings.tick_ms;
+    let init_ms = settings.init_limit * settings.tick_ms;
+
     let effects = &mut common.effects;
     learners.retain(|link, learner| {
         let limit_ms = if learner.step >= Step::Synchronized { sync_ms } else { init_ms };
-        let is_silent = now_ms - learner.heard_ms > limit_ms
-            || learner.owes.is_some_and(|(_, since_ms)| now_ms - since_ms > sync_ms);
-        if is_silent {
+        let timed_out = now_ms - learner.last_packet_ms > limit_ms
+            || learner.awaited_ack.is_some_and(|(_, since_ms)| now_ms - since_ms > sync_ms);
+        if timed_out {
             tracing::warn!(server = learner.info.id, "a learner timed out");
             effects.push(Effect::HangUp(*link));
         }
-        !is_silent
+        !timed_out
     });
 }
 
-/// Tells all that this server is there.
+/// Pings all synchronized learners.
 pub(super) fn ping(learners: &Learners, zxid: i64, common: &mut CommonPeerState) {
     let synchronized = learners.iter().filter(|(_, learner)| learner.step >= Step::Synchronized);
     let pings = synchronized.map(|(link, _)| Effect::Send(*link, Packet::Ping { zxid, touched: None }));
     common.effects.extend(pings);
 }
 
-/// Tells the observers among them what is committed.
+/// Sends committed transactions to the observers.
 pub(super) fn inform(learners: &Learners, committed: &[Txns], common: &mut CommonPeerState) {
-    let are_told = |learner: &Learner| learner.info.observer && learner.step >= Step::Synchronizing;
-    for (link, _) in learners.iter().filter(|(_, learner)| are_told(learner)) {
+    let needs_informs = |learner: &Learner| learner.info.observer && learner.step >= Step::Synchronizing;
+    for (link, _) in learners.iter().filter(|(_, learner)| needs_informs(learner)) {
         let informs = committed.iter().map(|txns| Effect::Send(*link, Packet::Informs(txns.clone())));
         common.effects.extend(informs);
     }

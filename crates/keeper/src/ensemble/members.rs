@@ -10,25 +10,25 @@ use std::fmt;
 /// A server's id (`myid`).
 pub type ServerId = i64;
 
-/// Where a server listens for others.
+/// The address on which a server listens for other members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// A name or an address, without brackets.
+    /// A host name or IP address, without brackets.
     pub host: String,
-    /// The port to which learners connect when it leads.
+    /// The port to which learners connect when this server leads.
     pub quorum_port: u16,
     /// The port for elections.
     pub election_port: u16,
 }
 
-/// A member.
+/// A server of the ensemble.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Where it can be reached: one address, or several of the same server (`multiAddress.enabled`).
+    /// The server's addresses. Several require `multiAddress.enabled`.
     pub addresses: Vec<Address>,
-    /// Whether it has no vote.
+    /// Whether the server is an observer, which does not vote.
     pub observer: bool,
-    /// Where it serves clients, and where over TLS: as it is written, `[host:]port`.
+    /// The plaintext and TLS client addresses, each as configured: `[host:]port`.
     pub client: [Option<String>; 2],
 }
 
@@ -41,12 +41,12 @@ struct Groups {
     weights: BTreeMap<ServerId, u64>,
 }
 
-/// An ensemble.
+/// The membership of an ensemble.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     members: BTreeMap<ServerId, Member>,
     groups: Groups,
-    /// The zxid of the transaction that made it so; 0: it is from a configuration file.
+    /// The zxid of the transaction that established this membership, or 0 if it is from a configuration file.
     pub version: i64,
 }
 
@@ -54,54 +54,57 @@ pub struct Members {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}={value}: {problem}")]
 pub struct MembersParseError {
-    /// The key.
+    /// The key of the invalid entry.
     pub key: String,
-    /// Its value.
+    /// The value of the invalid entry.
     pub value: String,
-    /// What is wrong.
+    /// Why the entry is invalid.
     pub problem: String,
 }
 
 impl Members {
-    /// Reads `server.N`, `group.N`, `weight.N` and `version` from keys and values; others are not looked at.
+    /// Parses the `server.N`, `group.N`, `weight.N` and `version` entries. Other keys are ignored.
     ///
     /// # Errors
-    /// A value that makes no sense, or groups that do not have each voter once.
+    /// If a value is invalid, or groups are defined and a voter is not in exactly one.
     pub fn from_pairs<'a>(
         pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Members, MembersParseError> {
         let mut members = Members::default();
         for (key, value) in pairs {
-            let bad = |problem: &str| MembersParseError {
+            let invalid = |problem: &str| MembersParseError {
                 key: key.to_owned(),
                 value: value.to_owned(),
                 problem: problem.to_owned(),
             };
             let number =
-                |text: &str| text.parse::<i64>().map_err(|_| bad("the key does not end with a number"));
+                |text: &str| text.parse::<i64>().map_err(|_| invalid("the key does not end with a number"));
+
             if let Some(id) = key.strip_prefix("server.") {
-                let member = Member::parse(value).map_err(|problem| bad(&problem))?;
+                let member = Member::parse(value).map_err(|problem| invalid(&problem))?;
                 if members.members.insert(number(id)?, member).is_some() {
-                    return Err(bad("this server is defined twice"));
+                    return Err(invalid("this server is defined twice"));
                 }
             } else if let Some(group) = key.strip_prefix("group.") {
                 let ids = value.split(':').map(|id| id.trim().parse());
-                let ids =
-                    ids.collect::<Result<_, _>>().map_err(|_| bad("expected colon-separated server ids"))?;
+                let ids = ids
+                    .collect::<Result<_, _>>()
+                    .map_err(|_| invalid("expected colon-separated server ids"))?;
                 members.groups.groups.insert(number(group)?, ids);
             } else if let Some(id) = key.strip_prefix("weight.") {
-                let weight = value.trim().parse().map_err(|_| bad("not a non-negative integer"))?;
+                let weight = value.trim().parse().map_err(|_| invalid("not a non-negative integer"))?;
                 members.groups.weights.insert(number(id)?, weight);
             } else if key == "version" {
                 members.version =
-                    i64::from_str_radix(value.trim(), 16).map_err(|_| bad("not a hexadecimal number"))?;
+                    i64::from_str_radix(value.trim(), 16).map_err(|_| invalid("not a hexadecimal number"))?;
             }
         }
+
         members.check_groups()?;
         Ok(members)
     }
 
-    /// Reads a text: a key and its value a line.
+    /// Parses a text with one `key=value` entry per line.
     ///
     /// # Errors
     /// See [`Members::from_pairs`].
@@ -140,7 +143,7 @@ impl Members {
         self.members.iter().map(|(id, member)| (*id, member))
     }
 
-    /// A member.
+    /// Looks up a member by id.
     pub fn get(&self, id: ServerId) -> Option<&Member> {
         self.members.get(&id)
     }
@@ -155,7 +158,7 @@ impl Members {
         self.members.remove(&id)
     }
 
-    /// Those who have a vote.
+    /// The ids of the voting members.
     pub fn voters(&self) -> impl Iterator<Item = ServerId> {
         self.iter().filter(|(_, member)| !member.observer).map(|(id, _)| id)
     }
@@ -175,22 +178,25 @@ impl Members {
         !self.groups.groups.is_empty()
     }
 
-    /// What a server's vote counts. One of weight 0 is never elected.
+    /// The weight of a server's vote. A server of weight 0 is never elected.
     pub fn weight(&self, id: ServerId) -> u64 {
         if self.groups.groups.is_empty() { 1 } else { self.groups.weights.get(&id).copied().unwrap_or(1) }
     }
 
-    /// Whether the voters for whom `agrees` is true can decide.
+    /// Whether the voters that satisfy `agrees` form a quorum.
     pub fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
         if self.groups.groups.is_empty() {
-            let (mut voters, mut agreeing) = (0, 0);
+            let mut voters = 0;
+            let mut agreeing = 0;
             for id in self.voters() {
                 voters += 1;
                 agreeing += usize::from(agrees(id));
             }
             return agreeing > voters / 2;
         }
-        let (mut groups, mut agreeing) = (0, 0);
+
+        let mut groups = 0;
+        let mut agreeing = 0;
         for group in self.groups.groups.values() {
             let weight = |counts: &dyn Fn(ServerId) -> bool| {
                 group
@@ -199,20 +205,20 @@ impl Members {
                     .map(|id| self.weight(*id))
                     .sum::<u64>()
             };
-            let whole = weight(&|_| true);
-            // A group without weight has no say.
-            groups += usize::from(whole > 0);
-            agreeing += usize::from(weight(&agrees) > whole / 2);
+            let total_weight = weight(&|_| true);
+            // A group with zero weight is not counted.
+            groups += usize::from(total_weight > 0);
+            agreeing += usize::from(weight(&agrees) > total_weight / 2);
         }
         agreeing > groups / 2
     }
 
-    /// Whether one of two may decide alone where an oracle says so.
-    pub(super) fn heeds_oracle(&self) -> bool {
+    /// Whether an oracle applies to this membership: it has two voters and no groups.
+    pub(super) fn supports_oracle(&self) -> bool {
         self.voters().count() == 2 && !self.has_groups()
     }
 
-    /// Whether both are the same but for the version.
+    /// Whether the memberships are equal, ignoring their versions.
     pub fn same_servers(&self, other: &Members) -> bool {
         self.members == other.members && self.groups == other.groups
     }
@@ -222,75 +228,81 @@ impl Members {
 /// decision needs a quorum of both.
 #[derive(Debug, Clone)]
 pub struct Configuration {
-    /// In force.
+    /// The active membership.
     pub current: Members,
-    /// Proposed and not committed.
+    /// The membership that is proposed but not yet committed.
     pub next: Option<Members>,
-    /// Whether one of two voters decides alone, as an oracle says; `None`: there is no oracle.
+    /// Whether the oracle allows one of two voters to decide alone. `None` if no oracle is configured.
     pub(super) oracle: Option<bool>,
 }
 
 impl Configuration {
-    /// Without an oracle.
+    /// Creates a configuration without an oracle.
     pub fn new(current: Members, next: Option<Members>) -> Configuration {
         Configuration { current, next, oracle: None }
     }
 
-    /// Whether a server has a vote now or will have one.
+    /// Whether a server votes in the current or the proposed membership.
     pub fn is_voter(&self, id: ServerId) -> bool {
         self.current.is_voter(id) || self.next.as_ref().is_some_and(|next| next.is_voter(id))
     }
 
-    /// Those who have a vote now or will have one.
+    /// The voters of the current and the proposed membership.
     pub fn voters(&self) -> BTreeSet<ServerId> {
         self.current.voters().chain(self.next.iter().flat_map(Members::voters)).collect()
     }
 
-    /// Whether the voters for whom `agrees` is true can decide, now and with the next configuration.
+    /// Whether the voters that satisfy `agrees` form a quorum of both the current and the proposed
+    /// membership.
     pub fn is_quorum(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
-        self.decide(&self.current, &agrees)
-            && self.next.as_ref().is_none_or(|next| self.decide(next, &agrees))
+        self.is_quorum_of(&self.current, &agrees)
+            && self.next.as_ref().is_none_or(|next| self.is_quorum_of(next, &agrees))
     }
 
-    /// The same, whatever an oracle says.
+    /// Like [`Self::is_quorum`], but ignores the oracle.
     pub(super) fn is_majority(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
         self.current.is_quorum(&agrees) && self.next.as_ref().is_none_or(|next| next.is_quorum(&agrees))
     }
 
-    /// Whether the voters for whom `agrees` is true can decide for `members`, which are these or the next ones.
-    pub(super) fn decide(&self, members: &Members, agrees: impl Fn(ServerId) -> bool) -> bool {
-        let alone = self.oracle == Some(true) && members.heeds_oracle();
+    /// Whether the voters that satisfy `agrees` form a quorum of `members`, taking the oracle into account.
+    pub(super) fn is_quorum_of(&self, members: &Members, agrees: impl Fn(ServerId) -> bool) -> bool {
+        let alone = self.oracle == Some(true) && members.supports_oracle();
         members.is_quorum(&agrees) || alone && members.voters().any(&agrees)
     }
 
-    /// Whether the voters for whom `agrees` is true have a leader whom others may join. Where there is an oracle, that may be one alone.
+    /// Whether enough voters satisfy `agrees` for a late server to join their leader. With an oracle, one
+    /// suffices.
     pub(super) fn have_leader(&self, agrees: impl Fn(ServerId) -> bool) -> bool {
-        let one_is_enough = self.oracle.is_some() && self.current.heeds_oracle();
+        let one_is_enough = self.oracle.is_some() && self.current.supports_oracle();
         self.current.is_quorum(&agrees) || one_is_enough && self.current.voters().any(&agrees)
     }
 }
 
 impl Member {
-    /// Reads what follows `server.N=`: `host:port:port[:participant|observer][;[host:]port[;[host:]port]]`, with `|` between several
+    /// Reads what follows `server.N=`:
+    /// `host:port:port[:participant|observer][;[host:]port[;[host:]port]]`, with `|` between several
     /// addresses.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Describes the syntax error.
     pub fn parse(text: &str) -> Result<Member, String> {
         let mut parts = text.split(';').map(str::trim);
-        let (mut addresses, mut kind) = (Vec::new(), None);
+        let mut addresses = Vec::new();
+        let mut kind = None;
         for address in parts.next().unwrap_or_default().split('|').map(str::trim) {
             let (host, rest) = match address.strip_prefix('[') {
                 Some(rest) => rest.split_once("]:").ok_or("a `[` without `]:`")?,
                 None => address.split_once(':').ok_or("no port")?,
             };
+
             let mut fields = rest.split(':').map(str::trim);
             let mut port = |what: &str| -> Result<u16, String> {
                 let field = fields.next().filter(|field| !field.is_empty());
                 let field = field.ok_or_else(|| format!("no port for {what}"))?;
                 field.parse().map_err(|_| format!("`{field}` is not a port"))
             };
-            let (quorum_port, election_port) = (port("the quorum")?, port("elections")?);
+            let quorum_port = port("the quorum")?;
+            let election_port = port("elections")?;
             if host.is_empty() {
                 return Err("no host".to_owned());
             }
@@ -300,6 +312,7 @@ impl Member {
                      separate ports"
                 ));
             }
+
             if let Some(field) = fields.next() {
                 let observer = match field.to_ascii_lowercase().as_str() {
                     "observer" => true,
@@ -315,6 +328,7 @@ impl Member {
             }
             addresses.push(Address { host: host.to_owned(), quorum_port, election_port });
         }
+
         let mut client = || -> Result<Option<String>, String> {
             let Some(client) = parts.next().filter(|client| !client.is_empty()) else { return Ok(None) };
             let port = client.rsplit_once(':').map_or(client, |(_, port)| port);
@@ -328,9 +342,10 @@ impl Member {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         let Address { host, quorum_port, election_port } = self;
-        match host.contains(':') {
-            true => write!(f, "[{host}]:{quorum_port}:{election_port}"),
-            false => write!(f, "{host}:{quorum_port}:{election_port}"),
+        if host.contains(':') {
+            write!(f, "[{host}]:{quorum_port}:{election_port}")
+        } else {
+            write!(f, "{host}:{quorum_port}:{election_port}")
         }
     }
 }
@@ -341,14 +356,15 @@ impl fmt::Display for Member {
             write!(f, "{}{address}", if at > 0 { "|" } else { "" })?;
         }
         f.write_str(if self.observer { ":observer" } else { ":participant" })?;
-        // A port alone stands for all addresses, which Apache's servers write out.
-        let whole =
+
+        // A bare port means all interfaces, which Apache's servers write as `0.0.0.0`.
+        let with_host =
             |client: &str| if client.contains(':') { client.to_owned() } else { format!("0.0.0.0:{client}") };
         match &self.client {
             [None, None] => Ok(()),
-            [client, None] => write!(f, ";{}", client.as_deref().map(whole).unwrap_or_default()),
+            [client, None] => write!(f, ";{}", client.as_deref().map(with_host).unwrap_or_default()),
             [client, Some(secure)] => {
-                write!(f, ";{};{}", client.as_deref().map(whole).unwrap_or_default(), whole(secure))
+                write!(f, ";{};{}", client.as_deref().map(with_host).unwrap_or_default(), with_host(secure))
             }
         }
     }
@@ -381,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_comes_back_as_apache_writes_it() {
+    fn membership_round_trips_in_apache_format() {
         let text = "server.1=127.0.0.1:27201:27301:participant;127.0.0.1:27101\nserver.2=a:1:2|[::1]:3:4:observer;0.0.0.0:5\nversion=1000000a";
         let members = Members::parse(text).unwrap();
         assert_eq!(members.version, 0x1000_000a);
@@ -395,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn invalid_entry_is_reported_with_its_key() {
         for (text, problem) in [
             ("server.1=a", "server.1=a: no port"),
             ("server.1=a:1", "server.1=a:1: no port for elections"),
@@ -413,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_half_of_the_voters_decide() {
+    fn majority_of_voters_is_a_quorum() {
         let members =
             Members::parse("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\nserver.4=d:1:2:observer")
                 .unwrap();
@@ -422,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_decide_by_weight() {
+    fn hierarchical_quorum_counts_weights() {
         let servers: String = (1..=9).map(|id| format!("server.{id}=h:1:2\n")).collect();
         let members = Members::parse(&format!(
             "{servers}group.1=1:2:3\ngroup.2=4:5:6\ngroup.3=7:8:9\nweight.1=0\nweight.7=3"

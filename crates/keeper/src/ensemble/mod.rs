@@ -42,6 +42,35 @@
 //! A learner that loses its leader, or a leader that loses its quorum, returns to phase 1. When the
 //! membership changes (`reconfig`), the leader may designate its successor, and all servers start at phase 2.
 //!
+//! # Example
+//!
+//! A zxid is written here as `epoch:counter`. In an ensemble of three, the leader of epoch 1 has crashed. The
+//! newly elected leader has logged up to 1:8, and its follower up to 1:7.
+//!
+//! ```text
+//! leader                                            follower
+//!                                 discovery
+//! saves accepted epoch 2  <-- FOLLOWERINFO(1) ---   reports its accepted epoch
+//!                         --- LEADERINFO(2) ---->   saves accepted epoch 2
+//! saves current epoch 2   <-- ACKEPOCH(1:7) -----
+//!
+//!                              synchronization
+//!                         --- DIFF ------------->
+//!                         --- PROPOSAL(1:8) ---->   logs 1:8
+//!                         --- COMMIT(1:8) ------>   applies 1:8
+//!                         --- NEWLEADER(2:0) --->   waits for the disk, saves current epoch 2
+//! serves clients          <-- ACK(2:0) ----------
+//!                         --- UPTODATE --------->   serves clients
+//!
+//!                                 broadcast
+//! logs 2:1                --- PROPOSAL(2:1) ---->   logs 2:1
+//! 2 of 3 disks have it    <-- ACK(2:1) ----------
+//! applies 2:1             --- COMMIT(2:1) ------>   applies 2:1
+//! ```
+//!
+//! If the old leader returns with 1:9, which only it had logged, it receives `TRUNC(1:8)` and then 2:1. No
+//! client has seen 1:9, because it never reached a quorum.
+//!
 //! # Invariants
 //!
 //! - An acknowledgement is sent only after its subject is durable: an epoch before [`Packet::AckEpoch`], a
@@ -88,25 +117,26 @@ pub type LinkId = u64;
 pub struct Settings {
     /// `tickTime`, in ms.
     pub tick_ms: i64,
-    /// How many ticks a learner has to connect and to get what it lacks (`initLimit`).
+    /// The time for a learner to connect and synchronize, in ticks (`initLimit`).
     pub init_limit: i64,
-    /// After how many silent ticks the other side is taken for dead (`syncLimit`).
+    /// The number of silent ticks after which a peer is considered dead (`syncLimit`).
     pub sync_limit: i64,
     /// Whether the members can change (`reconfigEnabled`).
     pub reconfig: bool,
-    /// Whether observers learn from followers, and followers let them (`observerMasterPort`).
+    /// Whether observers replicate from followers (`observerMasterPort`).
     pub relays: bool,
-    /// Whether observers store what they learn (`syncEnabled`).
+    /// Whether observers persist transactions (`syncEnabled`).
     pub observers_store: bool,
-    /// Within this time after an observer has lost its leader it looks for another one, in ms; each observer at another moment
-    /// (`observer.election.DelayMs` and `observer.reconnectDelayMs`).
+    /// The maximum delay before an observer looks for a new leader, in ms. Each observer uses a different
+    /// fraction of it (`observer.election.DelayMs` and `observer.reconnectDelayMs`).
     pub observer_delay_ms: i64,
-    /// Whether one of two voters may go on alone if an oracle says so (`oraclePath`): see [`Peer::asks_oracle`].
+    /// Whether an oracle may allow one of two voters to continue alone (`oraclePath`). See
+    /// [`Peer::asks_oracle`].
     pub oracle: bool,
 }
 
 impl Default for Settings {
-    /// What Apache's sample configuration has.
+    /// The values of Apache's sample configuration.
     fn default() -> Self {
         Settings {
             tick_ms: 2000,
@@ -124,11 +154,11 @@ impl Default for Settings {
 /// The epochs and log ranges that a server recovers from its disk.
 #[derive(Debug, Clone, Default)]
 pub struct Stored {
-    /// Its promises.
+    /// The accepted and current epochs.
     pub epochs: Epochs,
-    /// The transaction of the snapshot that its znodes were recovered from: all later ones are in the log.
+    /// The zxid of the recovered snapshot. All later transactions are in the log.
     pub since: i64,
-    /// The transactions in the log behind `since`: the first and the last of each epoch.
+    /// The first and last zxid of each epoch in the log after `since`.
     pub ranges: Vec<(i64, i64)>,
 }
 
@@ -137,39 +167,40 @@ pub struct Stored {
 pub enum Event {
     /// The server has started.
     Start,
-    /// Time has passed.
+    /// The time returned by [`Peer::next_tick_ms`] has come.
     Tick,
-    /// A server tells its vote.
+    /// Another server's vote has arrived.
     Notification(Notification),
-    /// There is a connection to another server's election port, or from it; or there is none any more.
+    /// The election connection with a server was established (`true`) or lost (`false`).
     Reachable(ServerId, bool),
-    /// A server has been dialled ([`Effect::Dial`], [`Effect::DialRelay`]); `None`: it does not answer.
+    /// The result of [`Effect::Dial`] or [`Effect::DialRelay`]. The link is `None` if the attempt failed.
     Dialled(ServerId, Option<LinkId>),
-    /// Another server has opened this link to the port for observers. Nothing has come over it yet.
+    /// Another server has connected to the observer port, and has sent nothing yet.
     ForRelay(LinkId),
-    /// Something has come over a link. The first packet of a link that another server has opened tells who it is.
+    /// A packet has arrived. On an incoming link, the first packet identifies the sender.
     Packet(LinkId, Packet),
-    /// The snapshot has come that [`Packet::Snap`] had announced.
+    /// The snapshot announced by [`Packet::Snap`] has arrived.
     Snapshot(LinkId, Box<Snapshot>),
-    /// A link is gone.
+    /// A link has closed.
     Closed(LinkId),
-    /// This server, which leads, has made these transactions.
+    /// The leader's own core has created these transactions.
     Proposed(Txns),
-    /// All transactions up to this one are on this server's disk.
+    /// The log is durable up to this zxid.
     Logged(i64),
-    /// The disk is full. Only the transactions up to this one are on it, and nothing more will be before [`Event::Room`]. Also when the disk is
-    /// too full for another effect that stores something; those behind it are not carried out then.
+    /// The disk is full. The log is durable up to this zxid, and nothing more is written before
+    /// [`Event::Room`]. This also reports the failure of any other storage effect; the effects after it are
+    /// then skipped.
     LogFailed(i64),
-    /// There is room on the disk again.
+    /// The disk has free space again.
     Room,
-    /// The log no longer has the transactions up to this one.
+    /// The transactions up to this zxid were purged from the log.
     Forgotten(i64),
 }
 
 /// An action that a peer requests from its driver.
 #[derive(Debug)]
 pub enum Effect {
-    /// Tells a server this one's vote. Only the newest notification to each server counts: an older one that waits is dropped.
+    /// Sends this server's vote. It supersedes any notification that is still queued for the same server.
     Notify(ServerId, Notification),
     /// Connects to a server's quorum port. Answered by [`Event::Dialled`].
     Dial(ServerId),
@@ -177,61 +208,62 @@ pub enum Effect {
     DialRelay(ServerId),
     /// Sends a packet.
     Send(LinkId, Packet),
-    /// Sends transactions from the log, behind the first zxid and up to the second, as [`Packet::Committed`].
+    /// Sends the logged transactions after the first zxid and up to the second, as [`Packet::Committed`].
     SendLogged(LinkId, i64, i64),
-    /// Sends [`Packet::Snap`] and a snapshot of all that is applied now.
+    /// Sends [`Packet::Snap`] and a snapshot of the applied state.
     SendSnapshot(LinkId),
-    /// Closes a link, once what was sent over it has gone.
+    /// Closes a link after flushing its output.
     HangUp(LinkId),
-    /// Stores the promises.
+    /// Persists the accepted and current epochs.
     Save(Epochs),
     /// Writes transactions to the log. Answered by [`Event::Logged`] or [`Event::LogFailed`].
     Log(Txns),
-    /// Takes transactions of the leader, to apply them when they are committed.
+    /// Queues transactions from the leader in the core, to be applied when they are committed.
     Learn(Txns),
-    /// Applies all transactions up to this one.
+    /// Applies all transactions up to this zxid.
     Commit(i64),
-    /// Removes all transactions behind this one from log and tree.
+    /// Removes all transactions after this zxid from the log and the tree.
     Truncate(i64),
-    /// Takes everything anew, durably.
+    /// Replaces the server's state with a snapshot, durably.
     Install(Box<Snapshot>),
-    /// Takes everything anew, and stores nothing: what is on the disk stays as it is.
+    /// Replaces the in-memory state with a snapshot, and leaves the disk unchanged.
     Adopt(Box<Snapshot>),
-    /// Stores all that is applied, in place of what is on the disk.
+    /// Replaces the state on disk with the applied state.
     Store,
-    /// These are the members from now on, and those who are proposed to be, if there are any: to be stored, and shown as
-    /// `/zookeeper/config`. Both can be reached by [`Effect::Notify`] and [`Effect::Dial`] from now on. Only with [`Settings::reconfig`].
+    /// Persists the current and any proposed membership, and updates `/zookeeper/config`. From now on,
+    /// [`Effect::Notify`] and [`Effect::Dial`] can address members of both. Only with [`Settings::reconfig`].
     Members(Box<Configuration>),
-    /// Serves clients differently from now on.
+    /// Changes how the server serves its clients.
     Role(Role),
-    /// A learner's client has a request for this server's core. One that follows passes it on to the leader, as it does with those of its own
-    /// clients.
+    /// Passes a learner's client request to the core. A follower forwards it to the leader, like those of its
+    /// own clients.
     Request(LinkId, ForwardedRequest),
-    /// A learner asks whether a session is there. The answer is [`Packet::Revalidated`]. One that follows asks the leader.
+    /// Validates a session for a learner, and responds with [`Packet::Revalidated`]. A follower asks the
+    /// leader.
     Revalidate(LinkId, i64, i32),
-    /// Learners have heard of these sessions, which have these timeouts in ms.
+    /// Keeps alive the sessions that a learner has reported, given with their timeouts in ms.
     Touch(Vec<(i64, i32)>),
-    /// The leader asks which sessions were heard of: the answer is [`Packet::Ping`] with this zxid.
+    /// Reports the active sessions to the leader, in a [`Packet::Ping`] with this zxid.
     TellTouched(LinkId, i64),
-    /// The leader has answered the oldest `sync`.
+    /// Completes the oldest pending `sync`, to which the leader has responded.
     Synced,
-    /// The leader has answered whether a session is there.
+    /// Completes a session revalidation with the leader's result.
     Revalidated(i64, bool),
 }
 
 /// How a server serves its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Not at all, or read-only: it has no leader.
+    /// The server has no leader, and serves at most read-only clients.
     Looking,
-    /// It makes transactions of all servers' requests, which begin with this epoch.
+    /// The server turns the writes of all members into transactions of this epoch.
     Leading {
         #[expect(missing_docs)]
         epoch: i64,
     },
-    /// It passes writes on to the leader, over this link.
+    /// The server forwards writes to the leader over this link.
     Following(LinkId),
-    /// The same, without a vote.
+    /// The server forwards writes over this link, and does not vote.
     Observing(LinkId),
 }
 

@@ -28,9 +28,9 @@ pub enum State {
 /// The leader that a server proposes or follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vote {
-    /// The leader.
+    /// The id of the proposed or established leader.
     pub leader: ServerId,
-    /// The leader's newest transaction.
+    /// The leader's last zxid.
     pub zxid: i64,
     /// The epoch of the leader's history.
     pub epoch: i64,
@@ -39,20 +39,20 @@ pub struct Vote {
 /// An election message with a server's vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
-    /// Who tells.
+    /// The sender's id.
     pub from: ServerId,
-    /// What it does.
+    /// The sender's state.
     pub state: State,
-    /// Its vote.
+    /// The sender's vote.
     pub vote: Vote,
-    /// The round of elections in which it has voted so.
+    /// The election round of the vote.
     pub round: i64,
-    /// The members as it knows them, as text. Servers before 3.5 tell none.
+    /// The sender's membership, as text. Servers before 3.5 omit it.
     pub config: Option<String>,
 }
 
 impl Notification {
-    /// Writes it, with its length before it.
+    /// Encodes the notification with a length prefix.
     pub fn write(&self, out: &mut Vec<u8>) {
         let config = self.config.as_deref().unwrap_or_default();
         out.int(length_as_int(44 + config.len()));
@@ -65,10 +65,10 @@ impl Notification {
         out.string(config);
     }
 
-    /// Reads it, without its length.
+    /// Decodes a notification without its length prefix.
     ///
     /// # Errors
-    /// The bytes are no notification.
+    /// If the notification is malformed.
     pub fn read(from: ServerId, bytes: &[u8]) -> Result<Notification, JuteError> {
         let mut reader = Reader::new(bytes);
         let state = match reader.int()? {
@@ -78,8 +78,11 @@ impl Notification {
             3 => State::Observing,
             value => return Err(JuteError::Value { what: "server state", value: value.into(), at: 4 }),
         };
-        let (leader, zxid, round) = (reader.long()?, reader.long()?, reader.long()?);
-        // The epoch came with 3.4, the version with 3.4.6, the members with 3.5.
+        let leader = reader.long()?;
+        let zxid = reader.long()?;
+        let round = reader.long()?;
+
+        // ZooKeeper 3.4 added the epoch, 3.4.6 the version, and 3.5 the membership.
         let epoch = if reader.is_empty() { super::zxid::epoch(zxid) } else { reader.long()? };
         let version = if reader.is_empty() { 0 } else { reader.int()? };
         let config = if version > 1 { Some(reader.string()?.into_owned()) } else { None };
@@ -90,14 +93,15 @@ impl Notification {
 /// The initial message on a connection to an election port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
-    /// Who connects.
+    /// The id of the connecting server.
     pub id: ServerId,
-    /// Its own election addresses, `host:port`.
+    /// The connecting server's election addresses, as `host:port`.
     pub addresses: Vec<String>,
 }
 
 impl Greeting {
-    /// Writes it. Several addresses are understood from 3.6 on, by servers that have `multiAddress.enabled`.
+    /// Encodes the greeting. Several addresses require a receiver of version 3.6 or later with
+    /// `multiAddress.enabled`.
     pub fn write(&self, multi_address: bool, out: &mut Vec<u8>) {
         out.long(if multi_address { VERSION_2 } else { VERSION_1 });
         out.long(self.id);
@@ -106,21 +110,24 @@ impl Greeting {
         out.string(&addresses.join("|"));
     }
 
-    /// Reads it from the beginning of what has come: the greeting and its length, or `None` if more must come.
+    /// Decodes a greeting from the start of `bytes`. Returns it with its length, or `None` if it is
+    /// incomplete.
     ///
     /// # Errors
-    /// The bytes are no greeting.
+    /// If the greeting is malformed.
     pub fn read(bytes: &[u8]) -> Result<Option<(Greeting, usize)>, JuteError> {
         let mut reader = Reader::new(bytes);
         let mut greeting = || -> Result<Greeting, JuteError> {
             let version = reader.long()?;
-            // Servers before 3.5 only say who they are. A large number is something else, such as a request of HTTP.
+            // Servers before 3.5 send only their id. A larger number indicates another protocol, such as
+            // HTTP.
             if (0..=i64::from(i32::MAX)).contains(&version) {
                 return Ok(Greeting { id: version, addresses: Vec::new() });
             }
             if !matches!(version, VERSION_1 | VERSION_2) {
                 return Err(JuteError::Value { what: "election protocol version", value: version, at: 8 });
             }
+
             let id = reader.long()?;
             let at = reader.position();
             let length = reader.clone().int()?;
@@ -130,6 +137,7 @@ impl Greeting {
             let addresses = reader.string()?.split('|').map(str::to_owned).collect();
             Ok(Greeting { id, addresses })
         };
+
         match greeting() {
             Ok(greeting) => Ok(Some((greeting, reader.position()))),
             Err(JuteError::Truncated { .. }) => Ok(None),
@@ -143,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notifications_come_back_as_written_and_old_ones_are_understood() {
+    fn notification_round_trips_and_old_format_is_decoded() {
         let vote = Vote { leader: 2, zxid: 0x3_0000_0004, epoch: 3 };
         let config = Some("server.1=a:1:2:participant\nversion=0".to_owned());
         let notification = Notification { from: 1, state: State::Leading, vote, round: 5, config };
@@ -157,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn greetings_come_back_as_written() {
+    fn greeting_round_trips() {
         let greeting = Greeting { id: 7, addresses: vec!["a:1".to_owned(), "[::1]:2".to_owned()] };
         let mut bytes = Vec::new();
         greeting.write(true, &mut bytes);

@@ -9,22 +9,19 @@ use crate::txns::Txns;
 pub(super) struct OutstandingTxns(VecDeque<Txns>);
 
 impl OutstandingTxns {
-    /// More are proposed.
     pub(super) fn push(&mut self, txns: Txns) {
         self.0.push_back(txns);
     }
 
-    /// Whether none waits.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All of them.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Txns> {
         self.0.iter()
     }
 
-    /// Takes out those up to this one.
+    /// Removes and returns the transactions up to and including the zxid `up_to`.
     pub(super) fn take(&mut self, up_to: i64) -> Vec<Txns> {
         let mut taken = Vec::new();
         while let Some(txns) = self.0.pop_front() {

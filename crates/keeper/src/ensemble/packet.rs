@@ -22,51 +22,52 @@ const PROTOCOL_VERSION: i32 = 0x10000;
 pub struct ForwardedRequest {
     /// The client's session.
     pub session_id: i64,
-    /// The client's number of the request.
+    /// The request id that the client assigned.
     pub cxid: i32,
     /// The request's type.
     pub op: i32,
     /// The request, as the client has sent it, without its header.
     pub request: Box<[u8]>,
-    /// Whom the client has proved to be.
+    /// The client's authenticated identities.
     pub ids: Vec<Id>,
 }
 
 /// One packet, or a run of them.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Packet {
-    /// The first words of a learner.
+    /// A learner's first packet: FOLLOWERINFO or OBSERVERINFO.
     LearnerInfo {
-        /// Who it is.
+        /// The learner's server id.
         id: ServerId,
-        /// Whether it has no vote.
+        /// Whether the learner is an observer.
         observer: bool,
-        /// The newest epoch that it has promised to follow.
+        /// The highest epoch that the learner has accepted.
         accepted_epoch: i64,
-        /// The version of its configuration.
+        /// The version of the learner's membership.
         config_version: i64,
     },
     /// The leader proposes an epoch.
     LeaderInfo {
-        /// The epoch.
+        /// The proposed epoch.
         epoch: i64,
     },
     /// The learner promises to follow no older epoch.
     AckEpoch {
-        /// Its newest transaction.
+        /// The learner's last zxid.
         last_zxid: i64,
-        /// The epoch whose history it has; `None`: it had given this promise before, and it counts only once.
+        /// The epoch of the learner's history. `None` if it had already accepted the proposed epoch, so that
+        /// the acknowledgement is not counted twice.
         current_epoch: Option<i64>,
     },
-    /// The learner lacks what follows, up to this transaction.
+    /// The learner's missing transactions follow, up to this zxid.
     Diff(i64),
-    /// The learner has transactions behind this one that were never committed, and must forget them.
+    /// The learner must truncate its transactions after this zxid, which were never committed.
     Trunc(i64),
-    /// The learner gets everything anew, as of this transaction. The snapshot follows.
+    /// A snapshot as of this zxid follows, and replaces the learner's state.
     Snap(i64),
-    /// The leader's history begins here for the learner to serve clients by.
+    /// Marks the end of the leader's history. The learner acknowledges it once that history is durable.
     NewLeader {
-        /// The epoch.
+        /// The leader's epoch.
         epoch: i64,
         /// The members, as text.
         config: String,
@@ -88,44 +89,45 @@ pub enum Packet {
     Informs(Txns),
     /// A new configuration is committed.
     CommitAndActivate {
-        /// Its transaction.
+        /// The zxid of the reconfig transaction.
         zxid: i64,
-        /// Who leads from now on.
+        /// The leader of the new configuration.
         leader: ServerId,
     },
-    /// The same for an observer, with the transaction.
+    /// Like [`Packet::CommitAndActivate`], but for an observer, so it includes the transaction.
     InformAndActivate {
-        /// The transaction.
+        /// The reconfig transaction.
         txns: Txns,
-        /// Who leads from now on.
+        /// The leader of the new configuration.
         leader: ServerId,
     },
-    /// The learner has the transactions from `first` to `last` on its disk; or, with a counter of 0, the leader's history.
+    /// The transactions from `first` to `last` are durable on the learner. A zxid with counter 0 acknowledges
+    /// [`Packet::NewLeader`].
     Acks {
         #[expect(missing_docs)]
         first: i64,
         #[expect(missing_docs)]
         last: i64,
     },
-    /// The leader is there; the learner answers with the sessions that it has heard of.
+    /// The leader's heartbeat. The learner responds with its active sessions.
     Ping {
-        /// What the leader has proposed last.
+        /// The leader's last proposed zxid.
         zxid: i64,
         /// Sessions and their timeouts in ms, from a learner.
         touched: Option<Vec<(i64, i32)>>,
     },
     /// A request of a learner's client.
     Request(ForwardedRequest),
-    /// All that was committed before the learner's oldest unanswered `sync` has been sent to it.
+    /// Completes the learner's oldest pending `sync`: all earlier commits have been sent.
     Sync,
-    /// A learner asks whether a session is there that has come to it.
+    /// A learner asks whether a reconnecting session is still valid.
     Revalidate {
         #[expect(missing_docs)]
         session_id: i64,
         #[expect(missing_docs)]
         timeout_ms: i32,
     },
-    /// The leader's answer.
+    /// The leader's response to [`Packet::Revalidate`].
     Revalidated {
         #[expect(missing_docs)]
         session_id: i64,
@@ -134,7 +136,7 @@ pub enum Packet {
     },
 }
 
-/// Numbers of the types.
+/// The packet type codes of the wire format.
 mod kind {
     pub(super) const REQUEST: i32 = 1;
     pub(super) const PROPOSAL: i32 = 2;
@@ -158,12 +160,12 @@ mod kind {
 }
 
 impl Packet {
-    /// Writes it as packets of the protocol.
+    /// Encodes the packet, or each packet of a run.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
             Packet::LearnerInfo { id, observer, accepted_epoch, config_version } => {
                 let kind = if *observer { kind::OBSERVER_INFO } else { kind::FOLLOWER_INFO };
-                begin(out, kind, zxid::first_of(*accepted_epoch));
+                write_header(out, kind, zxid::first_of(*accepted_epoch));
                 out.int(20);
                 out.long(*id);
                 out.int(PROTOCOL_VERSION);
@@ -174,7 +176,7 @@ impl Packet {
                 write(out, kind::LEADER_INFO, zxid::first_of(*epoch), Some(&PROTOCOL_VERSION.to_be_bytes()));
             }
             Packet::AckEpoch { last_zxid, current_epoch } => {
-                // An epoch is half a zxid.
+                // An epoch is the upper half of a zxid, so it fits in 32 bits.
                 let epoch = current_epoch.map_or(-1, |epoch| epoch as i32);
                 write(out, kind::ACK_EPOCH, *last_zxid, Some(&epoch.to_be_bytes()));
             }
@@ -205,7 +207,7 @@ impl Packet {
             }
             Packet::InformAndActivate { txns, leader } => {
                 for (zxid, txn) in txns.iter() {
-                    begin(out, kind::INFORM_AND_ACTIVATE, zxid);
+                    write_header(out, kind::INFORM_AND_ACTIVATE, zxid);
                     out.int(length_as_int(8 + txn.len()));
                     out.long(*leader);
                     out.extend_from_slice(txn);
@@ -227,13 +229,13 @@ impl Packet {
                 write(out, kind::PING, *zxid, touched.as_deref());
             }
             Packet::Request(ForwardedRequest { session_id, cxid, op, request, ids }) => {
-                begin(out, kind::REQUEST, -1);
+                write_header(out, kind::REQUEST, -1);
                 out.int(length_as_int(16 + request.len()));
                 out.long(*session_id);
                 out.int(*cxid);
                 out.int(*op);
                 out.extend_from_slice(request);
-                // What a server asks for itself is nobody's request.
+                // A request from the server itself has no identities, which is encoded as a null list.
                 out.int(if ids.is_empty() { -1 } else { length_as_int(ids.len()) });
                 for id in ids {
                     out.string(&id.scheme);
@@ -242,14 +244,14 @@ impl Packet {
             }
             Packet::Sync => write(out, kind::SYNC, 0, None),
             Packet::Revalidate { session_id, timeout_ms } => {
-                begin(out, kind::REVALIDATE, -1);
+                write_header(out, kind::REVALIDATE, -1);
                 out.int(12);
                 out.long(*session_id);
                 out.int(*timeout_ms);
                 out.int(-1);
             }
             Packet::Revalidated { session_id, valid } => {
-                begin(out, kind::REVALIDATE, -1);
+                write_header(out, kind::REVALIDATE, -1);
                 out.int(9);
                 out.long(*session_id);
                 out.boolean(*valid);
@@ -259,13 +261,13 @@ impl Packet {
     }
 }
 
-fn begin(out: &mut Vec<u8>, kind: i32, zxid: i64) {
+fn write_header(out: &mut Vec<u8>, kind: i32, zxid: i64) {
     out.int(kind);
     out.long(zxid);
 }
 
 fn write(out: &mut Vec<u8>, kind: i32, zxid: i64, data: Option<&[u8]>) {
-    begin(out, kind, zxid);
+    write_header(out, kind, zxid);
     out.buffer(data);
     out.int(-1);
 }
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_come_back_as_written_in_whatever_pieces() {
+    fn packets_round_trip_across_chunk_boundaries() {
         let mut bytes = Vec::new();
         packets().iter().for_each(|packet| packet.write(&mut bytes));
         let mut decoder = Decoder::default();
@@ -326,18 +328,18 @@ mod tests {
         assert_eq!(read, packets());
 
         let mut decoder = Decoder::default();
-        let mut again = Vec::new();
+        let mut reencoded = Vec::new();
         for piece in bytes.chunks(7) {
             decoder.feed(piece);
             while let Some(packet) = decoder.next_packet().unwrap() {
-                packet.write(&mut again);
+                packet.write(&mut reencoded);
             }
         }
-        assert_eq!(again, bytes);
+        assert_eq!(reencoded, bytes);
     }
 
     #[test]
-    fn a_snapshot_is_left_alone() {
+    fn decoder_does_not_consume_snapshot_bytes() {
         let mut bytes = Vec::new();
         Packet::Snap(3).write(&mut bytes);
         bytes.extend_from_slice(b"snapshot");
@@ -348,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_packet_is_refused() {
+    fn malformed_or_unknown_packet_is_rejected() {
         let mut decoder = Decoder::default();
         decoder.feed(b"GET / HTTP/1.1\r\n\r\n");
         assert!(decoder.next_packet().is_err());

@@ -24,23 +24,23 @@ const MAX_WAITING: usize = 256;
 /// The information that a learner sends about itself when it connects.
 #[derive(Debug, Clone)]
 pub struct LearnerInfo {
-    /// Who it is.
+    /// The learner's server id.
     pub id: ServerId,
-    /// Whether it has no vote.
+    /// Whether the learner is an observer.
     pub observer: bool,
-    /// The newest epoch that it has promised to follow.
+    /// The highest epoch that the learner has accepted.
     pub(super) accepted_epoch: i64,
     pub(super) config_version: i64,
 }
 
 #[derive(Debug)]
 enum PeerRole {
-    /// It votes once all that it has logged is on the disk, and its time has come.
+    /// Waiting to start an election, until the log is durable and any observer delay has passed.
     Flushing,
-    /// It votes.
+    /// Taking part in an election.
     Looking,
-    /// Its disk is full: it takes no part.
-    Full,
+    /// Out of the ensemble until the disk has free space.
+    DiskFull,
     Leading(Box<Leader>),
     Learning(Learner),
 }
@@ -49,27 +49,27 @@ enum PeerRole {
 #[derive(Debug)]
 pub struct Peer {
     common: CommonPeerState,
-    part: PeerRole,
+    role: PeerRole,
     election: Election,
     /// Servers to which there is a connection for elections.
     reachable: BTreeSet<ServerId>,
-    /// Learners that came before this server knows whether it leads.
-    waiting: Vec<(LinkId, LearnerInfo)>,
-    /// Links to the port for observers over which nothing has come yet.
+    /// Learners that connected before this server knew whether it leads.
+    waiting_learners: Vec<(LinkId, LearnerInfo)>,
+    /// Links to the observer port that have not sent a packet yet.
     for_relay: BTreeSet<LinkId>,
-    /// The last words of each server that were answered, the answer, and when.
-    answered: BTreeMap<ServerId, (Notification, Notification, i64)>,
+    /// For each server, the last notification that was replied to, the reply, and its time.
+    last_replies: BTreeMap<ServerId, (Notification, Notification, i64)>,
     looking_since_ms: i64,
-    /// It does not look for a leader before.
-    rests_until_ms: i64,
-    /// When it looks whether the oracle says something else, while it has no leader.
+    /// The earliest time for the next election. Observers use it to stagger their reconnects.
+    election_not_before_ms: i64,
+    /// When to consult the oracle again while there is no leader.
     oracle_due_ms: i64,
-    /// Whom it follows once all that it has logged is on the disk, without an election.
-    follows_next: Option<ServerId>,
+    /// The leader to follow without an election, once the log is durable.
+    designated_leader: Option<ServerId>,
 }
 
 impl Peer {
-    /// A server that has not started.
+    /// Creates a peer, which is idle until [`Event::Start`].
     pub fn new(id: ServerId, members: Members, settings: Settings, stored: Stored) -> Self {
         let history = History::new(stored.since, stored.ranges);
         Peer {
@@ -84,89 +84,90 @@ impl Peer {
                 durable: history.last_zxid(),
                 needs_snapshot: false,
                 history,
-                unstored: None,
+                unpersisted_epoch: None,
                 relays_tried: 0,
                 successor: None,
                 now_ms: 0,
                 effects: Vec::new(),
                 #[cfg(test)]
-                breaches: Vec::new(),
+                violations: Vec::new(),
             },
-            part: PeerRole::Flushing,
+            role: PeerRole::Flushing,
             election: Election::new(id),
             reachable: BTreeSet::new(),
-            waiting: Vec::new(),
+            waiting_learners: Vec::new(),
             for_relay: BTreeSet::new(),
-            rests_until_ms: 0,
+            election_not_before_ms: 0,
             oracle_due_ms: i64::MAX,
-            answered: BTreeMap::new(),
+            last_replies: BTreeMap::new(),
             looking_since_ms: 0,
-            follows_next: None,
+            designated_leader: None,
         }
     }
 
-    /// The members that were proposed when the server stopped ([`Effect::Members`]).
+    /// Restores the membership that was proposed when the server stopped ([`Effect::Members`]).
     pub fn with_proposed_members(mut self, members: Members) -> Self {
         self.common.servers.next = Some(members).filter(|next| next.version > self.members().version);
         self
     }
 
-    /// Who it is.
+    /// This server's id.
     pub fn id(&self) -> ServerId {
         self.common.id
     }
 
-    /// The members.
+    /// The active membership.
     pub fn members(&self) -> &Members {
         &self.common.servers.current
     }
 
-    /// The members that are proposed. Until they are in force, no others can be.
+    /// The proposed membership. Only one reconfiguration can be in progress at a time.
     pub fn proposed_members(&self) -> Option<&Members> {
         self.common.servers.next.as_ref()
     }
 
-    /// Whether this server leads, and enough of these members follow it already to make them its ensemble: a reconfiguration to others
-    /// would never be committed, and must be refused. An observer does not count, a server that is no member yet does.
+    /// Whether this server leads, and a quorum of `members` is synchronized with it. Otherwise a
+    /// reconfiguration to `members` could never commit, and must be rejected. Followers that are not yet
+    /// members count; observers do not.
     pub fn has_quorum_of(&self, members: &Members) -> bool {
-        matches!(&self.part, PeerRole::Leading(leader) if members.is_quorum(|id| leader.has(id, &self.common)))
+        matches!(&self.role, PeerRole::Leading(leader) if members.is_quorum(|id| leader.is_synchronized(id, &self.common)))
     }
 
-    /// What it has promised.
+    /// The accepted and current epochs.
     pub fn epochs(&self) -> Epochs {
         self.common.epochs
     }
 
-    /// What others have said that the protocol does not allow.
+    /// The protocol violations of other servers.
     #[cfg(test)]
-    pub(super) fn breaches(&self) -> &[Reason] {
-        &self.common.breaches
+    pub(super) fn violations(&self) -> &[Reason] {
+        &self.common.violations
     }
 
-    /// What it does, as other servers are told.
+    /// The state that this server reports in its notifications.
     pub fn state(&self) -> State {
-        match &self.part {
+        match &self.role {
             PeerRole::Leading(_) => State::Leading,
             PeerRole::Learning(_) if self.common.servers.current.is_observer(self.common.id) => {
                 State::Observing
             }
             PeerRole::Learning(_) => State::Following,
-            PeerRole::Flushing | PeerRole::Looking | PeerRole::Full => State::Looking,
+            PeerRole::Flushing | PeerRole::Looking | PeerRole::DiskFull => State::Looking,
         }
     }
 
-    /// Who leads, if this server serves clients.
+    /// The leader, if this server serves clients.
     pub fn leader(&self) -> Option<ServerId> {
-        match &self.part {
+        match &self.role {
             PeerRole::Leading(leader) if leader.is_established() => Some(self.common.id),
             PeerRole::Learning(learner) if learner.is_serving() => Some(learner.leader()),
             _ => None,
         }
     }
 
-    /// From whom it learns, if it serves clients and does not lead: observers may learn from followers.
+    /// The server from which a serving learner replicates. For an observer, this can be a follower.
     pub fn source(&self) -> Option<ServerId> {
-        if let PeerRole::Learning(learner) = &self.part
+        if let PeerRole::Learning(learner) = &self.role
             && learner.is_serving()
         {
             Some(learner.source())
@@ -175,9 +176,9 @@ impl Peer {
         }
     }
 
-    /// Those who learn from it, over which links, and whether they have its history.
+    /// The connected learners, each with its link and whether it is synchronized.
     pub fn learners(&self) -> impl Iterator<Item = (LinkId, &LearnerInfo, bool)> {
-        let learners = match &self.part {
+        let learners = match &self.role {
             PeerRole::Leading(leader) => Some(leader.learners()),
             PeerRole::Learning(learner) => Some(&learner.relay().learners),
             _ => None,
@@ -186,21 +187,21 @@ impl Peer {
         learners.map(|(link, learner)| (*link, &learner.info, learner.step >= Step::Synchronized))
     }
 
-    /// Whether the word of an oracle counts now (`oraclePath`): of two voters, this one has nobody with whom it could decide. Then
-    /// [`Peer::hear_oracle`] must come before each event.
+    /// Whether the oracle (`oraclePath`) must be consulted, because this is one of two voters and lacks the
+    /// other. If so, call [`Peer::hear_oracle`] before each event.
     pub fn asks_oracle(&self) -> bool {
         let servers = &self.common.servers;
-        let counts =
-            servers.current.heeds_oracle() || servers.next.as_ref().is_some_and(Members::heeds_oracle);
-        let is_alone = match &self.part {
+        let oracle_applies =
+            servers.current.supports_oracle() || servers.next.as_ref().is_some_and(Members::supports_oracle);
+        let is_alone = match &self.role {
             PeerRole::Looking => true,
-            PeerRole::Leading(leader) => !leader.has_voter(&self.common),
-            PeerRole::Learning(_) | PeerRole::Flushing | PeerRole::Full => false,
+            PeerRole::Leading(leader) => !leader.has_synchronized_voter(&self.common),
+            PeerRole::Learning(_) | PeerRole::Flushing | PeerRole::DiskFull => false,
         };
-        servers.oracle.is_some() && counts && is_alone
+        servers.oracle.is_some() && oracle_applies && is_alone
     }
 
-    /// Whether this server may go on without the other one; not, if it need not know.
+    /// Sets whether the oracle allows this server to continue alone. Pass `false` if it was not consulted.
     pub fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
             tracing::warn!("the oracle allows this server to continue without the other one");
@@ -208,78 +209,82 @@ impl Peer {
         self.common.servers.oracle = self.common.servers.oracle.map(|_| permits);
     }
 
-    /// How many `sync` requests of learners wait for what was proposed before them.
+    /// The number of `sync` requests from learners that wait for earlier proposals to commit.
     pub fn pending_syncs(&self) -> usize {
-        if let PeerRole::Leading(leader) = &self.part { leader.pending_syncs() } else { 0 }
+        if let PeerRole::Leading(leader) = &self.role { leader.pending_syncs() } else { 0 }
     }
 
     /// When [`Event::Tick`] is due.
     pub fn next_tick_ms(&self) -> i64 {
-        match &self.part {
+        match &self.role {
             PeerRole::Looking => self.election.next_tick_ms().min(self.oracle_due_ms),
             PeerRole::Leading(leader) => leader.next_tick_ms(),
             PeerRole::Learning(learner) => learner.next_tick_ms(),
-            // Otherwise it goes on when the disk is done.
+            // If the log is not durable yet, `Event::Logged` starts the election instead.
             PeerRole::Flushing if self.common.durable >= self.common.history.last_zxid() => {
-                self.rests_until_ms
+                self.election_not_before_ms
             }
-            PeerRole::Flushing | PeerRole::Full => i64::MAX,
+            PeerRole::Flushing | PeerRole::DiskFull => i64::MAX,
         }
     }
 
-    /// Something happens, at this time of a monotonic clock. See the module's page.
+    /// Handles an event at the monotonic time `now_ms`, and appends the resulting actions to `effects`. The
+    /// driver must execute them in order, before the next event.
     pub fn step(&mut self, event: Event, now_ms: i64, effects: &mut Vec<Effect>) {
         self.common.now_ms = now_ms;
         std::mem::swap(&mut self.common.effects, effects);
-        if let Err(reason) = self.take(event) {
-            match &self.part {
+
+        if let Err(reason) = self.handle_event(event) {
+            match &self.role {
                 PeerRole::Learning(learner) => {
                     tracing::warn!(leader = learner.leader(), reason, "disconnecting from the leader");
                 }
                 _ => tracing::warn!(reason, "stepping down as leader"),
             }
-            self.look();
+            self.look_for_leader();
         }
+
         if let Some(leader) = self.common.successor.take() {
             self.follow(leader);
         } else if self.has_lost_its_vote() {
             tracing::info!("stepping down as leader: this server is no longer a voter");
-            self.look();
+            self.look_for_leader();
         }
+
         std::mem::swap(&mut self.common.effects, effects);
     }
 
     fn has_lost_its_vote(&self) -> bool {
-        let leads = matches!(&self.part, PeerRole::Leading(leader) if leader.is_established());
+        let leads = matches!(&self.role, PeerRole::Leading(leader) if leader.is_established());
         leads && self.common.settings.reconfig && !self.common.servers.current.is_voter(self.common.id)
     }
 
-    fn take(&mut self, event: Event) -> Result<(), Reason> {
+    fn handle_event(&mut self, event: Event) -> Result<(), Reason> {
         match event {
-            Event::Start => self.look(),
+            Event::Start => self.look_for_leader(),
             Event::Tick => return self.tick(),
-            Event::Notification(told) => self.notified(&told),
+            Event::Notification(notification) => self.on_notification(&notification),
             Event::Reachable(id, true) => {
                 self.reachable.insert(id);
-                self.answered.remove(&id);
-                if !matches!(self.part, PeerRole::Flushing | PeerRole::Full) {
+                self.last_replies.remove(&id);
+                if !matches!(self.role, PeerRole::Flushing | PeerRole::DiskFull) {
                     self.notify(id);
                 }
             }
             Event::Reachable(id, false) => {
                 self.reachable.remove(&id);
-                if let PeerRole::Looking = self.part {
+                if let PeerRole::Looking = self.role {
                     let is_reachable = |id| self.reachable.contains(&id);
                     let outcome =
                         self.election.reconsider(&self.common.servers, &is_reachable, self.common.now_ms);
-                    self.elect(outcome);
+                    self.apply_election_outcome(outcome);
                 }
             }
-            Event::Dialled(id, link) => match (&mut self.part, link) {
+            Event::Dialled(id, link) => match (&mut self.role, link) {
                 (PeerRole::Learning(learner), link) if learner.is_dialling(id) => {
                     return learner.dialled(link, &mut self.common);
                 }
-                // It has given up meanwhile, or wants another leader.
+                // The attempt is obsolete: this server has given up, or has another leader.
                 (_, Some(link)) => self.common.effects.push(Effect::HangUp(link)),
                 (_, None) => {}
             },
@@ -289,105 +294,109 @@ impl Peer {
             Event::ForRelay(link) => self.common.effects.push(Effect::HangUp(link)),
             Event::Packet(link, packet) => return self.packet(link, packet),
             Event::Snapshot(link, snapshot) => {
-                if let PeerRole::Learning(learner) = &mut self.part {
+                if let PeerRole::Learning(learner) = &mut self.role {
                     return learner.snapshot(link, snapshot, &mut self.common);
                 }
             }
             Event::Closed(link) => {
-                self.waiting.retain(|(of, _)| *of != link);
+                self.waiting_learners.retain(|(waiting_link, _)| *waiting_link != link);
                 self.for_relay.remove(&link);
-                match &mut self.part {
+                match &mut self.role {
                     PeerRole::Leading(leader) => leader.closed(link),
                     PeerRole::Learning(learner) => return learner.closed(link, &mut self.common),
                     _ => {}
                 }
             }
             Event::Proposed(txns) => {
-                if let PeerRole::Leading(leader) = &mut self.part {
+                if let PeerRole::Leading(leader) = &mut self.role {
                     return leader.propose(txns, &mut self.common);
                 }
             }
             Event::Logged(zxid) => {
                 self.common.durable = zxid.min(self.common.history.last_zxid());
-                match &mut self.part {
+                match &mut self.role {
                     PeerRole::Leading(leader) => leader.commit(&mut self.common),
                     PeerRole::Learning(learner) => learner.logged(&mut self.common),
-                    PeerRole::Flushing => self.vote(),
-                    PeerRole::Looking | PeerRole::Full => {}
+                    PeerRole::Flushing => self.start_election(),
+                    PeerRole::Looking | PeerRole::DiskFull => {}
                 }
             }
             Event::LogFailed(zxid) => {
-                // The others have what this server could not log: it is of no use to them until there is room.
+                // A server that cannot log is of no use to the quorum, so it leaves until there is space. The
+                // others have the transactions that it could not log.
                 self.leave();
-                self.part = PeerRole::Full;
+                self.role = PeerRole::DiskFull;
                 self.common.effects.push(Effect::Role(Role::Looking));
-                // A cut that found no room is made up for.
+                // This also repeats a truncation that failed for lack of space.
                 let last = zxid.min(self.common.history.last_zxid());
                 self.common.durable = last;
                 self.common.truncated(last);
             }
             Event::Room => {
-                if let PeerRole::Full = self.part {
-                    // The promises may be what had found no room.
+                if let PeerRole::DiskFull = self.role {
+                    // Save the epochs again, as that may be the write that failed.
                     self.common.effects.push(Effect::Save(self.common.epochs));
-                    self.look();
+                    self.look_for_leader();
                 }
             }
-            Event::Forgotten(zxid) => self.common.history.forget(zxid),
+            Event::Forgotten(zxid) => self.common.history.purge_up_to(zxid),
         }
         Ok(())
     }
 
-    /// Ends what it does as leader or learner.
+    /// Leaves the leader or learner role.
     fn leave(&mut self) {
-        match std::mem::replace(&mut self.part, PeerRole::Flushing) {
+        match std::mem::replace(&mut self.role, PeerRole::Flushing) {
             PeerRole::Leading(leader) => leader.resign(&mut self.common),
             PeerRole::Learning(learner) => learner.leave(&mut self.common),
             _ => {}
         }
     }
 
-    /// Looks for a leader. What is logged is applied first, whether it was committed or not: it is this server's history.
-    fn look(&mut self) {
-        (self.follows_next, self.common.successor) = (None, None);
+    /// Looks for a leader. All logged transactions, committed or not, are applied first: they are the history
+    /// with which this server votes.
+    fn look_for_leader(&mut self) {
+        self.designated_leader = None;
+        self.common.successor = None;
         if self.state() == State::Observing && self.leader().is_some() {
-            // Hundreds of observers may have lost the same one. Their numbers spread them.
-            let place = self.common.id.wrapping_mul(61).rem_euclid(100);
-            self.rests_until_ms = self.common.now_ms + self.common.settings.observer_delay_ms * place / 100;
+            // Hundreds of observers may have lost the same leader, so stagger them by server id.
+            let delay_percent = self.common.id.wrapping_mul(61).rem_euclid(100);
+            self.election_not_before_ms =
+                self.common.now_ms + self.common.settings.observer_delay_ms * delay_percent / 100;
         }
-        self.pause();
+        self.enter_looking();
     }
 
-    /// Follows a leader that was named without an election; or is it.
+    /// Switches to a designated leader, which may be this server, without an election.
     fn follow(&mut self, leader: ServerId) {
         tracing::info!(leader, "the leader or this server's role has changed");
-        self.follows_next = Some(leader);
-        self.pause();
+        self.designated_leader = Some(leader);
+        self.enter_looking();
     }
 
-    fn pause(&mut self) {
+    fn enter_looking(&mut self) {
         self.leave();
         self.looking_since_ms = self.common.now_ms;
         let last = self.common.history.last_zxid();
         self.common.effects.extend([Effect::Role(Role::Looking), Effect::Commit(last)]);
-        self.vote();
+        self.start_election();
     }
 
-    /// Begins to lead, or to learn.
-    fn begin(&mut self, leader: ServerId) {
-        let waiting = std::mem::take(&mut self.waiting);
+    fn lead_or_follow(&mut self, leader: ServerId) {
+        let waiting_learners = std::mem::take(&mut self.waiting_learners);
         if leader != self.common.id {
-            self.common.effects.extend(waiting.into_iter().map(|(link, _)| Effect::HangUp(link)));
-            self.part = PeerRole::Learning(Learner::new(leader, &mut self.common));
+            self.common.effects.extend(waiting_learners.into_iter().map(|(link, _)| Effect::HangUp(link)));
+            self.role = PeerRole::Learning(Learner::new(leader, &mut self.common));
             return;
         }
-        self.part = PeerRole::Leading(Box::new(Leader::new(&mut self.common)));
-        for (link, info) in waiting {
-            if let PeerRole::Leading(leader) = &mut self.part
-                && let Err(reason) = leader.greeted(link, info, &mut self.common)
+
+        self.role = PeerRole::Leading(Box::new(Leader::new(&mut self.common)));
+        for (link, info) in waiting_learners {
+            if let PeerRole::Leading(leader) = &mut self.role
+                && let Err(reason) = leader.on_learner_info(link, info, &mut self.common)
             {
                 tracing::warn!(reason, "stepping down as leader");
-                return self.look();
+                return self.look_for_leader();
             }
         }
     }
@@ -396,24 +405,32 @@ impl Peer {
         if let Packet::LearnerInfo { id, observer, accepted_epoch, config_version } = packet {
             let info = LearnerInfo { id, observer, accepted_epoch, config_version };
             let for_relay = self.for_relay.remove(&link);
-            let taken = match &mut self.part {
-                // Observers come to the port for them to spare the leader, if it has a follower who can take them.
-                PeerRole::Leading(leader) if !for_relay || observer && !leader.has_voter(&self.common) => {
-                    return leader.greeted(link, info, &mut self.common);
+            let accepted = match &mut self.role {
+                // The observer port exists to offload the leader, which accepts observers there only if it
+                // has no follower to serve them.
+                PeerRole::Leading(leader)
+                    if !for_relay || observer && !leader.has_synchronized_voter(&self.common) =>
+                {
+                    return leader.on_learner_info(link, info, &mut self.common);
                 }
-                PeerRole::Learning(learner) if for_relay => learner.greeted(link, info, &mut self.common),
-                PeerRole::Flushing | PeerRole::Looking if !for_relay && self.waiting.len() < MAX_WAITING => {
-                    self.waiting.push((link, info));
+                PeerRole::Learning(learner) if for_relay => {
+                    learner.on_learner_info(link, info, &mut self.common)
+                }
+                PeerRole::Flushing | PeerRole::Looking
+                    if !for_relay && self.waiting_learners.len() < MAX_WAITING =>
+                {
+                    self.waiting_learners.push((link, info));
                     true
                 }
                 _ => false,
             };
-            if !taken {
+            if !accepted {
                 self.common.effects.push(Effect::HangUp(link));
             }
             return Ok(());
         }
-        match &mut self.part {
+
+        match &mut self.role {
             PeerRole::Leading(leader) => leader.packet(link, packet, &mut self.common),
             PeerRole::Learning(learner) => learner.packet(link, packet, &mut self.common),
             _ => Ok(()),
@@ -421,29 +438,30 @@ impl Peer {
     }
 
     fn tick(&mut self) -> Result<(), Reason> {
-        match &mut self.part {
+        match &mut self.role {
             PeerRole::Looking => {
                 let now_ms = self.common.now_ms;
                 if self.common.servers.oracle.is_some() {
                     self.oracle_due_ms = now_ms + (self.common.settings.tick_ms / 2).max(1);
                     let is_reachable = |id| self.reachable.contains(&id);
                     let outcome = self.election.reconsider(&self.common.servers, &is_reachable, now_ms);
-                    self.elect(outcome);
-                    if !matches!(self.part, PeerRole::Looking) {
+                    self.apply_election_outcome(outcome);
+                    if !matches!(self.role, PeerRole::Looking) {
                         return Ok(());
                     }
                 }
+
                 let outcome = self.election.tick(&self.common.servers, now_ms);
-                self.elect(outcome);
+                self.apply_election_outcome(outcome);
                 Ok(())
             }
             PeerRole::Leading(leader) => leader.tick(&mut self.common),
             PeerRole::Learning(learner) => learner.tick(&mut self.common),
             PeerRole::Flushing => {
-                self.vote();
+                self.start_election();
                 Ok(())
             }
-            PeerRole::Full => Ok(()),
+            PeerRole::DiskFull => Ok(()),
         }
     }
 }
@@ -454,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_quorum_makes_way_for_a_better_candidate() {
+    fn unestablished_leader_steps_down_for_a_better_candidate() {
         let lines = [("server.1", "a:1:2"), ("server.2", "b:1:2"), ("server.3", "c:1:2")];
         let members = Members::from_pairs(lines).unwrap();
         let mut peer = Peer::new(2, members, Settings::default(), Stored::default());
@@ -466,6 +484,7 @@ mod tests {
             let vote = Vote { leader, zxid: 0, epoch: 0 };
             Event::Notification(Notification { from, state: State::Looking, vote, round: 1, config: None })
         };
+
         step(Event::Start);
         step(Event::Reachable(1, true));
         assert_eq!(step(votes(1, 2)), (State::Leading, 2));
@@ -474,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_two_goes_on_alone_if_an_oracle_says_so() {
+    fn oracle_lets_one_of_two_voters_continue_alone() {
         let members = Members::from_pairs([("server.1", "a:1:2"), ("server.2", "b:1:2")]).unwrap();
         let settings = Settings { oracle: true, ..Settings::default() };
         let mut peer = Peer::new(1, members.clone(), settings.clone(), Stored::default());
@@ -485,6 +504,7 @@ mod tests {
             peer.step(event, now_ms, &mut effects);
             effects
         };
+
         step(&mut peer, false, Event::Start, 0);
         step(&mut peer, false, Event::Tick, 3000);
         assert_eq!(peer.state(), State::Looking);
@@ -499,8 +519,9 @@ mod tests {
             step(&mut peer, permits, Event::Tick, now_ms);
             assert_eq!(peer.state(), state, "{now_ms}");
         }
-        // The other one would open odd epochs.
+        // When alone, server 1 uses even epochs and server 2 odd ones.
         assert_eq!((peer.leader(), peer.epochs().current), (Some(1), 2));
+
         let mut batch = crate::txns::Proposals::default();
         batch.push((2 << 32) + 1, &[0; 40]);
         let txns = crate::txns::Txns::new(batch).unwrap();
@@ -508,11 +529,11 @@ mod tests {
         let effects = step(&mut peer, true, Event::Logged((2 << 32) + 1), 4410);
         assert!(matches!(effects[..], [Effect::Commit(0x2_0000_0001)]), "{effects:?}");
 
-        // Who comes back follows, though one vote is no majority.
+        // The returning server follows, although one vote is not a majority.
         let mut other = Peer::new(2, members, settings, Stored::default());
         step(&mut other, false, Event::Start, 0);
-        let told = Event::Notification(peer.notification());
-        let effects = step(&mut other, false, told, 10);
+        let notification = Event::Notification(peer.notification());
+        let effects = step(&mut other, false, notification, 10);
         assert!(matches!(effects[..], [Effect::Dial(1)]), "{effects:?}");
 
         step(&mut peer, false, Event::Tick, 9000);

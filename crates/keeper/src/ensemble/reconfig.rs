@@ -13,39 +13,49 @@ use crate::txns::Txns;
 /// The byte range of the type in an encoded transaction.
 const OP: std::ops::Range<usize> = 28..32;
 
-/// The newest configuration among transactions, and its transaction.
+/// Returns the zxid and membership of the last reconfig transaction in `txns`, if any.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If that transaction or its membership cannot be decoded.
 pub(super) fn proposed(txns: &Txns) -> Result<Option<(i64, Members)>, String> {
     let is_reconfig = |txn: &[u8]| txn.get(OP) == Some(&op::RECONFIG.to_be_bytes());
     let Some((zxid, txn)) = txns.iter().filter(|(_, txn)| is_reconfig(txn)).last() else { return Ok(None) };
-    let bad = |error: &dyn std::fmt::Display| {
+
+    let invalid = |error: &dyn std::fmt::Display| {
         format!("the configuration in transaction 0x{zxid:x} is invalid: {error}")
     };
-    let Txn::Reconfig { data, .. } = LoggedTxn::read(txn).map_err(|error| bad(&error))?.txn else {
+    let Txn::Reconfig { data, .. } = LoggedTxn::read(txn).map_err(|error| invalid(&error))?.txn else {
         return Ok(None);
     };
-    let text = String::from_utf8(data.unwrap_or_default().into()).map_err(|error| bad(&error))?;
-    Members::parse(&text).map(|members| Some((zxid, members))).map_err(|error| bad(&error))
+    let text = String::from_utf8(data.unwrap_or_default().into()).map_err(|error| invalid(&error))?;
+    Members::parse(&text).map(|members| Some((zxid, members))).map_err(|error| invalid(&error))
 }
 
-/// Who leads when `next` comes into force: who leads now, if it can; else the voter that has most. `has`: how far each follower's log goes.
+/// Chooses the leader for the membership `next`: the current leader if possible, or else the voter with the
+/// longest log. `follower_acks` yields each follower's last acknowledged zxid.
 pub(super) fn designate(
     leader: ServerId,
-    now: &Members,
+    current: &Members,
     next: &Members,
-    has: impl Iterator<Item = (ServerId, i64)>,
+    follower_acks: impl Iterator<Item = (ServerId, i64)>,
 ) -> ServerId {
-    // Learners that go to another port than before would not find it.
+    // The leader cannot stay if its quorum address changes, because learners would not find it.
     let ports = |members: &Members| {
         let member = members.get(leader)?;
-        Some(member.addresses.iter().map(|of| (of.host.clone(), of.quorum_port)).collect::<Vec<_>>())
+        Some(
+            member
+                .addresses
+                .iter()
+                .map(|address| (address.host.clone(), address.quorum_port))
+                .collect::<Vec<_>>(),
+        )
     };
-    if next.is_voter(leader) && ports(now) == ports(next) {
+    if next.is_voter(leader) && ports(current) == ports(next) {
         return leader;
     }
-    has.filter(|(id, _)| *id != leader && next.is_voter(*id))
+
+    follower_acks
+        .filter(|(id, _)| *id != leader && next.is_voter(*id))
         .max_by_key(|(id, zxid)| (*zxid, -*id))
         .map_or(leader, |(id, _)| id)
 }

@@ -16,14 +16,14 @@ use crate::txns::Txns;
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     pub learners: Learners,
-    /// What this server has heard of, and not that it is committed.
+    /// The transactions that this follower has received, but not yet seen committed.
     outstanding: OutstandingTxns,
     next_ping_ms: i64,
 }
 
 impl Relay {
-    /// An observer has come.
-    pub(super) fn greeted(
+    /// Handles the first packet of an observer.
+    pub(super) fn on_learner_info(
         &mut self,
         link: LinkId,
         info: LearnerInfo,
@@ -36,11 +36,11 @@ impl Relay {
         if learners::admit(&mut self.learners, link, info, common)
             && let Some(learner) = self.learners.get_mut(&link)
         {
-            learners::ask(link, learner, epoch, common);
+            learners::send_epoch(link, learner, epoch, common);
         }
     }
 
-    /// An observer has sent something. `committed`: up to where this server knows all to be.
+    /// Handles a packet from an observer. `committed` is this follower's last committed zxid.
     pub(super) fn packet(
         &mut self,
         link: LinkId,
@@ -50,16 +50,17 @@ impl Relay {
         common: &mut CommonPeerState,
     ) {
         let Some(learner) = self.learners.get_mut(&link) else { return };
-        learner.heard_ms = common.now_ms;
+        learner.last_packet_ms = common.now_ms;
         match packet {
-            Packet::AckEpoch { last_zxid, .. } if learner.step == Step::Asked => {
+            Packet::AckEpoch { last_zxid, .. } if learner.step == Step::EpochSent => {
                 learners::send_history(link, learner, last_zxid, committed, epoch, common);
-                // A configuration that is only proposed comes with its transaction, if it is ever committed.
+                // Send only the active configuration. A proposed one arrives with its transaction, if that
+                // commits.
                 let config = common.servers.current.to_string();
                 common.effects.push(Effect::Send(link, Packet::NewLeader { epoch, config }));
             }
             Packet::Acks { last, .. } if zxid::counter(last) == 0 => {
-                // The second one, behind UPTODATE, says nothing new.
+                // This acknowledges NEWLEADER. The duplicate after UPTODATE is ignored.
                 if learner.step == Step::Synchronizing {
                     learner.step = Step::Serving;
                     common.effects.push(Effect::Send(link, Packet::UpToDate));
@@ -68,27 +69,27 @@ impl Relay {
             Packet::Request(request) if learner.step == Step::Serving => {
                 common.effects.push(Effect::Request(link, request));
             }
-            packet => learners::hear(&mut self.learners, link, packet, common),
+            packet => learners::on_other_packet(&mut self.learners, link, packet, common),
         }
     }
 
-    /// This server hears of transactions.
+    /// Holds proposed transactions until they are committed.
     pub(super) fn learn(&mut self, txns: Txns) {
         self.outstanding.push(txns);
     }
 
-    /// This server hears that all up to this transaction are committed.
+    /// Sends the observers the transactions up to `zxid`, which are now committed.
     pub(super) fn commit(&mut self, zxid: i64, common: &mut CommonPeerState) {
         learners::inform(&self.learners, &self.outstanding.take(zxid), common);
     }
 
-    /// The same of one that changes the members. `leader`: who leads from then on.
+    /// Like [`Self::commit`], for a reconfig transaction. `leader` leads the new configuration.
     pub(super) fn activate(&mut self, zxid: i64, leader: ServerId, common: &mut CommonPeerState) {
         self.commit(zxid - 1, common);
         for txns in self.outstanding.take(zxid) {
-            let told = self.learners.iter().filter(|(_, learner)| learner.step >= Step::Synchronizing);
+            let recipients = self.learners.iter().filter(|(_, learner)| learner.step >= Step::Synchronizing);
             let packet = |txns: &Txns| Packet::InformAndActivate { txns: txns.clone(), leader };
-            common.effects.extend(told.map(|(link, _)| Effect::Send(*link, packet(&txns))));
+            common.effects.extend(recipients.map(|(link, _)| Effect::Send(*link, packet(&txns))));
         }
     }
 
@@ -97,16 +98,16 @@ impl Relay {
         if self.learners.is_empty() { i64::MAX } else { self.next_ping_ms }
     }
 
-    /// Twice a tick: tells the observers that this server is there, and parts with those who are not.
+    /// Pings the observers, and disconnects those that timed out. Runs twice per tick.
     pub(super) fn tick(&mut self, committed: i64, common: &mut CommonPeerState) {
         if self.next_tick_ms() <= common.now_ms {
             self.next_ping_ms = common.now_ms + (common.settings.tick_ms / 2).max(1);
-            learners::part_with_silent(&mut self.learners, common);
+            learners::disconnect_timed_out(&mut self.learners, common);
             learners::ping(&self.learners, committed, common);
         }
     }
 
-    /// This server follows no longer.
+    /// Disconnects all observers when this server stops following.
     pub(super) fn end(self, common: &mut CommonPeerState) {
         common.effects.extend(self.learners.into_keys().map(Effect::HangUp));
     }

@@ -3,10 +3,10 @@ use crate::acl::OPEN_ACL_UNSAFE;
 use crate::proto::{CreateRequest, ReplyHeader};
 
 const LINK: LinkId = 3;
-/// Of an observer that learns from the learner.
+/// The link of an observer that replicates from the learner.
 const OBSERVER: LinkId = 4;
 
-/// A leader and a learner, without a protocol between them: what is proposed is committed.
+/// A leader and a learner, connected without Zab: every proposal is committed.
 struct Pair {
     leader: Core,
     learner: Core,
@@ -22,13 +22,14 @@ impl Pair {
             let options = CoreOptions { server_id, ..options.clone() };
             Core::new(Tree::new(true), BTreeMap::new(), options, Now::default())
         };
-        let (mut leader, mut learner) = (core(1), core(2));
+        let mut leader = core(1);
+        let mut learner = core(2);
         leader.lead(1);
         learner.follow();
         Pair { leader, learner }
     }
 
-    /// Passes on all that one has for the other.
+    /// Delivers the learner's packets to the leader, and commits the resulting transactions.
     fn exchange(&mut self) {
         for packet in self.learner.take_packets() {
             match packet {
@@ -47,7 +48,7 @@ impl Pair {
         self.commit();
     }
 
-    /// The same with an observer that learns from the learner.
+    /// Like [`Self::exchange`], with an observer that replicates from the learner.
     fn exchange_with(&mut self, observer: &mut Core) {
         for packet in observer.take_packets() {
             match packet {
@@ -117,7 +118,7 @@ fn connect_as(core: &mut Core, session_id: i64, passwd: &[u8], read_only: bool) 
     id
 }
 
-/// The session that a connection was answered with, and its password.
+/// Reads the session id and password from a connect response.
 fn session(core: &mut Core, id: ConnectionId) -> (i64, Vec<u8>) {
     let out = std::mem::take(core.output(id).unwrap());
     let mut reader = Reader::new(&out[12..]);
@@ -148,20 +149,20 @@ fn send(core: &mut Core, id: ConnectionId, xid: i32, request: &Request) {
     core.packet(id, &frame);
 }
 
-/// Number and error of each answer.
-fn answers(core: &mut Core, id: ConnectionId) -> Vec<(i32, i32)> {
+/// Takes the xid and error code of each response.
+fn responses(core: &mut Core, id: ConnectionId) -> Vec<(i32, i32)> {
     let out = std::mem::take(core.output(id).unwrap());
     let mut reader = Reader::new(&out);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     while let Ok(Some(frame)) = reader.buffer() {
         let ReplyHeader { xid, err, .. } = ReplyHeader::read(&mut Reader::new(frame)).unwrap();
-        answers.push((xid, err));
+        responses.push((xid, err));
     }
-    answers
+    responses
 }
 
 #[test]
-fn an_observers_clients_are_answered_through_a_follower() {
+fn observer_clients_are_served_through_a_follower() {
     let mut pair = Pair::new();
     let options = CoreOptions { server_id: 3, ..CoreOptions::default() };
     let mut observer = Core::new(Tree::new(true), BTreeMap::new(), options, Now::default());
@@ -176,28 +177,28 @@ fn an_observers_clients_are_answered_through_a_follower() {
     send(&mut observer, client, 2, &Request::Sync { path: "/a".into() });
     send(&mut pair.learner, own, 2, &Request::Sync { path: "/a".into() });
     pair.exchange_with(&mut observer);
-    assert_eq!(answers(&mut observer, client), [(1, 0), (2, 0)]);
-    assert_eq!(answers(&mut pair.learner, own), [(1, 0), (2, 0)]);
-    // The leader hears of the session from the follower.
+    assert_eq!(responses(&mut observer, client), [(1, 0), (2, 0)]);
+    assert_eq!(responses(&mut pair.learner, own), [(1, 0), (2, 0)]);
+    // The follower relays the session's activity to the leader.
     assert_eq!(observer.take_touched(), [(id, 10_000)]);
     pair.learner.touch_all(&[(id, 10_000)]);
     assert!(pair.learner.take_touched().contains(&(id, 10_000)));
 
-    // The client comes to the follower itself, and goes back.
+    // The session moves to the follower, and back to the observer.
     let moved = connect(&mut pair.learner, id, &passwd);
     pair.exchange_with(&mut observer);
     assert_eq!(session(&mut pair.learner, moved).0, id);
-    let back = connect(&mut observer, id, &passwd);
+    let reconnected = connect(&mut observer, id, &passwd);
     pair.exchange_with(&mut observer);
-    assert_eq!(session(&mut observer, back).0, id);
-    assert!(pair.learner.connection(moved).is_none_or(|of| of.phase == Phase::Closing));
-    create(&mut observer, back, 3, "/b");
+    assert_eq!(session(&mut observer, reconnected).0, id);
+    assert!(pair.learner.connection(moved).is_none_or(|connection| connection.phase == Phase::Closing));
+    create(&mut observer, reconnected, 3, "/b");
     pair.exchange_with(&mut observer);
-    assert_eq!(answers(&mut observer, back), [(3, 0)]);
+    assert_eq!(responses(&mut observer, reconnected), [(3, 0)]);
 }
 
 #[test]
-fn a_learners_clients_are_answered_in_order_when_the_leader_has_committed() {
+fn learner_responds_in_order_after_the_leader_commits() {
     let mut pair = Pair::new();
     let client = connect(&mut pair.learner, 0, &[0; 16]);
     assert!(pair.learner.output(client).unwrap().is_empty());
@@ -210,12 +211,13 @@ fn a_learners_clients_are_answered_in_order_when_the_leader_has_committed() {
     create(&mut pair.learner, client, 4, "/a");
     create(&mut pair.learner, client, 5, "/no/parent");
     send(&mut pair.learner, client, 6, &Request::Exists { path: "/b".into(), watch: false });
-    assert_eq!(answers(&mut pair.learner, client), []);
+    assert_eq!(responses(&mut pair.learner, client), []);
     pair.exchange();
-    let (exists, none) = (Code::NodeExists as i32, Code::NoNode as i32);
+    let exists = Code::NodeExists as i32;
+    let no_node = Code::NoNode as i32;
     assert_eq!(
-        answers(&mut pair.learner, client),
-        [(1, 0), (2, 0), (3, 0), (4, exists), (5, none), (6, none)]
+        responses(&mut pair.learner, client),
+        [(1, 0), (2, 0), (3, 0), (4, exists), (5, no_node), (6, no_node)]
     );
 }
 
@@ -224,7 +226,7 @@ fn digests_are_compared_once_a_learner_serves() {
     let mut pair = Pair::new();
     pair.learner.look();
     let client = connect(&mut pair.leader, 0, &[0; 16]);
-    // The learner's znodes are others than the leader's: as long as it does not serve, that may be so.
+    // The learner's tree diverges from the leader's, which is tolerated until the learner serves.
     for (path, mismatches) in [("/lacking", 0), ("/a", 0), ("/b", 1)] {
         create(&mut pair.leader, client, 1, path);
         let txns = pair.leader.take_proposals().and_then(Txns::new).unwrap();
@@ -241,7 +243,7 @@ fn digests_are_compared_once_a_learner_serves() {
 }
 
 #[test]
-fn a_session_moves_between_servers_and_its_old_connection_writes_nothing_more() {
+fn moved_session_cannot_write_on_its_old_connection() {
     let mut pair = Pair::new();
     let old = connect(&mut pair.learner, 0, &[0; 16]);
     pair.exchange();
@@ -254,15 +256,15 @@ fn a_session_moves_between_servers_and_its_old_connection_writes_nothing_more() 
     assert!(pair.leader.tree().get("/a").is_none());
     assert_eq!(pair.learner.connection(old).unwrap().phase, Phase::Closing);
 
-    let back = connect(&mut pair.learner, id, &passwd);
+    let reconnected = connect(&mut pair.learner, id, &passwd);
     pair.exchange();
-    assert_eq!(session(&mut pair.learner, back).0, id);
-    create(&mut pair.learner, back, 2, "/a");
+    assert_eq!(session(&mut pair.learner, reconnected).0, id);
+    create(&mut pair.learner, reconnected, 2, "/a");
     pair.exchange();
-    assert_eq!(answers(&mut pair.learner, back), [(2, 0)]);
+    assert_eq!(responses(&mut pair.learner, reconnected), [(2, 0)]);
     assert_eq!(pair.leader.connection(new).unwrap().phase, Phase::Closing);
 
-    // One that is unknown, and one with a wrong password.
+    // An unknown session and a wrong password are both rejected.
     for (id, passwd) in [(77, passwd::of_session(77).to_vec()), (id, vec![0; 16])] {
         let client = connect(&mut pair.learner, id, &passwd);
         pair.exchange();
@@ -271,7 +273,7 @@ fn a_session_moves_between_servers_and_its_old_connection_writes_nothing_more() 
 }
 
 #[test]
-fn the_leader_expires_sessions_of_which_no_learner_has_heard() {
+fn leader_expires_sessions_that_no_learner_reports() {
     let mut pair = Pair::new();
     let clients = [(); 2].map(|()| connect(&mut pair.learner, 0, &[0; 16]));
     pair.exchange();
@@ -291,7 +293,7 @@ fn the_leader_expires_sessions_of_which_no_learner_has_heard() {
 }
 
 #[test]
-fn who_loses_its_leader_applies_what_is_logged_and_serves_nobody() {
+fn leaderless_server_applies_logged_transactions_and_rejects_clients() {
     let mut pair = Pair::new();
     let client = connect(&mut pair.leader, 0, &[0; 16]);
     pair.exchange();
@@ -299,55 +301,60 @@ fn who_loses_its_leader_applies_what_is_logged_and_serves_nobody() {
     create(&mut pair.leader, client, 1, "/logged");
     let logged = pair.leader.take_proposals().and_then(Txns::new).unwrap();
     create(&mut pair.leader, client, 2, "/lost");
+
     pair.leader.look();
     pair.leader.committed(logged.last_zxid());
     assert!(pair.leader.tree().get("/logged").is_some());
     assert!(pair.leader.tree().get("/lost").is_none());
-    assert_eq!(answers(&mut pair.leader, client), []);
+    assert_eq!(responses(&mut pair.leader, client), []);
     let client = connect(&mut pair.leader, 0, &[0; 16]);
     assert_eq!(pair.leader.connection(client).unwrap().phase, Phase::Closing);
-    // The next epoch begins with nothing on its way.
+
+    // The next epoch starts with no outstanding transactions.
     pair.leader.lead(2);
     assert_eq!((pair.leader.last_proposed_zxid(), pair.leader.outstanding_requests()), (2 << 32, 0));
 }
 
 #[test]
-fn a_local_session_is_its_servers_alone_until_it_makes_an_ephemeral() {
+fn local_session_must_be_upgraded_to_create_an_ephemeral() {
     for upgrade_sessions in [false, true] {
         let options = CoreOptions { local_sessions: true, upgrade_sessions, ..CoreOptions::default() };
         let mut pair = Pair::with(&options);
-        let mut others = Vec::new();
-        for of_leader in [true, false] {
+        let mut global_sessions = Vec::new();
+        for on_leader in [true, false] {
             let server = |pair: &mut Pair, act: &mut dyn FnMut(&mut Core)| {
-                act(if of_leader { &mut pair.leader } else { &mut pair.learner });
+                act(if on_leader { &mut pair.leader } else { &mut pair.learner });
             };
-            let (mut client, mut id) = (0, 0);
+            let mut client = 0;
+            let mut id = 0;
             server(&mut pair, &mut |core| {
                 client = connect(core, 0, &[0; 16]);
                 id = session(core, client).0;
-                create(core, client, 1, &format!("/{of_leader}"));
+                create(core, client, 1, &format!("/{on_leader}"));
             });
             assert_ne!(id, 0, "it needs nobody's word");
             pair.exchange();
-            assert_eq!(pair.leader.durable_sessions.len(), others.len());
+            assert_eq!(pair.leader.durable_sessions.len(), global_sessions.len());
+
             server(&mut pair, &mut |core| {
-                assert_eq!(answers(core, client), [(1, 0)]);
-                create_as(core, client, 2, &format!("/{of_leader}/e"), 1);
+                assert_eq!(responses(core, client), [(1, 0)]);
+                create_as(core, client, 2, &format!("/{on_leader}/e"), 1);
             });
             pair.exchange();
-            let refused = Code::EphemeralOnLocalSession as i32;
+            let rejected = Code::EphemeralOnLocalSession as i32;
             server(&mut pair, &mut |core| {
-                assert_eq!(answers(core, client), [(2, if upgrade_sessions { 0 } else { refused })]);
+                assert_eq!(responses(core, client), [(2, if upgrade_sessions { 0 } else { rejected })]);
             });
             if upgrade_sessions {
-                others.push(id);
+                global_sessions.push(id);
             }
-            assert_eq!(pair.learner.durable_sessions.keys().copied().collect::<Vec<_>>(), others);
+            assert_eq!(pair.learner.durable_sessions.keys().copied().collect::<Vec<_>>(), global_sessions);
+
             server(&mut pair, &mut |core| send(core, client, 3, &Request::CloseSession));
             pair.exchange();
-            others.clear();
+            global_sessions.clear();
             server(&mut pair, &mut |core| {
-                assert_eq!(answers(core, client), [(3, 0)]);
+                assert_eq!(responses(core, client), [(3, 0)]);
                 assert_eq!(core.connection(client).unwrap().phase, Phase::Closing);
                 assert!(core.sessions().get(id).is_none());
             });
@@ -356,7 +363,7 @@ fn a_local_session_is_its_servers_alone_until_it_makes_an_ephemeral() {
 }
 
 #[test]
-fn a_server_without_a_leader_serves_readers() {
+fn leaderless_server_serves_read_only_clients() {
     let options = CoreOptions { read_only_mode: true, ..CoreOptions::default() };
     let mut pair = Pair::with(&options);
     let writer = connect(&mut pair.learner, 0, &[0; 16]);
@@ -368,40 +375,43 @@ fn a_server_without_a_leader_serves_readers() {
     let core = &mut pair.learner;
     core.look();
     let is_open = |core: &Core, id| core.connection(id).unwrap().phase == Phase::Open;
-    let soon = connect_as(core, 0, &[0; 16], true);
-    assert!(!is_open(core, soon) && !core.serves_readers());
+    let too_early = connect_as(core, 0, &[0; 16], true);
+    assert!(!is_open(core, too_early) && !core.serves_readers());
     core.set_now(Now { monotonic_ms: 3000, wall_ms: 0 });
     assert!(core.serves_readers());
-    let refused = [connect(core, 0, &[0; 16]), connect_as(core, known, &passwd, true)];
+    let rejected = [connect(core, 0, &[0; 16]), connect_as(core, known, &passwd, true)];
     assert!(
-        refused.iter().all(|id| !is_open(core, *id)),
+        rejected.iter().all(|id| !is_open(core, *id)),
         "who wants to write, and who may have lost its session"
     );
+
     let reader = connect_as(core, 0, &[0; 16], true);
     assert_eq!(core.output(reader).unwrap().last(), Some(&1), "it is told that the server is read-only");
     let (id, passwd) = session(core, reader);
     send(core, reader, 1, &Request::Exists { path: "/a".into(), watch: false });
     create(core, reader, 2, "/b");
     send(core, reader, 3, &Request::Sync { path: "/a".into() });
-    let not = Code::NotReadOnly as i32;
-    assert_eq!(answers(core, reader), [(1, 0), (2, not), (3, not)]);
-    // It may come back, and is forgotten when it does not.
-    let back = connect_as(core, id, &passwd, true);
-    assert_eq!(session(core, back).0, id);
+    let not_read_only = Code::NotReadOnly as i32;
+    assert_eq!(responses(core, reader), [(1, 0), (2, not_read_only), (3, not_read_only)]);
+
+    // A read-only session can reconnect, and expires when idle.
+    let reconnected = connect_as(core, id, &passwd, true);
+    assert_eq!(session(core, reconnected).0, id);
     assert!(core.next_tick_ms() < 20_000);
     core.set_now(Now { monotonic_ms: 20_000, wall_ms: 0 });
     core.tick();
-    assert!(core.sessions().is_empty() && !is_open(core, back));
+    assert!(core.sessions().is_empty() && !is_open(core, reconnected));
     core.follow();
     assert!(!core.serves_readers());
 }
 
 #[test]
-fn a_leader_may_leave_clients_to_the_others() {
+fn leader_rejects_clients_when_leader_serves_is_off() {
     let options = CoreOptions { leader_serves: false, ..CoreOptions::default() };
     let mut pair = Pair::with(&options);
-    let [refused, served] = [connect(&mut pair.leader, 0, &[0; 16]), connect(&mut pair.learner, 0, &[0; 16])];
-    assert_eq!(pair.leader.connection(refused).unwrap().phase, Phase::Closing);
+    let [rejected, served] =
+        [connect(&mut pair.leader, 0, &[0; 16]), connect(&mut pair.learner, 0, &[0; 16])];
+    assert_eq!(pair.leader.connection(rejected).unwrap().phase, Phase::Closing);
     pair.exchange();
     assert_ne!(session(&mut pair.learner, served).0, 0);
 }

@@ -10,15 +10,19 @@ use super::{Leader, Phase, Reason};
 use crate::txns::Txns;
 
 impl Leader {
-    /// This server's core has made transactions.
+    /// Logs transactions from this server's core, and proposes them to the followers.
     pub(in super::super) fn propose(
         &mut self,
         txns: Txns,
         common: &mut CommonPeerState,
     ) -> Result<(), Reason> {
-        // What would get a number of the next epoch was never proposed.
+        // Drop transactions whose zxid would overflow into the next epoch.
         let txns = txns.up_to(zxid::first_of(self.epoch) + i64::from(u32::MAX));
-        let Some(txns) = txns.filter(|_| self.phase == Phase::Broadcast) else { return Ok(()) };
+        let Some(txns) = txns else { return Ok(()) };
+        if self.phase != Phase::Broadcast {
+            return Ok(());
+        }
+
         self.proposed = txns.last_zxid();
         common.log(&txns);
         if common.settings.reconfig
@@ -27,67 +31,78 @@ impl Leader {
             common.propose_configuration(members);
             self.reconfig = Some(zxid);
         }
+
         for (link, learner) in &self.learners {
             if learner.step >= Step::Synchronizing && !learner.info.observer {
                 common.effects.push(Effect::Send(*link, Packet::Proposals(txns.clone())));
             }
         }
         self.outstanding.push(txns);
+
         if zxid::counter(self.proposed) == u32::MAX {
             return Err("the zxid counter of this epoch is exhausted; a new epoch must start".to_owned());
         }
         Ok(())
     }
 
-    /// Commits what a quorum has on its disks.
+    /// Commits the proposals that a quorum has acknowledged.
     pub(in super::super) fn commit(&mut self, common: &mut CommonPeerState) {
-        // Whoever leads next commits what is left.
+        // Once a successor is designated, it commits the remaining proposals.
         while self.phase == Phase::Broadcast && common.successor.is_none() {
-            let reached = self.reached(common);
-            if self.outstanding.is_empty() || reached <= self.committed {
+            let quorum_zxid = self.quorum_zxid(common);
+            if self.outstanding.is_empty() || quorum_zxid <= self.committed {
                 return;
             }
-            // A sync has its place among the commits: Apache's followers match both, in their order, with what their clients wait for.
-            let reached = self.syncs.front().map_or(reached, |(zxid, _)| reached.min(*zxid));
-            match self.reconfig.take_if(|zxid| *zxid <= reached) {
+
+            // Keep SYNC responses in order with commits: Apache's followers match both, in order, to their
+            // pending requests.
+            let quorum_zxid = self.syncs.front().map_or(quorum_zxid, |(zxid, _)| quorum_zxid.min(*zxid));
+            match self.reconfig.take_if(|zxid| *zxid <= quorum_zxid) {
                 Some(zxid) => {
                     self.commit_up_to(zxid - 1, common);
                     self.activate(zxid, common);
                 }
-                None => self.commit_up_to(reached, common),
+                None => self.commit_up_to(quorum_zxid, common),
             }
         }
     }
 
-    /// Up to which transaction a quorum has all on its disks. Behind a proposed configuration, its members must have it as well.
-    fn reached(&self, common: &CommonPeerState) -> i64 {
-        let acked = |id: ServerId| match id == common.id {
-            true => common.durable,
-            false => {
-                let of =
-                    self.learners.values().find(|learner| learner.info.id == id && !learner.info.observer);
-                of.map_or(0, |learner| learner.acked)
-            }
-        };
-        let of = |members: &Members| {
-            let mut reached: Vec<i64> = members.voters().map(acked).collect();
-            reached.sort_unstable_by(|one, other| other.cmp(one));
-            reached
-                .into_iter()
-                .find(|zxid| common.servers.decide(members, |id| acked(id) >= *zxid))
-                .unwrap_or(0)
-        };
-        let now = of(&common.servers.current).min(self.proposed);
+    /// The highest zxid that is durable on a quorum. From a proposed reconfiguration onwards, a quorum of the
+    /// new members is required too.
+    fn quorum_zxid(&self, common: &CommonPeerState) -> i64 {
+        let by_current = self.highest_acked_by_quorum(&common.servers.current, common).min(self.proposed);
         match (&common.servers.next, self.reconfig) {
-            (Some(next), Some(zxid)) => now.min(of(next).max(zxid - 1)),
-            _ => now,
+            (Some(next), Some(zxid)) => {
+                by_current.min(self.highest_acked_by_quorum(next, common).max(zxid - 1))
+            }
+            _ => by_current,
         }
+    }
+
+    fn highest_acked_by_quorum(&self, members: &Members, common: &CommonPeerState) -> i64 {
+        let acked = |id: ServerId| self.last_acked_by(id, common);
+        let mut zxids: Vec<i64> = members.voters().map(acked).collect();
+        zxids.sort_unstable_by(|one, other| other.cmp(one));
+        zxids
+            .into_iter()
+            .find(|zxid| common.servers.is_quorum_of(members, |id| acked(id) >= *zxid))
+            .unwrap_or(0)
+    }
+
+    /// The last zxid that a voter has made durable, or 0 if it is not connected.
+    fn last_acked_by(&self, id: ServerId, common: &CommonPeerState) -> i64 {
+        if id == common.id {
+            return common.durable;
+        }
+        let follower = self.learners.values().find(|learner| learner.info.id == id && !learner.info.observer);
+        follower.map_or(0, |learner| learner.acked)
     }
 
     fn commit_up_to(&mut self, last: i64, common: &mut CommonPeerState) {
         if last <= self.committed {
             return;
         }
+
         let txns = self.outstanding.take(last);
         let first = txns.first().map_or(last, Txns::first_zxid);
         for (link, learner) in &self.learners {
@@ -96,13 +111,14 @@ impl Leader {
             }
         }
         learners::inform(&self.learners, &txns, common);
-        self.committed(last, common);
+        self.finish_commit(last, common);
     }
 
-    fn committed(&mut self, last: i64, common: &mut CommonPeerState) {
+    fn finish_commit(&mut self, last: i64, common: &mut CommonPeerState) {
         debug_assert!(self.committed < last && last <= self.proposed, "0x{last:x} is committed out of order");
         self.committed = last;
         common.effects.push(Effect::Commit(last));
+
         while let Some((_, link)) = self.syncs.front().filter(|(zxid, _)| *zxid <= last) {
             common.effects.push(Effect::Send(*link, Packet::Sync));
             self.syncs.pop_front();
@@ -111,10 +127,16 @@ impl Leader {
 
     /// Commits a transaction that changes the members.
     fn activate(&mut self, zxid: i64, common: &mut CommonPeerState) {
-        let now = &common.servers.current;
-        let has = self.learners.values().filter(|learner| !learner.info.observer);
-        let has = has.map(|learner| (learner.info.id, learner.acked));
-        let leader = reconfig::designate(common.id, now, common.servers.next.as_ref().unwrap_or(now), has);
+        let current = &common.servers.current;
+        let follower_acks = self.learners.values().filter(|learner| !learner.info.observer);
+        let follower_acks = follower_acks.map(|learner| (learner.info.id, learner.acked));
+        let leader = reconfig::designate(
+            common.id,
+            current,
+            common.servers.next.as_ref().unwrap_or(current),
+            follower_acks,
+        );
+
         let txns = self.outstanding.take(zxid);
         for (link, learner) in &self.learners {
             let packet = match (learner.info.observer, txns.first()) {
@@ -126,7 +148,8 @@ impl Leader {
                 common.effects.push(Effect::Send(*link, packet));
             }
         }
-        self.committed(zxid, common);
+
+        self.finish_commit(zxid, common);
         common.activate_configuration();
         common.successor = Some(leader).filter(|leader| *leader != common.id);
     }

@@ -16,7 +16,7 @@ struct RawPacket<'a> {
     kind: i32,
     zxid: i64,
     data: Option<&'a [u8]>,
-    /// Where the identities begin: their number, or -1.
+    /// The encoded identities, starting with their count or -1.
     ids: &'a [u8],
 }
 
@@ -24,39 +24,41 @@ struct RawPacket<'a> {
 #[derive(Debug, Default)]
 pub struct Decoder {
     bytes: Vec<u8>,
-    at: usize,
+    offset: usize,
 }
 
 impl Decoder {
-    /// More has come.
+    /// Appends received bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
-        if self.at > 0 {
-            self.bytes.drain(..self.at);
-            self.at = 0;
+        if self.offset > 0 {
+            self.bytes.drain(..self.offset);
+            self.offset = 0;
         }
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next packet or run; `None` until more comes. Behind [`Packet::Snap`], [`Decoder::take_rest`] begins with the snapshot.
+    /// Returns the next packet or run, or `None` if more bytes are needed. After [`Packet::Snap`], the
+    /// snapshot starts in [`Decoder::take_rest`].
     ///
     /// # Errors
-    /// What came is no packet of the protocol: nothing behind it can be understood.
+    /// If a packet is malformed. The rest of the stream cannot be decoded then.
     pub fn next_packet(&mut self) -> Result<Option<Packet>, JuteError> {
-        let committed = self.committed()?;
+        let committed = self.next_committed_run()?;
         if committed.is_some() {
             return Ok(committed);
         }
+
         let mut run = PacketRun::default();
-        while let Some((raw, length)) = read_raw(&self.bytes[self.at..])? {
+        while let Some((raw, length)) = read_raw(&self.bytes[self.offset..])? {
             if !run.add(raw)? {
                 if run.is_empty() {
                     let packet = read(raw)?;
-                    self.at += length;
+                    self.offset += length;
                     return Ok(Some(packet));
                 }
                 break;
             }
-            self.at += length;
+            self.offset += length;
             if run.txns.bytes.len() >= RUN_BYTES {
                 break;
             }
@@ -64,20 +66,20 @@ impl Decoder {
         Ok(run.into_packet())
     }
 
-    /// Proposals that are each followed by their commit: what a learner gets that was away.
-    fn committed(&mut self) -> Result<Option<Packet>, JuteError> {
+    /// Decodes a run of PROPOSAL and COMMIT pairs, as a learner receives them during synchronization.
+    fn next_committed_run(&mut self) -> Result<Option<Packet>, JuteError> {
         let mut txns = Proposals::default();
         while txns.bytes.len() < RUN_BYTES {
-            let rest = &self.bytes[self.at..];
+            let rest = &self.bytes[self.offset..];
             let Some((RawPacket { kind: kind::PROPOSAL, zxid, data: Some(txn), .. }, length)) =
                 read_raw(rest)?
             else {
                 break;
             };
             match read_raw(&rest[length..]) {
-                Ok(Some((commit, more))) if (commit.kind, commit.zxid) == (kind::COMMIT, zxid) => {
+                Ok(Some((commit, commit_length))) if (commit.kind, commit.zxid) == (kind::COMMIT, zxid) => {
                     txns.push(zxid, txn);
-                    self.at += length + more;
+                    self.offset += length + commit_length;
                 }
                 _ => break,
             }
@@ -85,10 +87,11 @@ impl Decoder {
         Ok(Txns::new(txns).map(Packet::Committed))
     }
 
-    /// What has come and was not a packet yet.
+    /// Takes the bytes that have not been decoded yet.
     pub fn take_rest(&mut self) -> Vec<u8> {
-        let rest = self.bytes.split_off(self.at);
-        (self.bytes, self.at) = (Vec::new(), 0);
+        let rest = self.bytes.split_off(self.offset);
+        self.bytes = Vec::new();
+        self.offset = 0;
         rest
     }
 }
@@ -106,18 +109,19 @@ impl PacketRun {
         self.kind.is_none()
     }
 
-    /// Takes a packet that continues the run. Whether it does.
+    /// Adds a packet if it continues the run, and returns whether it does.
     fn add(&mut self, raw: RawPacket) -> Result<bool, JuteError> {
         let RawPacket { kind, zxid, data, .. } = raw;
-        if self.kind.is_some_and(|of| of != kind) {
+        if self.kind.is_some_and(|run_kind| run_kind != kind) {
             return Ok(false);
         }
+
         match kind {
             kind::PROPOSAL | kind::INFORM => {
                 self.txns.push(zxid, data.ok_or(JuteError::Null { at: 12 })?);
             }
             kind::COMMIT | kind::ACK => match &mut self.zxids {
-                // A leader's history is acknowledged by itself.
+                // The acknowledgement of NEWLEADER is never part of a run.
                 None if zxid::counter(zxid) == 0 => return Ok(false),
                 None => self.zxids = Some((zxid, zxid)),
                 Some((_, last)) if zxid == *last + 1 && zxid::counter(zxid) != 0 => *last = zxid,
@@ -140,11 +144,12 @@ impl PacketRun {
     }
 }
 
-/// The packet that `bytes` begin with, and its length; `None` if it is not whole.
+/// Returns the first packet in `bytes` and its length, or `None` if it is incomplete.
 fn read_raw(bytes: &[u8]) -> Result<Option<(RawPacket<'_>, usize)>, JuteError> {
     let mut reader = Reader::new(bytes);
     let mut raw = || -> Result<RawPacket, JuteError> {
-        let (kind, zxid) = (reader.int()?, reader.long()?);
+        let kind = reader.int()?;
+        let zxid = reader.long()?;
         let data = reader.buffer()?;
         let ids = reader.rest();
         for _ in 0..reader.int()?.max(0) {
@@ -153,6 +158,7 @@ fn read_raw(bytes: &[u8]) -> Result<Option<(RawPacket<'_>, usize)>, JuteError> {
         }
         Ok(RawPacket { kind, zxid, data, ids })
     };
+
     match raw() {
         Ok(raw) => Ok(Some((raw, reader.position()))),
         Err(JuteError::Truncated { at, wanted }) if at + wanted <= MAX_PACKET_BYTES => Ok(None),
@@ -168,7 +174,7 @@ fn read(raw: RawPacket) -> Result<Packet, JuteError> {
         kind::FOLLOWER_INFO | kind::OBSERVER_INFO => {
             let id = reader.long()?;
             let _protocol_version = reader.int()?;
-            // Servers before 3.5 have none.
+            // Servers before 3.5 send no configuration version.
             let config_version = if reader.is_empty() { 0 } else { reader.long()? };
             let observer = kind == kind::OBSERVER_INFO;
             Packet::LearnerInfo { id, observer, accepted_epoch: zxid::epoch(zxid), config_version }
@@ -203,7 +209,9 @@ fn read(raw: RawPacket) -> Result<Packet, JuteError> {
             Packet::Ping { zxid, touched: data.map(|_| touched) }
         }
         kind::REQUEST => {
-            let (session_id, cxid, op) = (reader.long()?, reader.int()?, reader.int()?);
+            let session_id = reader.long()?;
+            let cxid = reader.int()?;
+            let op = reader.int()?;
             let request = reader.rest().into();
             let mut reader = Reader::new(ids);
             let count = reader.vector()?.unwrap_or(0);

@@ -14,54 +14,56 @@ pub(in super::super) struct CommonPeerState {
     pub servers: Configuration,
     pub epochs: Epochs,
     pub history: History,
-    /// All transactions up to this one are on the disk.
+    /// The log is durable up to this zxid.
     pub durable: i64,
-    /// It has what was never committed in a snapshot, which cannot be cut: it must get another one.
+    /// Whether the local snapshot contains uncommitted transactions. It cannot be truncated, so it must be
+    /// replaced.
     pub needs_snapshot: bool,
-    /// It observes, and what it has is not on its disk ([`Settings::observers_store`]): the epoch of its history.
-    pub unstored: Option<i64>,
-    /// From how many followers it has tried to learn.
+    /// The current epoch of an observer whose history is only in memory ([`Settings::observers_store`]).
+    pub unpersisted_epoch: Option<i64>,
+    /// The number of attempts to replicate from a follower.
     pub relays_tried: usize,
-    /// Who leads from now on: it was named without an election.
+    /// The next leader, if one was designated without an election.
     pub successor: Option<ServerId>,
     pub now_ms: i64,
     pub effects: Vec<Effect>,
-    /// What others have said that the protocol does not allow.
+    /// The protocol violations of other servers.
     #[cfg(test)]
-    pub breaches: Vec<Reason>,
+    pub violations: Vec<Reason>,
 }
 
 impl CommonPeerState {
-    /// Another server has said something that the protocol does not allow.
-    pub(in super::super) fn breach(&mut self, what: Reason) -> Reason {
+    /// Records another server's protocol violation for tests, and returns it.
+    pub(in super::super) fn protocol_violation(&mut self, what: Reason) -> Reason {
         #[cfg(test)]
-        self.breaches.push(what.clone());
+        self.violations.push(what.clone());
         what
     }
 
     pub(in super::super) fn log(&mut self, txns: &Txns) {
-        if self.stores_nothing() {
-            return self.hold(txns.last_zxid());
+        if self.is_diskless_observer() {
+            return self.advance_in_memory(txns.last_zxid());
         }
         self.history.add(txns, self.durable);
         self.effects.push(Effect::Log(txns.clone()));
     }
 
-    fn stores_nothing(&self) -> bool {
+    fn is_diskless_observer(&self) -> bool {
         !self.settings.observers_store && self.servers.current.is_observer(self.id)
     }
 
-    /// It has all up to this transaction, in memory. As with a snapshot, nothing can be cut from that.
-    fn hold(&mut self, zxid: i64) {
+    /// Advances the history to `zxid` without logging. Like a snapshot, such state cannot be truncated.
+    fn advance_in_memory(&mut self, zxid: i64) {
         self.history = History::new(zxid, Vec::new());
         self.durable = zxid;
-        self.unstored.get_or_insert(self.epochs.current);
+        self.unpersisted_epoch.get_or_insert(self.epochs.current);
     }
 
-    /// Who gets a vote needs on its disk what it votes with.
-    pub(super) fn store(&mut self) {
-        if !self.stores_nothing()
-            && let Some(epoch) = self.unstored.take()
+    /// Persists the state of a diskless observer that has become a voter, as a vote must be backed by durable
+    /// history.
+    pub(super) fn persist_if_promoted(&mut self) {
+        if !self.is_diskless_observer()
+            && let Some(epoch) = self.unpersisted_epoch.take()
         {
             self.effects.push(Effect::Store);
             self.save_current(epoch);
@@ -75,9 +77,9 @@ impl CommonPeerState {
     }
 
     pub(in super::super) fn save_current(&mut self, epoch: i64) {
-        if self.stores_nothing() {
-            // The epoch must not count without its history.
-            self.unstored = Some(epoch);
+        if self.is_diskless_observer() {
+            // An epoch must not be persisted without its history.
+            self.unpersisted_epoch = Some(epoch);
             return;
         }
         debug_assert!(epoch <= self.epochs.accepted, "epoch {epoch} was not accepted");
@@ -85,12 +87,12 @@ impl CommonPeerState {
         self.effects.push(Effect::Save(self.epochs));
     }
 
-    /// A snapshot takes the place of all that was.
+    /// Replaces the whole history with a snapshot.
     pub(in super::super) fn install(&mut self, snapshot: Box<Snapshot>) {
         let zxid = snapshot.tree.last_zxid();
         self.needs_snapshot = false;
-        if self.stores_nothing() {
-            self.hold(zxid);
+        if self.is_diskless_observer() {
+            self.advance_in_memory(zxid);
             return self.effects.push(Effect::Adopt(snapshot));
         }
         self.history = History::new(zxid, Vec::new());
@@ -98,55 +100,56 @@ impl CommonPeerState {
         self.effects.push(Effect::Install(snapshot));
     }
 
-    /// Transactions are gone behind this one, and a configuration that was among them.
+    /// Truncates the transactions after `zxid`, and drops any configuration that they proposed.
     pub(in super::super) fn truncated(&mut self, zxid: i64) {
         self.history.truncate(zxid);
         self.durable = self.durable.min(zxid);
-        self.unstored = None;
+        self.unpersisted_epoch = None;
         self.effects.push(Effect::Truncate(zxid));
         if self.servers.next.as_ref().is_some_and(|next| next.version > zxid) {
             self.servers.next = None;
-            self.tell_members();
+            self.publish_configuration();
         }
     }
 
-    fn tell_members(&mut self) {
+    fn publish_configuration(&mut self) {
         if self.settings.reconfig {
             self.effects.push(Effect::Members(Box::new(self.servers.clone())));
         }
     }
 
-    /// Another server knows of a later configuration that is in force. Whether it has other members.
+    /// Adopts a newer active configuration from another server. Returns whether its members differ.
     pub(super) fn adopt_configuration(&mut self, members: Members) -> bool {
         let differs = !members.same_servers(&self.servers.current);
         self.servers.next.take_if(|next| next.version <= members.version);
         self.servers.current = members;
-        self.tell_members();
+        self.publish_configuration();
         differs
     }
 
-    /// Gives the first configuration, which came from files, the number of the epoch that is to confirm it.
-    pub(in super::super) fn name_configuration(&mut self, epoch: i64) {
+    /// Proposes the initial configuration, which came from files, with the first zxid of `epoch` as its
+    /// version.
+    pub(in super::super) fn version_initial_configuration(&mut self, epoch: i64) {
         if self.settings.reconfig && self.servers.current.version == 0 && self.servers.next.is_none() {
-            let mut named = self.servers.current.clone();
-            named.version = zxid::first_of(epoch);
-            self.propose_configuration(named);
+            let mut versioned = self.servers.current.clone();
+            versioned.version = zxid::first_of(epoch);
+            self.propose_configuration(versioned);
         }
     }
 
-    /// Another configuration may come into force.
+    /// Records `members` as the proposed configuration, if it is newer than the active one.
     pub(in super::super) fn propose_configuration(&mut self, members: Members) {
         if members.version > self.servers.current.version && self.servers.next.as_ref() != Some(&members) {
             self.servers.next = Some(members);
-            self.tell_members();
+            self.publish_configuration();
         }
     }
 
-    /// The proposed configuration is in force.
+    /// Makes the proposed configuration, if any, the active one.
     pub(in super::super) fn activate_configuration(&mut self) {
         if let Some(next) = self.servers.next.take() {
             self.servers.current = next;
-            self.tell_members();
+            self.publish_configuration();
         }
     }
 }

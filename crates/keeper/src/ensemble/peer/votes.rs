@@ -11,74 +11,83 @@ use super::{MAX_WAITING, Peer, PeerRole};
 const MIN_REPLY_INTERVAL_MS: i64 = 100;
 
 impl Peer {
-    /// Begins an election, if all that it would offer is on the disk.
-    pub(super) fn vote(&mut self) {
-        self.common.store();
+    /// Starts an election, provided that the whole log is durable and any observer delay has passed.
+    pub(super) fn start_election(&mut self) {
+        self.common.persist_if_promoted();
         self.oracle_due_ms = if self.common.servers.oracle.is_some() { self.common.now_ms } else { i64::MAX };
+
         let common = &self.common;
         let last = common.history.last_zxid();
-        if common.durable < last || common.now_ms < self.rests_until_ms {
+        if common.durable < last || common.now_ms < self.election_not_before_ms {
             return;
         }
-        if let Some(leader) = self.follows_next.take() {
+
+        if let Some(leader) = self.designated_leader.take() {
             self.election.designate(Vote { leader, zxid: last, epoch: common.epochs.current });
-            return self.begin(leader);
+            return self.lead_or_follow(leader);
         }
-        self.part = PeerRole::Looking;
+
+        self.role = PeerRole::Looking;
         let outcome = self.election.start(last, common.epochs.current, &common.servers, common.now_ms);
-        self.elect(outcome);
+        self.apply_election_outcome(outcome);
     }
 
-    /// A server tells its vote. Who looks for a leader is answered by those who have one, and by those who are in a later round.
-    pub(super) fn notified(&mut self, told: &Notification) {
-        if told.from == self.common.id {
+    /// Handles another server's vote. A sender that is looking gets a reply if this server has a leader, or
+    /// if the sender is not a voter or has missed this server's vote.
+    pub(super) fn on_notification(&mut self, notification: &Notification) {
+        if notification.from == self.common.id {
             return;
         }
-        let voter = self.common.servers.is_voter(told.from);
-        match &self.part {
-            PeerRole::Flushing | PeerRole::Full => {}
+
+        let is_voter = self.common.servers.is_voter(notification.from);
+        match &self.role {
+            PeerRole::Flushing | PeerRole::DiskFull => {}
             PeerRole::Looking => {
-                let config = told.config.as_deref().filter(|_| self.common.settings.reconfig);
-                if let Some(Ok(members)) = config.map(Members::parse)
+                if self.common.settings.reconfig
+                    && let Some(Ok(members)) = notification.config.as_deref().map(Members::parse)
                     && members.version > self.members().version
                     && self.common.adopt_configuration(members)
                 {
-                    self.vote();
+                    self.start_election();
                 }
-                let missed = self.election.was_missed(told, &self.common.servers);
-                if told.state == State::Looking && (!voter || missed) {
-                    self.answer(told);
+
+                let missed = self.election.sender_missed_vote(notification, &self.common.servers);
+                if notification.state == State::Looking && (!is_voter || missed) {
+                    self.reply(notification);
                 }
+
                 let is_reachable = |id| self.reachable.contains(&id);
                 let now_ms = self.common.now_ms;
-                let outcome = self.election.hear(told, &self.common.servers, &is_reachable, now_ms);
-                self.elect(outcome);
+                let outcome =
+                    self.election.on_notification(notification, &self.common.servers, &is_reachable, now_ms);
+                self.apply_election_outcome(outcome);
             }
             PeerRole::Leading(leader)
-                if !leader.is_established() && self.election.loses_to(told, &self.common.servers) =>
+                if !leader.is_established() && self.election.loses_to(notification, &self.common.servers) =>
             {
-                // Who has voted for this server may have changed its mind before it had decided. Waiting for it would take `initLimit`.
+                // This server's supporters may have changed their votes before deciding. Waiting for them
+                // would take `initLimit`.
                 tracing::info!(
-                    server = told.from,
+                    server = notification.from,
                     "stepping down as leader: a better candidate appeared before a quorum formed"
                 );
-                self.election.regret();
-                self.look();
+                self.election.mark_decided_too_early();
+                self.look_for_leader();
             }
             PeerRole::Leading(_) | PeerRole::Learning(_) => {
-                if told.state == State::Looking {
-                    self.answer(told);
+                if notification.state == State::Looking {
+                    self.reply(notification);
                 }
             }
         }
     }
 
-    /// Does what an election has come to.
-    pub(super) fn elect(&mut self, outcome: Outcome) {
-        if outcome.tell_all {
+    pub(super) fn apply_election_outcome(&mut self, outcome: Outcome) {
+        if outcome.broadcast_vote {
             let others = self.common.servers.voters().into_iter().filter(|id| *id != self.common.id);
             others.collect::<Vec<_>>().into_iter().for_each(|id| self.notify(id));
         }
+
         let Some(vote) = outcome.elected else { return };
         tracing::info!(
             leader = vote.leader,
@@ -88,28 +97,29 @@ impl Peer {
             took_ms = self.common.now_ms - self.looking_since_ms,
             "elected a leader"
         );
-        self.begin(vote.leader);
+        self.lead_or_follow(vote.leader);
     }
 
-    /// Answers with this server's vote, unless it has just answered the same words with the same: two servers that each think that the other
-    /// one must hear of them would never stop.
-    fn answer(&mut self, told: &Notification) {
-        let answer = self.notification();
+    /// Replies with this server's vote, unless it just sent the same reply to the same notification.
+    /// Otherwise two servers could reply to each other forever.
+    fn reply(&mut self, notification: &Notification) {
+        let reply = self.notification();
         let now_ms = self.common.now_ms;
-        if let Some((words, with, at_ms)) = self.answered.get(&told.from)
-            && (words, with) == (told, &answer)
+        if let Some((last_received, last_reply, at_ms)) = self.last_replies.get(&notification.from)
+            && (last_received, last_reply) == (notification, &reply)
             && now_ms - at_ms < MIN_REPLY_INTERVAL_MS
         {
             return;
         }
-        if self.answered.len() == MAX_WAITING {
-            self.answered.clear();
+
+        if self.last_replies.len() == MAX_WAITING {
+            self.last_replies.clear();
         }
-        self.answered.insert(told.from, (told.clone(), answer.clone(), now_ms));
-        self.common.effects.push(Effect::Notify(told.from, answer));
+        self.last_replies.insert(notification.from, (notification.clone(), reply.clone(), now_ms));
+        self.common.effects.push(Effect::Notify(notification.from, reply));
     }
 
-    /// Tells a server this one's vote.
+    /// Sends this server's vote to another server.
     pub(super) fn notify(&mut self, to: ServerId) {
         let notification = self.notification();
         self.common.effects.push(Effect::Notify(to, notification));
@@ -117,12 +127,13 @@ impl Peer {
 
     pub(super) fn notification(&self) -> Notification {
         let mut vote = self.election.vote();
-        let epoch = match &self.part {
-            PeerRole::Leading(leader) => leader.epoch().filter(|_| leader.is_established()),
+        let epoch = match &self.role {
+            PeerRole::Leading(leader) if leader.is_established() => leader.epoch(),
             PeerRole::Learning(learner) => learner.epoch(),
             _ => None,
         };
-        // Who comes late must hear the same from all, whether they were there at the election or not.
+        // Report the established epoch, so that a late server gets the same vote from all members, whether or
+        // not they took part in the election.
         vote.epoch = epoch.unwrap_or(vote.epoch);
         Notification {
             from: self.common.id,

@@ -14,21 +14,21 @@ use crate::txn::{LoggedTxn, Txn, TxnHeader};
 
 /// One step of a conversation.
 enum Step {
-    /// The other server says this.
-    Hears(Packet),
-    /// The peer says this next.
-    Says(Packet),
-    /// A snapshot comes, as of this transaction.
+    /// The peer receives this packet from the other server.
+    Receives(Packet),
+    /// Expects this to be the peer's next packet.
+    Sends(Packet),
+    /// The peer receives a snapshot as of this zxid.
     Snapshot(i64),
-    /// Accepted and current epoch are on the disk.
+    /// Expects these accepted and current epochs.
     Epochs(i64, i64),
-    /// All up to this transaction is applied.
+    /// Expects the transactions up to this zxid to be applied.
     Applied(i64),
-    /// The leader's client writes.
+    /// The peer, as the leader, proposes a transaction with this zxid.
     Proposes(i64),
-    /// So many ticks pass, and the other server answers each ping.
+    /// This many ticks pass, while the other server responds to pings.
     Ticks(i64),
-    /// The peer has hung up.
+    /// Expects the peer to have closed the link.
     HungUp,
 }
 
@@ -53,16 +53,20 @@ fn new_leader(epoch: i64) -> Packet {
     Packet::NewLeader { epoch, config: members().to_string() }
 }
 
-/// Leads a conversation with a peer: number 1 follows 2, or leads and is followed by 2; number 4 observes 2.
-fn converse(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
+/// Runs a scripted exchange with server 2. Peer 1 follows or leads it, and peer 4 observes it.
+fn run_exchange(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
     let mut peer = Peer::new(id, members(), Settings::default(), Stored::default());
     let mut now_ms = 1000;
     let mut events = Vec::new();
-    let (mut said, mut applied, mut hung_up, mut role) = (Vec::new(), 0, false, Role::Looking);
+    let mut sent = Vec::new();
+    let mut applied = 0;
+    let mut hung_up = false;
+    let mut role = Role::Looking;
     let mut effects = elect(&mut peer, Vote { leader, zxid: 0, epoch: 0 });
     if leader != id {
         events.push(Event::Dialled(leader, Some(LINK)));
     }
+
     let mut steps = steps.into_iter();
     loop {
         for effect in effects.drain(..) {
@@ -70,7 +74,7 @@ fn converse(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
                 Effect::Send(LINK, Packet::Ping { zxid, .. }) if leader == id => {
                     events.push(Event::Packet(LINK, Packet::Ping { zxid, touched: Some(vec![]) }));
                 }
-                Effect::Send(_, packet) => said.push(packet),
+                Effect::Send(_, packet) => sent.push(packet),
                 Effect::Log(txns) => events.push(Event::Logged(txns.last_zxid())),
                 Effect::Commit(zxid) => applied = zxid,
                 Effect::HangUp(_) => hung_up = true,
@@ -78,14 +82,15 @@ fn converse(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
                 _ => {}
             }
         }
+
         let event = match events.pop() {
             Some(event) => event,
             None => match steps.next() {
                 None => break,
-                Some(Hears(packet)) => Event::Packet(LINK, packet),
-                Some(Says(packet)) => {
-                    assert!(!said.is_empty(), "{name}: silent instead of {packet:?}");
-                    assert_eq!(said.remove(0), packet, "{name}");
+                Some(Receives(packet)) => Event::Packet(LINK, packet),
+                Some(Sends(packet)) => {
+                    assert!(!sent.is_empty(), "{name}: silent instead of {packet:?}");
+                    assert_eq!(sent.remove(0), packet, "{name}");
                     continue;
                 }
                 Some(Snapshot(zxid)) => {
@@ -121,25 +126,25 @@ fn converse(name: &str, id: i64, leader: i64, steps: Vec<Step>) {
         };
         peer.step(event, now_ms, &mut effects);
     }
-    assert!(said.is_empty(), "{name}: also says {said:?}");
+    assert!(sent.is_empty(), "{name}: also says {sent:?}");
 }
 
 #[test]
-fn learners_converse_as_in_apaches_tests() {
+fn learner_exchanges_match_apache_tests() {
     let [begin, first, second, third] = [0, 1, 2, 3].map(|counter| zxid::first_of(1) + counter);
     let greeting =
-        |id, observer| Says(Packet::LearnerInfo { id, observer, accepted_epoch: 0, config_version: 0 });
+        |id, observer| Sends(Packet::LearnerInfo { id, observer, accepted_epoch: 0, config_version: 0 });
     let discovery = |id, observer| {
         vec![
             Epochs(0, 0),
             greeting(id, observer),
-            Hears(Packet::LeaderInfo { epoch: 1 }),
-            Says(Packet::AckEpoch { last_zxid: 0, current_epoch: Some(0) }),
+            Receives(Packet::LeaderInfo { epoch: 1 }),
+            Sends(Packet::AckEpoch { last_zxid: 0, current_epoch: Some(0) }),
             Epochs(1, 0),
         ]
     };
     let with = |id, observer, steps: Vec<Step>| discovery(id, observer).into_iter().chain(steps).collect();
-    converse(
+    run_exchange(
         "testNormalFollowerRun",
         1,
         2,
@@ -147,23 +152,23 @@ fn learners_converse_as_in_apaches_tests() {
             1,
             false,
             vec![
-                Hears(Packet::Snap(first)),
+                Receives(Packet::Snap(first)),
                 Snapshot(first),
-                Hears(new_leader(1)),
-                Says(acks(begin)),
+                Receives(new_leader(1)),
+                Sends(acks(begin)),
                 Epochs(1, 1),
                 Applied(first),
-                Hears(Packet::Proposals(txns(second))),
+                Receives(Packet::Proposals(txns(second))),
                 Applied(first),
-                Hears(Packet::Commits { first: second, last: second }),
-                Hears(Packet::UpToDate),
-                Says(acks(begin)),
-                Says(acks(second)),
+                Receives(Packet::Commits { first: second, last: second }),
+                Receives(Packet::UpToDate),
+                Sends(acks(begin)),
+                Sends(acks(second)),
                 Applied(second),
             ],
         ),
     );
-    converse(
+    run_exchange(
         "testNormalFollowerRunWithDiff",
         1,
         2,
@@ -171,19 +176,19 @@ fn learners_converse_as_in_apaches_tests() {
             1,
             false,
             vec![
-                Hears(Packet::Diff(first)),
-                Hears(Packet::Proposals(txns(second))),
-                Hears(Packet::Commits { first: second, last: second }),
-                Hears(new_leader(1)),
-                Hears(Packet::UpToDate),
-                Says(acks(begin)),
+                Receives(Packet::Diff(first)),
+                Receives(Packet::Proposals(txns(second))),
+                Receives(Packet::Commits { first: second, last: second }),
+                Receives(new_leader(1)),
+                Receives(Packet::UpToDate),
+                Sends(acks(begin)),
                 Epochs(1, 1),
                 Applied(second),
-                Says(acks(begin)),
+                Sends(acks(begin)),
             ],
         ),
     );
-    converse(
+    run_exchange(
         "testNormalFollowerRun_ProcessCommitInSyncAfterAckNewLeader",
         1,
         2,
@@ -191,22 +196,22 @@ fn learners_converse_as_in_apaches_tests() {
             1,
             false,
             vec![
-                Hears(Packet::Snap(first)),
+                Receives(Packet::Snap(first)),
                 Snapshot(first),
-                Hears(Packet::Proposals(txns(second))),
-                Hears(new_leader(1)),
-                Says(acks(begin)),
+                Receives(Packet::Proposals(txns(second))),
+                Receives(new_leader(1)),
+                Sends(acks(begin)),
                 Epochs(1, 1),
                 Applied(first),
-                Hears(Packet::Commits { first: second, last: second }),
-                Hears(Packet::UpToDate),
-                Says(acks(begin)),
-                Says(acks(second)),
+                Receives(Packet::Commits { first: second, last: second }),
+                Receives(Packet::UpToDate),
+                Sends(acks(begin)),
+                Sends(acks(second)),
                 Applied(second),
             ],
         ),
     );
-    converse(
+    run_exchange(
         "testNormalObserverRun",
         4,
         2,
@@ -214,17 +219,17 @@ fn learners_converse_as_in_apaches_tests() {
             4,
             true,
             vec![
-                Hears(Packet::Snap(first)),
+                Receives(Packet::Snap(first)),
                 Snapshot(first),
-                Hears(new_leader(1)),
-                Says(acks(begin)),
+                Receives(new_leader(1)),
+                Sends(acks(begin)),
                 Epochs(1, 1),
-                // As a leader before 3.5 would.
-                Hears(Packet::Proposals(txns(second))),
-                Hears(Packet::Commits { first: second, last: second }),
-                Hears(Packet::Informs(txns(third))),
-                Hears(Packet::UpToDate),
-                Says(acks(begin)),
+                // Leaders before 3.5 send observers PROPOSAL and COMMIT here.
+                Receives(Packet::Proposals(txns(second))),
+                Receives(Packet::Commits { first: second, last: second }),
+                Receives(Packet::Informs(txns(third))),
+                Receives(Packet::UpToDate),
+                Sends(acks(begin)),
                 Applied(third),
             ],
         ),
@@ -232,84 +237,88 @@ fn learners_converse_as_in_apaches_tests() {
 }
 
 #[test]
-fn leaders_converse_as_in_apaches_tests() {
+fn leader_exchanges_match_apache_tests() {
     let greeting = |accepted_epoch| {
-        Hears(Packet::LearnerInfo { id: 2, observer: false, accepted_epoch, config_version: 0 })
+        Receives(Packet::LearnerInfo { id: 2, observer: false, accepted_epoch, config_version: 0 })
     };
-    let promise = |current_epoch| Hears(Packet::AckEpoch { last_zxid: 0, current_epoch });
+    let promise = |current_epoch| Receives(Packet::AckEpoch { last_zxid: 0, current_epoch });
     let run = |accepted: i64| {
         let epoch = accepted + 1;
         vec![
             Epochs(0, 0),
             greeting(accepted),
-            Says(Packet::LeaderInfo { epoch }),
+            Sends(Packet::LeaderInfo { epoch }),
             Epochs(epoch, 0),
             promise(Some(0)),
-            Says(Packet::Diff(0)),
-            Says(new_leader(epoch)),
+            Sends(Packet::Diff(0)),
+            Sends(new_leader(epoch)),
             Epochs(epoch, epoch),
-            Hears(acks(zxid::first_of(epoch))),
-            Says(Packet::UpToDate),
+            Receives(acks(zxid::first_of(epoch))),
+            Sends(Packet::UpToDate),
         ]
     };
-    converse("testNormalRun", 1, 1, run(0));
-    converse("testLeaderBehind", 1, 1, run(20));
+    run_exchange("testNormalRun", 1, 1, run(0));
+    run_exchange("testLeaderBehind", 1, 1, run(20));
+
     let first = zxid::first_of(1) + 1;
-    let silent = [Proposes(first), Says(Packet::Proposals(txns(first))), Ticks(12), HungUp];
-    converse("testTxnTimeout", 1, 1, run(0).into_iter().chain(silent).collect());
-    converse(
+    let silent = [Proposes(first), Sends(Packet::Proposals(txns(first))), Ticks(12), HungUp];
+    run_exchange("testTxnTimeout", 1, 1, run(0).into_iter().chain(silent).collect());
+    run_exchange(
         "testAbandonBeforeACKEpoch",
         1,
         1,
-        vec![greeting(0), Says(Packet::LeaderInfo { epoch: 1 }), Ticks(12), HungUp, Epochs(1, 0)],
+        vec![greeting(0), Sends(Packet::LeaderInfo { epoch: 1 }), Ticks(12), HungUp, Epochs(1, 0)],
     );
-    // Not in Apache's tests: who has promised the epoch to another cannot do so again.
-    converse(
+
+    // Not in Apache's tests: a learner that accepted the epoch from another leader does not count again.
+    run_exchange(
         "a promise counts once",
         1,
         1,
-        vec![greeting(0), Says(Packet::LeaderInfo { epoch: 1 }), promise(None), HungUp, Epochs(1, 0)],
+        vec![greeting(0), Sends(Packet::LeaderInfo { epoch: 1 }), promise(None), HungUp, Epochs(1, 0)],
     );
-    // One write before a `sync` and one behind it, which a quorum has at the same time.
+
+    // The writes before and after a `sync` reach a quorum at the same time.
     let sync =
         ForwardedRequest { session_id: 5, cxid: 1, op: op::SYNC, request: Box::default(), ids: Vec::new() };
-    let commit = |zxid| Says(Packet::Commits { first: zxid, last: zxid });
+    let commit = |zxid| Sends(Packet::Commits { first: zxid, last: zxid });
     let in_order = [
         Proposes(first),
-        Says(Packet::Proposals(txns(first))),
-        Hears(Packet::Request(sync)),
+        Sends(Packet::Proposals(txns(first))),
+        Receives(Packet::Request(sync)),
         Proposes(first + 1),
-        Says(Packet::Proposals(txns(first + 1))),
-        Hears(Packet::Acks { first, last: first + 1 }),
+        Sends(Packet::Proposals(txns(first + 1))),
+        Receives(Packet::Acks { first, last: first + 1 }),
         commit(first),
-        Says(Packet::Sync),
+        Sends(Packet::Sync),
         commit(first + 1),
     ];
-    converse("a sync among commits", 1, 1, run(0).into_iter().chain(in_order).collect());
-    // Who has more than its leader is not made to forget it.
-    converse(
+    run_exchange("a sync among commits", 1, 1, run(0).into_iter().chain(in_order).collect());
+
+    // The leader steps down instead of truncating a follower with a newer history.
+    run_exchange(
         "a follower with a newer history",
         1,
         1,
         vec![
             greeting(0),
-            Says(Packet::LeaderInfo { epoch: 1 }),
-            Hears(Packet::AckEpoch { last_zxid: 5, current_epoch: Some(0) }),
+            Sends(Packet::LeaderInfo { epoch: 1 }),
+            Receives(Packet::AckEpoch { last_zxid: 5, current_epoch: Some(0) }),
             HungUp,
             Epochs(1, 0),
         ],
     );
 }
 
-/// A leader that never came to lead may have given more than was ever committed.
+/// A snapshot from a leader that was never established can contain uncommitted transactions.
 #[test]
-fn who_cannot_go_back_behind_its_snapshot_gets_another_one() {
-    let [has, common] = [zxid::first_of(1) + 5, zxid::first_of(1) + 3];
-    let stored = Stored { epochs: Epochs { accepted: 1, current: 1 }, since: has, ranges: vec![] };
+fn learner_requests_new_snapshot_if_it_cannot_truncate_its_own() {
+    let [snapshot_zxid, common] = [zxid::first_of(1) + 5, zxid::first_of(1) + 3];
+    let stored = Stored { epochs: Epochs { accepted: 1, current: 1 }, since: snapshot_zxid, ranges: vec![] };
     let mut peer = Peer::new(1, members(), Settings::default(), stored);
     elect(&mut peer, Vote { leader: 2, zxid: i64::MAX, epoch: 1 });
     let mut effects = Vec::new();
-    let mut hear = |event| {
+    let mut step = |event| {
         peer.step(event, 1000, &mut effects);
         std::mem::take(&mut effects)
     };
@@ -318,22 +327,24 @@ fn who_cannot_go_back_behind_its_snapshot_gets_another_one() {
         Some(Effect::Send(_, Packet::AckEpoch { last_zxid, current_epoch })) => (*last_zxid, *current_epoch),
         other => panic!("{other:?}"),
     };
-    assert!(greets(hear(Event::Dialled(2, Some(1))), 1));
-    assert_eq!(promises(&hear(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))), (has, Some(1)));
-    let effects = hear(Event::Packet(1, Packet::Trunc(common)));
+
+    assert!(greets(step(Event::Dialled(2, Some(1))), 1));
+    assert_eq!(promises(&step(Event::Packet(1, Packet::LeaderInfo { epoch: 2 }))), (snapshot_zxid, Some(1)));
+    let effects = step(Event::Packet(1, Packet::Trunc(common)));
     assert!(matches!(effects[..], [Effect::HangUp(1), Effect::Dial(2)]), "{effects:?}");
-    assert!(greets(hear(Event::Dialled(2, Some(2))), 2));
-    // No leader can have this in its log: it gives a snapshot.
-    assert_eq!(promises(&hear(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))), (zxid::first_of(3), None));
-    hear(Event::Packet(2, Packet::Snap(common)));
+
+    assert!(greets(step(Event::Dialled(2, Some(2))), 2));
+    // No leader has this zxid in its log, so it forces a snapshot.
+    assert_eq!(promises(&step(Event::Packet(2, Packet::LeaderInfo { epoch: 2 }))), (zxid::first_of(3), None));
+    step(Event::Packet(2, Packet::Snap(common)));
     let mut tree = Tree::new(false);
     tree.set_last_zxid(common);
-    let effects = hear(Event::Snapshot(2, Box::new(Snapshot { tree, sessions: BTreeMap::new() })));
+    let effects = step(Event::Snapshot(2, Box::new(Snapshot { tree, sessions: BTreeMap::new() })));
     assert!(matches!(effects[..], [Effect::Install(_)]), "{effects:?}");
 }
 
 #[test]
-fn new_members_must_agree_before_they_are_members() {
+fn reconfig_needs_a_quorum_of_the_new_members() {
     let settings = Settings { reconfig: true, ..Settings::default() };
     let mut peer = Peer::new(1, members(), settings, Stored::default());
     elect(&mut peer, Vote { leader: 1, zxid: 0, epoch: 0 });
@@ -346,7 +357,8 @@ fn new_members_must_agree_before_they_are_members() {
     let txn = Txn::Reconfig { path: "/zookeeper/config".into(), data, version: -1 };
     let mut bytes = Vec::new();
     LoggedTxn { header, txn, digest: None }.write(&mut bytes);
-    let comes = |link, id| {
+
+    let join_events = |link, id| {
         [
             Packet::LearnerInfo { id, observer: false, accepted_epoch: 0, config_version: 0 },
             Packet::AckEpoch { last_zxid: 0, current_epoch: Some(0) },
@@ -356,14 +368,18 @@ fn new_members_must_agree_before_they_are_members() {
     };
     let mut commits = |events: Vec<Event>| {
         let mut effects = Vec::new();
-        events.into_iter().for_each(|event| peer.step(event, 1000, &mut effects));
+        for event in events {
+            peer.step(event, 1000, &mut effects);
+        }
         effects.iter().any(|effect| matches!(effect, Effect::Commit(zxid) if *zxid == begin + 1))
     };
-    commits(comes(1, 2).into());
+
+    commits(join_events(1, 2).into());
     let txns = batch([(&(begin + 1), &bytes)].into_iter()).unwrap();
-    // Two of three have it, but only one of the two that are to remain.
-    let of_old = vec![Event::Proposed(txns), Event::Logged(begin + 1), Event::Packet(1, acks(begin + 1))];
-    assert!(!commits(of_old));
-    commits(comes(2, 3).into());
+    // Two of the three old voters have acknowledged, but only one of the two new ones.
+    let old_quorum_acks =
+        vec![Event::Proposed(txns), Event::Logged(begin + 1), Event::Packet(1, acks(begin + 1))];
+    assert!(!commits(old_quorum_acks));
+    commits(join_events(2, 3).into());
     assert!(commits(vec![Event::Packet(2, acks(begin + 1))]));
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::{Effect, Epochs, Event, LinkId, Packet, Peer, Role, Settings, State, Stored, Vote, zxid};
 use super::{
-    RECORDINGS, RecordedPacket, batch, configurations, elect, notification, packet, packet_of_quorum, read,
-    single, text, transactions,
+    RECORDINGS, RecordedPacket, batch, configurations, elect, notification, packet, quorum_packet, read,
+    text, transactions, wire_packets,
 };
 
 /// The known differences between a peer and a recorded leader: the recording, the connection, how each starts
@@ -33,13 +33,13 @@ const CUT: &str =
 struct Leader<'a> {
     peer: Peer,
     txns: &'a BTreeMap<i64, Vec<u8>>,
-    said: BTreeMap<LinkId, Vec<String>>,
+    sent: BTreeMap<LinkId, Vec<String>>,
     leads: bool,
     proposed: i64,
 }
 
 impl Leader<'_> {
-    fn hears(&mut self, event: Event) {
+    fn deliver(&mut self, event: Event) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let mut effects = Vec::new();
@@ -47,12 +47,12 @@ impl Leader<'_> {
             for effect in effects {
                 match effect {
                     Effect::Send(_, Packet::Ping { .. }) => {}
-                    Effect::Send(link, packet) => self.says(link, &packet),
+                    Effect::Send(link, packet) => self.record_sent(link, &packet),
                     Effect::SendLogged(link, after, up_to) => {
                         let txns = batch(self.txns.range(after + 1..=up_to)).unwrap();
-                        self.says(link, &Packet::Committed(txns));
+                        self.record_sent(link, &Packet::Committed(txns));
                     }
-                    Effect::SendSnapshot(link) => self.says(link, &Packet::Snap(0)),
+                    Effect::SendSnapshot(link) => self.record_sent(link, &Packet::Snap(0)),
                     Effect::Log(txns) => events.push(Event::Logged(txns.last_zxid())),
                     Effect::Role(role) => self.leads = matches!(role, Role::Leading { .. }),
                     _ => {}
@@ -61,37 +61,39 @@ impl Leader<'_> {
         }
     }
 
-    fn says(&mut self, link: LinkId, packet: &Packet) {
-        self.said.entry(link).or_default().extend(single(packet));
+    fn record_sent(&mut self, link: LinkId, packet: &Packet) {
+        self.sent.entry(link).or_default().extend(wire_packets(packet));
     }
 }
 
-/// What a peer says over each connection where this server has led an epoch.
-fn in_place_of(
+/// Replays one epoch with a peer as its leader. Returns the packets that the peer sent on each connection.
+fn replay_as(
     leader: i64,
     epoch: i64,
     lines: &[&RecordedPacket],
     before: &[RecordedPacket],
     all: &[RecordedPacket],
 ) -> BTreeMap<LinkId, Vec<String>> {
-    // What it had is what it has voted for.
-    let mut votes = before.iter().filter_map(notification).filter(|told| told.state == State::Looking);
-    let own = votes.rfind(|told| told.vote.leader == leader);
-    let mut own = own.map_or(Vote { leader, zxid: 0, epoch: 0 }, |told| told.vote);
+    // Infer the leader's history from the last vote for it.
+    let mut votes = before.iter().filter_map(notification).filter(|message| message.state == State::Looking);
+    let own = votes.rfind(|message| message.vote.leader == leader);
+    let mut own = own.map_or(Vote { leader, zxid: 0, epoch: 0 }, |message| message.vote);
     if own.epoch + 1 < epoch {
-        // It was named without an election: it had what all others had.
+        // The leader was designated without an election, so it had the same history as its learners.
         for line in lines {
             if let Some(Packet::AckEpoch { last_zxid, current_epoch: Some(epoch) }) = packet(line) {
                 own = Vote { leader, zxid: last_zxid, epoch };
             }
         }
     }
+
     let configurations = configurations(all);
     let versions = lines.iter().filter_map(|line| match packet(line) {
         Some(Packet::LearnerInfo { config_version, .. }) => Some(config_version),
         _ => None,
     });
     let members = configurations[&versions.min().unwrap()].clone();
+
     let txns = transactions(all);
     let mut stored =
         Stored { epochs: Epochs { accepted: epoch - 1, current: own.epoch }, ..Stored::default() };
@@ -104,45 +106,48 @@ fn in_place_of(
     if stored.ranges.is_empty() {
         stored.since = own.zxid;
     }
+
     let settings =
         Settings { reconfig: configurations.keys().any(|version| *version != 0), ..Settings::default() };
     let mut peer = Peer::new(leader, members, settings, stored);
     elect(&mut peer, own);
     assert_eq!(peer.state(), State::Leading);
-    let mut leader_of =
-        Leader { peer, txns: &txns, said: BTreeMap::new(), leads: false, proposed: zxid::first_of(epoch) };
+
+    let mut replay =
+        Leader { peer, txns: &txns, sent: BTreeMap::new(), leads: false, proposed: zxid::first_of(epoch) };
     for line in lines {
         match (line.from == leader, line.kind.as_str(), packet(line)) {
-            (false, "CLOSE", _) => leader_of.hears(Event::Closed(line.connection)),
-            (false, _, Some(packet)) => leader_of.hears(Event::Packet(line.connection, packet)),
+            (false, "CLOSE", _) => replay.deliver(Event::Closed(line.connection)),
+            (false, _, Some(packet)) => replay.deliver(Event::Packet(line.connection, packet)),
             (true, _, Some(Packet::Proposals(new) | Packet::Informs(new))) => {
                 let last = new.last_zxid();
-                if leader_of.leads && last > leader_of.proposed {
-                    leader_of.proposed = last;
-                    leader_of.hears(Event::Proposed(new));
+                if replay.leads && last > replay.proposed {
+                    replay.proposed = last;
+                    replay.deliver(Event::Proposed(new));
                 }
             }
             _ => {}
         }
     }
-    leader_of.said
+    replay.sent
 }
 
-/// What is said up to NEWLEADER; then proposals, and all else: which of these come first is a matter of moments.
-fn parts(said: &[String]) -> [Vec<&str>; 3] {
-    let new_leader = said.iter().position(|packet| packet.starts_with("10 ")).map_or(said.len(), |at| at + 1);
+/// Splits packets into those up to NEWLEADER, later proposals, and the rest. The interleaving of the last two
+/// depends on timing.
+fn parts(sent: &[String]) -> [Vec<&str>; 3] {
+    let new_leader = sent.iter().position(|packet| packet.starts_with("10 ")).map_or(sent.len(), |at| at + 1);
     let is_proposal = |packet: &&str| packet.starts_with("2 ") || packet.starts_with("8 ");
-    let rest = || said[new_leader..].iter().map(String::as_str);
+    let rest = || sent[new_leader..].iter().map(String::as_str);
     [
-        said[..new_leader].iter().map(String::as_str).collect(),
+        sent[..new_leader].iter().map(String::as_str).collect(),
         rest().filter(is_proposal).collect(),
         rest().filter(|packet| !is_proposal(packet)).collect(),
     ]
 }
 
-/// With what a leader begins to synchronize a learner.
-fn begins(said: &[String]) -> String {
-    let fields: Vec<&str> = said[1].split(' ').collect();
+/// The DIFF, TRUNC or SNAP packet that starts a learner's synchronization.
+fn sync_mode(sent: &[String]) -> String {
+    let fields: Vec<&str> = sent[1].split(' ').collect();
     let kind = match fields[0] {
         "13" => "DIFF",
         "14" => "TRUNC",
@@ -153,54 +158,58 @@ fn begins(said: &[String]) -> String {
 }
 
 #[test]
-fn a_leader_says_what_apaches_said() {
-    let mut found = Vec::new();
+fn leader_sends_the_packets_recorded_from_apache() {
+    let mut mismatches = Vec::new();
     let mut compared = 0;
     for name in RECORDINGS {
         let all = read(name);
         let mut epochs = BTreeSet::new();
         for line in &all {
-            if let Some(Packet::LeaderInfo { epoch }) = packet_of_quorum(line) {
+            if let Some(Packet::LeaderInfo { epoch }) = quorum_packet(line) {
                 epochs.insert((line.from, epoch));
             }
         }
+
         for (leader, epoch) in epochs {
             let opens = |line: &&RecordedPacket| {
                 line.from == leader
-                    && matches!(packet_of_quorum(line), Some(Packet::LeaderInfo { epoch: of }) if of == epoch)
+                    && matches!(quorum_packet(line), Some(Packet::LeaderInfo { epoch: of }) if of == epoch)
             };
             let links: BTreeSet<u64> = all.iter().filter(opens).map(|line| line.connection).collect();
             let is_of_epoch =
                 |line: &&RecordedPacket| line.to_quorum_port && links.contains(&line.connection);
             let first = all.iter().position(|line| is_of_epoch(&line)).unwrap();
             let lines: Vec<&RecordedPacket> = all.iter().filter(is_of_epoch).collect();
-            let said = in_place_of(leader, epoch, &lines, &all[..first], &all);
+            let sent = replay_as(leader, epoch, &lines, &all[..first], &all);
+
             for link in links {
-                let theirs = lines.iter().filter(|line| {
+                let recorded = lines.iter().filter(|line| {
                     let on_request =
                         ["CLOSE", "PING", "SNAPSHOT", "REVALIDATE"].contains(&line.kind.as_str());
                     line.connection == link && line.from == leader && !on_request
                 });
-                let theirs: Vec<String> = theirs
+                let recorded: Vec<String> = recorded
                     .map(|line| match line.kind.as_str() {
-                        "SNAP" => single(&Packet::Snap(0)).remove(0),
+                        "SNAP" => wire_packets(&Packet::Snap(0)).remove(0),
                         _ => text(&line.bytes),
                     })
                     .collect();
-                let own = said.get(&link).cloned().unwrap_or_default();
+                let own = sent.get(&link).cloned().unwrap_or_default();
+
                 compared += 1;
                 let is_same =
-                    parts(&theirs).iter().zip(parts(&own)).all(|(theirs, own)| own.starts_with(theirs));
+                    parts(&recorded).iter().zip(parts(&own)).all(|(recorded, own)| own.starts_with(recorded));
                 let differs = DIFFERENCES.iter().find(|of| (of.0, of.1) == (name, link));
                 if let Some((_, _, begin, why)) = differs {
                     assert!(!is_same, "{name} {link} does not differ any more: {why}");
-                    assert_eq!([begins(&theirs), begins(&own)], *begin, "{name} {link}: {why}");
+                    assert_eq!([sync_mode(&recorded), sync_mode(&own)], *begin, "{name} {link}: {why}");
                 } else if !is_same {
-                    found.push(format!("{name} {link}: {leader} said\n{theirs:#?}\nand a peer\n{own:#?}"));
+                    mismatches
+                        .push(format!("{name} {link}: {leader} said\n{recorded:#?}\nand a peer\n{own:#?}"));
                 }
             }
         }
     }
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     assert!(compared >= 40, "{compared}");
 }

@@ -1,28 +1,25 @@
 //! Replays the recordings with a peer in the role of each learner.
 
 use super::super::{Effect, Epochs, Event, Packet, Peer, Settings, Stored, Vote, zxid};
-use super::{RECORDINGS, RecordedPacket, configurations, elect, packet, read, single, text};
+use super::{RECORDINGS, RecordedPacket, configurations, elect, packet, read, text, wire_packets};
 use crate::storage::snapshot_reader::read_stream;
 
 /// The packet types that a learner sends on its own initiative, and not on behalf of its clients.
-const ITS_OWN: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEPOCH", "ACK"];
+const PROTOCOL_PACKET_TYPES: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEPOCH", "ACK"];
 
 /// The known differences between a peer and a recorded learner, by recording and connection, and why they are
 /// acceptable.
 const DIFFERENCES: [(&str, u64, &str); 2] = [("busy_3.8", 13, ACKS_MORE), ("diff_3.8", 13, ACKS_MORE)];
 const ACKS_MORE: &str = "3.8.0 also acknowledges transactions that came with their commits. The leader does not wait for that; 3.9.5 does not.";
 
-/// What a peer says to whom this learner has followed.
-fn in_place_of(
-    learner: i64,
-    conversation: &[&RecordedPacket],
-    all: &[RecordedPacket],
-) -> Option<Vec<String>> {
-    let said = |kind: &str| conversation.iter().find(|line| line.kind == kind).and_then(|line| packet(line));
+/// Replays one connection with a peer as its learner. Returns the packets that the peer sent.
+fn replay_as(learner: i64, conversation: &[&RecordedPacket], all: &[RecordedPacket]) -> Option<Vec<String>> {
+    let sent = |kind: &str| conversation.iter().find(|line| line.kind == kind).and_then(|line| packet(line));
     let Some(Packet::LearnerInfo { accepted_epoch, config_version, .. }) = packet(conversation[0]) else {
         panic!("{:?}", conversation[0]);
     };
-    let Some(Packet::AckEpoch { last_zxid, current_epoch }) = said("ACKEPOCH") else { return None };
+    let Some(Packet::AckEpoch { last_zxid, current_epoch }) = sent("ACKEPOCH") else { return None };
+
     let leader = conversation[0].to;
     let configurations = configurations(all);
     let reconfig = configurations.keys().any(|version| *version != 0);
@@ -41,33 +38,34 @@ fn in_place_of(
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Dial(to) if *to == leader)));
 
     let mut own = Vec::new();
-    let mut hears = |event: Event| {
+    let mut deliver = |event: Event| {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let mut effects = Vec::new();
             peer.step(event, 1000, &mut effects);
             for effect in effects {
                 match effect {
-                    Effect::Send(_, packet) => own.extend(single(&packet)),
+                    Effect::Send(_, packet) => own.extend(wire_packets(&packet)),
                     Effect::Log(txns) => events.push(Event::Logged(txns.last_zxid())),
                     _ => {}
                 }
             }
         }
     };
-    hears(Event::Dialled(leader, Some(1)));
+
+    deliver(Event::Dialled(leader, Some(1)));
     let mut snapshot = 0;
     for line in conversation.iter().filter(|line| line.from == leader) {
         match (line.kind.as_str(), packet(line)) {
             ("CLOSE", _) => {}
             ("SNAPSHOT", _) => {
-                hears(Event::Snapshot(1, Box::new(read_stream(&line.bytes[..], snapshot, false).unwrap())));
+                deliver(Event::Snapshot(1, Box::new(read_stream(&line.bytes[..], snapshot, false).unwrap())));
             }
             (_, Some(packet)) => {
                 if let Packet::Snap(zxid) = packet {
                     snapshot = zxid;
                 }
-                hears(Event::Packet(1, packet));
+                deliver(Event::Packet(1, packet));
             }
             (_, None) => panic!("{line:?}"),
         }
@@ -76,8 +74,8 @@ fn in_place_of(
 }
 
 #[test]
-fn a_learner_says_what_apaches_said() {
-    let mut found = Vec::new();
+fn learner_sends_the_packets_recorded_from_apache() {
+    let mut mismatches = Vec::new();
     let mut compared = 0;
     for name in RECORDINGS {
         let all = read(name);
@@ -89,24 +87,26 @@ fn a_learner_says_what_apaches_said() {
             let conversation: Vec<&RecordedPacket> =
                 all.iter().filter(|line| line.to_quorum_port && line.connection == connection).collect();
             let learner = conversation[0].from;
-            let Some(own) = in_place_of(learner, &conversation, &all) else { continue };
-            let theirs = conversation
+            let Some(own) = replay_as(learner, &conversation, &all) else { continue };
+            let recorded = conversation
                 .iter()
-                .filter(|line| line.from == learner && ITS_OWN.contains(&line.kind.as_str()));
-            let theirs: Vec<String> = theirs.map(|line| text(&line.bytes)).collect();
+                .filter(|line| line.from == learner && PROTOCOL_PACKET_TYPES.contains(&line.kind.as_str()));
+            let recorded: Vec<String> = recorded.map(|line| text(&line.bytes)).collect();
             compared += 1;
-            // The recorded one may have been killed before it could answer.
-            if own.starts_with(&theirs) {
+            // The recorded learner may have been killed before it could respond.
+            if own.starts_with(&recorded) {
                 continue;
             }
             let Some((.., why)) = DIFFERENCES.iter().find(|of| (of.0, of.1) == (name, connection)) else {
-                found.push(format!("{name} {connection}: {learner} said\n{theirs:#?}\nand a peer\n{own:#?}"));
+                mismatches.push(format!(
+                    "{name} {connection}: {learner} said\n{recorded:#?}\nand a peer\n{own:#?}"
+                ));
                 continue;
             };
-            // All that it says was said.
-            assert!(own.iter().all(|packet| theirs.contains(packet)), "{name} {connection}: {why}");
+            // The peer's packets must be a subset of the recorded ones.
+            assert!(own.iter().all(|packet| recorded.contains(packet)), "{name} {connection}: {why}");
         }
     }
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     assert!(compared >= 40, "{compared}");
 }

@@ -71,7 +71,7 @@ fn read(name: &str) -> Vec<RecordedPacket> {
         .collect()
 }
 
-/// What a line between a leader and a learner says; `None` for a snapshot and an end.
+/// Decodes a recorded quorum packet. Returns `None` for a snapshot or the end of a connection.
 fn packet(line: &RecordedPacket) -> Option<Packet> {
     let mut decoder = Decoder::default();
     decoder.feed(&line.bytes);
@@ -82,17 +82,17 @@ fn notification(line: &RecordedPacket) -> Option<Notification> {
     (line.kind == "NOTIFICATION").then(|| Notification::read(line.from, &line.bytes[4..]).unwrap())
 }
 
-/// All configurations that were told, by version.
+/// All configurations in a recording, by version.
 fn configurations(lines: &[RecordedPacket]) -> BTreeMap<i64, Members> {
-    let told = lines.iter().filter_map(|line| match packet_of_quorum(line) {
+    let texts = lines.iter().filter_map(|line| match quorum_packet(line) {
         Some(Packet::NewLeader { config, .. }) => Some(config),
-        _ => notification(line).and_then(|told| told.config),
+        _ => notification(line).and_then(|message| message.config),
     });
-    let members = told.map(|text| Members::parse(&text).unwrap());
+    let members = texts.map(|text| Members::parse(&text).unwrap());
     members.map(|members| (members.version, members)).collect()
 }
 
-fn packet_of_quorum(line: &RecordedPacket) -> Option<Packet> {
+fn quorum_packet(line: &RecordedPacket) -> Option<Packet> {
     if line.to_quorum_port { packet(line) } else { None }
 }
 
@@ -100,7 +100,7 @@ fn packet_of_quorum(line: &RecordedPacket) -> Option<Packet> {
 fn transactions(lines: &[RecordedPacket]) -> BTreeMap<i64, Vec<u8>> {
     let mut all = BTreeMap::new();
     for line in lines {
-        if let Some(Packet::Proposals(txns) | Packet::Informs(txns)) = packet_of_quorum(line) {
+        if let Some(Packet::Proposals(txns) | Packet::Informs(txns)) = quorum_packet(line) {
             all.extend(txns.iter().map(|(zxid, txn)| (zxid, txn.to_vec())));
         }
     }
@@ -113,14 +113,14 @@ fn batch<'a>(txns: impl Iterator<Item = (&'a i64, &'a Vec<u8>)>) -> Option<Txns>
     Txns::new(batch)
 }
 
-/// Packets one by one, each as its type, zxid and all bytes: a run is what it is on the wire.
-fn single(packet: &Packet) -> Vec<String> {
+/// Expands a run into its wire packets, each formatted as type, zxid and hex bytes.
+fn wire_packets(packet: &Packet) -> Vec<String> {
     let mut bytes = Vec::new();
     packet.write(&mut bytes);
     let mut found = Vec::new();
     while !bytes.is_empty() {
         let length = i32::from_be_bytes(bytes[12..16].try_into().unwrap()).max(0) as usize;
-        // Only requests have identities, and they come alone.
+        // Only requests carry identities, and they are never part of a run.
         let end = if bytes[..4] == [0, 0, 0, 1] { bytes.len() } else { 20 + length };
         found.push(text(&bytes[..end]));
         bytes.drain(..end);
@@ -135,14 +135,14 @@ fn text(bytes: &[u8]) -> String {
     format!("{kind} {zxid:x} {data}")
 }
 
-/// Lets a peer elect a leader: all others vote for it.
+/// Makes a peer elect a leader, by sending it `vote` from all other voters.
 fn elect(peer: &mut Peer, vote: Vote) -> Vec<Effect> {
     let mut effects = Vec::new();
     peer.step(Event::Start, 0, &mut effects);
     let others: Vec<ServerId> = peer.members().voters().filter(|id| *id != peer.id()).collect();
     for from in others {
-        let told = Notification { from, state: State::Looking, vote, round: 1, config: None };
-        peer.step(Event::Notification(told), 0, &mut effects);
+        let message = Notification { from, state: State::Looking, vote, round: 1, config: None };
+        peer.step(Event::Notification(message), 0, &mut effects);
     }
     if peer.state() == State::Looking {
         peer.step(Event::Tick, 1000, &mut effects);
@@ -151,26 +151,26 @@ fn elect(peer: &mut Peer, vote: Vote) -> Vec<Effect> {
 }
 
 #[test]
-fn all_that_was_said_is_understood_and_written_the_same() {
+fn recorded_packets_round_trip_byte_for_byte() {
     for name in RECORDINGS {
         for line in read(name) {
-            let mut again = Vec::new();
+            let mut reencoded = Vec::new();
             match line.kind.as_str() {
                 "CLOSE" => continue,
                 "GREETING" => {
                     let (greeting, length) = Greeting::read(&line.bytes).unwrap().unwrap();
                     assert_eq!((greeting.id, length), (line.from, line.bytes.len()));
-                    greeting.write(false, &mut again);
+                    greeting.write(false, &mut reencoded);
                 }
-                "NOTIFICATION" => notification(&line).unwrap().write(&mut again),
+                "NOTIFICATION" => notification(&line).unwrap().write(&mut reencoded),
                 "SNAPSHOT" => {
                     let snapshot = crate::storage::snapshot_reader::read_stream(&line.bytes[..], 1, false);
                     assert!(snapshot.unwrap().tree.get("/zookeeper").is_some());
                     continue;
                 }
-                _ => packet(&line).unwrap().write(&mut again),
+                _ => packet(&line).unwrap().write(&mut reencoded),
             }
-            assert_eq!(again, line.bytes, "{name}: {line:?}");
+            assert_eq!(reencoded, line.bytes, "{name}: {line:?}");
         }
     }
 }

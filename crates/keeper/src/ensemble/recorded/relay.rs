@@ -13,9 +13,10 @@ const OBSERVER: LinkId = 8;
 struct Follower(Peer);
 
 impl Follower {
-    /// What it says and does to others.
-    fn hears(&mut self, event: Event) -> Vec<Effect> {
-        let (mut events, mut told) = (vec![event], Vec::new());
+    /// Delivers an event, and returns the effects that concern observers.
+    fn deliver(&mut self, event: Event) -> Vec<Effect> {
+        let mut events = vec![event];
+        let mut outputs = Vec::new();
         while let Some(event) = events.pop() {
             let mut effects = Vec::new();
             self.0.step(event, 1000, &mut effects);
@@ -24,20 +25,20 @@ impl Follower {
                     Effect::Log(txns) => events.push(Event::Logged(txns.last_zxid())),
                     Effect::Send(LEADER, _) => {}
                     Effect::Send(..) | Effect::SendLogged(..) | Effect::HangUp(_) | Effect::Request(..) => {
-                        told.push(effect);
+                        outputs.push(effect);
                     }
                     _ => {}
                 }
             }
         }
-        told
+        outputs
     }
 
-    /// An observer, or somebody else, comes to the port for observers.
-    fn greeted(&mut self, link: LinkId, observer: bool) -> Vec<Effect> {
-        assert!(self.hears(Event::ForRelay(link)).is_empty());
+    /// Connects a learner to the observer port.
+    fn connect_learner(&mut self, link: LinkId, observer: bool) -> Vec<Effect> {
+        assert!(self.deliver(Event::ForRelay(link)).is_empty());
         let greeting = Packet::LearnerInfo { id: 4, observer, accepted_epoch: 1, config_version: 0 };
-        self.hears(Event::Packet(link, greeting))
+        self.deliver(Event::Packet(link, greeting))
     }
 }
 
@@ -55,8 +56,8 @@ fn observers_learn_from_a_follower() {
     let mut follower = Follower(peer);
     let txns = |zxid| batch([(&zxid, &vec![0; 40])].into_iter()).unwrap();
 
-    assert!(matches!(follower.greeted(9, true)[..], [Effect::HangUp(9)]), "it has no leader yet");
-    follower.hears(Event::Dialled(2, Some(LEADER)));
+    assert!(matches!(follower.connect_learner(9, true)[..], [Effect::HangUp(9)]), "it has no leader yet");
+    follower.deliver(Event::Dialled(2, Some(LEADER)));
     for packet in [
         Packet::LeaderInfo { epoch: 2 },
         Packet::Diff(at(1, 3)),
@@ -64,36 +65,39 @@ fn observers_learn_from_a_follower() {
         Packet::UpToDate,
         Packet::Proposals(txns(at(2, 1))),
     ] {
-        assert!(follower.hears(Event::Packet(LEADER, packet)).is_empty());
+        assert!(follower.deliver(Event::Packet(LEADER, packet)).is_empty());
     }
-    assert!(matches!(follower.greeted(9, false)[..], [Effect::HangUp(9)]), "it has a vote");
+    assert!(matches!(follower.connect_learner(9, false)[..], [Effect::HangUp(9)]), "it has a vote");
 
-    let said = follower.greeted(OBSERVER, true);
-    assert!(matches!(said[..], [Effect::Send(OBSERVER, Packet::LeaderInfo { epoch: 2 })]), "{said:?}");
+    let sent = follower.connect_learner(OBSERVER, true);
+    assert!(matches!(sent[..], [Effect::Send(OBSERVER, Packet::LeaderInfo { epoch: 2 })]), "{sent:?}");
     let promise = Packet::AckEpoch { last_zxid: at(1, 2), current_epoch: Some(1) };
-    let said = follower.hears(Event::Packet(OBSERVER, promise));
+    let sent = follower.deliver(Event::Packet(OBSERVER, promise));
     let [Effect::Send(_, Packet::Diff(to)), Effect::SendLogged(_, after, up_to), Effect::Send(_, last)] =
-        &said[..]
+        &sent[..]
     else {
-        panic!("{said:?}")
+        panic!("{sent:?}")
     };
     assert_eq!((*to, *after, *up_to), (at(1, 3), at(1, 2), at(1, 3)), "what is not committed waits");
     assert_eq!(*last, Packet::NewLeader { epoch: 2, config });
     let ack = || Event::Packet(OBSERVER, Packet::Acks { first: at(2, 0), last: at(2, 0) });
-    assert!(matches!(follower.hears(ack())[..], [Effect::Send(OBSERVER, Packet::UpToDate)]));
-    assert!(follower.hears(ack()).is_empty());
+    assert!(matches!(follower.deliver(ack())[..], [Effect::Send(OBSERVER, Packet::UpToDate)]));
+    assert!(follower.deliver(ack()).is_empty());
 
     let commits = Packet::Commits { first: at(2, 1), last: at(2, 1) };
-    let said = follower.hears(Event::Packet(LEADER, commits));
-    assert!(matches!(&said[..], [Effect::Send(OBSERVER, Packet::Informs(of))] if *of == txns(at(2, 1))));
+    let sent = follower.deliver(Event::Packet(LEADER, commits));
+    assert!(matches!(&sent[..], [Effect::Send(OBSERVER, Packet::Informs(of))] if *of == txns(at(2, 1))));
     let request =
         ForwardedRequest { session_id: 1, cxid: 1, op: op::SYNC, request: Box::default(), ids: vec![] };
-    let said = follower.hears(Event::Packet(OBSERVER, Packet::Request(request)));
-    assert!(matches!(said[..], [Effect::Request(OBSERVER, _)]));
+    let sent = follower.deliver(Event::Packet(OBSERVER, Packet::Request(request)));
+    assert!(matches!(sent[..], [Effect::Request(OBSERVER, _)]));
     let learners: Vec<_> =
         follower.0.learners().map(|(link, info, synced)| (link, info.id, synced)).collect();
     assert_eq!(learners, [(OBSERVER, 4, true)]);
     assert!(
-        follower.hears(Event::Closed(LEADER)).iter().any(|told| matches!(told, Effect::HangUp(OBSERVER)))
+        follower
+            .deliver(Event::Closed(LEADER))
+            .iter()
+            .any(|effect| matches!(effect, Effect::HangUp(OBSERVER)))
     );
 }

@@ -17,8 +17,9 @@ type Case = (
     Option<(&'static str, DeviationReason)>,
 );
 
-/// The test; the transaction of the leader's snapshot; its log behind that; the learner's newest transaction; what Apache's leader sends; and
-/// what a peer sends, if that is something else. Transactions are epoch and counter; those behind a `+` follow with their commits.
+/// Each case has Apache's test name, the leader's snapshot zxid and log, the learner's last zxid, what
+/// Apache's leader sends, and what a peer sends if that differs. A zxid is `epoch:counter`. The transactions
+/// after a `+` are sent with their commits.
 const CASES: &[Case] = &[
     ("testEmptyCommittedLog", "0:1", "", "0:3", "TRUNC 0:1", None),
     ("testEmptyCommittedLog", "0:1", "", "0:1", "DIFF 0:1", None),
@@ -31,12 +32,19 @@ const CASES: &[Case] = &[
         "0:2-5",
         "0:1",
         "SNAP",
-        Some(("DIFF 0:5 + 0:2-5", DeviationReason::KnowsMore)),
+        Some(("DIFF 0:5 + 0:2-5", DeviationReason::LogHasNoGaps)),
     ),
     ("testTxnLog", "0:1", "0:2-9", "0:3", "DIFF 0:9 + 0:4-9", None),
     ("testTxnLogProposalIteratorClosure", "0:7", "", "0:4", "SNAP", None),
     ("testTxnLogOnly", "0:1", "0:2-8", "0:2", "DIFF 0:8 + 0:3-8", None),
-    ("testTxnLogOnly", "0:1", "0:2-8", "0:1", "SNAP", Some(("DIFF 0:8 + 0:2-8", DeviationReason::KnowsMore))),
+    (
+        "testTxnLogOnly",
+        "0:1",
+        "0:2-8",
+        "0:1",
+        "SNAP",
+        Some(("DIFF 0:8 + 0:2-8", DeviationReason::LogHasNoGaps)),
+    ),
     ("testTxnLogWithNegativeZxid", "15:1", "15:2-9", "15:3", "DIFF 15:9 + 15:4-9", None),
     (
         "testNewEpochZxid",
@@ -44,29 +52,36 @@ const CASES: &[Case] = &[
         "0:1-1 1:1-2",
         "0:0",
         "SNAP",
-        Some(("DIFF 1:2 + 0:1-1 1:1-2", DeviationReason::KnowsMore)),
+        Some(("DIFF 1:2 + 0:1-1 1:1-2", DeviationReason::LogHasNoGaps)),
     ),
     ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "1:0", "DIFF 1:2 + 1:1-2", None),
-    ("testNewEpochZxid", "0:0", "0:1-1 1:1-2", "2:0", "DIFF 2:0", Some(("DIFF 1:2", DeviationReason::Name))),
+    (
+        "testNewEpochZxid",
+        "0:0",
+        "0:1-1 1:1-2",
+        "2:0",
+        "DIFF 2:0",
+        Some(("DIFF 1:2", DeviationReason::EquivalentZxid)),
+    ),
     ("testCrossEpochTrunc", "1:0", "1:1-1 2:1-2 4:1-1", "3:1", "SNAP", None),
     ("testTxnLogGap", "0:6", "0:7-8", "0:3", "SNAP", None),
-    // One that was away, and the transaction that only the leader had logged when it was elected again.
+    // A learner was disconnected, and lacks a transaction that only the re-elected leader had logged.
     ("testTxnLoss_FailToPersistAndCommitTxns", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3", None),
     ("testInconsistentDueToUncommittedLog", "0:0", "1:1-3", "1:2", "DIFF 1:3 + 1:3-3", None),
-    // One that comes with the log of a server that stood alone.
+    // A learner joins with the log of a standalone server.
     ("testTruncate", "0:0", "1:1-12", "1:52", "TRUNC 1:12", None),
 ];
 
 /// Why a peer may send something other than Apache's leader does.
 #[derive(Clone, Copy, Debug)]
 enum DeviationReason {
-    /// Apache's leader wants to find the learner's own transaction in its log. This one knows that none is missing behind it.
-    KnowsMore,
-    /// Both mean that nothing is missing. A learner does not look at the number.
-    Name,
+    /// Apache's leader needs the learner's last transaction in its log. A peer only needs all later ones.
+    LogHasNoGaps,
+    /// Both zxids mean that nothing is missing, and learners ignore the value.
+    EquivalentZxid,
 }
 
-fn one(text: &str) -> i64 {
+fn parse_zxid(text: &str) -> i64 {
     let (epoch, counter) = text.split_once(':').unwrap();
     zxid::first_of(epoch.parse().unwrap()) + counter.parse::<i64>().unwrap()
 }
@@ -74,43 +89,50 @@ fn one(text: &str) -> i64 {
 fn ranges(text: &str) -> Vec<(i64, i64)> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap();
-        (one(first), one(&format!("{}:{last}", first.split_once(':').unwrap().0)))
+        (parse_zxid(first), parse_zxid(&format!("{}:{last}", first.split_once(':').unwrap().0)))
     };
     text.split_whitespace().map(range).collect()
 }
 
-fn name(zxid: i64) -> String {
+fn format_zxid(zxid: i64) -> String {
     format!("{}:{}", zxid::epoch(zxid), zxid::counter(zxid))
 }
 
 /// What a leader with this history sends to this learner before NEWLEADER.
-fn sent(since: i64, log: &[(i64, i64)], of_learner: i64) -> String {
+fn sent(since: i64, log: &[(i64, i64)], learner_zxid: i64) -> String {
     let members = Members::parse("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2").unwrap();
     let last = log.last().map_or(since, |(_, last)| *last);
     let epochs = Epochs { accepted: 20, current: 20 };
     let mut peer = Peer::new(1, members, Settings::default(), Stored { epochs, since, ranges: log.to_vec() });
     elect(&mut peer, Vote { leader: 1, zxid: last, epoch: 20 });
     let info = Packet::LearnerInfo { id: 2, observer: false, accepted_epoch: 20, config_version: 0 };
-    let promise = Packet::AckEpoch { last_zxid: of_learner, current_epoch: Some(0) };
+    let promise = Packet::AckEpoch { last_zxid: learner_zxid, current_epoch: Some(0) };
     let mut effects = Vec::new();
     for packet in [info, promise] {
         peer.step(Event::Packet(7, packet), 1000, &mut effects);
     }
-    let (mut begins, mut follows) = (None, Vec::new());
+    let mut sync_mode = None;
+    let mut sent_ranges = Vec::new();
     for effect in effects {
         match effect {
-            Effect::Send(7, Packet::Diff(zxid)) => begins = Some(format!("DIFF {}", name(zxid))),
-            Effect::Send(7, Packet::Trunc(zxid)) => begins = Some(format!("TRUNC {}", name(zxid))),
-            Effect::SendSnapshot(7) => begins = Some("SNAP".to_owned()),
+            Effect::Send(7, Packet::Diff(zxid)) => sync_mode = Some(format!("DIFF {}", format_zxid(zxid))),
+            Effect::Send(7, Packet::Trunc(zxid)) => sync_mode = Some(format!("TRUNC {}", format_zxid(zxid))),
+            Effect::SendSnapshot(7) => sync_mode = Some("SNAP".to_owned()),
             Effect::SendLogged(7, after, up_to) => {
-                assert!(begins.is_some());
+                assert!(sync_mode.is_some());
                 let sent = log.iter().map(|(first, last)| ((after + 1).max(*first), up_to.min(*last)));
                 let sent = sent.filter(|(first, last)| first <= last);
-                follows.extend(sent.map(|(first, last)| format!("{}-{}", name(first), zxid::counter(last))));
+                sent_ranges.extend(
+                    sent.map(|(first, last)| format!("{}-{}", format_zxid(first), zxid::counter(last))),
+                );
             }
             Effect::Send(7, Packet::NewLeader { .. }) => {
-                let begins = begins.expect("nothing comes before NEWLEADER");
-                return if follows.is_empty() { begins } else { format!("{begins} + {}", follows.join(" ")) };
+                let sync_mode = sync_mode.expect("nothing comes before NEWLEADER");
+                return if sent_ranges.is_empty() {
+                    sync_mode
+                } else {
+                    format!("{sync_mode} + {}", sent_ranges.join(" "))
+                };
             }
             _ => {}
         }
@@ -119,11 +141,11 @@ fn sent(since: i64, log: &[(i64, i64)], of_learner: i64) -> String {
 }
 
 #[test]
-fn a_learner_is_synchronized_as_by_apaches_leader() {
-    for (test, since, log, of_learner, apaches, ours) in CASES {
-        let sent = sent(one(since), &ranges(log), one(of_learner));
-        let (wanted, why) = ours.map_or((*apaches, None), |(ours, why)| (ours, Some(why)));
-        assert_eq!(sent, wanted, "{test}: {of_learner} {why:?}");
-        assert!(why.is_none() || sent != *apaches, "{test}: {of_learner} does not differ");
+fn synchronization_matches_apache_leader() {
+    for (test, since, log, learner_zxid, apaches, ours) in CASES {
+        let sent = sent(parse_zxid(since), &ranges(log), parse_zxid(learner_zxid));
+        let (expected, why) = ours.map_or((*apaches, None), |(ours, why)| (ours, Some(why)));
+        assert_eq!(sent, expected, "{test}: {learner_zxid} {why:?}");
+        assert!(why.is_none() || sent != *apaches, "{test}: {learner_zxid} does not differ");
     }
 }

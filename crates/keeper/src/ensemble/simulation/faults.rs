@@ -6,36 +6,38 @@ use super::world::{ScheduledEvent, World};
 /// Maximum duration of a fault, in ms.
 pub(super) const FAULT_MS: i64 = 3000;
 
-/// A fault that lasts.
+/// A fault that has a duration.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
-    /// Nothing gets from one server to another.
-    Deaf(usize, usize),
-    /// A server is cut off from all.
-    Alone(usize),
+    /// Traffic from the first server to the second is blocked.
+    OneWayPartition(usize, usize),
+    /// A server is partitioned from all others.
+    Isolated(usize),
     SlowDisk(usize),
     FullDisk(usize),
 }
 
 impl World {
-    /// Something goes wrong.
-    pub(super) fn fault(&mut self) {
-        if !self.troubled {
+    /// Injects a random fault, and schedules the next one.
+    pub(super) fn inject_fault(&mut self) {
+        if !self.injects_faults {
             return;
         }
-        let (mut at, other) = (self.random.below(self.servers.len()), self.random.below(self.servers.len()));
-        // Leaders have it harder.
-        let leads = |at: &usize| matches!(self.servers[*at].role, Role::Leading { .. });
+        let mut index = self.random.below(self.servers.len());
+        let other = self.random.below(self.servers.len());
+        // Bias the faults towards the leader.
+        let leads = |index: &usize| matches!(self.servers[*index].role, Role::Leading { .. });
         if let Some(leader) = (0..self.servers.len()).find(leads)
             && self.random.chance(30)
         {
-            at = leader;
+            index = leader;
         }
-        let lasts_ms = self.random.within(10..FAULT_MS);
+
+        let duration_ms = self.random.within(10..FAULT_MS);
         match self.random.below(12) {
-            0..=2 => self.servers[at].dies_after = Some(self.random.below(12)),
+            0..=2 => self.servers[index].crash_after_effects = Some(self.random.below(12)),
             3 => {
-                self.crash(at);
+                self.crash(index);
                 if self.random.chance(50) {
                     self.crash(other);
                 }
@@ -47,59 +49,60 @@ impl World {
                     let end = self.random.below(2);
                     let server = self.links[*link].servers[end];
                     self.cut(*link, end);
-                    self.step(server, Event::Closed(super::network::name(*link, end)));
+                    self.step(server, Event::Closed(super::network::link_id(*link, end)));
                 }
             }
-            6 if at != other => self.begin(Fault::Deaf(at, other), lasts_ms),
-            7 => self.begin(Fault::Alone(at), lasts_ms),
-            8 => self.begin(Fault::SlowDisk(at), lasts_ms),
-            9 => self.begin(Fault::FullDisk(at), lasts_ms),
-            10 => self.servers[at].asleep_until_ms = self.now_ms + lasts_ms,
+            6 if index != other => self.start_fault(Fault::OneWayPartition(index, other), duration_ms),
+            7 => self.start_fault(Fault::Isolated(index), duration_ms),
+            8 => self.start_fault(Fault::SlowDisk(index), duration_ms),
+            9 => self.start_fault(Fault::FullDisk(index), duration_ms),
+            10 => self.servers[index].paused_until_ms = self.now_ms + duration_ms,
             _ => {
-                let log = self.servers[at].disk.log.len();
+                let log = self.servers[index].disk.log.len();
                 let cut = self.random.below(log);
-                if self.servers[at].up
-                    && let Some(zxid) = self.servers[at].purge(cut)
+                if self.servers[index].up
+                    && let Some(zxid) = self.servers[index].purge(cut)
                 {
-                    self.step(at, Event::Forgotten(zxid));
+                    self.step(index, Event::Forgotten(zxid));
                 }
-                self.hang_up_line(at, other);
-                self.hang_up_line(other, at);
+                self.drop_election_connection(index, other);
+                self.drop_election_connection(other, index);
             }
         }
+
         let delay_ms = self.random.within(10..800);
-        self.after(delay_ms, ScheduledEvent::Fault);
+        self.schedule_after(delay_ms, ScheduledEvent::Fault);
     }
 
-    fn begin(&mut self, fault: Fault, lasts_ms: i64) {
-        self.note(0, &fault);
+    fn start_fault(&mut self, fault: Fault, duration_ms: i64) {
+        self.trace(0, &fault);
         match fault {
-            Fault::Deaf(from, to) => self.blocked[from][to] += 1,
-            Fault::Alone(at) => self.change_all(at, 1),
-            Fault::SlowDisk(at) => self.servers[at].disk_delay_ms = 600,
-            Fault::FullDisk(at) => self.servers[at].disk_full = true,
+            Fault::OneWayPartition(from, to) => self.blocked[from][to] += 1,
+            Fault::Isolated(index) => self.adjust_isolation(index, 1),
+            Fault::SlowDisk(index) => self.servers[index].disk_delay_ms = 600,
+            Fault::FullDisk(index) => self.servers[index].disk_full = true,
         }
-        self.after(lasts_ms, ScheduledEvent::Mended(fault));
+        self.schedule_after(duration_ms, ScheduledEvent::FaultEnded(fault));
     }
 
-    pub(super) fn mend(&mut self, fault: Fault) {
-        self.note(0, &("mended", fault));
+    pub(super) fn end_fault(&mut self, fault: Fault) {
+        self.trace(0, &("mended", fault));
         match fault {
-            Fault::Deaf(from, to) => self.blocked[from][to] -= 1,
-            Fault::Alone(at) => self.change_all(at, -1),
-            Fault::SlowDisk(at) => self.servers[at].disk_delay_ms = self.disk_delay_ms,
-            Fault::FullDisk(at) => {
-                self.servers[at].disk_full = false;
-                if std::mem::take(&mut self.servers[at].has_no_room) {
-                    self.step(at, Event::Room);
+            Fault::OneWayPartition(from, to) => self.blocked[from][to] -= 1,
+            Fault::Isolated(index) => self.adjust_isolation(index, -1),
+            Fault::SlowDisk(index) => self.servers[index].disk_delay_ms = self.disk_delay_ms,
+            Fault::FullDisk(index) => {
+                self.servers[index].disk_full = false;
+                if std::mem::take(&mut self.servers[index].reported_disk_full) {
+                    self.step(index, Event::Room);
                 }
             }
         }
     }
 
-    fn change_all(&mut self, at: usize, by: i32) {
-        for other in (0..self.servers.len()).filter(|other| *other != at) {
-            for blocked in [(at, other), (other, at)] {
+    fn adjust_isolation(&mut self, index: usize, by: i32) {
+        for other in (0..self.servers.len()).filter(|other| *other != index) {
+            for blocked in [(index, other), (other, index)] {
                 let count = &mut self.blocked[blocked.0][blocked.1];
                 *count = count.saturating_add_signed(by);
             }

@@ -17,9 +17,9 @@ use crate::txn::LoggedTxn;
 pub(super) struct Ledger {
     /// What leaders have proposed, by zxid.
     proposed: HashMap<i64, Arc<[u8]>>,
-    /// Who opened each epoch, with which newest transaction.
+    /// For each epoch, the leader that started synchronization, and its last zxid.
     opened: HashMap<i64, (ServerId, i64)>,
-    /// Who began to lead in each epoch.
+    /// The established leader of each epoch.
     leaders: HashMap<i64, ServerId>,
     /// The counter of each epoch's first transaction: a large one makes epochs end soon.
     pub first_counter: u32,
@@ -28,7 +28,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// A leader proposes a transaction.
+    /// Records a proposal, and checks that its zxid is unique.
     pub(super) fn propose(&mut self, zxid: i64, txn: &[u8]) {
         assert!(self.proposed.insert(zxid, txn.into()).is_none(), "0x{zxid:x} was proposed twice");
     }
@@ -38,23 +38,23 @@ impl Ledger {
         self.proposed.get(&zxid).unwrap_or_else(|| panic!("Integrity: no leader proposed 0x{zxid:x}"))
     }
 
-    /// A server hears of a transaction.
-    pub(super) fn hears(&self, zxid: i64, txn: &[u8]) {
+    /// Checks that a received transaction equals the proposed one.
+    pub(super) fn check_received(&self, zxid: i64, txn: &[u8]) {
         assert_eq!(**self.txn(zxid), *txn, "Integrity: 0x{zxid:x} is not what was proposed");
     }
 
-    /// A server gives others its history as that of an epoch.
-    pub(super) fn opens(&mut self, epoch: i64, leader: ServerId, newest: i64) {
+    /// Records that a leader synchronizes learners for `epoch`, and checks that no other leader does.
+    pub(super) fn record_epoch_start(&mut self, epoch: i64, leader: ServerId, newest: i64) {
         let (before, _) = *self.opened.entry(epoch).or_insert((leader, newest));
         assert_eq!(before, leader, "Leadership1: two leaders synchronize others for epoch {epoch}");
     }
 
-    /// The newest transaction of the history with which an epoch was opened.
+    /// The last zxid of an epoch's initial history.
     pub(super) fn begins_with(&self, epoch: i64) -> Option<i64> {
         self.opened.get(&epoch).map(|(_, newest)| *newest).filter(|newest| *newest > 0)
     }
 
-    /// A server begins to lead, with these transactions.
+    /// Records an established leader, and checks that its history contains all delivered transactions.
     pub(super) fn leads(&mut self, epoch: i64, leader: ServerId, history: &[i64]) {
         let before = self.leaders.insert(epoch, leader);
         assert_eq!(before, None, "Leadership2: epoch {epoch} has begun twice");
@@ -66,16 +66,18 @@ impl Ledger {
         );
     }
 
-    /// A server that serves clients has these transactions applied, and had delivered the first `before` of them already.
+    /// Checks a serving server's applied history against the global order. Its first `before` entries were
+    /// already checked.
     pub(super) fn deliver(&mut self, server: ServerId, history: &[i64], before: usize) {
-        for (at, zxid) in history.iter().enumerate().skip(before) {
-            if let Some(other) = self.delivered.get(at) {
+        for (index, zxid) in history.iter().enumerate().skip(before) {
+            if let Some(other) = self.delivered.get(index) {
                 assert_eq!(
                     zxid, other,
                     "Agreement: {server} delivers 0x{zxid:x} where others did 0x{other:x}"
                 );
                 continue;
             }
+
             let last = self.last_delivered();
             let next = last + 1;
             let begins_epoch =
@@ -96,13 +98,12 @@ impl Ledger {
         self.delivered.len()
     }
 
-    /// A server has applied all transactions up to this one, and its tree has this digest.
+    /// Checks that all servers have the same tree digest at `zxid`.
     pub(super) fn applied(&mut self, server: ServerId, zxid: i64, digest: i64) {
         let other = *self.digests.entry(zxid).or_insert(digest);
         assert_eq!(digest, other, "the tree of {server} differs from another's at 0x{zxid:x}");
     }
 
-    /// Reads a transaction.
     pub(super) fn read(&self, zxid: i64) -> LoggedTxn {
         LoggedTxn::read(self.txn(zxid)).unwrap()
     }

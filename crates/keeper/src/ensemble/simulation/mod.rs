@@ -41,13 +41,13 @@ impl Drop for Seed {
     }
 }
 
-/// Whether one leads, all others follow, and all are equal.
-fn is_whole(world: &World) -> bool {
-    let leads = |at: &usize| matches!(world.servers[*at].role, Role::Leading { .. });
+/// Whether one server leads, all others follow it, and all have the same history.
+fn has_converged(world: &World) -> bool {
+    let leads = |index: &usize| matches!(world.servers[*index].role, Role::Leading { .. });
     let leaders: Vec<usize> = (0..world.servers.len()).filter(leads).collect();
     let [leader] = leaders[..] else { return false };
     let leader = &world.servers[leader];
-    // An observer that learns from a follower goes by its last vote, and is not told of a later leader.
+    // An observer that replicates from a follower reports its last vote, and does not learn of later leaders.
     let follows = |server: &server::Server| {
         let is_relayed = world.settings.relays && server.peer.members().is_observer(server.id);
         server.peer.leader() == Some(leader.id) || is_relayed && server.peer.source().is_some()
@@ -61,10 +61,10 @@ fn is_whole(world: &World) -> bool {
     })
 }
 
-/// Runs until the ensemble is whole.
+/// Runs until the ensemble has converged.
 fn recover(world: &mut World) {
     let until_ms = world.now_ms + RECOVERY_MS;
-    while !is_whole(world) {
+    while !has_converged(world) {
         assert!(world.now_ms < until_ms, "the ensemble does not recover: {:?}", states(world));
         world.run_until(world.now_ms + 50);
     }
@@ -76,10 +76,10 @@ fn states(world: &World) -> Vec<(i64, Role, i64, i64)> {
     world.servers.iter().map(state).collect()
 }
 
-/// What has become of an ensemble: how many transactions were acknowledged.
+/// Simulates one ensemble, and returns the number of delivered transactions.
 fn run(seed: u64) -> usize {
     let _seed = Seed(seed);
-    // Members come and go in some, some have servers that count more than others, and in some an epoch's numbers do not last.
+    // Some seeds enable reconfiguration, weighted groups, or early exhaustion of the zxid counter.
     let reconfig = seed % 4 == 1;
     let (voters, observers) = match seed % 6 {
         _ if reconfig => (3, 2),
@@ -88,7 +88,7 @@ fn run(seed: u64) -> usize {
         _ => (3, 0),
     };
     let groups = if seed % 12 == 6 { "group.1=1:2:3\ngroup.2=4\ngroup.3=5\nweight.1=0\n" } else { "" };
-    // Observers learn from followers in some, and store nothing in some of these.
+    // Some seeds make observers replicate from followers, and some of those make them diskless.
     let settings = Settings {
         tick_ms: 400,
         init_limit: 5,
@@ -100,20 +100,26 @@ fn run(seed: u64) -> usize {
     };
     let mut world = World::new(seed, voters, observers, groups, settings);
     world.ledger.first_counter = if seed % 8 == 3 { u32::MAX - 20 } else { 1 };
-    for at in 0..world.servers.len() {
+
+    for index in 0..world.servers.len() {
         let delay_ms = world.random.within(0..200);
-        world.after(delay_ms, ScheduledEvent::Start(at));
+        world.schedule_after(delay_ms, ScheduledEvent::Start(index));
     }
-    world.after(500, ScheduledEvent::Write);
-    world.after(700, ScheduledEvent::Fault);
+    world.schedule_after(500, ScheduledEvent::Write);
+    world.schedule_after(700, ScheduledEvent::Fault);
     world.run_until(FAULT_PHASE_MS);
-    world.troubled = false;
-    world.servers.iter_mut().for_each(|server| (server.asleep_until_ms, server.dies_after) = (0, None));
+
+    world.injects_faults = false;
+    world
+        .servers
+        .iter_mut()
+        .for_each(|server| (server.paused_until_ms, server.crash_after_effects) = (0, None));
     world.run_until(FAULT_PHASE_MS + FAULT_MS);
     recover(&mut world);
-    // It works, and is not only quiet.
+
+    // The recovered ensemble must also accept new writes.
     let before = world.ledger.delivered_count();
-    world.after(0, ScheduledEvent::Write);
+    world.schedule_after(0, ScheduledEvent::Write);
     world.run_until(world.now_ms + 50);
     recover(&mut world);
     assert!(world.ledger.delivered_count() > before);
@@ -122,9 +128,11 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
-fn ensembles_survive_whatever_happens() {
+fn ensemble_keeps_invariants_and_recovers_under_random_faults() {
     if streamkeeper_test_rounds::single_seed().is_none() {
-        REGRESSION_SEEDS.into_iter().for_each(|seed| assert!(run(seed) > 0));
+        for seed in REGRESSION_SEEDS {
+            assert!(run(seed) > 0);
+        }
     }
     let seeds = streamkeeper_test_rounds::seeds(100, 5000);
     let count = seeds.end - seeds.start;

@@ -10,23 +10,23 @@ use super::world::{ScheduledEvent, World};
 #[derive(Debug)]
 pub(super) enum Item {
     Bytes(Vec<u8>),
-    /// The transactions that a snapshot has come from.
+    /// A snapshot, represented by the zxids that it contains.
     Snapshot(Vec<i64>),
     /// The other end hangs up.
     End,
 }
 
-/// A connection to a quorum port. One end has dialled it, the other one has answered.
+/// A connection to a quorum port. End 0 has opened it, and end 1 has accepted it.
 #[derive(Debug)]
 pub(super) struct Link {
     /// The servers at its ends.
     pub servers: [usize; 2],
     /// Whether each end is open.
     pub open: [bool; 2],
-    /// On the way to each end.
-    pub on_the_way: [VecDeque<Item>; 2],
+    /// The items in flight to each end.
+    pub in_flight: [VecDeque<Item>; 2],
     pub decoders: [Decoder; 2],
-    /// When the newest that is on the way to each end arrives.
+    /// The arrival time of the last item in flight to each end.
     pub last_due_ms: [i64; 2],
 }
 
@@ -35,21 +35,21 @@ impl Link {
         Link {
             servers: [from, to],
             open: [true; 2],
-            on_the_way: Default::default(),
+            in_flight: Default::default(),
             decoders: Default::default(),
             last_due_ms: [0; 2],
         }
     }
 }
 
-/// The number by which a server knows its end of a link.
-pub(super) fn name(link: usize, end: usize) -> LinkId {
+/// The id under which a server knows its end of a link.
+pub(super) fn link_id(link: usize, end: usize) -> LinkId {
     (2 * link + end) as LinkId
 }
 
-/// The link and the end that a server means.
-pub(super) fn by_name(name: LinkId) -> (usize, usize) {
-    (name as usize / 2, name as usize % 2)
+/// The inverse of [`link_id`].
+pub(super) fn split_link_id(link_id: LinkId) -> (usize, usize) {
+    (link_id as usize / 2, link_id as usize % 2)
 }
 
 /// A connection between two election ports, as seen by one of the two servers.
@@ -58,8 +58,8 @@ pub(super) struct ElectionConnection {
     pub up: bool,
     /// Counts the connections, so that what was sent over an old one does not arrive over a new one.
     pub number: u64,
-    /// On the way from this server to the other.
-    pub on_the_way: VecDeque<Notification>,
+    /// The notifications in flight to the other server.
+    pub in_flight: VecDeque<Notification>,
     pub last_due_ms: i64,
 }
 
@@ -71,15 +71,15 @@ impl World {
     }
 
     pub(super) fn put(&mut self, link: LinkId, item: Item) {
-        let (number, end) = by_name(link);
+        let (number, end) = split_link_id(link);
         let other = 1 - end;
         let delay_ms = self.random.within(0..self.delay_ms);
         let link = &mut self.links[number];
         if link.open[end] && link.open[other] {
-            link.on_the_way[other].push_back(item);
+            link.in_flight[other].push_back(item);
             link.last_due_ms[other] = link.last_due_ms[other].max(self.now_ms + delay_ms);
             let due_ms = link.last_due_ms[other];
-            self.at(due_ms, ScheduledEvent::Arrive(number, other));
+            self.schedule_at(due_ms, ScheduledEvent::Arrive(number, other));
         }
     }
 
@@ -88,111 +88,117 @@ impl World {
         if !self.links[number].open[end] {
             return;
         }
-        if self.is_blocked(from, to) || self.servers[to].asleep_until_ms > self.now_ms {
-            return self.after(10, ScheduledEvent::Arrive(number, end));
+        if self.is_blocked(from, to) || self.servers[to].paused_until_ms > self.now_ms {
+            return self.schedule_after(10, ScheduledEvent::Arrive(number, end));
         }
+
         let link = &mut self.links[number];
-        let Some(item) = link.on_the_way[end].pop_front() else { return };
+        let Some(item) = link.in_flight[end].pop_front() else { return };
         match item {
             Item::Bytes(bytes) => {
                 link.decoders[end].feed(&bytes);
-                // Several packets that have come meanwhile are read at once.
+                // Sometimes deliver several packets in one read.
                 while self.random.chance(50)
-                    && let Some(Item::Bytes(bytes)) = link.on_the_way[end].front()
+                    && let Some(Item::Bytes(bytes)) = link.in_flight[end].front()
                 {
                     link.decoders[end].feed(bytes);
-                    link.on_the_way[end].pop_front();
+                    link.in_flight[end].pop_front();
                 }
                 while self.links[number].open[end]
                     && let Some(packet) = self.links[number].decoders[end].next_packet().unwrap()
                 {
-                    self.step(to, Event::Packet(name(number, end), packet));
+                    self.step(to, Event::Packet(link_id(number, end), packet));
                 }
             }
             Item::Snapshot(history) => {
                 let tree = tree_of(&history, &self.ledger);
                 self.servers[to].incoming = history;
                 let snapshot = Box::new(Snapshot { tree, sessions: BTreeMap::new() });
-                self.step(to, Event::Snapshot(name(number, end), snapshot));
+                self.step(to, Event::Snapshot(link_id(number, end), snapshot));
             }
             Item::End => {
                 link.open[end] = false;
-                self.step(to, Event::Closed(name(number, end)));
+                self.step(to, Event::Closed(link_id(number, end)));
             }
         }
     }
 
-    pub(super) fn notify(&mut self, from: usize, to: usize, told: Notification) {
+    pub(super) fn notify(&mut self, from: usize, to: usize, notification: Notification) {
         let delay_ms = self.random.within(0..self.delay_ms);
         let drops_older = self.random.chance(50);
-        let line = &mut self.lines[from][to];
-        if line.up {
+        let connection = &mut self.election_connections[from][to];
+        if connection.up {
             if drops_older {
-                line.on_the_way.clear();
+                connection.in_flight.clear();
             }
-            line.on_the_way.push_back(told);
-            line.last_due_ms = line.last_due_ms.max(self.now_ms + delay_ms);
-            let (due_ms, number) = (line.last_due_ms, line.number);
-            self.at(due_ms, ScheduledEvent::Told(from, to, number));
+            connection.in_flight.push_back(notification);
+            connection.last_due_ms = connection.last_due_ms.max(self.now_ms + delay_ms);
+            let due_ms = connection.last_due_ms;
+            let number = connection.number;
+            self.schedule_at(due_ms, ScheduledEvent::NotificationArrives(from, to, number));
         }
     }
 
-    pub(super) fn told(&mut self, from: usize, to: usize, number: u64) {
-        if self.lines[from][to].number != number {
+    pub(super) fn deliver_notification(&mut self, from: usize, to: usize, number: u64) {
+        if self.election_connections[from][to].number != number {
             return;
         }
-        if self.is_blocked(from, to) || self.servers[to].asleep_until_ms > self.now_ms {
-            return self.after(10, ScheduledEvent::Told(from, to, number));
+        if self.is_blocked(from, to) || self.servers[to].paused_until_ms > self.now_ms {
+            return self.schedule_after(10, ScheduledEvent::NotificationArrives(from, to, number));
         }
-        if let Some(told) = self.lines[from][to].on_the_way.pop_front()
-            && self.lines[to][from].up
+        if let Some(notification) = self.election_connections[from][to].in_flight.pop_front()
+            && self.election_connections[to][from].up
         {
-            self.step(to, Event::Notification(told));
+            self.step(to, Event::Notification(notification));
         }
     }
 
     pub(super) fn connect(&mut self, one: usize, other: usize) {
         if !self.servers[one].up
             || !self.servers[other].up
-            || self.lines[one][other].up && self.lines[other][one].up
+            || self.election_connections[one][other].up && self.election_connections[other][one].up
         {
             return;
         }
         if self.is_blocked(one, other) || self.is_blocked(other, one) {
-            return self.after(50, ScheduledEvent::Connect(one, other));
+            return self.schedule_after(50, ScheduledEvent::Connect(one, other));
         }
-        let number = self.lines[one][other].number.max(self.lines[other][one].number) + 1;
-        for (at, other) in [(one, other), (other, one)] {
+
+        let number =
+            self.election_connections[one][other].number.max(self.election_connections[other][one].number)
+                + 1;
+        for (index, other) in [(one, other), (other, one)] {
             let id = self.servers[other].id;
             if std::mem::replace(
-                &mut self.lines[at][other],
+                &mut self.election_connections[index][other],
                 ElectionConnection { up: true, number, ..ElectionConnection::default() },
             )
             .up
             {
-                self.step(at, Event::Reachable(id, false));
+                self.step(index, Event::Reachable(id, false));
             }
         }
-        for (at, other) in [(one, other), (other, one)] {
+        for (index, other) in [(one, other), (other, one)] {
             let id = self.servers[other].id;
-            self.step(at, Event::Reachable(id, true));
+            self.step(index, Event::Reachable(id, true));
         }
     }
 
-    /// One end of a link is gone. What was sent from there may arrive, up to any packet.
+    /// Breaks one end of a link. A random prefix of the packets that it sent still arrives.
     pub(super) fn cut(&mut self, number: usize, end: usize) {
-        let sent = self.links[number].on_the_way[1 - end].len();
+        let sent = self.links[number].in_flight[1 - end].len();
         let arrives = self.random.below(sent + 1);
-        self.links[number].on_the_way[1 - end].truncate(arrives);
-        self.put(name(number, end), Item::End);
+        self.links[number].in_flight[1 - end].truncate(arrives);
+        self.put(link_id(number, end), Item::End);
         self.links[number].open[end] = false;
     }
 
-    /// A server will notice that its connection to another one's election port is gone.
-    pub(super) fn hang_up_line(&mut self, at: usize, other: usize) {
-        if self.lines[at][other].up {
-            let (delay_ms, number) = (self.random.within(0..20), self.lines[at][other].number);
-            self.after(delay_ms, ScheduledEvent::Cut(at, other, number));
+    /// Schedules a server's detection of a lost election connection.
+    pub(super) fn drop_election_connection(&mut self, index: usize, other: usize) {
+        if self.election_connections[index][other].up {
+            let delay_ms = self.random.within(0..20);
+            let number = self.election_connections[index][other].number;
+            self.schedule_after(delay_ms, ScheduledEvent::Cut(index, other, number));
         }
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Disk {
     pub epochs: Epochs,
     /// The transactions of the snapshot.
     pub snapshot: Vec<i64>,
-    /// Those behind it.
+    /// The transactions logged after the snapshot.
     pub log: Vec<i64>,
 }
 
@@ -48,33 +48,32 @@ impl Disk {
 pub(super) struct Server {
     pub id: ServerId,
     pub peer: Peer,
-    /// The members that it has stored.
+    /// The persisted membership.
     members: Configuration,
     pub disk: Disk,
     pub up: bool,
-    /// Counts its lives.
-    pub life: u64,
+    /// Incremented with each start.
+    pub incarnation: u64,
     pub role: Role,
-    /// How its clock runs: what it shows at 0, and how many ms it counts in 1000.
+    /// The local clock's offset, and its rate in ms per simulated second.
     pub clock: (i64, i64),
     pub tick_due_ms: i64,
-    /// It does nothing until then.
-    pub asleep_until_ms: i64,
-    /// It dies when it has carried out this many more effects.
-    pub dies_after: Option<usize>,
-    /// Transactions on their way to the disk.
+    /// The server is paused until this time.
+    pub paused_until_ms: i64,
+    /// The server crashes after executing this many more effects.
+    pub crash_after_effects: Option<usize>,
+    /// The log writes that are not durable yet.
     pub writes: VecDeque<Txns>,
     pub last_write_due_ms: i64,
     pub disk_delay_ms: i64,
     pub disk_full: bool,
-    pub has_no_room: bool,
-    /// Transactions that are not applied.
-    known: VecDeque<Txns>,
+    pub reported_disk_full: bool,
+    unapplied: VecDeque<Txns>,
     pub applied: Vec<i64>,
     pub tree: Tree,
-    /// So many of those that are applied were delivered to clients.
+    /// The number of applied transactions that were delivered to clients.
     delivered: usize,
-    /// What a snapshot that has come was made of.
+    /// The zxids contained in the last received snapshot.
     pub incoming: Vec<i64>,
     next_zxid: i64,
 }
@@ -88,18 +87,18 @@ impl Server {
             members: Configuration::new(members, None),
             disk: Disk::default(),
             up: false,
-            life: 0,
+            incarnation: 0,
             role: Role::Looking,
             clock,
             tick_due_ms: i64::MAX,
-            asleep_until_ms: 0,
-            dies_after: None,
+            paused_until_ms: 0,
+            crash_after_effects: None,
             writes: VecDeque::new(),
             last_write_due_ms: 0,
             disk_delay_ms: 1,
             disk_full: false,
-            has_no_room: false,
-            known: VecDeque::new(),
+            reported_disk_full: false,
+            unapplied: VecDeque::new(),
             applied: Vec::new(),
             tree: Tree::new(false),
             delivered: 0,
@@ -108,12 +107,17 @@ impl Server {
         }
     }
 
-    /// Comes to life with what is on its disk.
+    /// Starts the server, and recovers its state from disk.
     pub(super) fn start(&mut self, settings: &Settings, ledger: &mut Ledger) {
-        (self.up, self.life, self.role) = (true, self.life + 1, Role::Looking);
-        (self.dies_after, self.has_no_room, self.tick_due_ms) = (None, false, i64::MAX);
+        self.up = true;
+        self.incarnation += 1;
+        self.role = Role::Looking;
+        self.crash_after_effects = None;
+        self.reported_disk_full = false;
+        self.tick_due_ms = i64::MAX;
         self.writes.clear();
         self.recover(self.disk.history(), ledger);
+
         let Configuration { current, next, .. } = self.members.clone();
         let peer = Peer::new(self.id, current, settings.clone(), self.disk.stored());
         self.peer = match next {
@@ -122,25 +126,26 @@ impl Server {
         };
     }
 
-    /// Whether it promises nothing of what is on its disk.
+    /// Whether this is a diskless observer, whose acknowledgements do not imply durability.
     pub(super) fn stores_nothing(&self, settings: &Settings) -> bool {
         !settings.observers_store && self.peer.members().is_observer(self.id)
     }
 
-    /// What its own clock shows.
+    /// Converts simulation time to this server's clock.
     pub(super) fn clock_ms(&self, now_ms: i64) -> i64 {
         self.clock.0 + now_ms * self.clock.1 / 1000
     }
 
-    /// When its own clock shows `clock_ms`.
-    pub(super) fn when(&self, clock_ms: i64) -> i64 {
+    /// Converts this server's clock to simulation time.
+    pub(super) fn world_time_at(&self, clock_ms: i64) -> i64 {
         clock_ms.saturating_sub(self.clock.0).saturating_mul(1000) / self.clock.1 + 1
     }
 
-    /// Makes the tree anew, from these transactions.
+    /// Rebuilds the tree from `history`.
     fn recover(&mut self, history: Vec<i64>, ledger: &mut Ledger) {
-        (self.tree, self.delivered) = (tree_of(&history, ledger), 0);
-        self.known.clear();
+        self.tree = tree_of(&history, ledger);
+        self.delivered = 0;
+        self.unapplied.clear();
         self.applied = history;
         ledger.applied(self.id, self.tree.last_zxid(), self.tree.digest());
     }
@@ -189,12 +194,12 @@ impl Server {
 
     fn publish(&mut self, batch: Proposals) -> Txns {
         let txns = Txns::new(batch).unwrap();
-        self.known.push_back(txns.clone());
+        self.unapplied.push_back(txns.clone());
         txns
     }
 
-    /// Carries out what concerns this server alone. What it does not know comes back.
-    pub(super) fn carry_out(&mut self, effect: Effect, ledger: &mut Ledger) -> Option<Effect> {
+    /// Executes an effect that is local to this server. Returns any other effect to the caller.
+    pub(super) fn execute(&mut self, effect: Effect, ledger: &mut Ledger) -> Option<Effect> {
         match effect {
             Effect::Save(epochs) => {
                 assert!(epochs.accepted >= self.disk.epochs.accepted, "the accepted epoch decreased");
@@ -207,8 +212,8 @@ impl Server {
                 self.disk.epochs = epochs;
             }
             Effect::Learn(txns) => {
-                txns.iter().for_each(|(zxid, txn)| ledger.hears(zxid, txn));
-                self.known.push_back(txns);
+                txns.iter().for_each(|(zxid, txn)| ledger.check_received(zxid, txn));
+                self.unapplied.push_back(txns);
             }
             Effect::Commit(zxid) => {
                 self.apply(zxid, ledger);
@@ -243,9 +248,9 @@ impl Server {
             }
             Effect::Role(role) => {
                 if let Role::Leading { epoch } = self.role {
-                    // What would have got a number of the next epoch has never been.
+                    // Transactions whose zxid overflowed into the next epoch were never proposed.
                     let last = zxid::first_of(epoch + 1) - 1;
-                    self.known = self.known.iter().filter_map(|txns| txns.up_to(last)).collect();
+                    self.unapplied = self.unapplied.iter().filter_map(|txns| txns.up_to(last)).collect();
                 }
                 self.role = role;
                 if let Role::Leading { epoch } = role {
@@ -262,14 +267,14 @@ impl Server {
     }
 
     fn apply(&mut self, up_to: i64, ledger: &mut Ledger) {
-        while let Some(txns) = self.known.pop_front() {
+        while let Some(txns) = self.unapplied.pop_front() {
             for (zxid, txn) in txns.up_to(up_to).iter().flat_map(Txns::iter) {
                 let LoggedTxn { header, txn, .. } = LoggedTxn::read(txn).unwrap();
                 self.tree.apply(&header, txn, |_| {});
                 self.applied.push(zxid);
             }
             if let Some(rest) = txns.after(up_to) {
-                self.known.push_front(rest);
+                self.unapplied.push_front(rest);
                 break;
             }
         }
@@ -282,15 +287,16 @@ impl Server {
         self.delivered = self.applied.len();
     }
 
-    /// Removes what the log holds up to a transaction that is on the disk and applied: a snapshot has it.
-    pub(super) fn purge(&mut self, at: usize) -> Option<i64> {
+    /// Moves the log entries up to `index` into the snapshot, if they are committed. Returns the last one's
+    /// zxid.
+    pub(super) fn purge(&mut self, index: usize) -> Option<i64> {
         let is_committed = |zxid: &&i64| self.role != Role::Looking && **zxid <= self.tree.last_zxid();
-        let zxid = *self.disk.log.get(at).filter(is_committed)?;
-        self.disk.snapshot.extend(self.disk.log.drain(..=at));
+        let zxid = *self.disk.log.get(index).filter(is_committed)?;
+        self.disk.snapshot.extend(self.disk.log.drain(..=index));
         Some(zxid)
     }
 
-    /// Transactions from the log.
+    /// Reads the transactions in `(after, up_to]` from the log.
     pub(super) fn logged(&self, after: i64, up_to: i64, ledger: &Ledger) -> Txns {
         assert!(
             self.disk.snapshot.last().is_none_or(|of| *of <= after),
@@ -303,7 +309,7 @@ impl Server {
     }
 }
 
-/// The tree that transactions lead to.
+/// Builds the tree that results from applying `history`.
 pub(super) fn tree_of(history: &[i64], ledger: &Ledger) -> Tree {
     let mut tree = Tree::new(false);
     for zxid in history {

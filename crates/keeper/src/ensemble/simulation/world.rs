@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::{Effect, Event, Member, Members, Packet, Role, Settings, State, zxid};
 use super::ledger::Ledger;
-use super::network::{ElectionConnection, Item, Link, by_name, name};
+use super::network::{ElectionConnection, Item, Link, link_id, split_link_id};
 use super::random::Random;
 use super::server::Server;
 use crate::txns::Txns;
@@ -17,15 +17,15 @@ pub(super) enum ScheduledEvent {
     Tick(usize, u64),
     Dial {
         from: usize,
-        life: u64,
+        incarnation: u64,
         to: usize,
-        /// To the port for observers.
+        /// Whether to connect to the observer port.
         relay: bool,
     },
     /// The next item arrives at this end of a link.
     Arrive(usize, usize),
     /// A server's next notification to another one arrives.
-    Told(usize, usize, u64),
+    NotificationArrives(usize, usize, u64),
     /// Two election ports are connected, if that is possible.
     Connect(usize, usize),
     /// A server notices that its connection to another one's election port is gone.
@@ -33,34 +33,34 @@ pub(super) enum ScheduledEvent {
     Written(usize, u64),
     Write,
     Fault,
-    /// A fault ends.
-    Mended(super::faults::Fault),
+    /// A fault's duration has elapsed.
+    FaultEnded(super::faults::Fault),
 }
 
 pub(super) struct World {
     pub random: Random,
     pub now_ms: i64,
-    agenda: BTreeMap<(i64, u64), ScheduledEvent>,
+    event_queue: BTreeMap<(i64, u64), ScheduledEvent>,
     scheduled: u64,
     pub servers: Vec<Server>,
     pub settings: Settings,
     pub links: Vec<Link>,
-    /// `lines[a][b]`: how `a` sees its connection to `b`'s election port.
-    pub lines: Vec<Vec<ElectionConnection>>,
-    /// Nothing gets from `a` to `b`.
+    /// At `[a][b]`, server `a`'s view of its election connection to `b`.
+    pub election_connections: Vec<Vec<ElectionConnection>>,
+    /// At `[a][b]`, the number of active faults that block traffic from `a` to `b`.
     pub blocked: Vec<Vec<u32>>,
     pub ledger: Ledger,
-    /// Whether there still are faults.
-    pub troubled: bool,
+    /// Whether the fault phase is still running.
+    pub injects_faults: bool,
     pub delay_ms: i64,
-    /// How slow disks are that are well, in ms.
+    /// The maximum write latency of a healthy disk, in ms.
     pub disk_delay_ms: i64,
-    /// Whether each step is told.
+    /// Whether to print each step.
     pub verbose: bool,
 }
 
 impl World {
-    /// `groups`: the lines that give servers different weights.
+    /// `groups` holds the `group.N` and `weight.N` lines of a hierarchical quorum, if any.
     pub(super) fn new(seed: u64, voters: i64, observers: i64, groups: &str, settings: Settings) -> World {
         let mut random = Random(seed);
         let kind = |id| if id > voters { "observer" } else { "participant" };
@@ -75,15 +75,17 @@ impl World {
         let count = servers.len();
         World {
             now_ms: 0,
-            agenda: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             scheduled: 0,
             servers,
             settings,
             links: Vec::new(),
-            lines: (0..count).map(|_| (0..count).map(|_| ElectionConnection::default()).collect()).collect(),
+            election_connections: (0..count)
+                .map(|_| (0..count).map(|_| ElectionConnection::default()).collect())
+                .collect(),
             blocked: vec![vec![0; count]; count],
             ledger: Ledger::default(),
-            troubled: true,
+            injects_faults: true,
             delay_ms: 1 + random.within(0..8),
             disk_delay_ms: 1 + random.within(0..60),
             random,
@@ -91,95 +93,101 @@ impl World {
         }
     }
 
-    pub(super) fn after(&mut self, delay_ms: i64, what: ScheduledEvent) {
-        self.at(self.now_ms + delay_ms, what);
+    pub(super) fn schedule_after(&mut self, delay_ms: i64, event: ScheduledEvent) {
+        self.schedule_at(self.now_ms + delay_ms, event);
     }
 
-    pub(super) fn at(&mut self, at_ms: i64, what: ScheduledEvent) {
+    pub(super) fn schedule_at(&mut self, at_ms: i64, event: ScheduledEvent) {
         self.scheduled += 1;
-        self.agenda.insert((at_ms.max(self.now_ms), self.scheduled), what);
+        self.event_queue.insert((at_ms.max(self.now_ms), self.scheduled), event);
     }
 
-    /// Until nothing happens before `until_ms`.
+    /// Processes all events that are due up to `until_ms`.
     pub(super) fn run_until(&mut self, until_ms: i64) {
-        while let Some(entry) = self.agenda.first_entry().filter(|entry| entry.key().0 <= until_ms) {
+        while let Some(entry) = self.event_queue.first_entry().filter(|entry| entry.key().0 <= until_ms) {
             assert!(self.scheduled < 200_000, "the servers do not converge");
-            let ((at_ms, _), what) = entry.remove_entry();
+            let ((at_ms, _), event) = entry.remove_entry();
             self.now_ms = at_ms;
             if self.verbose {
-                eprintln!("{at_ms:>6} {what:?}");
+                eprintln!("{at_ms:>6} {event:?}");
             }
-            self.happen(what);
+            self.dispatch(event);
         }
         self.now_ms = until_ms;
     }
 
-    fn happen(&mut self, what: ScheduledEvent) {
-        match what {
-            ScheduledEvent::Start(at) if !self.servers[at].up => {
-                self.note(at, &"starts");
-                self.servers[at].start(&self.settings, &mut self.ledger);
-                self.servers[at].disk_delay_ms = self.random.within(0..self.disk_delay_ms);
-                self.step(at, Event::Start);
-                for other in (0..self.servers.len()).filter(|other| *other != at) {
+    fn dispatch(&mut self, event: ScheduledEvent) {
+        match event {
+            ScheduledEvent::Start(index) if !self.servers[index].up => {
+                self.trace(index, &"starts");
+                self.servers[index].start(&self.settings, &mut self.ledger);
+                self.servers[index].disk_delay_ms = self.random.within(0..self.disk_delay_ms);
+                self.step(index, Event::Start);
+                for other in (0..self.servers.len()).filter(|other| *other != index) {
                     let delay_ms = self.random.within(1..30);
-                    self.after(delay_ms, ScheduledEvent::Connect(at, other));
+                    self.schedule_after(delay_ms, ScheduledEvent::Connect(index, other));
                 }
             }
             ScheduledEvent::Start(_) => {}
-            ScheduledEvent::Tick(at, life) if self.is_alive(at, life) => {
-                let server = &mut self.servers[at];
+            ScheduledEvent::Tick(index, incarnation) if self.is_alive(index, incarnation) => {
+                let server = &mut self.servers[index];
                 server.tick_due_ms = i64::MAX;
-                match server.clock_ms(self.now_ms) >= server.peer.next_tick_ms() {
-                    true => self.step(at, Event::Tick),
-                    false => self.schedule_tick(at),
+                if server.clock_ms(self.now_ms) >= server.peer.next_tick_ms() {
+                    self.step(index, Event::Tick)
+                } else {
+                    self.schedule_tick(index)
                 }
             }
             ScheduledEvent::Tick(..) => {}
-            ScheduledEvent::Dial { from, life, to, relay } if self.is_alive(from, life) => {
-                let answers = self.servers[to].up && !self.is_blocked(from, to) && !self.is_blocked(to, from);
-                let link = answers.then(|| {
+            ScheduledEvent::Dial { from, incarnation, to, relay } if self.is_alive(from, incarnation) => {
+                let is_reachable =
+                    self.servers[to].up && !self.is_blocked(from, to) && !self.is_blocked(to, from);
+                let link = is_reachable.then(|| {
                     self.links.push(Link::new(from, to));
-                    name(self.links.len() - 1, 0)
+                    link_id(self.links.len() - 1, 0)
                 });
-                if let Some(link) = link.filter(|_| relay) {
-                    let (link, _) = by_name(link);
-                    self.step(to, Event::ForRelay(name(link, 1)));
+                if relay && let Some(link) = link {
+                    let (link, _) = split_link_id(link);
+                    self.step(to, Event::ForRelay(link_id(link, 1)));
                 }
                 let id = self.servers[to].id;
                 self.step(from, Event::Dialled(id, link));
             }
             ScheduledEvent::Dial { .. } => {}
             ScheduledEvent::Arrive(link, end) => self.arrive(link, end),
-            ScheduledEvent::Told(from, to, number) => self.told(from, to, number),
-            ScheduledEvent::Connect(one, other) => self.connect(one, other),
-            ScheduledEvent::Cut(at, other, number) => {
-                let line = &mut self.lines[at][other];
-                if line.up && line.number == number {
-                    line.up = false;
-                    line.on_the_way.clear();
-                    let id = self.servers[other].id;
-                    self.step(at, Event::Reachable(id, false));
-                }
-                self.after(20, ScheduledEvent::Connect(at, other));
+            ScheduledEvent::NotificationArrives(from, to, number) => {
+                self.deliver_notification(from, to, number)
             }
-            ScheduledEvent::Written(at, life) if self.is_alive(at, life) => self.written(at),
+            ScheduledEvent::Connect(one, other) => self.connect(one, other),
+            ScheduledEvent::Cut(index, other, number) => {
+                let connection = &mut self.election_connections[index][other];
+                if connection.up && connection.number == number {
+                    connection.up = false;
+                    connection.in_flight.clear();
+                    let id = self.servers[other].id;
+                    self.step(index, Event::Reachable(id, false));
+                }
+                self.schedule_after(20, ScheduledEvent::Connect(index, other));
+            }
+            ScheduledEvent::Written(index, incarnation) if self.is_alive(index, incarnation) => {
+                self.written(index)
+            }
             ScheduledEvent::Written(..) => {}
             ScheduledEvent::Write => self.write(),
-            ScheduledEvent::Fault => self.fault(),
-            ScheduledEvent::Mended(fault) => self.mend(fault),
+            ScheduledEvent::Fault => self.inject_fault(),
+            ScheduledEvent::FaultEnded(fault) => self.end_fault(fault),
         }
     }
 
-    fn is_alive(&self, at: usize, life: u64) -> bool {
-        self.servers[at].up && self.servers[at].life == life
+    fn is_alive(&self, index: usize, incarnation: u64) -> bool {
+        self.servers[index].up && self.servers[index].incarnation == incarnation
     }
 
     pub(super) fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.blocked[from][to] > 0
     }
 
-    pub(super) fn note(&self, at: usize, what: &dyn std::fmt::Debug) {
+    pub(super) fn trace(&self, index: usize, what: &dyn std::fmt::Debug) {
         if self.verbose {
             let mut text = format!("{what:x?}");
             while let Some((before, (_, after))) =
@@ -187,99 +195,113 @@ impl World {
             {
                 text = format!("{before}{after}");
             }
-            eprintln!("{:>6} {}: {text}", self.now_ms, self.servers[at].id);
+            eprintln!("{:>6} {}: {text}", self.now_ms, self.servers[index].id);
         }
     }
 
-    /// Something happens to a server, and it carries out what comes of it; or dies in the middle of that.
-    pub(super) fn step(&mut self, at: usize, event: Event) {
-        if !self.servers[at].up {
+    /// Delivers an event to a server, and executes the resulting effects. The server may crash between them.
+    pub(super) fn step(&mut self, index: usize, event: Event) {
+        if !self.servers[index].up {
             return;
         }
-        self.note(at, &event);
+
+        self.trace(index, &event);
         let mut effects = Vec::new();
-        let clock_ms = self.servers[at].clock_ms(self.now_ms);
-        self.servers[at].peer.step(event, clock_ms, &mut effects);
-        let breaches = self.servers[at].peer.breaches();
-        assert!(breaches.is_empty(), "ShouldNotBeTriggered: server {}: {breaches:?}", self.servers[at].id);
+        let clock_ms = self.servers[index].clock_ms(self.now_ms);
+        self.servers[index].peer.step(event, clock_ms, &mut effects);
+        let violations = self.servers[index].peer.violations();
+        assert!(
+            violations.is_empty(),
+            "ShouldNotBeTriggered: server {}: {violations:?}",
+            self.servers[index].id
+        );
+
         for effect in effects {
-            if let Some(left) = &mut self.servers[at].dies_after {
+            if let Some(left) = &mut self.servers[index].crash_after_effects {
                 if *left == 0 {
-                    return self.crash(at);
+                    return self.crash(index);
                 }
                 *left -= 1;
             }
-            self.note(at, &effect);
-            if self.finds_no_room(at, &effect) {
-                self.servers[at].writes.clear();
-                self.servers[at].has_no_room = true;
-                let last = self.servers[at].disk.last();
-                return self.step(at, Event::LogFailed(last));
+            self.trace(index, &effect);
+            if self.fails_on_full_disk(index, &effect) {
+                self.servers[index].writes.clear();
+                self.servers[index].reported_disk_full = true;
+                let last = self.servers[index].disk.last();
+                return self.step(index, Event::LogFailed(last));
             }
-            if let Some(effect) = self.servers[at].carry_out(effect, &mut self.ledger) {
-                self.carry_out(at, effect);
+            if let Some(effect) = self.servers[index].execute(effect, &mut self.ledger) {
+                self.execute(index, effect);
             }
         }
-        let server = &self.servers[at];
-        assert!(server.has_no_room || server.peer.epochs() == server.disk.epochs);
-        self.schedule_tick(at);
+
+        let server = &self.servers[index];
+        assert!(server.reported_disk_full || server.peer.epochs() == server.disk.epochs);
+        self.schedule_tick(index);
     }
 
-    /// Whether something cannot be stored. What is done because of that needs no room.
-    fn finds_no_room(&mut self, at: usize, effect: &Effect) -> bool {
+    /// Whether a storage effect fails because the disk is full. The effects that handle such a failure need
+    /// no space.
+    fn fails_on_full_disk(&mut self, index: usize, effect: &Effect) -> bool {
         let stores = matches!(effect, Effect::Save(_) | Effect::Truncate(_) | Effect::Install(_));
-        stores && self.servers[at].disk_full && !self.servers[at].has_no_room && self.random.chance(50)
+        stores
+            && self.servers[index].disk_full
+            && !self.servers[index].reported_disk_full
+            && self.random.chance(50)
     }
 
-    fn schedule_tick(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        let due_ms = server.when(server.peer.next_tick_ms()).max(self.now_ms);
+    fn schedule_tick(&mut self, index: usize) {
+        let server = &mut self.servers[index];
+        let due_ms = server.world_time_at(server.peer.next_tick_ms()).max(self.now_ms);
         if due_ms < server.tick_due_ms {
             server.tick_due_ms = due_ms;
-            let life = server.life;
-            self.at(due_ms, ScheduledEvent::Tick(at, life));
+            let incarnation = server.incarnation;
+            self.schedule_at(due_ms, ScheduledEvent::Tick(index, incarnation));
         }
     }
 
-    fn carry_out(&mut self, at: usize, effect: Effect) {
-        let life = self.servers[at].life;
+    fn execute(&mut self, index: usize, effect: Effect) {
+        let incarnation = self.servers[index].incarnation;
         match effect {
-            Effect::Notify(to, told) => self.notify(at, to as usize - 1, told),
+            Effect::Notify(to, notification) => self.notify(index, to as usize - 1, notification),
             Effect::Dial(to) | Effect::DialRelay(to) => {
-                let (to, relay) = (to as usize - 1, matches!(effect, Effect::DialRelay(_)));
-                let delay_ms = match self.is_blocked(at, to) || self.is_blocked(to, at) {
-                    true => self.random.within(50..500),
-                    false => self.random.within(0..self.delay_ms),
+                let to = to as usize - 1;
+                let relay = matches!(effect, Effect::DialRelay(_));
+                let delay_ms = if self.is_blocked(index, to) || self.is_blocked(to, index) {
+                    self.random.within(50..500)
+                } else {
+                    self.random.within(0..self.delay_ms)
                 };
-                self.after(delay_ms, ScheduledEvent::Dial { from: at, life, to, relay });
+                self.schedule_after(delay_ms, ScheduledEvent::Dial { from: index, incarnation, to, relay });
             }
             Effect::Send(link, packet) => {
-                self.check_promises(at, &packet);
+                self.check_durability(index, &packet);
                 self.send(link, packet);
             }
             Effect::SendLogged(link, after, up_to) => {
-                let txns = self.servers[at].logged(after, up_to, &self.ledger);
+                let txns = self.servers[index].logged(after, up_to, &self.ledger);
                 self.send(link, Packet::Committed(txns));
             }
             Effect::SendSnapshot(link) => {
-                let server = &self.servers[at];
+                let server = &self.servers[index];
                 let history = server.applied.clone();
                 self.send(link, Packet::Snap(server.tree.last_zxid()));
                 self.put(link, Item::Snapshot(history));
             }
             Effect::HangUp(link) => {
                 self.put(link, Item::End);
-                let (link, end) = by_name(link);
+                let (link, end) = split_link_id(link);
                 self.links[link].open[end] = false;
             }
             Effect::Log(txns) => {
-                self.servers[at].writes.push_back(txns);
-                let (now_ms, delay_ms) = (self.now_ms, self.servers[at].disk_delay_ms);
+                self.servers[index].writes.push_back(txns);
+                let now_ms = self.now_ms;
+                let delay_ms = self.servers[index].disk_delay_ms;
                 let due_ms = now_ms + self.random.within(0..delay_ms + 1);
-                let server = &mut self.servers[at];
+                let server = &mut self.servers[index];
                 server.last_write_due_ms = server.last_write_due_ms.max(due_ms);
                 let due_ms = server.last_write_due_ms;
-                self.at(due_ms, ScheduledEvent::Written(at, life));
+                self.schedule_at(due_ms, ScheduledEvent::Written(index, incarnation));
             }
             Effect::TellTouched(link, zxid) => {
                 self.send(link, Packet::Ping { zxid, touched: Some(Vec::new()) })
@@ -289,9 +311,9 @@ impl World {
         }
     }
 
-    /// Nobody gives a promise that would be forgotten if the power went now.
-    fn check_promises(&mut self, at: usize, packet: &Packet) {
-        let server = &self.servers[at];
+    /// Checks that whatever a packet acknowledges would survive a power loss.
+    fn check_durability(&mut self, index: usize, packet: &Packet) {
+        let server = &self.servers[index];
         let disk = &server.disk;
         if server.stores_nothing(&self.settings) {
             return;
@@ -305,64 +327,73 @@ impl World {
             }
             Packet::Acks { last, .. } => assert!(disk.last() >= *last, "0x{last:x} is not on the disk"),
             Packet::NewLeader { epoch, .. } if server.peer.state() == State::Leading => {
-                self.ledger.opens(*epoch, server.id, server.applied.last().copied().unwrap_or(0));
+                self.ledger.record_epoch_start(
+                    *epoch,
+                    server.id,
+                    server.applied.last().copied().unwrap_or(0),
+                );
             }
             _ => {}
         }
     }
 
-    /// The disk has done its next write.
-    fn written(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        if server.asleep_until_ms > self.now_ms {
-            let (delay_ms, life) = (server.asleep_until_ms - self.now_ms, server.life);
-            return self.after(delay_ms, ScheduledEvent::Written(at, life));
+    /// Completes a server's next log write.
+    fn written(&mut self, index: usize) {
+        let server = &mut self.servers[index];
+        if server.paused_until_ms > self.now_ms {
+            let delay_ms = server.paused_until_ms - self.now_ms;
+            let incarnation = server.incarnation;
+            return self.schedule_after(delay_ms, ScheduledEvent::Written(index, incarnation));
         }
+
         let Some(txns) = server.writes.pop_front() else { return };
         if server.disk_full {
-            // Some of it may have found room.
+            // A prefix of the batch may fit on the disk.
             let fits = self.random.below(txns.len());
             server.disk.log.extend(txns.iter().take(fits).map(|(zxid, _)| zxid));
             server.writes.clear();
-            server.has_no_room = true;
+            server.reported_disk_full = true;
             let last = server.disk.last();
-            return self.step(at, Event::LogFailed(last));
+            return self.step(index, Event::LogFailed(last));
         }
         server.disk.log.extend(txns.iter().map(|(zxid, _)| zxid));
         let last = server.disk.last();
-        self.step(at, Event::Logged(last));
+        self.step(index, Event::Logged(last));
     }
 
-    /// A client writes, if it finds somebody who leads.
+    /// Sends client writes to every server that considers itself the leader.
     fn write(&mut self) {
-        let leaders = (0..self.servers.len()).filter(|at| {
-            let server = &self.servers[*at];
-            server.up && matches!(server.role, Role::Leading { .. }) && server.asleep_until_ms <= self.now_ms
+        let leaders = (0..self.servers.len()).filter(|index| {
+            let server = &self.servers[*index];
+            server.up && matches!(server.role, Role::Leading { .. }) && server.paused_until_ms <= self.now_ms
         });
-        for at in leaders.collect::<Vec<_>>() {
+        for index in leaders.collect::<Vec<_>>() {
             let count = 1 + self.random.below(4);
-            let txns = self.servers[at].make_txns(count, &mut self.ledger);
-            self.step(at, Event::Proposed(txns));
+            let txns = self.servers[index].make_txns(count, &mut self.ledger);
+            self.step(index, Event::Proposed(txns));
             if self.settings.reconfig
                 && self.random.chance(20)
-                && let Some(members) = self.other_members(at)
+                && let Some(members) = self.random_reconfiguration(index)
             {
-                let txns = self.servers[at].make_reconfig(members, &mut self.ledger);
-                self.step(at, Event::Proposed(txns));
+                let txns = self.servers[index].make_reconfig(members, &mut self.ledger);
+                self.step(index, Event::Proposed(txns));
             }
         }
-        if self.troubled {
+
+        if self.injects_faults {
             let delay_ms = self.random.within(5..400);
-            self.after(delay_ms, ScheduledEvent::Write);
+            self.schedule_after(delay_ms, ScheduledEvent::Write);
         }
     }
 
-    /// What a leader's administrator may make of the members: some go, come, or get or lose their votes.
-    fn other_members(&mut self, at: usize) -> Option<Members> {
-        let server = &self.servers[at];
+    /// Generates a membership change that adds, removes, promotes or demotes servers. Returns `None` if the
+    /// leader would reject it.
+    fn random_reconfiguration(&mut self, index: usize) -> Option<Members> {
+        let server = &self.servers[index];
         if server.peer.proposed_members().is_some() || !matches!(server.role, Role::Leading { .. }) {
             return None;
         }
+
         let mut members = server.peer.members().clone();
         for _ in 0..=self.random.below(4) {
             let id = 1 + self.random.below(self.servers.len()) as i64;
@@ -376,33 +407,36 @@ impl World {
         (members.voters().count() >= 2 && differs && server.peer.has_quorum_of(&members)).then_some(members)
     }
 
-    /// The power of a server goes: what is on its way to the disk may be on it or not.
-    pub(super) fn crash(&mut self, at: usize) {
-        if !self.servers[at].up {
+    /// Simulates a power loss. A random prefix of the pending log writes survives.
+    pub(super) fn crash(&mut self, index: usize) {
+        if !self.servers[index].up {
             return;
         }
-        self.note(at, &"dies");
-        let writes: Vec<Txns> = self.servers[at].writes.drain(..).collect();
+
+        self.trace(index, &"dies");
+        let writes: Vec<Txns> = self.servers[index].writes.drain(..).collect();
         let pending: Vec<i64> = writes.iter().flat_map(Txns::iter).map(|(zxid, _)| zxid).collect();
         let kept = self.random.below(pending.len() + 1);
-        let server = &mut self.servers[at];
+        let server = &mut self.servers[index];
         if !server.disk_full {
             server.disk.log.extend(&pending[..kept]);
         }
         server.up = false;
+
         for number in 0..self.links.len() {
-            if let Some(end) = self.links[number].servers.iter().position(|of| *of == at)
+            if let Some(end) = self.links[number].servers.iter().position(|of| *of == index)
                 && self.links[number].open[end]
             {
                 self.cut(number, end);
             }
         }
         for other in 0..self.servers.len() {
-            self.lines[at][other].up = false;
-            self.hang_up_line(other, at);
+            self.election_connections[index][other].up = false;
+            self.drop_election_connection(other, index);
         }
+
         let longest_ms = if self.random.chance(50) { 100 } else { 3000 };
         let delay_ms = self.random.within(10..longest_ms);
-        self.after(delay_ms, ScheduledEvent::Start(at));
+        self.schedule_after(delay_ms, ScheduledEvent::Start(index));
     }
 }
