@@ -12,7 +12,7 @@ use streamkeeper_flink_connectors::JarSettings;
 use crate::binder::settings::{EmitStrategy, FirePhase, QuerySettings};
 use crate::models::{MAX_CONCURRENCY, PredictOptions};
 use crate::operators::sink_kinds::{NestedEnforcer, NotNullEnforcer, TypeLengthEnforcer};
-use crate::physical::{SinkSettings, UpsertMaterialize};
+use crate::physical::{SinkSettings, UpsertMaterialize, WriteAheadMode, WriteAheadSettings};
 use crate::plan::features::{Feature, PlanFeatures};
 use crate::udf::{java, python};
 use crate::zone::Zone;
@@ -46,6 +46,7 @@ const TYPE_LENGTH_ENFORCER: &str = "table.exec.sink.type-length-enforcer";
 const NESTED_ENFORCER: &str = "table.exec.sink.nested-constraint-enforcer";
 const UPSERT_MATERIALIZE: &str = "table.exec.sink.upsert-materialize";
 const REQUIRE_ON_CONFLICT: &str = "table.exec.sink.require-on-conflict";
+const UPSERT_WRITE_AHEAD: &str = "table.exec.sink.upsert-write-ahead";
 const CDC_EVENTS_DUPLICATE: &str = "table.exec.source.cdc-events-duplicate";
 const EARLY_FIRE_ENABLED: &str = "table.exec.emit.early-fire.enabled";
 const EARLY_FIRE_DELAY: &str = "table.exec.emit.early-fire.delay";
@@ -152,6 +153,13 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Boolean,
         "false",
         "rejects an INSERT without `ON CONFLICT` if several rows can have the same primary key",
+    ),
+    setting(
+        UPSERT_WRITE_AHEAD,
+        Kind::OneOf(&["NONE", "AUTO", "FORCE"]),
+        "AUTO",
+        "when the changes for an upsert sink [wait for their \
+         checkpoint](sql-changelogs.md#upsert-sinks-after-a-failure); not in Flink",
     ),
     setting(
         CDC_EVENTS_DUPLICATE,
@@ -514,6 +522,20 @@ pub(crate) fn sink_settings(config: &Config) -> SinkSettings {
             _ => None,
         },
         requires_on_conflict: is(config, REQUIRE_ON_CONFLICT, "true"),
+    }
+}
+
+/// The keys that decide whether the changes for an upsert sink wait for their checkpoint.
+pub(crate) fn write_ahead_settings(config: &Config) -> WriteAheadSettings {
+    let mode = match config.get(UPSERT_WRITE_AHEAD).unwrap_or_default().trim().to_ascii_uppercase().as_str() {
+        "NONE" => WriteAheadMode::None,
+        "FORCE" => WriteAheadMode::Force,
+        _ => WriteAheadMode::Auto,
+    };
+    let has_interval = config.entries().contains_key(CHECKPOINT_INTERVAL);
+    WriteAheadSettings {
+        mode,
+        checkpoint_interval: has_interval.then(|| config.duration(CHECKPOINT_INTERVAL)),
     }
 }
 

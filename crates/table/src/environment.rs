@@ -246,11 +246,22 @@ impl<'a> StreamTableEnvironment<'a> {
             _ => {
                 let mut session = self.session.borrow_mut();
                 self.follow_environment(&mut session)?;
+                self.follow_checkpoint_interval(&mut session)?;
                 if self.env.with_graph(|graph| session.add_inserts(statement, graph))? {
                     return Ok(StatementResult::Ok("Added to the job".to_owned()));
                 }
                 session.execute(statement)
             }
+        }
+    }
+
+    /// The job takes the checkpoints of `env`, whatever a script sets. Upsert sinks must not wait for others.
+    fn follow_checkpoint_interval(&self, session: &mut Session) -> Result<(), SqlError> {
+        let key = streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+        match self.env.config().entries().get(key) {
+            Some(interval) => session.set(key, interval).map(drop),
+            None if session.config().entries().contains_key(key) => session.set(key, "0 ms").map(drop),
+            None => Ok(()),
         }
     }
 

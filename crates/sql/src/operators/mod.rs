@@ -48,6 +48,8 @@ pub(crate) mod upserts;
 pub mod window;
 pub mod window_rank;
 mod window_rows;
+#[doc(hidden)]
+pub mod write_ahead;
 mod write_times;
 
 pub use crate::plan::spec;

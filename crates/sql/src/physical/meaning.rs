@@ -124,6 +124,19 @@ pub(super) fn of_sink(table: &Table, plan: &Plan) -> StateSemantics {
     StateSemantics { ids, what: format!("Sink(table=[{}])", table.name()), ..StateSemantics::default() }
 }
 
+/// The semantics of a sink's write-ahead buffer. Its changes fit any columns, if the primary key is the same.
+pub(super) fn of_write_ahead(sink: &SinkPlan, key_text: &str) -> StateSemantics {
+    let Relation { exact, place, .. } = relation(&sink.plan);
+    let name = quoted(&sink.table.name());
+    let scopes = [format!("{name} {exact}"), format!("{name} {place}"), name, place];
+    let ids = scopes.map(|scope| hash("WriteAhead", &[key_text.to_owned(), scope])).into();
+    StateSemantics {
+        ids,
+        what: format!("WriteAhead(table=[{}])", sink.table.name()),
+        ..StateSemantics::default()
+    }
+}
+
 /// Of the operator `kind` of `plan`, which works for the table `sink`; `None`: it has no state.
 pub(super) fn of_operator(plan: &Plan, kind: &str, sink: &str) -> Option<StateSemantics> {
     if matches!(

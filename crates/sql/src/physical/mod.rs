@@ -39,6 +39,7 @@ mod values;
 mod watermark;
 mod watermark_options;
 mod window_aggregate;
+mod write_ahead;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -65,6 +66,7 @@ pub(crate) use self::over::prefers_batch_over;
 pub(crate) use self::sink::{SinkSettings, UpsertMaterialize};
 pub(crate) use self::sort::{input_paths, keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{ChainHead, HashPartitioning, Stream};
+pub(crate) use self::write_ahead::{WriteAheadMode, WriteAheadSettings};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::live_config::documents;
 use crate::expr::subset::ExprWithColumns;
@@ -103,6 +105,7 @@ pub(crate) struct PhysicalConfig {
     /// A watermark follows a row that moves it on by more than this.
     pub(crate) watermark_interval: Duration,
     pub(crate) sinks: SinkSettings,
+    pub(crate) write_ahead: WriteAheadSettings,
     /// `table.exec.source.cdc-events-duplicate`.
     pub(crate) duplicate_cdc_events: bool,
     /// `table.exec.mini-batch.enabled`.
@@ -228,6 +231,7 @@ pub(crate) fn plan_sinks(
     for (sink, delivery) in sinks.iter().zip(&deliveries) {
         builder.sink(sink, delivery)?;
     }
+    builder.enable_write_ahead();
     sinks.iter().for_each(|sink| builder.warn_of_hazards(sink));
     builder.describe_plan(&sinks);
     let (config_documents, merging) = (builder.config_documents, builder.merging);
@@ -385,6 +389,7 @@ pub(crate) struct Builder<'a> {
     join_consumers: join_changes::JoinConsumers,
     merging: MergingOperators,
     table_reads: materialized::TableReads,
+    write_ahead: write_ahead::WriteAheadSinks,
     /// The keys of the joins whose vertices are not in the graph yet, by uid.
     stored_keys: HashMap<String, Arc<StoredKeys>>,
     /// The uids of the joins that are partitioned by computed keys.
@@ -429,6 +434,7 @@ impl<'a> Builder<'a> {
             join_consumers: join_changes::JoinConsumers::default(),
             merging: MergingOperators { idles: config.idle_timeout.is_some(), ..MergingOperators::default() },
             table_reads: materialized::TableReads::default(),
+            write_ahead: write_ahead::WriteAheadSinks::default(),
             stored_keys: HashMap::new(),
             joins_by_computed_keys: HashSet::new(),
             wanted: Vec::new(),

@@ -246,10 +246,8 @@ impl Builder<'_> {
         };
         let keys =
             sink.table.jar.as_ref().map_or_else(|| sink_keys(&descriptor), |jar| jar.sink_keys(&descriptor));
-        let mut stream = match keys {
-            Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], first),
-            None => self.chain(stream, first),
-        };
+        let has_committer = committer.is_some() || first.committer.is_some();
+        let mut stream = self.connect_writer(sink, stream, first, keys, has_committer);
         if let Some(committer) = committer {
             stream = self.gather(stream, committer);
         }

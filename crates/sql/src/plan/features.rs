@@ -47,6 +47,7 @@ features! {
     EntryTtl since 3: "state TTL for individual rows and DISTINCT values, which bounds busy keys",
     ExactFloatSums since 3: "floating-point sums and variances that stay exact under retractions",
     UpsertKeys since 3: "upsert keys: materializers for keyed sinks, and retraction by key",
+    UpsertWriteAhead since 3: "write-ahead buffers, with which upsert sinks converge after a failure",
 }
 
 impl Feature {

@@ -16,6 +16,7 @@ pub(crate) mod join;
 pub(crate) mod join_keys;
 pub(crate) mod keys;
 pub(crate) mod pattern;
+pub(crate) mod replay;
 pub(crate) mod retractions;
 pub(crate) mod sink;
 pub mod spec;

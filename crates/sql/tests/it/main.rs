@@ -51,3 +51,4 @@ mod upsert_writer;
 mod wide_keys;
 mod window;
 mod window_sliding;
+mod write_ahead;

@@ -113,7 +113,7 @@ impl<S: KeyedLogic> TieredState<S> {
     }
 
     /// Brings back keys of which something is due by `now`; false: there are none. There may be more.
-    pub(super) fn wake(&mut self, now: Timestamp) -> OperatorResult<bool> {
+    pub(crate) fn wake(&mut self, now: Timestamp) -> OperatorResult<bool> {
         let Some(cold) = &mut self.cold else { return Ok(false) };
         let has_woken = cold.wake(&mut self.state, &self.states, &mut self.used, now)?;
         self.state.settle()?;

@@ -1,0 +1,176 @@
+//! Plans the [write-ahead buffer](crate::operators::write_ahead) of a keyed sink that has no transactions.
+//!
+//! Invariant: whether the graph has the buffer depends neither on the checkpoint interval, nor on mini-batch, nor on
+//! the replay safety of the query. Those only enable it, so its state restores when they change.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use streamkeeper_connectors::connector::changes_by_format;
+use streamkeeper_connectors::table::{ChangelogSupport, TableDescriptor, sink_moves_rows};
+use streamkeeper_types::schema::Field;
+
+use super::node::BatchNode;
+use super::stream::{HashPartitioning, Stream};
+use super::{Builder, meaning, sink_accepts};
+use crate::operators::account::SqlOperator;
+use crate::operators::write_ahead::{WriteAheadBuffer, WriteAheadSpec};
+use crate::plan::changelog::is_changelog;
+use crate::plan::features::Feature;
+use crate::plan::replay::is_replay_safe;
+use crate::plan::sink::SinkPlan;
+
+/// A longer checkpoint interval gets a warning about the sink's latency.
+const MAX_SILENT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// `table.exec.sink.upsert-write-ahead`: when the changes for an upsert sink wait for their checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteAheadMode {
+    None,
+    /// If the query is not [replay-safe](crate::plan::replay).
+    Auto,
+    Force,
+}
+
+/// The configuration of write-ahead buffers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteAheadSettings {
+    pub(crate) mode: WriteAheadMode,
+    /// `None` if the interval is not set. Zero disables checkpoints.
+    pub(crate) checkpoint_interval: Option<Duration>,
+}
+
+/// The sinks that need a buffer if the job takes periodic checkpoints. That is known only when all sinks are
+/// planned, because a transactional sink implies a checkpoint interval.
+#[derive(Default)]
+pub(super) struct WriteAheadSinks {
+    table_names: Vec<String>,
+    has_checkpoints: Arc<AtomicBool>,
+}
+
+impl Builder<'_> {
+    /// Appends a sink's writer, with its input partitioned by `writer_keys`, after a buffer if it needs one.
+    pub(super) fn connect_writer(
+        &mut self,
+        sink: &SinkPlan,
+        mut stream: Stream,
+        writer: BatchNode,
+        mut writer_keys: Option<Vec<usize>>,
+        has_committer: bool,
+    ) -> Stream {
+        if let Some(spec) = self.buffer_spec(sink, has_committer) {
+            let is_needed = self.needs_buffer(sink, &spec);
+            if is_needed {
+                self.write_ahead.table_names.push(sink.table.name());
+            }
+            if self.config.features.has(Feature::UpsertWriteAhead) {
+                writer_keys.take_if(|keys| *keys == spec.primary_key);
+                stream = self.connect_buffer(sink, stream, spec, is_needed);
+            }
+        }
+
+        match writer_keys {
+            Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
+            None => self.chain(stream, writer),
+        }
+    }
+
+    /// Enables the buffers if the job takes periodic checkpoints. Called after all sinks are planned.
+    pub(super) fn enable_write_ahead(&mut self) {
+        let interval = self.config.write_ahead.checkpoint_interval;
+        let has_checkpoints = match interval {
+            Some(interval) => !interval.is_zero(),
+            None => self.graph.needs_checkpoints(),
+        };
+        if !has_checkpoints {
+            return;
+        }
+        self.write_ahead.has_checkpoints.store(true, Ordering::Relaxed);
+
+        for name in std::mem::take(&mut self.write_ahead.table_names) {
+            if !self.config.features.has(Feature::UpsertWriteAhead) {
+                self.report_lossy_plan(format!(
+                    "Sink '{name}' can retain stale rows after a failure: it is written before checkpoints \
+                     complete, and a replay may not repeat those changes"
+                ));
+            } else if let Some(interval) = interval.filter(|interval| *interval > MAX_SILENT_INTERVAL) {
+                self.config.warnings.add(format!(
+                    "Sink '{name}' is written when a checkpoint completes, every {} s, so that a failure leaves no \
+                     stale rows. For lower latency, shorten 'execution.checkpointing.interval', or accept that \
+                     risk with 'table.exec.sink.upsert-write-ahead' = 'NONE'",
+                    interval.as_secs()
+                ));
+            }
+        }
+    }
+
+    /// Describes the sink if it applies updates by key before their checkpoint completes.
+    fn buffer_spec(&self, sink: &SinkPlan, has_committer: bool) -> Option<WriteAheadSpec> {
+        let is_disabled = self.config.batch || self.config.write_ahead.mode == WriteAheadMode::None;
+        if is_disabled || sink.collect.is_some() || !is_changelog(&sink.plan) {
+            return None;
+        }
+
+        let descriptor = self.descriptor(&sink.table);
+        let accepts = sink_accepts(&sink.table, &descriptor).ok()?;
+        let is_jar = sink.table.jar.is_some();
+        let writes_early = match accepts {
+            // Flink's Kafka and JDBC sinks have a committer under every delivery guarantee.
+            ChangelogSupport::Upsert => !has_committer || (is_jar && !declares_exactly_once(&descriptor)),
+            ChangelogSupport::All => is_jar && !has_committer && !changes_by_format(&descriptor.options),
+            ChangelogSupport::InsertOnly => false,
+        };
+        if !writes_early || descriptor.primary_key.is_empty() {
+            return None;
+        }
+
+        let metadata = sink.table.written_metadata().map(|metadata| &metadata.field);
+        let columns = sink.table.physical.iter().chain(metadata).zip(&sink.plan.schema);
+        let columns = columns.map(|(field, column)| Field::new(field.name.clone(), column.data_type.clone()));
+        Some(WriteAheadSpec {
+            table: sink.table.name(),
+            columns: columns.collect(),
+            retains_retractions: accepts == ChangelogSupport::All || sink_moves_rows(&descriptor),
+            primary_key: descriptor.primary_key,
+        })
+    }
+
+    fn needs_buffer(&self, sink: &SinkPlan, spec: &WriteAheadSpec) -> bool {
+        if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch {
+            return true;
+        }
+        if spec.retains_retractions {
+            // Any column may decide where the sink stores a row.
+            return !is_replay_safe(&sink.plan, &Vec::from_iter(0..spec.columns.len()));
+        }
+        !is_replay_safe(&sink.plan, &spec.primary_key)
+    }
+
+    fn connect_buffer(
+        &mut self,
+        sink: &SinkPlan,
+        stream: Stream,
+        spec: WriteAheadSpec,
+        is_needed: bool,
+    ) -> Stream {
+        let key_text = spec.key_text();
+        let uid = self.uid("WriteAhead", &format!("{} {key_text}", spec.table), &[&stream.uid]);
+        let semantics = meaning::of_write_ahead(sink, &key_text);
+        self.graph.descriptions.insert(uid.clone(), semantics.what.clone());
+        self.graph.meanings.insert(uid.clone(), semantics);
+
+        let partitioning = HashPartitioning(spec.primary_key.clone());
+        let has_checkpoints = Arc::clone(&self.write_ahead.has_checkpoints);
+        let make = move || -> Box<dyn SqlOperator> {
+            let is_enabled = is_needed && has_checkpoints.load(Ordering::Relaxed);
+            Box::new(WriteAheadBuffer::new(spec.clone(), is_enabled))
+        };
+        self.connect(vec![(stream, partitioning)], BatchNode::new(uid, "WriteAhead", make))
+    }
+}
+
+fn declares_exactly_once(table: &TableDescriptor) -> bool {
+    let guarantee = table.options.get("sink.delivery-guarantee");
+    guarantee.is_some_and(|guarantee| guarantee.eq_ignore_ascii_case("exactly-once"))
+}

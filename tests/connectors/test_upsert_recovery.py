@@ -1,0 +1,126 @@
+"""An upsert sink without transactions holds the query's result after a crash, a stop, a rescale and an upgrade."""
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from harness.checks import check, until
+from harness.jdbc import JdbcRunner
+from harness.job import Job
+from server import free_port
+
+
+class Pipeline:
+    """Counts the orders of each customer. An insert-only copy of the changes, `progress`, shows how far the job has read."""
+
+    def __init__(self, binary, postgres, directory):
+        self.runner = JdbcRunner(binary, postgres, sink__buffer_flush__interval="20 ms")
+        self.ask = postgres.ask
+        self.directory = Path(directory)
+        (self.directory / "orders").mkdir()
+        self.ask("DROP TABLE IF EXISTS counts, progress; CREATE TABLE counts (customer int PRIMARY KEY, n bigint, doubled bigint); CREATE TABLE progress (id int)")
+
+    def script(self, interval, parallelism=2, has_doubled=False):
+        column, value = (", doubled BIGINT", ", 2 * COUNT(*)") if has_doubled else ("", "")
+        return f"""
+            SET 'execution.checkpointing.interval' = '{interval}';
+            SET 'execution.checkpointing.dir' = '{self.directory}/checkpoints';
+            SET 'table.exec.mini-batch.enabled' = 'true';
+            SET 'parallelism.default' = '{parallelism}';
+            CREATE TABLE orders (id INT, customer INT) WITH ('connector' = 'filesystem', 'format' = 'debezium-json',
+              'path' = '{self.directory}/orders', 'source.monitor-interval' = '50 ms');
+            {self.runner.table("counts", "customer INT PRIMARY KEY NOT ENFORCED, n BIGINT" + column)}
+            {self.runner.table("progress", "id INT")}
+            EXECUTE STATEMENT SET BEGIN
+              INSERT INTO counts SELECT customer, COUNT(*){value} FROM orders GROUP BY customer;
+              INSERT INTO progress SELECT id FROM TO_CHANGELOG(input => TABLE orders);
+            END;""".replace("CREATE TABLE", "CREATE TEMPORARY TABLE")
+
+    def write(self, name, *changes):
+        """Writes a file of changes, each as (operation, id, customer)."""
+        events = [{"op": op, "before" if op == "d" else "after": {"id": order, "customer": customer}} for op, order, customer in changes]
+        staged = self.directory / "staged"
+        staged.write_text("".join(json.dumps(event) + "\n" for event in events))
+        staged.rename(self.directory / "orders" / name)
+
+    def wait_until_read(self, order):
+        until(f"order {order} is read", lambda: self.ask(f"SELECT id FROM progress WHERE id = {order}"))
+
+    def counts(self):
+        return self.ask("SELECT customer, n FROM counts ORDER BY 1")
+
+    def wait_for_counts(self, *expected):
+        until(f"the sink has {expected}", lambda: self.counts() == list(expected))
+
+
+@pytest.fixture
+def pipeline(binary, postgres, directory):
+    return Pipeline(binary, postgres, directory)
+
+
+def test_change_that_the_replay_cancels_leaves_no_row(binary, pipeline, directory, cleanup):
+    def start(interval, parallelism):
+        job = Job(binary, pipeline.script(interval, parallelism), directory)
+        cleanup.callback(job.kill)
+        job.start()
+        return job
+
+    pipeline.write("1", ("c", 1, 1))
+    job = start("100 ms", 2)
+    pipeline.wait_for_counts("1,1")
+    job.kill()
+
+    job = start("1 h", 1)
+    pipeline.write("2", ("c", 2, 2))
+    pipeline.wait_until_read(2)
+    job.kill()
+
+    # The replay reads the order and its deletion in one batch.
+    pipeline.write("2", ("c", 2, 2), ("d", 2, 2), ("c", 3, 1))
+    start("100 ms", 3)
+    pipeline.wait_for_counts("1,2")
+
+
+def test_rescale_upgrade_stop_and_drain_write_the_waiting_changes(binary, pipeline, directory, cleanup):
+    rest = free_port()
+    log = Path(directory, "log")
+    command = [binary, "standalone", "--data-dir", f"{directory}/data", "--zookeeper-port", str(free_port())]
+    command += ["--set", f"rest.port={rest}", "--set", f"jobmanager.rpc.port={free_port()}", "--set", "taskmanager.numberOfTaskSlots=4"]
+    output = cleanup.enter_context(log.open("w"))
+    cleanup.callback(cleanup.enter_context(subprocess.Popen(command, stdout=output, stderr=output)).kill)
+    until("the TaskManager has registered", lambda: "taskmanager-registered" in log.read_text())
+
+    def run(*words):
+        done = subprocess.run([binary, *words, "-m", f"127.0.0.1:{rest}"], check=False, capture_output=True, text=True, timeout=120)
+        check(done.returncode == 0, f"{words}: {done.stderr}")
+        return done.stdout
+
+    def submit(script, *options):
+        return re.findall("[0-9a-f]{32}", run("run", "--detached", *options, "-e", script))[0]
+
+    def add_order(order):
+        pipeline.write(str(order), ("c", order, 1))
+        pipeline.wait_until_read(order)
+
+    job = submit(pipeline.script("1 h"))
+    add_order(1)
+    run("rescale", job, "-p", "3")
+    pipeline.wait_for_counts("1,1")
+
+    add_order(2)
+    upgraded = pipeline.script("1 h", has_doubled=True)
+    run("upgrade", job, "--savepoint-dir", f"{directory}/upgrade", "-e", upgraded)
+    pipeline.wait_for_counts("1,2")
+
+    add_order(3)
+    assert pipeline.counts() == ["1,2"]
+    run("stop", job, "-p", f"{directory}/stop")
+    assert pipeline.counts() == ["1,3"]
+
+    job = submit(upgraded, "--from-savepoint", str(next(Path(directory, "stop").iterdir())))
+    add_order(4)
+    run("stop", job, "--drain", "-p", f"{directory}/drain")
+    assert pipeline.ask("SELECT * FROM counts") == ["1,4,8"]
