@@ -4,7 +4,7 @@
 //! [upsert key](crate::plan::keys) of the query. Otherwise the sink needs a materializer, which stores all rows of
 //! each key, so that a late retraction removes the old row and not the new one.
 
-use streamkeeper_connectors::table::{ChangelogSupport, sink_keys};
+use streamkeeper_connectors::table::{ChangelogSupport, sink_keys, sink_moves_rows};
 use streamkeeper_types::row_kind::{UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::sink::UpsertMaterialize;
@@ -140,8 +140,11 @@ fn kind_and_key(sink: &SinkPlan, config: &PhysicalConfig) -> Result<(SinkKind, V
         .map_err(|error| SqlError::new(ErrorKind::Configuration, error.to_string()).at(sink.span))?;
     let is_keyed =
         !descriptor.primary_key.is_empty() && (sink.table.jar.is_some() || sink_keys(&descriptor).is_some());
+    let moves_rows =
+        sink.table.jar.is_none() && sink_moves_rows(&descriptor) && config.features.has(Feature::UpsertKeys);
     let kind = match accepts {
         ChangelogSupport::InsertOnly => SinkKind::InsertOnly,
+        ChangelogSupport::Upsert if moves_rows => SinkKind::KeyedRetract,
         ChangelogSupport::Upsert => SinkKind::Upsert,
         ChangelogSupport::All if is_keyed => SinkKind::KeyedRetract,
         ChangelogSupport::All => SinkKind::Changelog,
