@@ -6,8 +6,11 @@
 use std::time::Duration;
 
 use super::digest::table_text;
-use super::{Builder, materialized};
+use super::{Builder, Delivery, materialized};
+use crate::expr::ScalarExpr;
 use crate::plan::join::{JoinStrategy, classify};
+use crate::plan::keys::{Keys, has_one_match};
+use crate::plan::retractions::Multiplicity;
 use crate::plan::sink::SinkPlan;
 use crate::plan::spec::{AggregateCall, AggregateFunction, JoinKind, WindowKind};
 use crate::plan::{Column, Node, Plan, Table, Window, changelog};
@@ -38,11 +41,14 @@ impl Exposure<'_> {
 
 impl Builder<'_> {
     /// Adds the warnings of a sink whose sources have been planned.
-    pub(super) fn warn_of_hazards(&self, sink: &SinkPlan) {
+    pub(super) fn warn_of_hazards(&self, sink: &SinkPlan, delivery: &Delivery) {
         if self.config.batch {
             return;
         }
         let exposure = self.check_hazards(&sink.plan);
+        if delivery.materializer.is_some() {
+            self.check_materializer(sink, delivery, exposure);
+        }
 
         if sink.table.is_materialized() {
             if let Some(table) = exposure.growing.filter(|_| !materialized::has_key(&sink.table)) {
@@ -78,6 +84,24 @@ impl Builder<'_> {
         }
     }
 
+    fn check_materializer(&self, sink: &SinkPlan, delivery: &Delivery, exposure: Exposure<'_>) {
+        if let Some(table) = exposure.growing
+            && self.config.ttl(None).is_zero()
+        {
+            self.config.warnings.add(format!(
+                "the state of the materializer of `{}` can grow without bound with the rows of `{}`: set \
+                 'table.exec.state.ttl'",
+                sink.table.name(),
+                table.name()
+            ));
+        }
+        if let Some(table) = exposure.redelivered
+            && delivery.identity.is_none()
+        {
+            self.config.warnings.add(redelivery_warning(table));
+        }
+    }
+
     fn check_hazards<'p>(&self, plan: &'p Plan) -> Exposure<'p> {
         if let Node::Scan { table, .. } = &plan.node {
             return self.table_exposure(table);
@@ -87,6 +111,9 @@ impl Builder<'_> {
 
         self.check_state_growth(plan, &inputs);
         self.check_results(plan, exposure);
+        if let Some(warning) = unmatchable_retractions(plan) {
+            self.config.warnings.add(warning);
+        }
 
         match &plan.node {
             Node::Aggregate { input, keys, .. } if has_time_key(&input.schema, keys) => {}
@@ -187,12 +214,7 @@ impl Builder<'_> {
             );
         }
         if let Some(table) = exposure.redelivered.filter(|_| counts_rows(&plan.node)) {
-            warnings.add(format!(
-                "a change event that is delivered twice to `{}` corrupts this query's result: unless its \
-                 producer is exactly-once, declare its PRIMARY KEY, set \
-                 'table.exec.source.cdc-events-duplicate' = 'true', and start the job from scratch",
-                table.name()
-            ));
+            warnings.add(redelivery_warning(table));
         }
 
         match &plan.node {
@@ -228,6 +250,47 @@ impl Builder<'_> {
             }
             _ => {}
         }
+    }
+}
+
+fn redelivery_warning(table: &Table) -> String {
+    format!(
+        "a change event that is delivered twice to `{}` corrupts this query's result: unless its \
+         producer is exactly-once, declare its PRIMARY KEY, set \
+         'table.exec.source.cdc-events-duplicate' = 'true', and start the job from scratch",
+        table.name()
+    )
+}
+
+/// The warning for an operator whose retractions no stored row can correct.
+fn unmatchable_retractions(plan: &Plan) -> Option<&'static str> {
+    match &plan.node {
+        Node::Join { left, right, condition, .. }
+            if !condition.iter().all(ScalarExpr::is_deterministic)
+                && (changelog::is_changelog(left) || changelog::is_changelog(right)) =>
+        {
+            Some(
+                "a join of updating input has a non-deterministic condition, so retractions can miss their rows: \
+                 move it to WHERE, or compute its value in a subquery",
+            )
+        }
+        Node::ExactRetractions { input, identity } => match &input.node {
+            Node::LookupJoin { input, table, condition, .. }
+                if identity.multiplicity == Multiplicity::Many
+                    && !has_one_match(&Keys::of(table), condition, input.schema.len()) =>
+            {
+                Some(
+                    "a lookup join of updating input can retain old rows if its number of matches changes: look \
+                     the table up by its PRIMARY KEY, or select the key of the input",
+                )
+            }
+            Node::Unnest { .. } => Some(
+                "a non-deterministic table function on updating input can retain old rows if its number of \
+                 results changes: apply it before the rows are updated",
+            ),
+            _ => None,
+        },
+        _ => None,
     }
 }
 

@@ -232,7 +232,7 @@ pub(crate) fn plan_sinks(
         builder.sink(sink, delivery)?;
     }
     builder.enable_write_ahead();
-    sinks.iter().for_each(|sink| builder.warn_of_hazards(sink));
+    sinks.iter().zip(&deliveries).for_each(|(sink, delivery)| builder.warn_of_hazards(sink, delivery));
     builder.describe_plan(&sinks);
     let (config_documents, merging) = (builder.config_documents, builder.merging);
     let changelog = sinks.first().is_some_and(|sink| changelog::is_changelog(&sink.plan));

@@ -118,6 +118,37 @@ const HAZARDS: &[Hazard] = &[
         safe: &["id FROM debezium", "SUM(id) FROM wal"],
     },
     Hazard {
+        warning: "delivered twice",
+        script: "INSERT INTO documents SELECT ? FROM debezium",
+        exposed: &["id / 2, 's'"],
+        safe: &["id, 's'", "id / 2, CAST(id AS STRING)"],
+    },
+    Hazard {
+        warning: "the state of the materializer",
+        script: "? INSERT INTO documents SELECT id, s FROM events LEFT JOIN wal USING (id)",
+        exposed: &[""],
+        safe: &[TTL],
+    },
+    Hazard {
+        warning: "can lose rows",
+        script: "SET 'table.exec.sink.upsert-materialize' = 'NONE'; INSERT INTO documents SELECT ?, 's' FROM wal",
+        exposed: &["id / 2"],
+        safe: &["id"],
+    },
+    Hazard {
+        warning: "non-deterministic condition",
+        script: "SELECT a.id FROM wal a LEFT JOIN sample b ON a.id = b.id ? b.ts > LOCALTIMESTAMP",
+        exposed: &["AND"],
+        safe: &["WHERE"],
+    },
+    Hazard {
+        warning: "number of matches changes",
+        script: "SELECT SUM(f.id) FROM (SELECT ? AS k, PROCTIME() AS p FROM wal) w
+                 JOIN files FOR SYSTEM_TIME AS OF w.p f ON w.k = f.id",
+        exposed: &["id / 2"],
+        safe: &["id"],
+    },
+    Hazard {
         warning: "does not apply to the lookup table",
         script: "? SELECT e.id FROM events e JOIN files FOR SYSTEM_TIME AS OF e.p f ON e.id = f.id",
         exposed: &[DEDUPLICATE],

@@ -64,5 +64,13 @@ fn state_is_added_only_where_the_sink_or_an_operator_needs_it() {
 #[test]
 fn explain_shows_where_an_exchange_breaks_the_order_of_a_key() {
     let insert = "INSERT INTO sink SELECT a.id, CAST(b.n AS STRING) FROM a LEFT JOIN b ON a.n = b.id";
-    expect![[""]].assert_eq(&explain_keys(&mut tables(), insert));
+    expect![[r#"
+        Sink(table=[default_catalog.default_database.sink], key=[k], upsertMaterialize=[true])
+        +- Calc(uniqueKeys=[[k]], upsertKeys=[])
+           +- Join(uniqueKeys=[[id]], upsertKeys=[[id, n]])
+              :- Exchange(by=[n], upsertKeys=[[id, n]], preservesOrder=[false])
+              :  +- TableSourceScan(table=[a], uniqueKeys=[[id]], upsertKeys=[[id]])
+              +- Exchange(by=[id], upsertKeys=[[id]], preservesOrder=[true])
+                 +- TableSourceScan(table=[b], uniqueKeys=[[id]], upsertKeys=[[id]])"#]]
+    .assert_eq(&explain_keys(&mut tables(), insert));
 }
