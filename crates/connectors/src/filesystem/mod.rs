@@ -2,7 +2,7 @@
 //!
 //! - [`table`]: parses table options, and creates the source or sink
 //! - [`relocation`]: recognizes files after the table has moved
-//! - [`source`]: file splits and their assignment
+//! - [`source`]: file splits and their assignment; [`change_order`]: the order of a changelog's files
 //! - [`reader`]: reads splits; [`records`]: decodes a split's bytes
 //! - [`parallel_decode`]: parallel decoding of a large file
 //! - [`dead_letters`]: stores malformed records
@@ -19,6 +19,7 @@
 //! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
+mod change_order;
 mod commit;
 mod dead_letters;
 pub(crate) mod file_columns;

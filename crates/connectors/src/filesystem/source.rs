@@ -37,6 +37,7 @@ use streamkeeper_types::ConnectorError;
 use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::Field;
 
+use super::change_order;
 use super::file_columns::{self, FileColumns};
 use super::reader::FileReader;
 use super::relocation::FileFingerprints;
@@ -103,6 +104,8 @@ pub(crate) struct Selection {
     pub(crate) pattern: Option<Regex>,
     /// How often new files are looked for.
     pub(crate) interval: Option<Duration>,
+    /// The files hold changes, so [their order](super::change_order) matters.
+    pub(crate) is_changelog: bool,
 }
 
 impl Selection {
@@ -124,6 +127,9 @@ impl Selection {
                     streamkeeper_files::path::absolute(&file.path).unwrap_or_else(|_| file.path.clone());
                 pattern.is_match(&path.to_string_lossy())
             });
+        }
+        if self.is_changelog {
+            change_order::sort(&mut found, |file| &file.path);
         }
         Ok(found)
     }

@@ -174,7 +174,7 @@ fn dead_letters(
 }
 
 /// Which files a source reads.
-fn selection(options: &Options<'_>) -> Result<Selection, ConnectorError> {
+fn selection(options: &Options<'_>, is_changelog: bool) -> Result<Selection, ConnectorError> {
     let pattern = options.get("source.path.regex-pattern").map(|pattern| {
         Regex::new(&format!("^(?:{pattern})$")).map_err(|error| {
             let error = error.to_string();
@@ -191,7 +191,7 @@ fn selection(options: &Options<'_>) -> Result<Selection, ConnectorError> {
             interval => Some(interval),
         },
     };
-    Ok(Selection { pattern: pattern.transpose()?, interval })
+    Ok(Selection { pattern: pattern.transpose()?, interval, is_changelog })
 }
 
 /// When a sink tells that a partition is complete; `None`: never.
@@ -329,7 +329,7 @@ fn file_source(
         return Err(options.invalid("source.max-rows-per-second", &rate.to_string(), "greater than 0"));
     }
     let dead_letters = dead_letters(options, table, &path, &format)?;
-    let selection = selection(options)?;
+    let selection = selection(options, changes_by_format(&table.options))?;
     refuse(options)?;
     options.finish()?;
     // A path that is not there is better told now than by a failing job.

@@ -513,7 +513,11 @@ impl Builder<'_> {
             };
         let request = ScanRequest { projection: read.clone(), filters, limit: self.limit.take() };
         // A connector JAR reads in one subtask. The order of a changelog's splits matters, so it is not spread.
-        let parallelism = if table.jar.is_some() { 1 } else { self.config.parallelism };
+        let parallelism = if table.jar.is_some() || self.reads_files_in_sequence(plan, table) {
+            1
+        } else {
+            self.config.parallelism
+        };
         let spreads = parallelism < self.config.parallelism && !table.is_changelog();
         let scan = match &table.jar {
             Some(jar) => jar.create_source(&descriptor, &read, self.config.parallelism, spreads),
@@ -571,6 +575,26 @@ impl Builder<'_> {
         let keys = descriptor.primary_key.iter();
         let keys: Vec<usize> = keys.filter_map(|key| read.iter().position(|column| column == key)).collect();
         self.normalize(plan, table, stream, (&read, columns.len()), keys)
+    }
+
+    /// Whether one subtask reads all files of the table. The changes of a row can be in any of them.
+    fn reads_files_in_sequence(&mut self, scan: &Plan, table: &Table) -> bool {
+        if table.connector() != "filesystem" || !table.is_changelog() {
+            return false;
+        }
+        if self.config.features.has(Feature::OrderedChangeFiles) {
+            return true;
+        }
+
+        let is_one_file = input_paths(scan, &self.config.base_dir).iter().all(|path| path.is_file());
+        if self.config.parallelism > 1 && !is_one_file {
+            self.report_lossy_plan(format!(
+                "Table '{}' can lose changes: its files are read in parallel, so the changes of a row can arrive \
+                 out of order",
+                table.name()
+            ));
+        }
+        false
     }
 
     /// Distributes a source's rows by the split column after their `width` columns, which keeps each split in

@@ -30,7 +30,9 @@ impl Builder<'_> {
         info.sinks.extend(sinks.iter().map(|sink| meaning::sink_id(&sink.table)));
 
         let operators = self.graph.vertices.iter().flat_map(|vertex| &vertex.chain);
-        for operator in operators.filter(|operator| operator.name == "ChangelogNormalize") {
+        for operator in operators
+            .filter(|operator| matches!(operator.name.as_str(), "ChangelogNormalize" | "ExactRetractions"))
+        {
             info.changelog_consumers.insert(operator.uid.clone(), ChangelogConsumer::Implicit);
         }
         self.graph.set_plan_info(info);

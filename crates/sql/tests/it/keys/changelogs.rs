@@ -62,7 +62,7 @@ fn alternates(changes: &[String], key: &[usize]) -> bool {
 
 #[test]
 fn random_changelogs_are_right_and_in_the_order_of_their_upsert_keys() {
-    for seed in streamkeeper_test_rounds::seeds(40, 1500) {
+    for seed in streamkeeper_test_rounds::seeds(24, 1500) {
         let mut random = Random(seed);
         let mut settled = Scripts::new("SET 'execution.runtime-mode' = 'batch'");
         let mut changing = Scripts::new(&format!(

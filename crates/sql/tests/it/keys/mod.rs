@@ -18,7 +18,7 @@ fn cdc_table(scripts: &mut Scripts, name: &str, files: &[&[Event]]) {
     let directory = scripts.directory.path().join(name);
     std::fs::create_dir(&directory).unwrap();
     for (number, events) in files.iter().enumerate() {
-        std::fs::write(directory.join(format!("{number:03}")), debezium(events)).unwrap();
+        std::fs::write(directory.join(number.to_string()), debezium(events)).unwrap();
     }
     scripts.changes(&format!(
         "CREATE TABLE {name} (origin STRING METADATA FROM 'file.name' VIRTUAL, {COLUMNS})
@@ -28,7 +28,7 @@ fn cdc_table(scripts: &mut Scripts, name: &str, files: &[&[Event]]) {
 
 /// Declares a CDC table with a random history in `changing`, and a table of its final rows in `settled`.
 fn random_table(random: &mut Random, name: &str, changing: &mut Scripts, settled: &mut Scripts) {
-    const EVENTS_PER_FILE: usize = 15;
+    const EVENTS_PER_FILE: usize = 8;
     let mut rows: BTreeMap<i32, (i32, usize)> = BTreeMap::new();
     let mut events: Vec<Event> = Vec::new();
     for number in 0..90 {
@@ -40,7 +40,7 @@ fn random_table(random: &mut Random, name: &str, changing: &mut Scripts, settled
     }
 
     cdc_table(changing, name, &Vec::from_iter(events.chunks(EVENTS_PER_FILE)));
-    let lines: Vec<String> = rows.iter().map(|(id, (n, file))| format!("{file:03},{id},{n}\n")).collect();
+    let lines: Vec<String> = rows.iter().map(|(id, (n, file))| format!("{file},{id},{n}\n")).collect();
     settled.table(name, &format!("origin STRING, {COLUMNS}"), "csv", &lines.concat());
 }
 

@@ -1,0 +1,63 @@
+//! Orders the files of a changelog as they were written, judging by their names.
+//!
+//! Alphabetical order would apply the changes in `events-10` before those in `events-9`.
+
+use std::path::Path;
+
+/// The width to which numbers are padded: that of the largest `u64`.
+const NUMBER_WIDTH: usize = 20;
+
+/// Reorders files that are sorted alphabetically.
+pub(super) fn sort<T>(files: &mut [T], path_of: fn(&T) -> &Path) {
+    // Names of one length are padded already, perhaps in hexadecimal.
+    let length = |file: &T| path_of(file).as_os_str().len();
+    let is_padded = files.windows(2).all(|pair| length(&pair[0]) == length(&pair[1]));
+    files.sort_by_cached_key(|file| {
+        let path = path_of(file).to_string_lossy();
+        let key = sink_file_key(path_of(file)).unwrap_or_else(|| path.into_owned());
+        if is_padded { key } else { with_padded_numbers(&key) }
+    });
+}
+
+/// The file sink writes `part-LINEAGE-SINK-SUBTASK-CHECKPOINT-NUMBER`. A rescale moves rows to other subtasks, and
+/// an update to other partitions, so neither is part of the order.
+fn sink_file_key(path: &Path) -> Option<String> {
+    let parts: Vec<&str> = path.file_name()?.to_str()?.split('-').collect();
+    let ["part", lineage, _, _, checkpoint, number] = parts.as_slice() else { return None };
+    Some(format!("part-{lineage}-{checkpoint}-{number}"))
+}
+
+fn with_padded_numbers(text: &str) -> String {
+    let mut padded = String::new();
+    let mut rest = text;
+    while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
+        padded.push_str(&rest[..start]);
+        rest = &rest[start..];
+
+        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+        padded.extend(std::iter::repeat_n('0', NUMBER_WIDTH.saturating_sub(digits)));
+        padded.push_str(&rest[..digits]);
+        rest = &rest[digits..];
+    }
+    padded + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_ordered_as_they_were_written() {
+        for written in [
+            ["events-2.json", "events-9.json", "events-10.json"],
+            ["day=9/1", "day=9/11", "day=10/0"],
+            ["09", "0a", "10"],
+            ["part-ab-cd-3-9-0", "part-ab-cd-0-10-0", "part-ab-cd-0-10-1"],
+        ] {
+            let mut listed = written;
+            listed.sort_unstable();
+            sort(&mut listed, |name| Path::new(name));
+            assert_eq!(listed, written);
+        }
+    }
+}
