@@ -10,11 +10,17 @@ use streamkeeper_dataflow::graph::OperatorNode;
 use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::{self, Sink};
 
-use crate::operators::account::{AccountedOperator, SqlOperator};
+use crate::operators::account::{AccountedOperator, Footprint, SqlOperator};
 use crate::operators::deferred_errors::ErrorTimeout;
 
 /// An operator that can be added to a chain.
-pub(crate) struct BatchNode(OperatorNode<RecordBatch, RecordBatch>);
+pub(crate) struct BatchNode {
+    node: OperatorNode<RecordBatch, RecordBatch>,
+    /// `None` for a connector's operator.
+    make: Option<SqlOperatorFactory>,
+}
+
+type SqlOperatorFactory = Arc<dyn Fn() -> Box<dyn SqlOperator> + Send + Sync>;
 
 impl BatchNode {
     /// A SQL operator. `make` creates the instance of one subtask.
@@ -33,13 +39,21 @@ impl BatchNode {
         timeout: Option<ErrorTimeout>,
         make: impl Fn() -> Box<dyn SqlOperator> + Send + Sync + 'static,
     ) -> Self {
-        let accounted = move || AccountedOperator::new(make()).with_error_timeout(timeout);
-        Self(OperatorNode::new(uid, name, Arc::new(move || Box::new(accounted()))))
+        let make: SqlOperatorFactory = Arc::new(make);
+        let inner = Arc::clone(&make);
+        let accounted = move || AccountedOperator::new(inner()).with_error_timeout(timeout);
+        let node = OperatorNode::new(uid, name, Arc::new(move || Box::new(accounted())));
+        Self { node, make: Some(make) }
+    }
+
+    /// Whether it is a SQL operator that retains rows between batches. This creates an instance.
+    pub(super) fn retains_rows(&self) -> bool {
+        self.make.as_ref().is_some_and(|make| !matches!(make().footprint(), Footprint::Stateless))
     }
 
     /// A connector's sink, which has to bound its own buffers.
     pub(super) fn sink(uid: String, name: String, connector: Arc<dyn Sink<RecordBatch>>) -> Self {
-        Self(sink::node(uid, name, connector))
+        Self { node: sink::node(uid, name, connector), make: None }
     }
 
     /// The writers of a connector whose sink only commits.
@@ -48,17 +62,17 @@ impl BatchNode {
         name: String,
         writers: OperatorFactory<RecordBatch, RecordBatch>,
     ) -> Self {
-        Self(OperatorNode::new(uid, name, writers))
+        Self { node: OperatorNode::new(uid, name, writers), make: None }
     }
 
     /// The same operator under another human-readable name.
     pub(super) fn named(mut self, name: &str) -> Self {
-        name.clone_into(&mut self.0.name);
+        name.clone_into(&mut self.node.name);
         self
     }
 
     pub(super) fn into_inner(self) -> OperatorNode<RecordBatch, RecordBatch> {
-        self.0
+        self.node
     }
 }
 
@@ -66,6 +80,6 @@ impl Deref for BatchNode {
     type Target = OperatorNode<RecordBatch, RecordBatch>;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.node
     }
 }

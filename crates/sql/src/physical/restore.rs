@@ -1,14 +1,23 @@
 //! Declares what a restore must know about a plan: the semantics of the state that the planner adds to a query,
 //! and the ways in which an old plan can lose rows.
+//!
+//! Invariant: every operator that checkpoints state declares its semantics. Debug builds assert this for each plan.
 
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::plan::{ChangelogConsumer, PlanInfo};
 
+use super::node::BatchNode;
 use super::{Builder, PhysicalConfig, meaning};
 use crate::parser::OnConflict;
+use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
 use crate::plan::sink::SinkPlan;
-use crate::plan::{Plan, Table};
+
+/// The operators that retain rows, but store none in checkpoints: they flush before a barrier, or only cache.
+const UNCHECKPOINTED_OPERATORS: &[&str] = &["Correlate", "LocalWindowAggregate", "LookupJoin", "Upserts"];
+
+/// The operators that the planner adds to a query in order to complete or correct its retractions.
+const RETRACTION_OPERATORS: &[&str] = &["ChangelogNormalize", "ExactRetractions"];
 
 /// The description to which the planning of a statement adds. A graph of several statements has the oldest of their
 /// versions.
@@ -30,12 +39,21 @@ impl Builder<'_> {
         info.sinks.extend(sinks.iter().map(|sink| meaning::sink_id(&sink.table)));
 
         let operators = self.graph.vertices.iter().flat_map(|vertex| &vertex.chain);
-        for operator in operators
-            .filter(|operator| matches!(operator.name.as_str(), "ChangelogNormalize" | "ExactRetractions"))
-        {
+        for operator in operators.filter(|operator| RETRACTION_OPERATORS.contains(&operator.name.as_str())) {
             info.changelog_consumers.insert(operator.uid.clone(), ChangelogConsumer::Implicit);
         }
         self.graph.set_plan_info(info);
+    }
+
+    pub(super) fn assert_state_is_declared(&self, node: &BatchNode) {
+        debug_assert!(
+            self.graph.meanings.contains_key(&node.uid)
+                || UNCHECKPOINTED_OPERATORS.contains(&node.name.as_str())
+                || !node.retains_rows(),
+            "operator {} would lose its state when a table option changes: declare its StateSemantics, or list it \
+             in UNCHECKPOINTED_OPERATORS",
+            node.name
+        );
     }
 
     /// Declares the state, if any, of the operator `kind` of a plan node.
@@ -45,11 +63,6 @@ impl Builder<'_> {
         if plan.inputs().into_iter().any(is_changelog) {
             self.plan_info.changelog_consumers.insert(uid.to_owned(), ChangelogConsumer::Explicit);
         }
-    }
-
-    /// Declares that an operator's state only serves a sink, so that it is dropped when the sink is replaced.
-    pub(super) fn declare_sink_state(&mut self, uid: &str, sink: &Table) {
-        self.plan_info.sink_state.insert(uid.to_owned(), meaning::sink_id(sink));
     }
 
     /// Reports that the plan can lose rows because its version lacks a feature. `cause` is a sentence that names
@@ -70,7 +83,7 @@ impl Builder<'_> {
     ) {
         let semantics = meaning::of_materializer(sink, on_conflict, primary_key, match_columns);
         self.graph.meanings.insert(uid.to_owned(), semantics);
-        self.declare_sink_state(uid, &sink.table);
+        self.plan_info.sink_state.insert(uid.to_owned(), meaning::sink_id(&sink.table));
 
         // Without deletes in its input, an empty materializer only misses conflicts with earlier rows.
         let consumer =

@@ -97,7 +97,12 @@ impl Builder<'_> {
         does: OnConflict,
         stream: Stream,
     ) -> Stream {
-        let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
+        let mut specification = format!("{does:?}");
+        if self.config.features.has(Feature::UpsertKeys) {
+            // A sink with another primary key must not inherit the state.
+            specification += &format!(" {:?}", delivery.key);
+        }
+        let uid = self.uid("OnConflict", &specification, &[&stream.uid]);
         let match_columns = delivery.identity.as_ref().map(|identity| identity.columns.as_slice());
         self.declare_materializer(&uid, sink, does, &delivery.key, match_columns);
 

@@ -62,6 +62,7 @@ impl Builder<'_> {
 
     /// Ends the chain: it becomes a vertex.
     pub(crate) fn close(&mut self, stream: Stream) -> Port<RecordBatch> {
+        stream.rest.iter().for_each(|node| self.assert_state_is_declared(node));
         let rest = stream.rest.into_iter().map(BatchNode::into_inner).collect();
         match stream.head {
             ChainHead::Port(port) => port,
@@ -69,6 +70,7 @@ impl Builder<'_> {
                 self.graph.add_source(name, uid, stream.parallelism, source, watermarks, rest)
             }
             ChainHead::Operator { inputs, node } => {
+                self.assert_state_is_declared(&node);
                 let stored_keys = self.stored_keys.remove(&node.uid);
                 let has_computed_keys = self.joins_by_computed_keys.remove(&node.uid);
                 let port = self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest);
