@@ -23,7 +23,7 @@ use crate::spec_details::set_detail;
 pub(crate) const PLAN_DECISIONS: &str = "plan_decisions";
 
 /// The configuration key with which the user chooses a version.
-const CONFIG_KEY: &str = "table.plan.version";
+pub(crate) const CONFIG_KEY: &str = "table.plan.version";
 
 /// The version of a spec that stores none, unless its state needs an older one.
 const UNVERSIONED: u32 = 1;

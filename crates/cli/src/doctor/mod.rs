@@ -115,7 +115,11 @@ fn judge(facts: &Facts) -> Vec<Finding> {
 }
 
 fn gather(servers: Option<&str>, jobmanager: Option<String>, config: Config) -> Result<Facts, Failure> {
-    let release = serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "protocol": PROTOCOL });
+    let release = serde_json::json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "protocol": PROTOCOL,
+        "plan_version": streamkeeper_dataflow::plan::LATEST_VERSION,
+    });
     let mut facts = Facts::new(&describe_release(&release).unwrap_or_default());
     let config = match zookeeper(config.clone(), servers, jobmanager.as_deref()) {
         Ok(config) => config,

@@ -342,6 +342,12 @@ fn next_spec(table: &TableName, known: Option<&Job>, order: &RefreshRequest) -> 
     }
     if matches!(order.wish, RefreshAction::Create | RefreshAction::Refresh) {
         generation::renew(&mut spec);
+        // A job without state need not keep the plan version that its predecessor was given.
+        let key = crate::plan_version::CONFIG_KEY;
+        match order.spec.configuration.get(key) {
+            Some(version) => spec.configuration.insert(key.to_owned(), version.clone()),
+            None => spec.configuration.remove(key),
+        };
     }
     spec.configuration.extend(order.settings.clone());
     TableMarker { table: table.clone(), is_suspended: order.wish == RefreshAction::Suspend }.mark(&mut spec);

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::catalog::Change;
 use streamkeeper_coordination::jobs::{JobSpec, SubmitOutcome};
 use streamkeeper_dataflow::checkpoint::coordinator::Subtask;
-use streamkeeper_dataflow::plan::PlanInfo;
+use streamkeeper_dataflow::plan::{LATEST_VERSION, PlanInfo};
 
 use super::api::{ApiState, Reply, RestError, RestRequest};
 use super::{events, ownership, upgrade};
@@ -279,6 +279,7 @@ pub(super) fn leader(api: &ApiState, call: &RestRequest) -> Result<Reply, RestEr
         "jobmanager": api.handle.id(),
         "version": env!("CARGO_PKG_VERSION"),
         "protocol": crate::PROTOCOL,
+        "plan_version": LATEST_VERSION,
         "zone": api.options.configuration.get(crate::config::ZONE).map(|zone| zone.trim()),
         "leads": leads,
         "leader": leader.map(|leader| json!({

@@ -27,11 +27,13 @@ pub(crate) fn is_previous_release(details: &Value) -> bool {
     details["version"].is_string() && (has_older_protocol || supported_by(details) < LATEST_VERSION)
 }
 
-/// Names the release of a process, from the `version` and `protocol` that it reports.
+/// Names the release of a process, from the `version`, `protocol` and `plan_version` that it reports.
 pub fn describe_release(description: &Value) -> Option<String> {
     let version = description["version"].as_str()?;
     Some(match advertised(description) {
-        Some(protocol) => format!("{version} (RPC protocol {protocol})"),
+        Some(protocol) => {
+            format!("{version} (RPC protocol {protocol}, plan version {})", supported_by(description))
+        }
         None => format!("{version} (RPC protocol 8 or earlier)"),
     })
 }
