@@ -28,7 +28,7 @@ from pathlib import Path
 from api.compare import compare, compared_part
 from api.workspace import Workspace
 
-RELEASES = ["86eee26", "fa0267de", "dfbc00b4"]
+RELEASES = ["86eee26", "fa0267de", "dfbc00b4", "85261683"]
 ROOT = Path(__file__).resolve().parents[1]
 KNOWN_DIFFERENCES = ROOT / "dist/api/known"
 RUSTDOC_FLAGS = "-Zunstable-options --output-format json --document-hidden-items --cap-lints allow"

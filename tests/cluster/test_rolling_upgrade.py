@@ -226,7 +226,7 @@ def test_a_job_returns_to_the_previous_plan_version(binary, directory, cleanup):
     workload.wait_for_progress("pairs")
     for name in ("jm0", "tm0"):
         cluster.replace(name, binary)
-    for version in (2, 1):
+    for version in (3, 2):
         cluster.wait_running(job)
         options = ["--savepoint-dir", f"{directory}/savepoints", "--set", f"table.plan.version={version}"]
         command(binary, address, "upgrade", job, "-f", "-", *options, script=workload.script(PAIRS))
@@ -237,27 +237,41 @@ def test_a_job_returns_to_the_previous_plan_version(binary, directory, cleanup):
     workload.finish("pairs")
 
 
+@pytest.mark.parametrize("last", ["jm1", "tm0"])
+def test_a_new_job_gets_the_plan_version_of_the_oldest_process(binary, directory, cleanup, last):
+    cluster = MixedCluster(directory, cleanup, job_managers=2, task_managers=1, slots=6)
+    workload = Workload(directory, cleanup)
+    cluster.replace("jm0", binary)
+    # Restarting the other JobManager makes jm0 the leader.
+    for name in ("jm1", "tm0"):
+        cluster.replace(name, PREVIOUS if name == last else binary)
+    old = cluster.submit(workload.script(PAIRS))
+    workload.wait_for_progress("pairs")
+    cluster.replace(last, binary)
+    new = cluster.submit(workload.script(COUNTS))
+    versions = [cluster.wait_running(job)["plan"]["version"] for job in (old, new)]
+    check(versions == [2, 3], f"the jobs have the plan versions {versions}")
+    workload.finish("pairs", "counts")
+
+
 def test_a_job_of_a_newer_plan_version(binary, directory, cleanup):
-    """It runs only on this build. The previous release rejects its state, and loses none of it."""
+    """It runs only on this build. The previous release cannot plan it, and loses none of its state."""
     cluster = MixedCluster(directory, cleanup, job_managers=1, task_managers=2, slots=3)
     cluster.replace("jm0", binary)
     workload = Workload(directory, cleanup)
     [address] = cluster.addresses()
-    job = cluster.submit(workload.script("SET 'restart-strategy.type' = 'none'", PAIRS))
+    job = cluster.submit(workload.script("SET 'restart-strategy.type' = 'none'", "SET 'table.plan.version' = '3'", PAIRS))
     until("the reason for waiting", lambda: "cannot run this job" in str(cluster.job(job)["problems"]))
     cluster.replace("tm0", binary)
     workload.wait_for_progress("pairs")
     workers = {subtask["taskmanager"][:3] for vertex in cluster.job(job)["vertices"] for subtask in vertex["subtasks"]}
     check(workers == {"tm0"}, f"the job runs on {workers}")
 
-    # The previous leader plans version 1, and places the job on both TaskManagers or on the new one.
     cluster.replace("jm0", PREVIOUS)
     cluster.kill("tm0")
     cluster.start("tm0")
-    until("the failure", lambda: cluster.job(job)["state"] == "FAILED")
-    print(cluster.job(job)["error"])
+    until("the planner's error", lambda: "table.plan.version" in str(cluster.job(job)["problems"]))
     for name in ("jm0", "tm0", "tm1"):
         cluster.replace(name, binary)
-    command(binary, address, "rerun", job)
     workload.wait_for_progress("pairs")
     workload.finish("pairs")

@@ -82,7 +82,7 @@ def run_in_turns(releases, statements, directory, rate):
     *declarations, query = statements
     paced = [statement.replace("'format' = 'csv'", f"'format' = 'csv', 'source.max-rows-per-second' = '{rate}'") for statement in declarations]
     sink = f"CREATE TABLE sink WITH ('connector' = 'filesystem', 'format' = 'debezium-json', 'path' = '{directory}/out') AS {query}"
-    keys = [f"execution.checkpointing.dir={directory}/state", "execution.checkpointing.interval=100 ms", "table.plan.version=1", "table.exec.state.ttl=1 h"]
+    keys = [f"execution.checkpointing.dir={directory}/state", "execution.checkpointing.interval=100 ms", "table.exec.state.ttl=1 h"]
     options = ["-p", "2", "-e", ";\n".join([*paced, sink]), *(part for key in keys for part in ("--set", key))]
 
     def latest():

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::state::StateKind;
 use streamkeeper_sql::config;
-use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 
 fn session(directory: &Path) -> Session {
@@ -478,5 +478,35 @@ fn state_that_means_something_else_is_refused_and_named() {
     for line in ["kept: Source(table=[default_catalog.default_database.numbers]) (", "lost: WindowAggregate("]
     {
         assert!(state.contains(line), "{state}");
+    }
+}
+
+#[test]
+fn sql_in_a_program_is_planned_with_the_version_of_its_savepoint() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let build = |version: Option<&str>, savepoint: Option<&Path>| {
+        let mut session = session(directory.path());
+        session.set_restore_path(savepoint.map(Path::to_owned));
+        if let Some(version) = version {
+            session.set(config::PLAN_VERSION, version).expect("a version");
+        }
+
+        let script = "CREATE TABLE t (s STRING) WITH ('connector' = 'datagen');
+            SELECT COUNT(*) FROM t GROUP BY TO_TIMESTAMP_LTZ(s, 'yyyy-MM-dd HH:mm:ss.SSSSSS')";
+        let statements = parse_script(script).expect("SQL");
+        session.execute(&statements[0].node).expect("a table");
+        let Statement::Query(query) = &statements[1].node else { panic!("a query") };
+        let mut graph = JobGraph::new(128);
+        session.add_query(&session.query(query).expect("valid"), None, true, &mut graph).expect("planned");
+        graph
+    };
+
+    for version in ["0", "2"] {
+        let old = build(Some(version), None);
+        let manifest = checkpoint(&old).encode().expect("a manifest");
+        std::fs::write(directory.path().join("_metadata"), manifest).expect("written");
+
+        assert_eq!(build(None, Some(directory.path())).fingerprint(), old.fingerprint());
+        assert_ne!(build(None, None).fingerprint(), old.fingerprint());
     }
 }

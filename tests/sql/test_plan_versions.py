@@ -1,0 +1,190 @@
+"""The state chooses the plan: a restored job keeps its plan version, and no empty operator enters its changelog unnoticed."""
+
+import json
+import subprocess
+import zlib
+from pathlib import Path
+
+import pytest
+
+from harness.checks import until
+from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
+from processes import Cluster
+
+LATEST = 3
+JOIN = "SELECT o.id, v, w FROM o JOIN c ON cid = c.id"
+KEYED_SINK = PRINT_SINK.replace("k BIGINT", "k BIGINT PRIMARY KEY NOT ENFORCED")
+DEDUPLICATE = " ON CONFLICT DO DEDUPLICATE"
+
+
+def at_version(version):
+    return "--set", f"table.plan.version={version}"
+
+
+def lake_job(directory, query=JOIN):
+    """A join into an upsert table, which needs a materializer."""
+    return f"""{source_tables(directory)}
+    CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}/lake');
+    CREATE DATABASE IF NOT EXISTS lake.d;
+    CREATE TABLE IF NOT EXISTS lake.d.t (k INT PRIMARY KEY NOT ENFORCED, a INT, b INT) WITH ('write.upsert.enabled' = 'true');
+    INSERT INTO lake.d.t {query}"""
+
+
+def manifests(job):
+    return {path: json.loads(path.read_text().splitlines()[0]) for path in job.checkpoints.glob("*/chk-*/_metadata")}
+
+
+def recorded_version(job):
+    latest = max(manifests(job).values(), key=lambda manifest: manifest["timestamp_ms"])
+    return json.loads(latest["names"]["$plan"])["record"]["version"]
+
+
+def replace_record(job, version=None):
+    """Rewrites the manifests as another release would have written them."""
+    for path, manifest in manifests(job).items():
+        del manifest["names"]["$plan"]
+        if version is not None:
+            manifest["names"]["$plan"] = json.dumps({"record": {"version": version}})
+        text = json.dumps(manifest)
+        path.write_text(f"{text}\ncrc32 {zlib.crc32(text.encode()):08x}\n")
+
+
+def runs(job, script, *options):
+    return job.run(script, lambda: True, "-p", "2", *options)
+
+
+@pytest.fixture
+def job(binary, directory):
+    write_input(Path(directory), parts=1)
+    return ResumableJob(binary, Path(directory))
+
+
+def test_a_restored_job_keeps_its_version_and_warns_of_lost_rows(job, directory):
+    script = lake_job(directory)
+    assert runs(job, script, *at_version(2)), job.log.read_text()
+    for _ in ("recorded", "unrecorded"):
+        assert not runs(job, script, *at_version(LATEST))
+        assert "could not match the retractions of earlier rows: SinkMaterializer" in job.log.read_text()
+        assert runs(job, script), job.log.read_text()
+        assert recorded_version(job) == 2
+        assert "To repair it" in job.log.read_text()
+        replace_record(job)
+
+    runs(job, script.replace("INSERT", "EXPLAIN INSERT"))
+    assert "== Plan Version 2 ==\nwithout: " in job.output.read_text()
+
+
+def test_the_state_of_a_later_release_is_rejected(job):
+    script = f"{source_tables()}{PRINT_SINK} INSERT INTO sink {JOIN}"
+    assert runs(job, script), job.log.read_text()
+    assert recorded_version(job) == LATEST
+    replace_record(job, LATEST + 1)
+    assert not runs(job, script)
+    assert f"it has plan version {LATEST + 1}" in job.log.read_text()
+
+
+CORRECTED = {
+    "firing": """SET 'table.exec.emit.early-fire.enabled' = 'true'; SET 'table.exec.emit.early-fire.delay' = '1 s';
+        INSERT INTO sink SELECT s, COUNT(*), 0 FROM timed GROUP BY s, TUMBLE(pt, INTERVAL '1000' DAY(4))""",
+    "window-time": """INSERT INTO sink SELECT s, COUNT(*), 0 FROM TABLE(TUMBLE(TABLE timed, DESCRIPTOR(pt), INTERVAL '1000' DAY(4)))
+        GROUP BY s, window_start, window_end, window_time""",
+    "precision": """INSERT INTO sink SELECT 0, COUNT(*), 0 FROM e
+        GROUP BY TO_TIMESTAMP_LTZ('2024-01-01 00:00:00.00000' || CAST(s AS STRING), 'yyyy-MM-dd HH:mm:ss.SSSSSS')""",
+}
+
+
+@pytest.mark.parametrize("name", CORRECTED)
+def test_state_from_before_a_correction_is_restored_with_a_warning(job, name):
+    script = f"{source_tables()}{PRINT_SINK} CREATE VIEW timed AS SELECT *, PROCTIME() AS pt FROM e; {CORRECTED[name]}"
+    assert runs(job, script, *at_version(0)), job.log.read_text()
+    replace_record(job)
+    assert runs(job, script), job.log.read_text()
+    assert recorded_version(job) == 0
+    assert "keeps the results of an earlier release" in job.log.read_text()
+
+
+def test_a_compiled_plan_keeps_its_version(job):
+    runs(job, f"{source_tables()}{PRINT_SINK} COMPILE PLAN 'plan.json' FOR INSERT INTO sink {JOIN}", *at_version(2))
+    assert runs(job, "EXECUTE PLAN 'plan.json'"), job.log.read_text()
+    assert recorded_version(job) == 2
+
+
+def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
+    script = f"{source_tables()}{KEYED_SINK} INSERT INTO sink {JOIN}"
+    assert runs(job, script), job.log.read_text()
+    for changed, operator in (NORMALIZE + script, "ChangelogNormalize"), (script + DEDUPLICATE, "SinkMaterializer"):
+        assert not runs(job, changed)
+        assert f"could not match the retractions of earlier rows: {operator}" in job.log.read_text()
+
+    assert runs(job, script.replace("sink", "other") + DEDUPLICATE), job.log.read_text()
+    assert "start empty in the middle of a changelog: SinkMaterializer" in job.log.read_text()
+    # The materializer's state goes with its sink.
+    assert runs(job, script), job.log.read_text()
+    assert runs(job, script + DEDUPLICATE, "--allow-non-restored-state"), job.log.read_text()
+    assert "could not match the retractions" in job.log.read_text()
+
+
+def test_normalized_and_materialized_rows_survive_compatible_changes(job):
+    script = f"{NORMALIZE}{source_tables()}{KEYED_SINK} INSERT INTO sink {JOIN}{DEDUPLICATE}"
+    for parts, (old, new) in enumerate([("", ""), ("100 ms", "90 ms"), ("sink", "renamed")], 1):
+        script = script.replace(old, new)
+        rows = write_input(job.directory, parts).execute(JOIN)
+        assert job.run_to_rows(script, rows, "-p", str(parts)), job.log.read_text()
+
+
+@pytest.fixture
+def cluster(binary, directory, cleanup):
+    keys = ["execution.checkpointing.interval=200ms", f"execution.checkpointing.savepoint-dir={directory}/savepoints"]
+    keys += ["execution.checkpointing.externalized-checkpoint-retention=RETAIN_ON_CANCELLATION"]
+    cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=1, slots=4, keys=keys)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    write_input(Path(directory), parts=1)
+    return cluster
+
+
+@pytest.fixture
+def client(cluster):
+    def run(*arguments, stdin=""):
+        command = [cluster.binary, *arguments, "-m", f"127.0.0.1:{cluster.rest['jm0']}"]
+        return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=90, check=False)
+
+    return run
+
+
+def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, client, directory):
+    def running_versions():
+        jobs = [cluster.job(job["jid"]) for job in cluster.ask("/jobs/overview", timeout=30)["jobs"] if job["state"] == "RUNNING"]
+        return [job["plan"]["version"] for job in jobs if job and job["plan"]]
+
+    create = f"SET 'table.plan.version' = '2'; {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
+    alter = "ALTER MATERIALIZED TABLE m"
+    for script, version in (create.replace("TEMPORARY ", ""), 2), (f"{alter} SUSPEND", 2), (f"{alter} RESUME", 2), (f"{alter} REFRESH", LATEST):
+        done = client("run", "--detached", "-e", script)
+        assert done.returncode == 0, done.stderr
+        until(f"version {version} after {script}", lambda version=version: running_versions() == [version])
+
+
+def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, directory):
+    script = "SET 'parallelism.default' = '2';" + lake_job(directory)
+
+    def plan(job):
+        return cluster.wait_running(job)["plan"]
+
+    job = cluster.submit(script, *at_version(2))
+    until("a checkpoint", lambda: (cluster.job(job) or {}).get("checkpoints", {}).get("retained"))
+    upgraded = client("upgrade", job, "-f", "-", stdin=script.replace("100 ms", "90 ms"))
+    assert upgraded.returncode == 0, upgraded.stderr
+    assert plan(job)["version"] == 2
+    assert "plan version 2, without: upsert keys" in client("info", job).stdout
+    assert "could not match the retractions" in client("upgrade", job, "-f", "-", *at_version(LATEST), stdin=script).stderr
+    until("the alert", lambda: "To repair it" in json.dumps(cluster.ask("/v1/streamkeeper/alerts")))
+
+    client("cancel", job)
+    until("the cancellation", lambda: cluster.job(job)["can_rerun"])
+    job = json.loads(client("rerun", job, "--json").stdout)["jobid"]
+    assert plan(job)["version"] == 2
+    client("cancel", job)
+
+    assert plan(cluster.submit(script.replace("d.t", "d.repaired"))) == {"version": LATEST, "withheld_features": [], "warning": None}
