@@ -5,11 +5,13 @@ import json
 import os
 import random
 import uuid
+from pathlib import Path
 
 import pytest
 
 from harness.checks import check
 from harness.iceberg import Lake
+from harness.runner import SqlRunner
 
 pytest.importorskip("pyiceberg")
 
@@ -139,3 +141,23 @@ def test_uuid_columns_are_annotated_and_drop_keeps_files(lake):
     lake.options["rest.purge-on-drop"] = "true"
     lake.run("DROP TABLE source")
     check(os.path.exists(files["t"]) and not os.path.exists(files["source"]), "only a purge deletes files")
+
+
+@pytest.mark.parametrize(("commits", "delete_files", "cleans_up", "warning"), [
+    (10, 10, False, ""),
+    (1000, 10, True, ""),
+    (1000, 10, False, "retains the metadata file of every commit"),
+    (10, 1000, False, "has 1000 delete files"),
+])
+def test_accumulating_files_raise_a_warning(binary, directory, commits, delete_files, cleans_up, warning):
+    sql = SqlRunner(binary, f"CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{directory}');")
+    insert = "INSERT INTO lake.db.t VALUES (1);"
+    sql.succeeds(f"CREATE DATABASE lake.db; CREATE TABLE lake.db.t (n INT) WITH ('write.metadata.delete-after-commit.enabled' = '{cleans_up}'); {insert}")
+    path = max(Path(directory).glob("db/t/metadata/*.metadata.json"))
+    metadata = json.loads(path.read_text())
+    metadata["last-sequence-number"] = commits
+    metadata["snapshots"][0]["summary"]["total-delete-files"] = str(delete_files)
+    path.write_text(json.dumps(metadata))
+
+    stderr = sql.succeeds(insert).stderr
+    assert warning in stderr if warning else stderr == ""

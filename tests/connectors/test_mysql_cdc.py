@@ -273,6 +273,12 @@ def said(job: Job) -> str:
         return log.read()
 
 
+def test_an_emoji_label_is_read_or_reported(runner):
+    runner.database.ask("CREATE TABLE moods (id int PRIMARY KEY, v enum('🎈', 'b')); INSERT INTO moods VALUES (1, 1)")
+    done = runner.succeeds(runner.database.log("moods", "v STRING", APPEND | {"scan.startup.mode": "snapshot"}) + "SELECT v FROM log;")
+    assert "🎈" in done.stdout or "stands for an emoji" in done.stderr
+
+
 def test_schema_changes(runner):
     """Tables change, come and go while the job is away."""
     ask = runner.database.ask
@@ -290,6 +296,7 @@ def test_schema_changes(runner):
         has(runner, job, "d", "1a,2ü,3c,4d,5e,6f")
         wait_for(lambda: "shop.d3 was dropped" in said(job) and "shop.d2 was truncated" in said(job), "nobody is warned", job)
         check("shop.d1 was replaced by shop._d1_new" in said(job), "there is no warning of the swap")
+        check("redefined columns of table shop.d1" in said(job), "there is no warning of the conversion")
         job.kill()
         with open(job.command[3], encoding="utf-8") as file:
             script = file.read()
