@@ -92,7 +92,7 @@ impl DocumentTarget {
             )));
         }
         if !table.primary_key.is_empty() {
-            warn_of_stale_documents(table, &part, options);
+            warn_of_merged_maps(table, options);
         }
         let document_type = match options.is_of("elasticsearch-6") {
             true => Some(options.required("document-type")?.to_owned()),
@@ -137,16 +137,8 @@ impl DocumentTarget {
     }
 }
 
-/// Warns of the upserts that do not replace all of the previous row.
-fn warn_of_stale_documents(table: &TableDescriptor, part: &DynamicIndexPart, options: &Options<'_>) {
-    if let DynamicIndexPart::Value(at, _) | DynamicIndexPart::Time(at, _) = part
-        && !table.primary_key.contains(at)
-    {
-        options.warn(format_args!(
-            "if column `{}` changes, the document remains in its old index: add the column to the PRIMARY KEY",
-            table.columns[*at].name
-        ));
-    }
+/// Warns of the columns that an upsert does not replace as a whole.
+fn warn_of_merged_maps(table: &TableDescriptor, options: &Options<'_>) {
     for column in table.columns.iter().filter(|column| has_merged_map(&column.data_type.kind)) {
         options.warn(format_args!(
             "an upsert merges objects, so keys that are removed from column `{}` remain in the document: write \

@@ -5,9 +5,12 @@
 
 use std::time::Duration;
 
+use streamkeeper_connectors::table::sink_moves_rows;
+
 use super::digest::table_text;
 use super::{Builder, Delivery, materialized};
 use crate::expr::ScalarExpr;
+use crate::plan::features::Feature;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::keys::{Keys, has_one_match};
 use crate::plan::retractions::Multiplicity;
@@ -42,6 +45,7 @@ impl Exposure<'_> {
 impl Builder<'_> {
     /// Adds the warnings of a sink whose sources have been planned.
     pub(super) fn warn_of_hazards(&self, sink: &SinkPlan, delivery: &Delivery) {
+        self.check_dynamic_index(sink);
         if self.config.batch {
             return;
         }
@@ -99,6 +103,22 @@ impl Builder<'_> {
             && delivery.identity.is_none()
         {
             self.config.warnings.add(redelivery_warning(table));
+        }
+    }
+
+    /// A sink can move a document to another index only if it receives the old row.
+    fn check_dynamic_index(&self, sink: &SinkPlan) {
+        let is_updating = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
+        let receives_old_rows = is_updating && self.config.features.has(Feature::UpsertKeys);
+        if receives_old_rows || sink.table.primary_key.is_empty() || sink.table.jar.is_some() {
+            return;
+        }
+        if sink_moves_rows(&self.descriptor(&sink.table)) {
+            self.config.warnings.add(format!(
+                "table `{}`: if the column in the index name changes for a key, the previous document remains in \
+                 its old index. Derive the index from the PRIMARY KEY",
+                sink.table.name()
+            ));
         }
     }
 
@@ -176,7 +196,7 @@ impl Builder<'_> {
                     warn(&inputs[0], "a GROUP BY on a time", &remedy);
                 }
             }
-            Node::Aggregate { calls, .. } => {
+            Node::Aggregate { calls, ttl, .. } if never_expires(*ttl) => {
                 for call in calls.iter().filter(|call| stores_every_value(call)) {
                     warn(
                         &inputs[0],
@@ -191,7 +211,9 @@ impl Builder<'_> {
                 warn(&inputs[0], "a Top-N with a variable N or updating input", SET_TTL);
             }
             Node::Over { input, order, frame, calls, .. }
-                if !changelog::is_timed(input, order, *frame) && !may_be_top_n(calls) =>
+                if never_expires(None)
+                    && !changelog::is_timed(input, order, *frame)
+                    && !may_be_top_n(calls) =>
             {
                 warn(&inputs[0], "an OVER window", "order it by time; a TTL expires only idle partitions");
             }

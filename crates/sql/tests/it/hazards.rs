@@ -174,9 +174,21 @@ const HAZARDS: &[Hazard] = &[
     },
     Hazard {
         warning: "remains in its old index",
-        script: "CREATE TABLE d WITH ('index' = '?') LIKE documents; INSERT INTO d SELECT id, MAX(s) FROM events GROUP BY id",
+        script: "CREATE TABLE d WITH ('index' = '?') LIKE documents; INSERT INTO d SELECT id, s FROM events",
         exposed: &["i-{s}"],
         safe: &["i-{id}", "i"],
+    },
+    Hazard {
+        warning: "remains in its old index",
+        script: "? INSERT INTO documents /*+ OPTIONS('index' = 'i-{s}') */ SELECT id, MAX(s) FROM events GROUP BY id",
+        exposed: &["SET 'table.plan.version' = '2';"],
+        safe: &[""],
+    },
+    Hazard {
+        warning: "the state of the materializer",
+        script: "? INSERT INTO documents SELECT id, s FROM events ON CONFLICT DO DEDUPLICATE",
+        exposed: &[""],
+        safe: &[TTL],
     },
     Hazard {
         warning: "remain in the document",
