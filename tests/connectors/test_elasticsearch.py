@@ -19,6 +19,8 @@ import pytest
 
 from harness.checks import check
 from harness.job import KEYS, Job, wait_for
+from harness.pipelines.rounds import Round
+from harness.pipelines.sinks import OpenSearchSink
 from harness.runner import SqlRunner
 from server import free_port
 
@@ -118,6 +120,11 @@ def test_data_streams(runner, opensearch):
     same([len(search.documents(f"to-{target}")) for target in ("stream", "index")], [1, 1])
     keyed = table(search.url, "t", columns + ", PRIMARY KEY (target) NOT ENFORCED", {"index": "to-stream", "failure-handler": "ignore"})
     runner.fails(keyed + rows, "remove the table's PRIMARY KEY")
+
+
+def test_random_pipelines(binary, directory, postgres, opensearch):
+    """The long round is in tests/sql/test_pipelines.py."""
+    Round(binary, directory, postgres, OpenSearchSink, opensearch).check("2950..2952")
 
 
 def test_index_is_exact_under_kills(runner, opensearch, parameters, directory):

@@ -23,6 +23,8 @@ import pytest
 from harness.checks import check, fail, until
 from harness.kafka import COLUMNS, OAUTH, KafkaRunner
 from harness.paths import example
+from harness.pipelines.rounds import Round
+from harness.pipelines.sinks import KafkaSink
 
 pytest.importorskip("fastavro")
 
@@ -36,6 +38,11 @@ def runner(binary, kafka):
     runner.broker.create("places", partitions=2)
     runner.write("places", [(i % 2, f"k{i}", {"id": i, "name": f"n{i}"}, 1_700_000_000_000 + i * 1000, [("h", b"v")]) for i in range(6)])
     return runner
+
+
+def test_random_pipelines(binary, directory, postgres, kafka):
+    """The long round is in tests/sql/test_pipelines.py."""
+    Round(binary, directory, postgres, KafkaSink, kafka).check("2900..2903")
 
 
 def test_startup_modes_and_metadata(runner):

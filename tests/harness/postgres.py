@@ -38,6 +38,7 @@ class Postgres:
 
     def start(self):
         options = f"-p {self.port} -c listen_addresses=127.0.0.1 -c unix_socket_directories={self.directory} -c wal_level=logical"
+        options += " -c max_replication_slots=40 -c max_wal_senders=40"
         self.control("pg_ctl", "-w", "-l", f"{self.directory}/log", "-o", options, "start")
 
     def stop(self):

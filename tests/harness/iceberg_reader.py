@@ -1,0 +1,66 @@
+"""Reads the current rows of an Iceberg table in a local Hadoop catalog. Unlike PyIceberg, it applies equality deletes.
+
+It supports neither schema nor partition evolution.
+"""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+fastavro = pytest.importorskip("fastavro")
+parquet = pytest.importorskip("pyarrow.parquet")
+
+DATA, POSITION_DELETES, EQUALITY_DELETES = range(3)
+DELETED_STATUS = 2
+
+
+@dataclass(frozen=True)
+class ContentFile:
+    path: str
+    content: int
+    sequence_number: int
+    partition: dict
+    equality_ids: list[int] | None
+    rows: list[dict]
+
+
+def local_path(uri: str) -> str:
+    return uri.removeprefix("file:")
+
+
+def avro_records(uri: str) -> list[dict]:
+    with open(local_path(uri), "rb") as file:
+        return list(fastavro.reader(file))
+
+
+def content_files(snapshot: dict) -> Iterator[ContentFile]:
+    for manifest in avro_records(snapshot["manifest-list"]):
+        for entry in avro_records(manifest["manifest_path"]):
+            if entry["status"] != DELETED_STATUS:
+                file = entry["data_file"]
+                rows = parquet.ParquetFile(local_path(file["file_path"])).read(use_threads=False).to_pylist()
+                sequence_number = entry["sequence_number"] or manifest["sequence_number"]
+                yield ContentFile(file["file_path"], file["content"], sequence_number, file["partition"], file["equality_ids"], rows)
+
+
+def read_table(directory: Path) -> list[dict]:
+    latest = max(directory.glob("metadata/v*.metadata.json"), key=lambda path: int(path.name[1:].partition(".")[0]))
+    metadata = json.loads(latest.read_text())
+    names = {field["id"]: field["name"] for field in metadata["schemas"][-1]["fields"]}
+    current = [snapshot for snapshot in metadata.get("snapshots", []) if snapshot["snapshot-id"] == metadata["current-snapshot-id"]]
+    files = [file for snapshot in current for file in content_files(snapshot)]
+    deleted_positions = {(row["file_path"], row["pos"]) for file in files if file.content == POSITION_DELETES for row in file.rows}
+
+    result = []
+    for data in (file for file in files if file.content == DATA):
+        rows = [row for position, row in enumerate(data.rows) if (data.path, position) not in deleted_positions]
+        for deletes in files:
+            if deletes.content == EQUALITY_DELETES and deletes.sequence_number > data.sequence_number and deletes.partition in ({}, data.partition):
+                key = [names[field] for field in deletes.equality_ids]
+                deleted_keys = {tuple(map(row.get, key)) for row in deletes.rows}
+                rows = [row for row in rows if tuple(map(row.get, key)) not in deleted_keys]
+        result += rows
+    return result

@@ -1,0 +1,62 @@
+"""Random pipelines against PostgreSQL: a keyed sink ends up with the query's result, also after crashes and rescales.
+
+A failure prints its script and the command that repeats it. `--param operators=2` cuts the query after its second operator.
+"""
+
+import pytest
+
+from harness.pipelines import sinks
+from harness.pipelines.pipeline import MAX_OPERATORS
+from harness.pipelines.rounds import Round
+from server import Server
+
+
+@pytest.fixture
+def check_pipelines(parameters, directory, postgres):
+    def check(sink_type, seeds, server=None):
+        args = parameters(seeds=seeds, operators=MAX_OPERATORS)
+        Round(args.binary, directory, postgres, sink_type, server, args.operators).check(args.seeds)
+
+    return check
+
+
+def test_iceberg(check_pipelines):
+    check_pipelines(sinks.IcebergSink, ("0..24", "0..2700"))
+
+
+def test_jdbc(check_pipelines):
+    check_pipelines(sinks.JdbcSink, ("2700..2704", "2700..2800"))
+
+
+def test_znodes(check_pipelines, binary):
+    with Server(f"keeper:{binary}") as keeper:
+        check_pipelines(sinks.ZnodeSink, ("2800..2802", "2800..2850"), keeper)
+
+
+def test_materialized_tables(check_pipelines):
+    check_pipelines(sinks.MaterializedTableSink, ("2850..2851", "2850..2900"))
+
+
+# The quick rounds of the next two are in tests/connectors, where their servers already run.
+@pytest.mark.nightly
+def test_upsert_kafka(check_pipelines, kafka):
+    check_pipelines(sinks.KafkaSink, "2900..2950", kafka)
+
+
+@pytest.mark.nightly
+def test_opensearch(check_pipelines, opensearch):
+    check_pipelines(sinks.OpenSearchSink, "2950..3000", opensearch)
+
+
+def test_generator_finds_the_lost_and_stale_rows_of_plan_version_2(binary, directory, postgres):
+    class BoundedSink(sinks.IcebergSink):
+        # The sink of a running job counts as wrong only after a timeout.
+        unbounded_share = 0
+
+    old_plans = Round(binary, directory, postgres, BoundedSink, settings={"table.plan.version": "2"})
+    problems = ""
+    for seed in range(100):
+        problems += old_plans.run(seed) or ""
+        if "missing rows" in problems and "unexpected rows" in problems:
+            return
+    pytest.fail(f"the generator found only: {problems}")
