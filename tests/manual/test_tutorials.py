@@ -5,7 +5,9 @@ command with output is repeated until it prints that, as a reader would; `…` s
 """
 
 import contextlib
+import json
 import os
+import random
 import re
 import signal
 import subprocess
@@ -14,7 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.job import Job, wait_for
 from harness.paths import ROOT
+from harness.runner import SqlRunner
 
 BLOCK = re.compile(r"(?ms)(?:^Save this as `([^`]+)`:\n\n)?^```(\w+)\n(.*?)^```$")
 OUTPUT_TIMEOUT_S = 120
@@ -79,6 +83,74 @@ def test_first_job(binary, directory):
 def test_lakehouse(binary, directory, kafka, postgres):
     kafka.create("orders")
     follow("lakehouse.md", binary, directory, [("localhost:9092", kafka.address), ("5432", str(postgres.port))])
+
+
+def lakehouse_with_updated_orders(directory, kafka, postgres):
+    """The tutorial's files, changed so that orders are upserts, and the job also writes their join with the customers."""
+    text = (ROOT / "docs/tutorials/lakehouse.md").read_text()
+    key = "PRIMARY KEY (id) NOT ENFORCED"
+    joined_table = f"CREATE TABLE IF NOT EXISTS lake.shop.joined (id INT, country STRING, {key}) WITH ('write.upsert.enabled' = 'true');"
+    for old, new in [
+        ("5432", str(postgres.port)),
+        ("localhost:9092", kafka.address),
+        ("'lake'", f"'{directory}/lake'"),
+        ("'checkpoints'", f"'{directory}/checkpoints'"),
+        ("'customers', 'slot.name' = 'tutorial'", "'moving_customers', 'slot.name' = 'moving'"),
+        ("'kafka', 'topic' = 'orders'", "'upsert-kafka', 'topic' = 'moving_orders'"),
+        ("'format' = 'json', 'scan.startup.mode' = 'earliest-offset'", "'key.format' = 'json', 'value.format' = 'json'"),
+        ("amount DECIMAL(8, 2)", f"amount DECIMAL(8, 2), {key}"),
+        ("lake.shop;", f"lake.shop; {joined_table}"),
+        ("END;", "INSERT INTO lake.shop.joined SELECT o.id, c.country FROM orders o JOIN customers c ON o.customer = c.id; END;"),
+    ]:
+        assert old in text
+        text = text.replace(old, new)
+    return {name: content for name, _, content in BLOCK.findall(text)}
+
+
+def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, directory, cleanup, kafka, postgres):
+    args = parameters(orders=(200, 2000))
+    rng = random.Random(args.seed)
+    files = lakehouse_with_updated_orders(directory, kafka, postgres)
+    reader = SqlRunner(args.binary, files["tables.sql"])
+    job = Job(args.binary, f"SET 'parallelism.default' = '4'; {files['tables.sql']} {files['copy.sql']}", directory)
+    cleanup.callback(job.kill)
+
+    kafka.create("moving_orders")
+    producer = kafka.producer(**{"enable.idempotence": True})
+    postgres.ask("""CREATE TABLE moving_customers (id int PRIMARY KEY, country text); ALTER TABLE moving_customers REPLICA IDENTITY FULL;
+                    INSERT INTO moving_customers SELECT generate_series(0, 19), 'Norway';
+                    CREATE TABLE moving_orders (id int, customer int, amount numeric(8, 2))""")
+
+    def move_orders_and_customers():
+        orders = [(order, rng.randrange(20), rng.randrange(100)) for order in range(args.orders)]
+        for order, customer, amount in orders:
+            producer.produce("moving_orders", json.dumps({"id": order, "customer": customer, "amount": amount}), key=json.dumps({"id": order}))
+        producer.flush()
+        postgres.ask(f"""TRUNCATE moving_orders; INSERT INTO moving_orders VALUES {", ".join(map(str, orders))};
+                         UPDATE moving_customers SET country = 'country' || (id + {rng.randrange(7)}) % 7""")
+
+    def await_rows(query, expected_query):
+        expected = sorted(postgres.ask(expected_query))
+        deadline = time.monotonic() + OUTPUT_TIMEOUT_S
+        while (actual := sorted(reader.succeeds(query).stdout.splitlines()[1:])) != expected and time.monotonic() < deadline:
+            job.check()
+            time.sleep(1)
+        assert actual == expected
+
+    move_orders_and_customers()
+    job.start()
+    wait_for(job.has_checkpoint, "the job takes no checkpoint", job)
+    move_orders_and_customers()
+    join = "FROM moving_orders o JOIN moving_customers c ON o.customer = c.id"
+    await_rows("SELECT * FROM lake.shop.joined", f"SELECT o.id, country {join}")
+
+    move_orders_and_customers()
+    job.kill()
+    move_orders_and_customers()
+    job.start()
+    await_rows("SELECT * FROM lake.shop.joined", f"SELECT o.id, country {join}")
+    report = f"SELECT country, count(*), sum(amount) {join} GROUP BY country"
+    await_rows(files["report.sql"], report)
 
 
 @pytest.mark.netns
