@@ -21,7 +21,7 @@ def check_pipelines(parameters, directory, postgres):
 
 
 def test_iceberg(check_pipelines):
-    check_pipelines(sinks.IcebergSink, ("0..24", "0..2700"))
+    check_pipelines(sinks.IcebergSink, ("100..124", "0..2700"))
 
 
 def test_jdbc(check_pipelines):

@@ -55,14 +55,16 @@ class FileSource(Source):
     def __init__(self, context: Context, table: Table) -> None:
         super().__init__(context, table)
         is_insert_only = table.kind is SourceKind.INSERT_ONLY
-        self.path = context.directory / f"{table.name}.json"
+        self.path = context.directory / table.name
+        self.path.mkdir()
+        self.changes_per_file = context.rng.choice([len(table.history), len(table.history), 12])
         self.metadata = f"meta STRING METADATA FROM '{'file.name' if is_insert_only else 'source.table'}' VIRTUAL"
         self.options = {"connector": "filesystem", "path": self.path, "format": "json" if is_insert_only else "debezium-json"}
         if context.pipeline.schedule:
             self.options["source.monitor-interval"] = "50 ms"
         elif batch_rows := context.rng.choice([None, None, 1, 4, 7, 11, 16, 25]):
             # The rate limit cuts the input into batches, and interleaves the tables.
-            self.options["source.max-rows-per-second"] = batch_rows * BATCHES_PER_SECOND * context.pipeline.parallelism
+            self.options["source.max-rows-per-second"] = batch_rows * BATCHES_PER_SECOND
 
     def records(self, change: Change) -> list[dict]:
         rng = self.context.rng
@@ -80,8 +82,10 @@ class FileSource(Source):
         return events * rng.choice([1, 1, 2])
 
     def write(self, changes: list[Change]) -> None:
-        with self.path.open("a") as file:
-            file.writelines(json.dumps(record) + "\n" for change in changes for record in self.records(change))
+        """Appends to the latest file, and continues in the next when it is full."""
+        for position, change in enumerate(changes, self.written):
+            with (self.path / f"{position // self.changes_per_file}.json").open("a") as file:
+                file.writelines(json.dumps(record) + "\n" for record in self.records(change))
 
 
 class PostgresSource(Source):
