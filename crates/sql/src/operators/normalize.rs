@@ -53,6 +53,8 @@ pub struct NormalizeState {
     has_update_before: bool,
     /// An update that changes no value is not emitted.
     skips_unchanged: bool,
+    /// An insert that is directly followed by the deletion of its key is not emitted.
+    skips_placeholders: bool,
 }
 
 impl Normalize {
@@ -69,6 +71,7 @@ impl Normalize {
             last: Vec::new(),
             has_update_before: false,
             skips_unchanged: false,
+            skips_placeholders: false,
         })
         .living([ttl])
     }
@@ -78,6 +81,13 @@ impl Normalize {
     #[must_use]
     pub(crate) fn deduplicating(mut self, skips_unchanged: bool) -> Self {
         (self.held.state.has_update_before, self.held.state.skips_unchanged) = (true, skips_unchanged);
+        self
+    }
+
+    /// Drops the [placeholders of a resumed snapshot](crate::plan::Table::resumes_without_old_rows).
+    #[must_use]
+    pub(crate) fn skipping_placeholders(mut self, skips: bool) -> Self {
+        self.held.state.skips_placeholders = skips;
         self
     }
 }
@@ -286,6 +296,14 @@ impl KeyedLogic for NormalizeState {
             }
             let last = &mut self.last[*key as usize];
             let next = if is_new(&row) { new.next().unwrap_or(NO_ROW) } else { NO_ROW };
+            if self.skips_placeholders
+                && kinds.value(at) == INSERT
+                && keys.get(at + 1) == Some(key)
+                && kinds.value(at + 1) == DELETE
+            {
+                gone.push(next);
+                continue;
+            }
             let before = std::mem::replace(last, next);
             let (old, new) = match (before, next) {
                 (NO_ROW, _) => (DELETE, INSERT),

@@ -638,8 +638,12 @@ impl Builder<'_> {
         self.graph.meanings.insert(uid.clone(), meaning::of_normalized_source(table, &fields, &keys));
         let make = {
             let (keys, deduplicates) = (keys.clone(), !table.gives_upserts());
+            let has_placeholders = table.resumes_without_old_rows();
+            let has_early_writes = self.write_ahead.has_early_writes();
             move || -> Box<dyn SqlOperator> {
-                let normalize = Normalize::new(fields.clone(), keys.clone(), ttl);
+                // A placeholder only serves to delete a row that was written before its checkpoint.
+                let normalize = Normalize::new(fields.clone(), keys.clone(), ttl)
+                    .skipping_placeholders(has_placeholders && !has_early_writes());
                 Box::new(if deduplicates { normalize.deduplicating(ttl.is_zero()) } else { normalize })
             }
         };

@@ -47,6 +47,16 @@ pub(crate) struct WriteAheadSettings {
 pub(super) struct WriteAheadSinks {
     table_names: Vec<String>,
     has_checkpoints: Arc<AtomicBool>,
+    has_early_writes: Arc<AtomicBool>,
+}
+
+impl WriteAheadSinks {
+    /// Returns a test for whether any sink shows changes before their checkpoint completes. Its result is valid
+    /// once all sinks are planned.
+    pub(super) fn has_early_writes(&self) -> impl Fn() -> bool + use<> {
+        let flag = Arc::clone(&self.has_early_writes);
+        move || flag.load(Ordering::Relaxed)
+    }
 }
 
 impl Builder<'_> {
@@ -59,8 +69,10 @@ impl Builder<'_> {
         mut writer_keys: Option<Vec<usize>>,
         has_committer: bool,
     ) -> Stream {
+        let mut awaits_checkpoints = has_committer;
         if let Some(spec) = self.buffer_spec(sink, has_committer) {
             let is_needed = self.needs_buffer(sink, &spec);
+            awaits_checkpoints = is_needed && self.config.features.has(Feature::UpsertWriteAhead);
             if is_needed {
                 self.write_ahead.table_names.push(sink.table.name());
             }
@@ -69,6 +81,7 @@ impl Builder<'_> {
                 stream = self.connect_buffer(sink, stream, spec, is_needed);
             }
         }
+        self.write_ahead.has_early_writes.fetch_or(!awaits_checkpoints, Ordering::Relaxed);
 
         match writer_keys {
             Some(keys) => self.connect(vec![(stream, HashPartitioning(keys))], writer),
@@ -84,6 +97,7 @@ impl Builder<'_> {
             None => self.graph.needs_checkpoints(),
         };
         if !has_checkpoints {
+            self.write_ahead.has_early_writes.store(true, Ordering::Relaxed);
             return;
         }
         self.write_ahead.has_checkpoints.store(true, Ordering::Relaxed);

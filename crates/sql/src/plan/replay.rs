@@ -7,6 +7,7 @@
 
 use super::changelog::is_changelog;
 use super::spec::{AggregateCall, AggregateFunction, JoinKind};
+use super::versions::unique_key;
 use super::{Node, Plan, Table};
 
 /// Whether a replay without mini-batch emits every value of the columns `key` that the lost attempt emitted.
@@ -17,6 +18,9 @@ pub(crate) fn is_replay_safe(plan: &Plan, key: &[usize]) -> bool {
 
     let is_key_below = |end: usize| key.iter().all(|column| *column < end);
     match &plan.node {
+        Node::Scan { table, .. } if table.resumes_without_old_rows() => {
+            unique_key(plan).is_some_and(|primary_key| key.iter().all(|column| primary_key.contains(column)))
+        }
         Node::Scan { table, .. } => replays_changes(table),
         Node::Calc { input, filter, projection } => {
             // The filter's columns decide as much as the key's whether a key is emitted.

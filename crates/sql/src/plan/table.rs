@@ -145,6 +145,12 @@ impl Table {
         self.jar.as_ref().map_or_else(|| gives_upserts(&self.options), |jar| jar.gives_upserts())
     }
 
+    /// Whether a snapshot that resumes after a failure lacks the old values of the rows that have changed since.
+    /// For a deleted row it inserts and deletes a placeholder, which is NULL outside the primary key.
+    pub(crate) fn resumes_without_old_rows(&self) -> bool {
+        self.connector() == "postgres-cdc" && self.gives_upserts()
+    }
+
     /// Whether its sink, if it accepts all changes, uses the old row of each update.
     pub(crate) fn needs_update_before(&self) -> bool {
         self.jar
