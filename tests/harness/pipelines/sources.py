@@ -2,10 +2,11 @@
 
 import abc
 import json
+import random
 
 from harness.checks import until
 from harness.pipelines.context import POSTGRES_CREDENTIALS, Context
-from harness.pipelines.histories import Change, SourceRow
+from harness.pipelines.histories import EVENT_PREFIX, Change, SourceRow
 from harness.pipelines.pipeline import SourceKind, Table
 from harness.runner import with_clause
 
@@ -16,7 +17,16 @@ BATCHES_PER_SECOND = 20
 def debezium_event(change: Change) -> dict:
     before, after = (row and row._asdict() for row in (change.before, change.after))
     operation = "u" if before and after else "d" if before else "c"
-    return {"op": operation, "before": before, "after": after, "source": {"table": change.event}}
+    seconds = int(change.event.removeprefix(EVENT_PREFIX))
+    return {"op": operation, "before": before, "after": after, "ts_ms": seconds * 1000, "source": {"lsn": change.event}}
+
+
+def debezium_metadata(rng: random.Random, key_prefix: str = "") -> str:
+    """Declares `meta` as the change's `event`."""
+    if rng.random() < 0.3:
+        return f"origin MAP<STRING, STRING> METADATA FROM '{key_prefix}source.properties' VIRTUAL, meta AS origin['lsn']"
+    return (f"ts TIMESTAMP_LTZ(3) METADATA FROM '{key_prefix}ingestion-timestamp' VIRTUAL, "
+            f"meta AS '{EVENT_PREFIX}' || CAST(60 * MINUTE(ts) + SECOND(ts) AS STRING)")
 
 
 class Source(abc.ABC):
@@ -58,7 +68,7 @@ class FileSource(Source):
         self.path = context.directory / table.name
         self.path.mkdir()
         self.changes_per_file = context.rng.choice([len(table.history), len(table.history), 12])
-        self.metadata = f"meta STRING METADATA FROM '{'file.name' if is_insert_only else 'source.table'}' VIRTUAL"
+        self.metadata = "meta STRING METADATA FROM 'file.name' VIRTUAL" if is_insert_only else debezium_metadata(context.rng)
         self.options = {"connector": "filesystem", "path": self.path, "format": "json" if is_insert_only else "debezium-json"}
         if context.pipeline.schedule:
             self.options["source.monitor-interval"] = "50 ms"
@@ -128,7 +138,7 @@ class KafkaSource(Source):
             self.metadata = "`offset` BIGINT METADATA VIRTUAL, meta AS CAST(`offset` AS STRING)"
             self.options = {"connector": "upsert-kafka", "key.format": "json", "value.format": "json"}
         else:
-            self.metadata = "meta STRING METADATA FROM 'value.source.table' VIRTUAL"
+            self.metadata = debezium_metadata(context.rng, "value.")
             self.options = {"connector": "kafka", "value.format": "debezium-json", "scan.startup.mode": "earliest-offset"}
         self.options |= {"topic": self.name, "properties.bootstrap.servers": context.server.address}
         if not context.pipeline.schedule:
