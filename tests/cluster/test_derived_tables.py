@@ -303,3 +303,15 @@ def test_view_shows_only_valid_results_and_fails_on_an_error_that_remains(db: Cl
     assert db.sql(query) == [(15,), (10,)]
     assert "division by zero" in " ".join(db.notices)
     db.sql("DROP MATERIALIZED VIEW ratios")
+
+
+def test_delete_of_a_failed_row_removes_its_earlier_version(db: Client) -> None:
+    rows = [{"op": "c", "after": {"id": key, "n": 2}} for key in (0, 1)]
+    db.sql(db.host.folder("divisors", "id INT, n INT", rows).replace("'json'", "'debezium-json'"))
+    db.sql("CREATE MATERIALIZED VIEW quotients AS SELECT id, 60 / min(n) AS q FROM divisors GROUP BY id")
+    db.becomes("SELECT * FROM quotients ORDER BY id", [(0, 30), (1, 30)])
+
+    deletes = [{"op": "d", "before": {"id": 1, "n": n}} for n in (2, 0)]
+    db.add("divisors", [{"op": "c", "after": {"id": 1, "n": 0}}, *deletes])
+    db.becomes("SELECT * FROM quotients", [(0, 30)])
+    db.sql("DROP MATERIALIZED VIEW quotients")
