@@ -131,7 +131,7 @@ impl Builder<'_> {
             partition: partition.to_vec(),
             order: None,
             frame,
-            aggregates: calls.to_vec(),
+            aggregates: self.aggregate_calls(input, calls),
             output: fields(&plan.schema),
         };
         // Rows in the order of processing time are in that in which they come.
