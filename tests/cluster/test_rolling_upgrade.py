@@ -249,7 +249,7 @@ def test_a_new_job_gets_the_plan_version_of_the_oldest_process(binary, directory
     workload.wait_for_progress("pairs")
     cluster.replace(last, binary)
     new = cluster.submit(workload.script(COUNTS))
-    versions = [cluster.wait_running(job)["plan"]["version"] for job in (old, new)]
+    versions = [cluster.wait_running(job)[0]["plan"]["version"] for job in (old, new)]
     check(versions == [2, 3], f"the jobs have the plan versions {versions}")
     workload.finish("pairs", "counts")
 
@@ -259,7 +259,6 @@ def test_a_job_of_a_newer_plan_version(binary, directory, cleanup):
     cluster = MixedCluster(directory, cleanup, job_managers=1, task_managers=2, slots=3)
     cluster.replace("jm0", binary)
     workload = Workload(directory, cleanup)
-    [address] = cluster.addresses()
     job = cluster.submit(workload.script("SET 'restart-strategy.type' = 'none'", "SET 'table.plan.version' = '3'", PAIRS))
     until("the reason for waiting", lambda: "cannot run this job" in str(cluster.job(job)["problems"]))
     cluster.replace("tm0", binary)

@@ -1,11 +1,13 @@
 """The state chooses the plan: a restored job keeps its plan version, and no empty operator enters its changelog unnoticed."""
 
 import json
+import re
 import subprocess
 import zlib
 from pathlib import Path
 
 import pytest
+from kazoo.client import KazooClient
 
 from harness.checks import until
 from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
@@ -125,11 +127,16 @@ def test_an_empty_operator_needs_permission_unless_its_sink_is_new(job):
 
 
 def test_normalized_and_materialized_rows_survive_compatible_changes(job):
+    def sink_rows():
+        changes = re.findall(r"([+-])[IUD]\[(\d+), (\d+), (\d+)\]", job.output.read_text())
+        last_changes = {row[0]: (sign, row) for sign, *row in changes}
+        return {tuple(map(int, row)) for sign, row in last_changes.values() if sign == "+"}
+
     script = f"{NORMALIZE}{source_tables()}{KEYED_SINK} INSERT INTO sink {JOIN}{DEDUPLICATE}"
     for parts, (old, new) in enumerate([("", ""), ("100 ms", "90 ms"), ("sink", "renamed")], 1):
         script = script.replace(old, new)
-        rows = write_input(job.directory, parts).execute(JOIN)
-        assert job.run_to_rows(script, rows, "-p", str(parts)), job.log.read_text()
+        rows = set(write_input(job.directory, parts).execute(JOIN))
+        assert job.run(script, lambda rows=rows: sink_rows() == rows, "-p", str(parts)), job.log.read_text()
 
 
 @pytest.fixture
@@ -153,6 +160,7 @@ def client(cluster):
     return run
 
 
+@pytest.mark.nightly
 def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, client, directory):
     def running_versions():
         jobs = [cluster.job(job["jid"]) for job in cluster.ask("/jobs/overview", timeout=30)["jobs"] if job["state"] == "RUNNING"]
@@ -161,16 +169,42 @@ def test_a_materialized_table_keeps_its_version_until_it_is_refreshed(cluster, c
     create = f"SET 'table.plan.version' = '2'; {source_tables(directory)} CREATE MATERIALIZED TABLE m FRESHNESS = INTERVAL '1' SECOND AS {JOIN}"
     alter = "ALTER MATERIALIZED TABLE m"
     for script, version in (create.replace("TEMPORARY ", ""), 2), (f"{alter} SUSPEND", 2), (f"{alter} RESUME", 2), (f"{alter} REFRESH", LATEST):
-        done = client("run", "--detached", "-e", script)
-        assert done.returncode == 0, done.stderr
+        # The leader also updates the table's definition, and a statement that conflicts with that must be retried.
+        until(script, lambda script=script: client("run", "--detached", "-e", script).returncode == 0)
         until(f"version {version} after {script}", lambda version=version: running_versions() == [version])
+
+
+@pytest.mark.nightly
+def test_the_checkpoint_chooses_for_a_running_job_whose_spec_has_no_version(cluster, client, job, directory, cleanup):
+    script = f"{source_tables(directory)}{PRINT_SINK} {CORRECTED['precision']}"
+    job_id = cluster.submit(script, *at_version(0))
+    until("a checkpoint", lambda: (cluster.job(job_id) or {}).get("checkpoints", {}).get("retained"))
+    cluster.kill("jm0")
+    cluster.kill("tm0")
+
+    job.checkpoints = Path(directory, "checkpoints")
+    replace_record(job)
+    zookeeper = KazooClient(cluster.server.address)
+    zookeeper.start()
+    cleanup.callback(zookeeper.stop)
+    path = f"/streamkeeper/default/jobs/{job_id}/spec"
+    spec = json.loads(zookeeper.get(path)[0])
+    del spec["details"]["plan_version"], spec["configuration"]["table.plan.version"]
+    zookeeper.set(path, json.dumps(spec).encode())
+
+    cluster.start("jm0")
+    cluster.start("tm0")
+    assert cluster.wait_running(job_id)[0]["plan"]["version"] == 0
+    upgraded = client("upgrade", job_id, "-f", "-", stdin=script.replace("100 ms", "90 ms"))
+    assert upgraded.returncode == 0, upgraded.stderr
+    assert cluster.wait_running(job_id)[0]["plan"]["version"] == 0
 
 
 def test_a_cluster_job_keeps_its_version_until_it_is_repaired(cluster, client, directory):
     script = "SET 'parallelism.default' = '2';" + lake_job(directory)
 
     def plan(job):
-        return cluster.wait_running(job)["plan"]
+        return cluster.wait_running(job)[0]["plan"]
 
     job = cluster.submit(script, *at_version(2))
     until("a checkpoint", lambda: (cluster.job(job) or {}).get("checkpoints", {}).get("retained"))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.checks import check
+from harness.checks import check, expect_that
 from harness.paths import ROOT
 from harness.resumable_jobs import NORMALIZE, PRINT_SINK, ResumableJob, source_tables, write_input
 
@@ -32,6 +32,19 @@ def test_checkpoints_of_a_release_resume(parameters, directory, archive):
         job = ResumableJob(args.binary, directory, name)
         script = (directory / f"{name}.sql").read_text()
         check(job.run_to_rows(script, database.execute(query), "-p", "3"), f"{name}: {job.log.read_text()}")
+
+
+@pytest.mark.nightly
+def test_jobs_move_to_the_newest_plan_version_and_back(binary, directory):
+    directory = Path(directory)
+    shutil.unpack_archive(RELEASED / "85261683/plans.tar.xz", directory)
+    for parts, version in (2, 3), (3, 2):
+        database = write_input(directory, parts)
+        for name, query in queries(directory):
+            job = ResumableJob(binary, directory, name)
+            script = f"SET 'table.plan.version' = '{version}';" + (directory / f"{name}.sql").read_text()
+            has_resumed = job.run_to_rows(script, database.execute(query), "-p", "2")
+            expect_that(f"{name} at version {version}: {job.log.read_text()}", has_resumed)
 
 
 @pytest.mark.manual
