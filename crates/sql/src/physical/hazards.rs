@@ -10,6 +10,8 @@ use streamkeeper_connectors::table::sink_moves_rows;
 use super::digest::table_text;
 use super::{Builder, Delivery, materialized};
 use crate::expr::ScalarExpr;
+use crate::operators::aggregate::{has_expiring_values, retains_all_values};
+use crate::operators::over::has_bounded_reach;
 use crate::plan::features::Feature;
 use crate::plan::join::{JoinStrategy, classify};
 use crate::plan::keys::{Keys, has_one_match};
@@ -130,6 +132,9 @@ impl Builder<'_> {
         let mut exposure = inputs.iter().fold(Exposure::default(), Exposure::merge);
 
         self.check_state_growth(plan, &inputs);
+        if inputs.iter().any(|input| input.unbounded.is_some()) {
+            self.check_ttl_bounds_state(plan);
+        }
         self.check_results(plan, exposure);
         if let Some(warning) = unmatchable_retractions(plan) {
             self.config.warnings.add(warning);
@@ -215,13 +220,69 @@ impl Builder<'_> {
                     && !changelog::is_timed(input, order, *frame)
                     && !may_be_top_n(calls) =>
             {
-                warn(&inputs[0], "an OVER window", "order it by time; a TTL expires only idle partitions");
+                let remedy = if has_bounded_reach(*frame, calls) {
+                    SET_TTL
+                } else {
+                    "order it by time; a TTL expires only idle partitions"
+                };
+                warn(&inputs[0], "an OVER window", remedy);
             }
             Node::Match { pattern, .. }
                 if pattern.within_ms.is_none()
                     && pattern.elements.iter().any(|element| element.most.is_none()) =>
             {
                 warn(&inputs[0], "an open-ended MATCH_RECOGNIZE pattern", "add WITHIN");
+            }
+            _ => {}
+        }
+    }
+
+    /// Warns of state that has a TTL, but expires only with its key.
+    fn check_ttl_bounds_state(&self, plan: &Plan) {
+        const ADD_PERIOD: &str = "add a time period, such as the date, to the key";
+        let expires = |hint: Option<Duration>| !self.config.ttl(hint).is_zero();
+        let warn = |operator: &str, remedy: &str| {
+            self.config.warnings.add(format!(
+                "the state of {operator} can grow despite its TTL, which expires only idle keys: {remedy}"
+            ));
+        };
+        let warn_of_old_plan = |operator: &str| {
+            if !self.config.features.has(Feature::EntryTtl) {
+                warn(operator, &format!("set 'table.plan.version' to {}", Feature::EntryTtl.since()));
+            }
+        };
+
+        match &plan.node {
+            Node::Join { ttl, .. }
+                if ttl.iter().copied().any(expires) && join_strategy(plan) == Some(JoinStrategy::Regular) =>
+            {
+                warn_of_old_plan("a regular join");
+            }
+            Node::Rank { input, rank_end, .. }
+                if expires(None) && (*rank_end == u64::MAX || changelog::is_changelog(input)) =>
+            {
+                warn_of_old_plan("a Top-N");
+            }
+            Node::Aggregate { input, keys, calls, ttl }
+                if expires(*ttl) && !has_time_key(&input.schema, keys) =>
+            {
+                let retract = changelog::is_changelog(input);
+                for call in calls {
+                    if retains_all_values(call, retract) {
+                        warn(call.function.sql_name(), ADD_PERIOD);
+                    } else if has_expiring_values(call, retract) {
+                        warn_of_old_plan(call.function.sql_name());
+                    }
+                }
+            }
+            Node::Over { input, order, frame, calls, .. }
+                if expires(None) && !changelog::is_timed(input, order, *frame) =>
+            {
+                if may_be_top_n(calls) || has_bounded_reach(*frame, calls) {
+                    warn_of_old_plan("an OVER window");
+                } else {
+                    warn("an OVER window", ADD_PERIOD);
+                }
             }
             _ => {}
         }

@@ -101,9 +101,6 @@ impl Builder<'_> {
                 describe(plan)
             ));
         }
-        if last_rank.is_none() && !has_bounded_reach(frame, calls) {
-            self.config.warn_of_whole_key_ttl(ttl, &describe(plan));
-        }
         let (stream, order, changelog) =
             (self.build(input, true)?, order.to_vec(), changelog::is_changelog(input));
         let node = self.node(plan, "OverAggregate", move || {

@@ -1,6 +1,4 @@
-//! Plans state TTL: the options of operators, and warnings about state that a TTL does not bound.
-
-use std::time::Duration;
+//! Derives the [`TtlOptions`] of operators from the plan.
 
 use super::PhysicalConfig;
 use crate::operators::account::{SqlOperator, TtlOptions};
@@ -42,15 +40,5 @@ impl PhysicalConfig {
         };
         hints.into_iter().any(|hint| !self.ttl(hint).is_zero())
             || plan.inputs().into_iter().any(|input| self.has_ttl(input))
-    }
-
-    /// Warns, if there is a TTL, that the state of `subject` expires only with its key.
-    pub(super) fn warn_of_whole_key_ttl(&self, ttl: Duration, subject: &str) {
-        if !ttl.is_zero() {
-            self.warnings.add(format!(
-                "the state TTL does not bound {subject}: its state expires only when a key is idle, and grows \
-                 while the key receives rows. Add a time period, such as the date, to the key"
-            ));
-        }
     }
 }

@@ -8,7 +8,7 @@ use super::stream::Stream;
 use super::{Builder, meaning};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::aggregate::{EXACT_ORIGIN_PREFIX, retains_all_values, sums_floats};
+use crate::operators::aggregate::{EXACT_ORIGIN_PREFIX, sums_floats};
 use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::rank::{Rank, RankSpec};
 use crate::operators::unnest::Unnest;
@@ -47,9 +47,6 @@ impl Builder<'_> {
             output_changelog: changelog::is_changelog(plan),
         };
         let ttl = self.config.ttl(ttl);
-        for call in calls.iter().filter(|call| retains_all_values(call, spec.input_changelog)) {
-            self.config.warn_of_whole_key_ttl(ttl, &format!("the aggregate `{}`", call.name));
-        }
         let mini_batch = self.config.mini_batch || self.amplified_aggregations.contains(&digest(plan));
         let operator = move || GroupAggregate::new(spec.clone()).with_ttl(ttl).with_mini_batch(mini_batch);
         let node = self.node(plan, "GroupAggregate", move || Box::new(operator()));

@@ -76,6 +76,27 @@ const HAZARDS: &[Hazard] = &[
         safe: &["ts", "p"],
     },
     Hazard {
+        warning: "can grow despite its TTL",
+        script: "SET 'table.exec.state.ttl' = '1 h'; SELECT ?",
+        exposed: &[
+            "COLLECT(s) FROM events",
+            "LAST_VALUE(id) FROM wal",
+            "SUM(id) OVER (ORDER BY s) FROM events",
+        ],
+        safe: &[
+            "COLLECT(s) FROM sample",
+            "COUNT(DISTINCT s) FROM events",
+            "MAX(id) FROM wal",
+            "LAG(id) OVER (ORDER BY s) FROM events",
+        ],
+    },
+    Hazard {
+        warning: "a regular join can grow despite its TTL",
+        script: "? SELECT /*+ STATE_TTL('a' = '1h') */ a.id FROM events a JOIN sample b ON a.id = b.id",
+        exposed: &["SET 'table.plan.version' = '2';"],
+        safe: &[""],
+    },
+    Hazard {
         warning: "has no key, and grows",
         script: "CREATE MATERIALIZED TABLE m AS SELECT ?",
         exposed: &["id FROM events"],

@@ -154,8 +154,9 @@ impl Layout {
             // More than the write times is dropped: the accumulator of a DISTINCT call.
             if known.len() > empty.len() + 1 {
                 notice::warn(
-                    "the state TTL of an aggregation was removed, so its DISTINCT results are recomputed without \
-                     the values that have expired. To retain the results, restore with a very long TTL instead",
+                    "an aggregation was restored without its state TTL or with an older plan version, so its \
+                     DISTINCT results are recomputed without the values that have expired. To retain the \
+                     results, restore with the same plan version and a very long TTL",
                 );
             }
             for (at, empty) in empty.iter().enumerate() {

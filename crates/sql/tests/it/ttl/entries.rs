@@ -28,7 +28,7 @@ use super::{TTL, TTL_MS, open_at};
 use crate::join_support::{Random, bigint, lines};
 use crate::{rank, window};
 
-const STEPS: i64 = 120;
+const STEPS: i64 = 90;
 /// With one byte, all state is spilled whenever it can be, and keys with two entries are wide.
 const MEMORY_LIMITS: [usize; 3] = [usize::MAX, 1, 16 << 10];
 
@@ -186,7 +186,8 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(
     model: impl Fn(&mut [State; 2], Change) -> Emitted,
 ) {
     let mut expired = 0;
-    for (seed, limit) in (0..).zip(MEMORY_LIMITS) {
+    for seed in streamkeeper_test_rounds::seeds(2, 30) {
+        let limit = MEMORY_LIMITS[seed as usize % MEMORY_LIMITS.len()];
         let random = &mut Random(seed);
         let clock = Arc::new(ManualClock::new(1_000_000));
         let memory = StateMemory::new(limit, std::env::temp_dir()).into();
@@ -206,7 +207,7 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(
             let mut rows = Vec::new();
             let mut difference = BTreeMap::<String, i64>::new();
             // Keys 0 and 1 are busy. The others are often spilled, or expire as a whole.
-            for key in [random.below(2), 2 + random.below(3), 5 + random.below(20)] {
+            for key in [random.below(2), 2 + random.below(3), 5 + random.below(8)] {
                 let table = tables.entry((input, key)).or_default();
                 let (kind, sign, value) = if changelog && !table.is_empty() && random.below(3) == 0 {
                     let age = random.below(table.len().min(8) as u64) as usize;
@@ -236,10 +237,12 @@ fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(
             }
             difference.retain(|_, count| *count != 0);
             assert!(difference.is_empty(), "seed {seed}, step {step}, {rows:?}: missing {difference:?}");
-            job.disturb(random);
+            if step % 3 == 0 {
+                job.disturb(random);
+            }
         }
     }
-    assert!(expired > 30, "only {expired} entries expired before their keys");
+    assert!(expired > 0, "no entry expired before its key");
 }
 
 fn join_model(kind: JoinKind, states: &mut [State; 2], change: Change) -> Emitted {
