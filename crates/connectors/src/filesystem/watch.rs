@@ -17,6 +17,7 @@ use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_formats::file::files::InputFile;
+use streamkeeper_types::ConnectorError;
 
 use super::reader::{FileReader, FinishedFile};
 use super::relocation::root;
@@ -76,9 +77,31 @@ impl WatchingReader {
         }
     }
 
+    /// Lists the table's files. A listing is not atomic, so it can show a changelog's new file without the last
+    /// changes before it. A second listing, up to that file, has them all.
+    fn list(&self) -> Result<Vec<InputFile>, ConnectorError> {
+        let selection = &self.source.selection;
+        let files = selection.list(&self.source.path)?;
+        let Some(last) = files.last().filter(|_| selection.is_changelog) else { return Ok(files) };
+        if self.shares.iter().any(|share| share.known.contains(&name(&share.share.root, &last.path))) {
+            return Ok(files);
+        }
+
+        let mut complete = selection.list(&self.source.path)?;
+        if let Some(position) = complete.iter().rposition(|file| file.path == last.path) {
+            complete.truncate(position + 1);
+        }
+        Ok(complete)
+    }
+
     /// Looks for new files.
     fn look(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        let files = match self.source.selection.list(&self.source.path) {
+        // A changelog's open file may have grown since its end was read. Those lines precede all later files.
+        if self.source.selection.is_changelog && self.shares.iter().any(|share| share.files.has_files()) {
+            return Ok(());
+        }
+
+        let files = match self.list() {
             Ok(files) => files,
             // What is away for a while comes back.
             Err(error) => {
@@ -356,6 +379,26 @@ mod tests {
             table.enumerator(3, Some(&table.enumerator(1, None).unwrap().snapshot().unwrap())).unwrap();
         splits.next_split(0);
         assert_eq!(splits.next_split(1), Assignment::NoMoreSplits);
+    }
+
+    #[test]
+    fn lines_appended_to_an_open_changelog_file_precede_the_next_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+        let mut table = source(directory.path(), CsvOptions::default());
+        table.selection.interval = Some(Duration::from_secs(1));
+        table.selection.is_changelog = true;
+        let mut splits = table.enumerator(1, None).unwrap();
+        let mut reader = table.reader(&OperatorContext::detached("watched", 0, 1)).unwrap();
+        assert!(read(&mut *reader, &mut *splits, 0, 0).is_empty());
+
+        write("a", "x,1\n");
+        assert!(matches!(reader.poll(1_000).unwrap(), Poll::Batch { .. }));
+        write("a", "x,1\nx,2\n");
+        write("b", "x,3\n");
+
+        let rows = [2_000, 3_000].map(|now_ms| read(&mut *reader, &mut *splits, 0, now_ms));
+        assert_eq!(rows.concat(), ["2", "3"]);
     }
 
     #[test]
