@@ -60,6 +60,10 @@ def test_ids_indices_and_values(runner, opensearch):
         runner.succeeds("SET 'table.local-time-zone' = 'Asia/Tokyo';"
                + table(search.url, "t", "id INT, region STRING, at TIMESTAMP_LTZ(0), PRIMARY KEY (id) NOT ENFORCED", {"index": index}) + f"INSERT INTO t {rows}")
     same(sorted(search.documents("by-*")), ["by-1970.01.01-day/2", "by-1970.01.02-day/1", "by-eu/1", "by-now/1", "by-now/2", "by-null/2"])
+    # An update moves its document to another index.
+    moved = table(search.url, "moved", "k STRING, n BIGINT, PRIMARY KEY (k) NOT ENFORCED", {"index": "moved-{n}", "sink.bulk-flush.max-actions": "1"})
+    runner.succeeds(moved + "INSERT INTO moved SELECT k, COUNT(*) FROM (VALUES ('a'), ('b'), ('a')) AS t (k) GROUP BY k;")
+    same(sorted(search.documents("moved-*")), ["moved-1/b", "moved-2/a"])
     search.ask("PUT", "/sums/_doc/a", {"note": "kept"})
     query = "SELECT k, SUM(v) FROM (VALUES ('a', 1), ('b', 5), ('a', 2), ('c', 1), ('b', 9)) AS t (k, v) GROUP BY k HAVING SUM(v) < 10;"
     runner.succeeds(table(search.url, "sums", "k STRING, total BIGINT, PRIMARY KEY (k) NOT ENFORCED", {"sink.retry-on-conflicts": "2"}) + "INSERT INTO sums " + query)

@@ -247,6 +247,18 @@ def test_upsert_kafka(runner):
     runner.rows(upsert + "SELECT SUM(n) FROM updates;", ["3"])
 
 
+def test_updates_of_a_key_reach_one_partition_without_tombstones(runner):
+    """Plan version 2 sends the old row of each update to the sink."""
+    runner.broker.create("ordered", partitions=3)
+    sink = runner.table("ordered", "name STRING, n BIGINT, PRIMARY KEY (name) NOT ENFORCED", "upsert-kafka",
+                        key__format="json", value__format="json", sink__partitioner="round-robin")
+    query = "SELECT name, COUNT(*) FROM (VALUES ('a'), ('a'), ('a')) AS t (name) GROUP BY name HAVING COUNT(*) < 9"
+    runner.succeeds(f"SET 'table.plan.version' = '2'; {sink} INSERT INTO ordered {query};")
+    messages = runner.broker.read("ordered")
+    assert [message.value() and json.loads(message.value())["n"] for message in messages] == [1, 2, 3]
+    assert len({message.partition() for message in messages}) == 1
+
+
 class Schemas(http.server.BaseHTTPRequestHandler):
     """As much of a schema registry as is asked for here."""
     texts: typing.ClassVar = []

@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,7 @@ def test_change_that_the_replay_cancels_leaves_no_row(binary, pipeline, director
     job = start("1 h", 1)
     pipeline.write("2", ("c", 2, 2))
     pipeline.wait_until_read(2)
+    time.sleep(0.5)  # A sink that does not wait for the checkpoint writes the count meanwhile.
     job.kill()
 
     # The replay reads the order and its deletion in one batch.
@@ -110,17 +112,16 @@ def test_rescale_upgrade_stop_and_drain_write_the_waiting_changes(binary, pipeli
     run("rescale", job, "-p", "3")
     pipeline.wait_for_counts("1,1")
 
-    add_order(2)
-    upgraded = pipeline.script("1 h", has_doubled=True)
-    run("upgrade", job, "--savepoint-dir", f"{directory}/upgrade", "-e", upgraded)
-    pipeline.wait_for_counts("1,2")
+    for order, options in [(2, []), (3, ["--drain"])]:
+        add_order(order)
+        assert pipeline.counts() == [f"1,{order - 1}"]
+        savepoints = Path(directory, f"stop-{order}")
+        run("stop", job, "-p", str(savepoints), *options)
+        assert pipeline.counts() == [f"1,{order}"]
+        job = submit(pipeline.script("1 h"), "--from-savepoint", str(next(savepoints.iterdir())))
 
-    add_order(3)
-    assert pipeline.counts() == ["1,2"]
-    run("stop", job, "-p", f"{directory}/stop")
-    assert pipeline.counts() == ["1,3"]
-
-    job = submit(upgraded, "--from-savepoint", str(next(Path(directory, "stop").iterdir())))
     add_order(4)
-    run("stop", job, "--drain", "-p", f"{directory}/drain")
-    assert pipeline.ask("SELECT * FROM counts") == ["1,4,8"]
+    run("upgrade", job, "--savepoint-dir", f"{directory}/upgrade", "-e", pipeline.script("100 ms", has_doubled=True))
+    pipeline.wait_for_counts("1,4")
+    add_order(5)
+    until("the added column is written", lambda: pipeline.ask("SELECT * FROM counts") == ["1,5,10"])
