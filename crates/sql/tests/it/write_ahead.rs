@@ -251,5 +251,7 @@ fn only_queries_that_a_replay_cannot_repair_wait_for_checkpoints() {
     assert!(waits("SET 'table.exec.sink.upsert-write-ahead' = 'FORCE'", sums));
     assert!(!waits("SET 'table.exec.sink.upsert-write-ahead' = 'NONE'", join));
     assert!(!waits("RESET 'execution.checkpointing.interval'", join));
-    assert!(warnings("SET 'table.plan.version' = '2'", join).contains("can retain stale rows"));
+
+    let old_plan = "SET 'table.plan.version' = '2'; SET 'table.exec.mini-batch.enabled' = 'true'";
+    assert!(warnings(old_plan, sums).contains("can retain stale rows"));
 }

@@ -66,8 +66,10 @@ impl WriteAheadBuffer {
         let tiers = &mut self.changes.held;
         if self.has_backlog && !tiers.state.has_ready_keys() {
             self.has_backlog = tiers.wake(tiers.state.committed())?;
-            // Returns the memory of the emitted rows to the budget.
-            tiers.make_room(0)?;
+            if !self.has_backlog {
+                // Returns the memory of the emitted rows. Any earlier, this could spill the reloaded keys again.
+                tiers.make_room(0)?;
+            }
         }
         tiers.state.emit_ready(max_keys, out)
     }
