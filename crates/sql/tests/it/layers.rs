@@ -34,6 +34,7 @@ const SQL: &[&str] = &[
 const CONNECTORS: &[&str] = &[
     "api",
     // Shared by several connectors.
+    "at_least_once",
     "column_types",
     "rate_limit",
     "full_cache",
