@@ -96,6 +96,16 @@ fn left_join_deletes_the_null_row_before_the_first_match_and_brings_it_back_afte
 }
 
 #[test]
+fn retraction_of_a_row_that_is_not_stored_does_not_affect_later_matches() {
+    for kind in [JoinKind::Left, JoinKind::Semi, JoinKind::Anti] {
+        let spec = spec(kind, false, [true; 3]);
+        let mut with_retraction = run(&spec, &["0 +I|1|1|a", "1 -D|2|1|expired", "1 +I|3|1|b"]);
+        with_retraction.retain(|line| line != "1 -D|2|1|expired");
+        assert_eq!(with_retraction, run(&spec, &["0 +I|1|1|a", "1 +I|3|1|b"]), "{kind:?}");
+    }
+}
+
+#[test]
 fn inner_join_passes_the_kind_of_the_change_on() {
     let spec = spec(JoinKind::Inner, false, [true, false, true]);
     let emitted = run(&spec, &["1 5|7|x", "0 +I|1|7|a", "0 -U|1|7|a", "0 +U|2|7|b", "0 -D|2|7|b"]);

@@ -203,6 +203,10 @@ impl JoinChangelogRules {
         } else if retraction {
             let kind = if is_outer { DELETE } else { change.kind };
             for slot in partners {
+                // A row that arrived after the retracted one had expired never met it.
+                if other.associations(*slot) == 0 {
+                    continue;
+                }
                 pending.push(kind, change.row, *slot);
                 if other.associations(*slot) == 1 {
                     pending.push(INSERT, NO_ROW, *slot);
@@ -251,7 +255,10 @@ impl JoinChangelogRules {
             if left.associations(*slot) == decisive {
                 pending.push(kind, NO_ROW, *slot);
             }
-            left.add_association(*slot, difference);
+            // The retraction of an expired row must not make a count negative.
+            if !retraction || left.associations(*slot) > 0 {
+                left.add_association(*slot, difference);
+            }
         }
     }
 
