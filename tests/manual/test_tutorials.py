@@ -107,6 +107,11 @@ def lakehouse_with_updated_orders(directory, kafka, postgres):
     return {name: content for name, _, content in BLOCK.findall(text)}
 
 
+def csv_rows(lines):
+    """Sorts the rows, and parses their numbers, which the two systems format differently."""
+    return sorted([float(cell) if cell[0].isdigit() else cell for cell in line.split(",")] for line in lines)
+
+
 def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, directory, cleanup, kafka, postgres):
     args = parameters(orders=(200, 2000))
     rng = random.Random(args.seed)
@@ -130,9 +135,9 @@ def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, direct
                          UPDATE moving_customers SET country = 'country' || (id + {rng.randrange(7)}) % 7""")
 
     def await_rows(query, expected_query):
-        expected = sorted(postgres.ask(expected_query))
+        expected = csv_rows(postgres.ask(expected_query))
         deadline = time.monotonic() + OUTPUT_TIMEOUT_S
-        while (actual := sorted(reader.succeeds(query).stdout.splitlines()[1:])) != expected and time.monotonic() < deadline:
+        while (actual := csv_rows(reader.succeeds(query).stdout.splitlines()[1:])) != expected and time.monotonic() < deadline:
             job.check()
             time.sleep(1)
         assert actual == expected
@@ -149,8 +154,7 @@ def test_lakehouse_at_parallelism_4_while_foreign_keys_change(parameters, direct
     move_orders_and_customers()
     job.start()
     await_rows("SELECT * FROM lake.shop.joined", f"SELECT o.id, country {join}")
-    report = f"SELECT country, count(*), sum(amount) {join} GROUP BY country"
-    await_rows(files["report.sql"], report)
+    await_rows(files["report.sql"], f"SELECT country, count(*), sum(amount) {join} GROUP BY country")
 
 
 @pytest.mark.netns
