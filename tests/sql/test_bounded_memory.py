@@ -17,7 +17,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import subprocess
 import time
 from collections.abc import Callable
@@ -305,10 +304,6 @@ class Failure(Exception):
     """A case has failed."""
 
 
-class EndedEarly(Failure):
-    """The job has succeeded before it could be killed."""
-
-
 @contextlib.contextmanager
 def limited_process(args, directory, arguments):
     """The binary with the memory budget and the `ulimit`s. It is killed on exit."""
@@ -351,7 +346,7 @@ def run(args, directory, sql, options, kill_when=None):
     if child.returncode != 0:
         raise Failure(f"exit code {child.returncode} {'before the kill' if kill_when else 'after the restore'}: {log_of(directory)[-1000:]}")
     if kill_when:
-        raise EndedEarly(f"the job has ended without a large checkpoint: {log_of(directory)[-1000:]}")
+        raise Failure(f"the job has ended without a large checkpoint: {log_of(directory)[-1000:]}")
     return peak
 
 
@@ -378,8 +373,7 @@ def read_results(case, directory):
                 counts[row["tag"][-8:], row["a"], row["b"]] += weight
     if -counts:
         raise Failure(f"rows are retracted that were never emitted, such as {list(-counts)[:3]}")
-    # An upsert replaces its row without a retraction.
-    return list(+counts if case.upserts else counts.elements())
+    return list(counts.elements())
 
 
 def run_case(args, case, data, directory, before_restore=lambda: None):
@@ -389,22 +383,12 @@ def run_case(args, case, data, directory, before_restore=lambda: None):
     def is_large():
         return checkpoint_bytes(stored) >= STATE_FACTOR * args.budget * MIB
 
-    # The state of ON CONFLICT does not survive a changed table option. So its tail keeps one rate, which is lowered until the kill is in time.
-    rates = [data.keys // 4 // seconds + 1 for seconds in (3, 15, 75)] if case.upserts else [1]
-    for rate in rates:
-        try:
-            running = run(args, directory, script(case, data, directory, rate, "500ms"), ["--parallelism", "1"], is_large)
-            break
-        except EndedEarly:
-            if rate == rates[-1]:
-                raise
-            for name in ("checkpoints", "out"):
-                shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
+    running = run(args, directory, script(case, data, directory, 1, "500ms"), ["--parallelism", "1"], is_large)
     state = checkpoint_bytes(stored) // MIB
     if "state exceeds the memory limit" not in log_of(directory):
         raise Failure(f"{state} MiB of state did not spill; peak {running} MiB")
     before_restore()
-    sql = script(case, data, directory, rate if case.upserts else ROWS_PER_SECOND, "5s")
+    sql = script(case, data, directory, ROWS_PER_SECOND, "5s")
     restored = run(args, directory, sql, ["--parallelism", "2", "--from-checkpoint", stored.directory])
     actual, expected = read_results(case, directory), list(case.oracle(data.events))
     missing, extra = (collections.Counter(a) - collections.Counter(b) for a, b in ((expected, actual), (actual, expected)))
