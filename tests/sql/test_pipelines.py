@@ -24,6 +24,10 @@ def test_iceberg(check_pipelines):
     check_pipelines(sinks.IcebergSink, ("100..124", "0..2700"))
 
 
+def test_metadata_update_of_a_row_with_a_null_join_key(binary, directory, postgres):
+    Round(binary, directory, postgres, sinks.IcebergSink).check("1411..1412")
+
+
 def test_jdbc(check_pipelines):
     check_pipelines(sinks.JdbcSink, ("2700..2704", "2700..2800"))
 

@@ -16,6 +16,7 @@ use foldhash::{HashMap, HashMapExt};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
+use super::output::any_null;
 use crate::gather::take_rows;
 use crate::operators::change_buffer::{is_retraction, split_kinds};
 use crate::operators::keys::{hash_columns, key_columns};
@@ -37,9 +38,11 @@ impl Netting {
             return Ok(batch);
         }
 
+        let keys = key_columns(&rows, join_keys)?;
+        let null_keys = any_null(&keys, kinds.len());
         let mut key_hashes = Vec::new();
-        hash_columns(&key_columns(&rows, join_keys)?, kinds.len(), &mut key_hashes)?;
-        let survivors = self.survivors(kinds, &first_equal_rows(&rows)?);
+        hash_columns(&keys, kinds.len(), &mut key_hashes)?;
+        let survivors = self.survivors(kinds, &first_equal_rows(&rows)?, null_keys.as_deref());
         let (picked, kinds): (Vec<u32>, Vec<i8>) = survivors.paired(kinds, &key_hashes).into_iter().unzip();
 
         let mut columns = take_rows(rows.columns(), &picked)?;
@@ -48,7 +51,7 @@ impl Netting {
     }
 
     /// `contents` numbers the distinct rows, below the number of changes.
-    fn survivors(self, kinds: &[i8], contents: &[usize]) -> Survivors {
+    fn survivors(self, kinds: &[i8], contents: &[usize], null_keys: Option<&[bool]>) -> Survivors {
         let count = kinds.len();
         let mut survives = vec![true; count];
         let mut origins = vec![None; count];
@@ -73,7 +76,10 @@ impl Netting {
 
         if self == Self::All {
             for (row, &content) in contents.iter().enumerate() {
+                // A row with a NULL key is not stored, so its retraction may carry the new row's metadata.
+                let is_exact = null_keys.is_none_or(|is_null| !is_null[row]);
                 if survives[row]
+                    && is_exact
                     && is_retraction(kinds[row])
                     && let Some(addition) = tops[content]
                 {
