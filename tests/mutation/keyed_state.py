@@ -4,15 +4,15 @@ from mutate import main
 
 # name, file, text, text in its place
 MUTATIONS = [
-    ("rows do not wait for the state of their keys", "mod.rs", "        if self.unread.is_some() {", "        if self.unread.is_some() && input > 9 {"),
-    ("a checkpoint lacks what was not read yet", "mod.rs", "std::iter::from_fn(|| unread.take_next()).collect()", "Vec::from_iter(unread.take_next())"),
-    ("a key that a layer brings anew counts as gone", "tiered.rs", "self.used.forget_quietly(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
-    ("a key that goes to disk counts as gone", "cold.rs", "1.0);\n            used.forget_quietly(state, &ids)?;", "1.0);\n            state.forget(&ids);"),
-    ("a layer lacks the keys that are gone", "mod.rs", "held.used.gone_since(since);", "held.used.gone_since(since).take(0);"),
-    ("a key is taken for another with its hash", "cold.rs", "shared.retain(|place| is_found(*place));", "shared.retain(|place| is_found(*place) && rows == 0);"),
+    ("rows do not wait for the state of their keys", "mod.rs", "        if self.lazy_restore.is_some() {\n            let keys", "        if self.lazy_restore.is_some() && input > 9 {\n            let keys"),
+    ("a checkpoint lacks what was not read yet", "mod.rs", "std::iter::from_fn(|| lazy_restore.take_next()).collect()", "Vec::from_iter(lazy_restore.take_next())"),
+    ("a key that a delta replaces counts as deleted", "tiered.rs", "self.access.evict(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
+    ("a spilled key counts as deleted", "cold.rs", "1.0);\n            access.evict(state, &ids)?;", "1.0);\n            state.forget(&ids);"),
+    ("a delta lacks its tombstones", "mod.rs", "tiers.access.tombstones_since(since);", "tiers.access.tombstones_since(since).take(0);"),
+    ("a key is taken for another with its hash", "cold.rs", "collisions.retain(|spill_key| is_found(*spill_key));", "collisions.retain(|spill_key| is_found(*spill_key) && rows == 0);"),
     ("a restore renews the TTL", "ttl.rs", "let time = time.unwrap_or(now);", "let time = time.map_or(now, |_| now);"),
     ("the entries of a busy key never expire", "ttl.rs", "self.is_scanned.clear();", "self.is_scanned.shrink_to_fit();"),
-    ("a key with pending rows expires", "ttl.rs", "(!state.has_pending_rows(id)).then_some(id)", "Some(id)"),
+    ("a key with pending rows expires", "ttl.rs", "if !state.has_pending_rows(id) {", "if true {"),
     ("all state is restored before any is spilled", "restore.rs", "if slices.len() <= 1 {", "if slices.len() <= 999 {"),
 ]
 

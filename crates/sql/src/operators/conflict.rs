@@ -80,14 +80,14 @@ impl ConflictResolver {
     /// Sets the state TTL of primary keys. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        self.living([ttl])
+        self.with_state_ttls([ttl])
     }
 
     pub(crate) fn with_options(mut self, options: MaterializerOptions) -> Self {
         if let Some(identity) = &options.identity {
-            self.held.state.held.identify_by(&identity.columns);
+            self.tiers.state.held.identify_by(&identity.columns);
         }
-        self.held.state.options = options;
+        self.tiers.state.options = options;
         self
     }
 }

@@ -49,7 +49,7 @@ impl ExactRetractions {
             stored,
             multiplicity: identity.multiplicity,
         })
-        .living([ttl])
+        .with_state_ttls([ttl])
     }
 }
 

@@ -80,7 +80,7 @@ impl FirstRows {
     /// first one after it is emitted again. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        self.living([ttl])
+        self.with_state_ttls([ttl])
     }
 }
 

@@ -73,21 +73,21 @@ impl Normalize {
             skips_unchanged: false,
             skips_placeholders: false,
         })
-        .living([ttl])
+        .with_state_ttls([ttl])
     }
 
     /// For a full changelog whose events may be repeated, or whose old rows are unreliable. With a state TTL, unchanged rows must not be skipped: they
     /// renew the state of downstream operators.
     #[must_use]
     pub(crate) fn deduplicating(mut self, skips_unchanged: bool) -> Self {
-        (self.held.state.has_update_before, self.held.state.skips_unchanged) = (true, skips_unchanged);
+        (self.tiers.state.has_update_before, self.tiers.state.skips_unchanged) = (true, skips_unchanged);
         self
     }
 
     /// Drops the [placeholders of a resumed snapshot](crate::plan::Table::resumes_without_old_rows).
     #[must_use]
     pub(crate) fn skipping_placeholders(mut self, skips: bool) -> Self {
-        self.held.state.skips_placeholders = skips;
+        self.tiers.state.skips_placeholders = skips;
         self
     }
 }

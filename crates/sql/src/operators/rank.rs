@@ -180,13 +180,13 @@ impl Rank {
     /// too low, such as a duplicate, renews nothing.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        self.living([ttl])
+        self.with_state_ttls([ttl])
     }
 
     /// Declares that the consumer drops each row whose rank exceeds this integer column. Ranks beyond every
     /// limit in their partition are then not emitted, so a change costs the limit, not the partition's size.
     pub(crate) fn with_limit_column(mut self, column: Option<usize>) -> Self {
-        self.held.state.limit_column = column;
+        self.tiers.state.limit_column = column;
         self
     }
 }

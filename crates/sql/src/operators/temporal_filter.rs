@@ -99,18 +99,18 @@ impl TemporalFilter {
     /// Moves the bound to the given time, and emits the rows that it passes.
     fn advance(&mut self, now_ms: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let threshold = self.bound.at(now_ms)?.saturating_sub(self.offset).min(MAX_WATERMARK - 1);
-        self.rows.on_watermark(threshold.max(self.rows.held.state.threshold), out).map(drop)
+        self.rows.on_watermark(threshold.max(self.rows.tiers.state.threshold), out).map(drop)
     }
 
     /// Makes sure that the timer fires when the earliest row is due.
     fn set_timer(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        let earliest = self.rows.held.state.due.first().map(|(value, _)| *value);
+        let earliest = self.rows.tiers.state.due.first().map(|(value, _)| *value);
         let mut due = None;
         if let Some(value) = earliest.filter(|value| self.timer.is_none() || *value < self.timer_value) {
             self.timer_value = value;
             due = Some(self.bound.reaches(value.saturating_add(self.offset), now_ms)?);
         }
-        let spilled = (!self.rows.held.is_in_memory()).then_some(now_ms + SPILLED_CHECK_INTERVAL_MS);
+        let spilled = (!self.rows.tiers.is_in_memory()).then_some(now_ms + SPILLED_CHECK_INTERVAL_MS);
         let due = due.map(|due| due.max(now_ms + MIN_TIMER_DELAY_MS));
         self.timer = [self.timer, due, spilled].into_iter().flatten().min();
         Ok(())
@@ -159,7 +159,7 @@ impl Operator<RecordBatch, RecordBatch> for TemporalFilter {
     }
 
     fn is_drained(&self) -> bool {
-        self.rows.held.state.due.is_empty() && self.rows.held.is_in_memory()
+        self.rows.tiers.state.due.is_empty() && self.rows.tiers.is_in_memory()
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {

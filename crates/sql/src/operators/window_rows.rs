@@ -22,7 +22,7 @@ use streamkeeper_dataflow::store::{
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::join::{captured, retain_rows};
-use super::keyed::tell_of_disk;
+use super::keyed::warn_about_spilling;
 use super::keys::HashKeys;
 use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
@@ -240,7 +240,7 @@ impl WindowRows {
             return disk.share.check_growth(0);
         }
         if disk.spilled.is_empty() {
-            tell_of_disk(disk.share.memory());
+            warn_about_spilling(disk.share.memory());
         }
         if let Err(error) = self.put_away(room) {
             if !error.is_recoverable() {

@@ -30,7 +30,7 @@ pub(crate) use self::order::{encode_keys, grouped_by, rows_per_batch};
 pub(crate) use self::record::event_times;
 use self::record::{BatchWriter, Codec};
 use self::run::{Run, RunSnapshot, merge};
-use super::keyed::tell_of_disk;
+use super::keyed::warn_about_spilling;
 use super::parts::{coalesced, in_memory};
 use crate::plan::spec::SortKey;
 
@@ -146,7 +146,7 @@ impl ExternalSort {
         let codec = match &self.codec {
             Some(codec) => codec,
             None => {
-                tell_of_disk(self.share.memory());
+                warn_about_spilling(self.share.memory());
                 self.codec.insert(Arc::new(Codec::new(first.schema(), &self.order, self.time_column)?))
             }
         };

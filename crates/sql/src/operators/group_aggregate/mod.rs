@@ -70,22 +70,22 @@ impl GroupAggregate {
     /// Sets the state TTL of groups. Zero disables it.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.held.state.tells_use = !ttl.is_zero();
-        self.living([ttl])
+        self.tiers.state.tells_use = !ttl.is_zero();
+        self.with_state_ttls([ttl])
     }
 
     /// Sets whether each batch emits one net change per group, instead of a change per row.
     #[doc(hidden)]
     #[must_use]
     pub fn with_mini_batch(mut self, is_enabled: bool) -> Self {
-        self.held.state.is_mini_batch = is_enabled;
+        self.tiers.state.is_mini_batch = is_enabled;
         self
     }
 
     /// Gives each result once, when the input, which is never taken back, has ended. Without keys there is one also of no rows.
     #[must_use]
     pub fn at_end(mut self) -> Self {
-        self.held.state.at_end = true;
+        self.tiers.state.at_end = true;
         self
     }
 }

@@ -104,7 +104,7 @@ impl IntervalJoin {
 
     /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
     pub(crate) fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
-        for (input, side) in self.held.state.sides.iter_mut().enumerate() {
+        for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);
         }
         self.stored_keys = Some(Arc::clone(keys));

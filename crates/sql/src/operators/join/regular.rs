@@ -91,30 +91,30 @@ impl RegularJoin {
     /// Sets the state TTL of each side's rows. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: [Duration; 2]) -> Self {
-        self.living(ttl)
+        self.with_state_ttls(ttl)
     }
 
     /// Declares that the join has no keys, and that its condition rejects a pair of rows whose values in
     /// these columns differ and are not NULL.
     pub(crate) fn with_not_in_columns(mut self, columns: Option<[usize; 2]>) -> Self {
-        self.held.state.not_in_columns = columns;
+        self.tiers.state.not_in_columns = columns;
         self
     }
 
     /// Sets how retractions are matched, and whether opposite changes cancel. The stored state is the same.
     pub(crate) fn with_change_handling(mut self, handling: ChangeHandling) -> Self {
-        for (side, identity) in self.held.state.sides.iter_mut().zip(&handling.identities) {
+        for (side, identity) in self.tiers.state.sides.iter_mut().zip(&handling.identities) {
             if let Some(identity) = identity {
                 side.identify_by(&identity.columns);
             }
         }
-        self.held.state.handling = handling;
+        self.tiers.state.handling = handling;
         self
     }
 
     /// Sets how checkpoints describe the keys, so that rows can be restored from other keys.
     pub(crate) fn with_stored_keys(mut self, keys: &Arc<StoredKeys>) -> Self {
-        for (input, side) in self.held.state.sides.iter_mut().enumerate() {
+        for (input, side) in self.tiers.state.sides.iter_mut().enumerate() {
             side.fingerprint = keys.fingerprint(input);
         }
         self.stored_keys = Some(Arc::clone(keys));

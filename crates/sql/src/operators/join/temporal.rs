@@ -104,7 +104,7 @@ impl TemporalJoin {
     /// row that waits for the watermark is never dropped, and neither are its versions.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        self.living([ttl])
+        self.with_state_ttls([ttl])
     }
 }
 

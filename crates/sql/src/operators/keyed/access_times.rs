@@ -15,7 +15,7 @@ use streamkeeper_dataflow::store::CapturedState;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::cold::keys_at_once;
+use super::cold::keys_per_chunk;
 use super::ttl::Ttls;
 use super::{KeyedLogic, KeyedStateDescriptor, TieredState};
 use crate::operators::keys::hash_columns;
@@ -31,8 +31,8 @@ fn state_name(states: &[KeyedStateDescriptor], index: usize) -> String {
     format!("{}-access-times", states[index].name)
 }
 
-/// The place of the key of each row.
-fn places(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResult<Vec<u64>> {
+/// The [spill key](super::cold) of each row.
+fn spill_keys(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResult<Vec<u64>> {
     let mut hashes = Vec::new();
     hash_columns(keys, rows, &mut hashes)?;
     hashes.iter_mut().for_each(|hash| *hash = place(*hash, max_parallelism));
@@ -41,38 +41,47 @@ fn places(keys: &[ArrayRef], rows: usize, max_parallelism: u16) -> OperatorResul
 
 /// Captures the access times of all keys, in memory and spilled, or of those that changed after turn `since`.
 pub(super) fn capture(
-    held: &TieredState<impl KeyedLogic>,
+    tiers: &TieredState<impl KeyedLogic>,
     since: Option<u32>,
 ) -> OperatorResult<Option<CapturedState>> {
-    let ttls = &held.used.ttls;
+    let ttls = &tiers.access.ttls;
     if !ttls.is_enabled() {
         return Ok(None);
     }
-    let ids = held.ids_since(since);
-    let mut all: Vec<_> = ttls.enabled().map(|(index, _)| (index, Vec::with_capacity(ids.len()))).collect();
-    for ids in ids.chunks(keys_at_once(&held.state)) {
-        let places = places(&held.state.table().key_columns(ids)?, ids.len(), held.max_parallelism)?;
-        for (index, entries) in &mut all {
-            entries.extend(places.iter().zip(ids).map(|(place, id)| (*place, ttls.accessed(*index, *id))));
+
+    let ids = tiers.ids_since(since);
+    let mut in_memory: Vec<_> =
+        ttls.enabled().map(|(index, _)| (index, Vec::with_capacity(ids.len()))).collect();
+    for ids in ids.chunks(keys_per_chunk(&tiers.state)) {
+        let spill_keys =
+            spill_keys(&tiers.state.table().key_columns(ids)?, ids.len(), tiers.max_parallelism)?;
+        for (index, entries) in &mut in_memory {
+            entries.extend(
+                spill_keys.iter().zip(ids).map(|(spill_key, id)| (*spill_key, ttls.accessed(*index, *id))),
+            );
         }
     }
-    let mut encoders: Vec<_> =
-        ttls.enabled().map(|(index, millis)| Encoder::new(state_name(&held.states, index), millis)).collect();
-    let encoder_of = |state| all.iter().position(|(index, _)| Some(*index) == ttls.index_of(state));
-    let encoder_of: Vec<_> = (0..held.states.len()).map(encoder_of).collect();
-    let spilled = held.cold.as_ref().map(|cold| cold.expiries(since));
+
+    let mut encoders: Vec<_> = ttls
+        .enabled()
+        .map(|(index, millis)| Encoder::new(state_name(&tiers.states, index), millis))
+        .collect();
+    let encoder_of = |state| in_memory.iter().position(|(index, _)| Some(*index) == ttls.index_of(state));
+    let encoder_of: Vec<_> = (0..tiers.states.len()).map(encoder_of).collect();
+    let spilled = tiers.cold.as_ref().map(|cold| cold.expiries(since));
+
     Ok(Some(Box::new(move |writer, _| {
         if !writer.takes_keyed() {
             return Ok(());
         }
-        for ((_, mut entries), encoder) in all.into_iter().zip(&mut encoders) {
+        for ((_, mut entries), encoder) in in_memory.into_iter().zip(&mut encoders) {
             entries.sort_unstable();
-            entries.into_iter().try_for_each(|(place, time)| encoder.push(writer, place, time))?;
+            entries.into_iter().try_for_each(|(spill_key, time)| encoder.push(writer, spill_key, time))?;
         }
         if let Some(spilled) = spilled {
-            spilled.read(|place, state, expiry| {
+            spilled.read(|spill_key, state, expiry| {
                 let Some(encoder) = encoder_of[state].map(|at| &mut encoders[at]) else { return Ok(()) };
-                encoder.push(writer, place, expiry.saturating_sub(encoder.ttl_millis))
+                encoder.push(writer, spill_key, expiry.saturating_sub(encoder.ttl_millis))
             })?;
         }
         encoders.iter_mut().try_for_each(|encoder| encoder.flush(writer))
@@ -93,18 +102,18 @@ impl Encoder {
         Self { name, ttl_millis, frame: Vec::new(), last: None, buffered_bytes: 0 }
     }
 
-    fn push(&mut self, writer: &mut StateWriter<'_>, place: u64, time: Timestamp) -> OperatorResult<()> {
+    fn push(&mut self, writer: &mut StateWriter<'_>, spill_key: u64, time: Timestamp) -> OperatorResult<()> {
         // Every spilled row of a key repeats its time.
-        if self.last == Some((place, time)) {
+        if self.last == Some((spill_key, time)) {
             return Ok(());
         }
-        let is_other_group = self.last.is_some_and(|(last, _)| key_group_of(last) != key_group_of(place));
+        let is_other_group = self.last.is_some_and(|(last, _)| key_group_of(last) != key_group_of(spill_key));
         if is_other_group || self.frame.len() >= MAX_FRAME_BYTES {
             self.flush(writer)?;
         }
-        self.frame.extend_from_slice(&place.to_be_bytes());
+        self.frame.extend_from_slice(&spill_key.to_be_bytes());
         self.frame.extend_from_slice(&time.to_be_bytes());
-        self.last = Some((place, time));
+        self.last = Some((spill_key, time));
         Ok(())
     }
 
@@ -124,22 +133,22 @@ impl Encoder {
 
 /// The access times in one slice of a checkpoint.
 pub(super) struct AccessTimes {
-    /// By TTL, then by place.
+    /// By TTL, then by spill key.
     times: Vec<hashbrown::HashMap<u64, Timestamp, foldhash::fast::RandomState>>,
     max_parallelism: u16,
 }
 
 impl AccessTimes {
-    /// Reads them for each enabled TTL. A checkpoint has none if it was taken without a TTL, or by an older
-    /// release.
+    /// Reads the access times for each enabled TTL. A checkpoint has none if it was taken without a TTL, or
+    /// by an older release.
     pub(super) fn read(
-        held: &TieredState<impl KeyedLogic>,
+        tiers: &TieredState<impl KeyedLogic>,
         restored: &RestoredState,
     ) -> OperatorResult<Self> {
-        let mut read = Self { times: Vec::new(), max_parallelism: held.max_parallelism };
-        for (index, _) in held.used.ttls.enabled() {
+        let mut read = Self { times: Vec::new(), max_parallelism: tiers.max_parallelism };
+        for (index, _) in tiers.access.ttls.enabled() {
             read.times.resize_with(index + 1, Default::default);
-            let name = state_name(&held.states, index);
+            let name = state_name(&tiers.states, index);
             for frame in restored.keyed(&name, FINGERPRINT)? {
                 let (_, bytes) = frame?;
                 let (entries, []) = bytes.as_chunks::<ENTRY_BYTES>() else {
@@ -150,8 +159,9 @@ impl AccessTimes {
                     )));
                 };
                 for entry in entries.iter().map(|entry| u128::from_be_bytes(*entry)) {
-                    let (place, time) = ((entry >> 64) as u64, entry as Timestamp);
-                    let latest = read.times[index].entry(place).or_insert(time);
+                    let spill_key = (entry >> 64) as u64;
+                    let time = entry as Timestamp;
+                    let latest = read.times[index].entry(spill_key).or_insert(time);
                     *latest = time.max(*latest);
                 }
             }
@@ -168,8 +178,8 @@ impl AccessTimes {
         ids: &[u32],
     ) -> OperatorResult<()> {
         let Some(index) = ttls.index_of(state) else { return Ok(()) };
-        let places = places(keys, ids.len(), self.max_parallelism)?;
-        let times = places.iter().map(|place| self.times[index].get(place).copied());
+        let spill_keys = spill_keys(keys, ids.len(), self.max_parallelism)?;
+        let times = spill_keys.iter().map(|spill_key| self.times[index].get(spill_key).copied());
         ttls.restore(index, ids.iter().copied().zip(times));
         Ok(())
     }
@@ -180,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_part_of_the_checkpoint_format() {
+    fn spill_keys_are_part_of_the_checkpoint_format() {
         assert_eq!(place(0x0123_4567_89ab_cdef, 128), 0x0067_4567_89ab_cdef);
     }
 }

@@ -1,6 +1,19 @@
 //! Spills keyed state: when memory is full, idle keys are moved to local disk, and reloaded when their next
 //! row arrives.
 //!
+//! Each spill writes the colder half of the keys as a run that is sorted by *spill key*: the key group followed
+//! by 48 bits of the key's hash ([`place`]). Reloading takes a key's rows out of their run.
+//!
+//! ```text
+//! event                       in memory    on disk
+//! rows for a, b, c, d, a, c   a b c d
+//! memory is full              a c          run 1: b d
+//! rows for b, e, a, b         a b c e      run 1: d                 b is reloaded, e is new
+//! memory is full              a b          run 1: d   run 2: c e
+//! ```
+//!
+//! Different keys can share a spill key, so a reload may return more keys than were requested.
+//!
 //! Invariant: while all keys fit in memory, the only overhead is counting bytes once per batch.
 
 use std::sync::Arc;
@@ -34,7 +47,7 @@ const SPILL_RETRY_DELAY: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL
 const SPILL_BACKOFF_FACTOR: u32 = 8;
 
 /// Reloaded rows are passed to the operator once they reach this total size.
-const FETCHED_BYTES: usize = 4 << 20;
+const RELOAD_CHUNK_BYTES: usize = 4 << 20;
 
 /// Rows are decoded to columns in chunks of about this size.
 const DECODE_CHUNK_BYTES: usize = 4 << 20;
@@ -51,18 +64,19 @@ const SPILL_SCRATCH_BYTES_PER_KEY: usize = 16;
 /// fraction (1/n), so that the next checkpoint can skip their file.
 const UNCHANGED_KEYS_DIVISOR: usize = 8;
 
+/// The disk tier of an operator's keyed state, and the policy that decides when to spill.
 pub(super) struct ColdState {
     share: MemoryShare,
     spilled: SpilledRows,
-    due: SpilledTimers,
+    timers: SpilledTimers,
     format: Arc<ColdRowFormat>,
     max_parallelism: u16,
-    /// What part of the memory of the state its rows have, by those that were put away last.
-    copied: f64,
-    /// No keys are put away before: the disk may have room again by then, or more keys may be free to go.
-    rests_until: Option<Instant>,
-    /// Rows whose TTL ended by this time are gone. It moves only with a sweep, after which a checkpoint is
-    /// full.
+    /// The fraction of the state's memory that is row data, measured at the last spill.
+    row_data_fraction: f64,
+    /// Spilling backs off until this time, after an attempt failed or freed little memory.
+    next_spill_at: Option<Instant>,
+    /// Rows whose TTL ended by this time have expired. It advances only with a sweep, after which the next
+    /// checkpoint is full.
     expired_until: Timestamp,
 }
 
@@ -70,7 +84,7 @@ pub(super) struct ColdState {
 /// several; and the row.
 struct ColdRowFormat {
     states: Vec<(SchemaRef, RowConverter)>,
-    has_ends: bool,
+    has_ttl: bool,
 }
 
 impl ColdRowFormat {
@@ -81,58 +95,68 @@ impl ColdRowFormat {
         Ok(RecordBatch::try_new(schema.clone(), columns)?)
     }
 
-    fn begin(&self, state: usize, end: Timestamp, into: &mut Vec<u8>) {
+    /// Replaces the contents of `into` with the header of a row.
+    fn write_header(&self, state: usize, expires_at: Timestamp, into: &mut Vec<u8>) {
         into.clear();
-        if self.has_ends {
-            into.extend_from_slice(&end.to_le_bytes());
+        if self.has_ttl {
+            into.extend_from_slice(&expires_at.to_le_bytes());
         }
         if self.states.len() > 1 {
             into.push(state as u8);
         }
     }
 
-    /// The end of a row, its state, and the row itself.
-    fn parts<'a>(&self, row: &'a [u8]) -> (Timestamp, usize, &'a [u8]) {
-        let (end, row) = match row.split_first_chunk::<8>().filter(|_| self.has_ends) {
-            Some((end, row)) => (Timestamp::from_le_bytes(*end), row),
-            None => (Timestamp::MAX, row),
+    fn parse<'a>(&self, row: &'a [u8]) -> ColdRow<'a> {
+        let (expires_at, row) = match row.split_first_chunk::<8>() {
+            Some((expires_at, rest)) if self.has_ttl => (Timestamp::from_le_bytes(*expires_at), rest),
+            _ => (Timestamp::MAX, row),
         };
-        match row.split_first().filter(|_| self.states.len() > 1) {
-            Some((state, row)) => (end, usize::from(*state), row),
-            None => (end, 0, row),
-        }
+        let (state_index, data) = match row.split_first() {
+            Some((index, rest)) if self.states.len() > 1 => (usize::from(*index), rest),
+            _ => (0, row),
+        };
+        ColdRow { expires_at, state_index, data }
     }
+}
+
+/// A spilled row with its header parsed.
+struct ColdRow<'a> {
+    expires_at: Timestamp,
+    state_index: usize,
+    /// The columns, in Arrow's row format.
+    data: &'a [u8],
 }
 
 /// Rows of one state that were reloaded from disk.
 #[derive(Default)]
 struct ReloadedRows {
     rows: RowBytes,
-    marks: Vec<AccessMetadata>,
+    metadata: Vec<AccessMetadata>,
 }
 
 impl ColdState {
-    /// For the rows of these states. `has_ends`: they have a time to live. `None`: they have no form on disk.
+    /// Returns `None` if a column type has no row encoding, so that the states cannot be spilled.
     pub(super) fn new(
         share: MemoryShare,
         max_parallelism: u16,
         states: &[KeyedStateDescriptor],
-        has_ends: bool,
+        has_ttl: bool,
     ) -> Option<Self> {
-        let converter = |declared: &KeyedStateDescriptor| {
-            let fields = declared.schema.fields().iter();
+        let converter = |descriptor: &KeyedStateDescriptor| {
+            let fields = descriptor.schema.fields().iter();
             let fields = fields.map(|field| SortField::new(field.data_type().clone())).collect();
-            Some((declared.schema.clone(), RowConverter::new(fields).ok()?))
+            Some((descriptor.schema.clone(), RowConverter::new(fields).ok()?))
         };
         let states = states.iter().map(converter).collect::<Option<_>>()?;
+
         Some(Self {
-            spilled: SpilledRows::new(share.memory().directory(), has_ends),
-            due: SpilledTimers::new(share.memory().directory()),
+            spilled: SpilledRows::new(share.memory().directory(), has_ttl),
+            timers: SpilledTimers::new(share.memory().directory()),
             share,
-            format: Arc::new(ColdRowFormat { states, has_ends }),
+            format: Arc::new(ColdRowFormat { states, has_ttl }),
             max_parallelism,
-            copied: MIN_COPY_FRACTION,
-            rests_until: None,
+            row_data_fraction: MIN_COPY_FRACTION,
+            next_spill_at: None,
             expired_until: Timestamp::MIN,
         })
     }
@@ -149,200 +173,228 @@ impl ColdState {
         self.share.memory().limit()
     }
 
-    /// Brings back what there is of the keys of some rows.
-    pub(super) fn fetch(
+    /// Reloads the spilled state of the keys in a batch.
+    pub(super) fn reload_keys(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         keys: &[ArrayRef],
         rows: usize,
     ) -> OperatorResult<()> {
         if self.is_empty() {
             return Ok(());
         }
-        let (missing, places) = self.missing(state, keys, rows)?;
-        if places.is_empty() {
+
+        let (missing, spill_keys) = self.find_missing(state, keys, rows)?;
+        if spill_keys.is_empty() {
             return Ok(());
         }
-        let found = self.bring(state, states, used, |spilled, each| spilled.take_latest(&places, each))?;
+
+        let found =
+            self.reload_with(state, states, access, |spilled, each| spilled.take_latest(&spill_keys, each))?;
         if found.is_empty() {
             return Ok(());
         }
-        // What has come may be of other keys with the same places.
+
+        // After a hash collision, the reloaded rows can belong to other keys. Search the older runs for the
+        // keys that are still missing.
         let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
-        let mut shared = self.missing(state, &keys, missing.len())?.1;
+        let mut collisions = self.find_missing(state, &keys, missing.len())?.1;
         let mut is_found = is_among(&found);
-        shared.retain(|place| is_found(*place));
-        self.bring(state, states, used, |spilled, each| spilled.take(&shared, each))
+        collisions.retain(|spill_key| is_found(*spill_key));
+        self.reload_with(state, states, access, |spilled, each| spilled.take(&collisions, each))
     }
 
-    /// Which of some rows have keys that are not in memory, and the places of these in their order.
-    fn missing(
+    /// Returns the indices of the rows whose keys are not in memory, and their sorted, distinct spill keys.
+    fn find_missing(
         &self,
         state: &impl KeyedLogic,
         keys: &[ArrayRef],
         rows: usize,
     ) -> OperatorResult<(UInt32Array, Vec<u64>)> {
-        let (mut ids, mut hashes) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut hashes = Vec::new();
         state.table().lookup(keys, rows, &mut ids)?;
         hash_columns(keys, rows, &mut hashes)?;
+
         let is_missing = BooleanBuffer::collect_bool(rows, |row| ids[row] == NO_GROUP);
         let missing: Vec<u32> = is_missing.set_indices().map(|row| row as u32).collect();
-        let mut places: Vec<u64> =
+        let mut spill_keys: Vec<u64> =
             missing.iter().map(|row| place(hashes[*row as usize], self.max_parallelism)).collect();
-        places.sort_unstable();
-        places.dedup();
-        Ok((missing.into(), places))
+        spill_keys.sort_unstable();
+        spill_keys.dedup();
+        Ok((missing.into(), spill_keys))
     }
 
-    /// Brings back keys of which something is due by `now`; false: there are none. There may be more.
-    pub(super) fn wake(
+    /// Reloads some of the keys that have a timer due by `now`. Returns `false` once there are none left.
+    pub(super) fn reload_due_keys(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         now: Timestamp,
     ) -> OperatorResult<bool> {
-        // Wide rows come back a few at a time, so that those before them are emitted and freed first.
+        // Wide rows are reloaded a few at a time, so that earlier ones are emitted and freed first.
         let row_bytes = self.spilled.disk_bytes() / self.spilled.rows().max(1);
-        let places = self.due.take(now, FETCHED_BYTES.div_ceil(row_bytes.max(1) as usize))?;
-        if places.is_empty() {
+        let spill_keys = self.timers.take(now, RELOAD_CHUNK_BYTES.div_ceil(row_bytes.max(1) as usize))?;
+        if spill_keys.is_empty() {
             return Ok(false);
         }
-        self.make_room(state, states, used, places.len())?;
-        self.bring(state, states, used, |spilled, each| spilled.take(&places, each))?;
+
+        self.make_room(state, states, access, spill_keys.len())?;
+        self.reload_with(state, states, access, |spilled, each| spilled.take(&spill_keys, each))?;
         Ok(true)
     }
 
-    /// Brings back the rows that `take` takes out.
-    fn bring<T>(
+    /// Adds the rows that `take` removes from disk to the operator's state, unless they have expired.
+    fn reload_with<T>(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         take: impl FnOnce(&mut SpilledRows, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
-        let (format, now) = (&self.format, self.expired_until);
-        let mut found: Vec<ReloadedRows> = states.iter().map(|_| ReloadedRows::default()).collect();
-        let mut taken = Ok(());
-        let answer = take(&mut self.spilled, &mut |row| {
-            let (end, at, row) = format.parts(row);
-            if end <= now || taken.is_err() {
+        let format = &self.format;
+        let now = self.expired_until;
+        let mut buffers: Vec<ReloadedRows> = states.iter().map(|_| ReloadedRows::default()).collect();
+        let mut flush_result = Ok(());
+        let result = take(&mut self.spilled, &mut |row| {
+            let ColdRow { expires_at, state_index, data } = format.parse(row);
+            if expires_at <= now || flush_result.is_err() {
                 return;
             }
-            let found = &mut found[at];
-            found.rows.push(row);
-            found.marks.push(used.returning(end));
-            if found.rows.bytes() >= FETCHED_BYTES {
-                taken = add(state, states, used, format, at, std::mem::take(found));
+            let buffer = &mut buffers[state_index];
+            buffer.rows.push(data);
+            buffer.metadata.push(access.reloaded_metadata(expires_at));
+            if buffer.rows.bytes() >= RELOAD_CHUNK_BYTES {
+                flush_result =
+                    add_reloaded(state, states, access, format, state_index, std::mem::take(buffer));
             }
         })?;
-        taken?;
-        let mut found = found.into_iter().enumerate().filter(|(_, found)| !found.rows.is_empty());
-        found.try_for_each(|(at, found)| add(state, states, used, format, at, found))?;
-        Ok(answer)
+        flush_result?;
+
+        for (state_index, buffer) in buffers.into_iter().enumerate() {
+            if !buffer.rows.is_empty() {
+                add_reloaded(state, states, access, format, state_index, buffer)?;
+            }
+        }
+        Ok(result)
     }
 
     /// Makes room for `more` rows.
     ///
     /// # Errors
-    /// When that cannot be done, and the memory of the process is nearly gone.
+    /// When spilling does not free enough, and the process is nearly out of memory.
     pub(super) fn make_room(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<()> {
-        self.give_back(state, states, used, more)?;
+        self.spill_if_needed(state, states, access, more)?;
         self.share.check_growth(state.bytes(more).saturating_sub(state.bytes(0)))
     }
 
-    /// Fails if memory has no room for a copy of so many bytes.
+    /// Fails if there is no memory for a copy of this size.
     pub(super) fn check_room(&self, bytes: usize) -> OperatorResult<()> {
         self.share.check(bytes)
     }
 
-    /// Puts state on disk if there is no room for `more` rows. Some stays, however little room there is.
-    fn give_back(
+    fn is_backing_off(&self) -> bool {
+        self.next_spill_at.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Spills state if `more` rows would exceed the budget. Some state stays in memory under any budget.
+    fn spill_if_needed(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<()> {
-        let is_too_large = self.share.is_too_large(self.needs(state, used, more));
+        let is_too_large = self.share.is_too_large(self.required_bytes(state, access, more));
         let memory = self.share.memory();
-        used.is_tight = memory.used() > memory.limit() / 4;
-        // Most of it may be what finds those that were put away.
-        let is_little = || !self.is_empty() && with_sorting(state, more) <= self.share.part() / 4;
-        let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
-        if !is_too_large || !state.is_settled() || is_little() || rests() {
+        access.is_under_pressure = memory.used() > memory.limit() / 4;
+
+        // Most of the usage may be the index of the spilled keys, which spilling more would not reduce.
+        let is_too_small_to_spill =
+            || !self.is_empty() && bytes_with_scratch(state, more) <= self.share.part() / 4;
+        if !is_too_large || !state.is_settled() || is_too_small_to_spill() || self.is_backing_off() {
             return Ok(());
         }
-        // Without what finds the keys on disk: that grows by a merge, however many keys have gone.
-        let before = state.bytes(more);
-        let (begun, is_first) = (Instant::now(), self.is_empty() && state.wide_keys().is_empty());
-        let put_away =
-            match state.split(&WideKeyBudget { directory: memory.directory(), bytes: self.share.part() }) {
-                Ok(false) => self.put_keys_away(state, states, used, more),
-                split => split,
-            };
-        let is_relieved = match put_away {
-            // There may be room in memory still.
+
+        // This excludes the index of the spilled keys, which a merge grows regardless of how many were
+        // spilled.
+        let bytes_before = state.bytes(more);
+        let started = Instant::now();
+        let is_first_spill = self.is_empty() && state.wide_keys().is_empty();
+        let budget = WideKeyBudget { directory: memory.directory(), bytes: self.share.part() };
+        let has_spilled = match state.split(&budget) {
+            Ok(false) => self.spill_coldest_keys(state, states, access, more),
+            result => result,
+        };
+
+        let has_freed_enough = match has_spilled {
+            // The process may still have enough memory to continue.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
-                self.rests_until = Some(Instant::now() + SPILL_RETRY_DELAY);
+                self.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
                 return Ok(());
             }
             Ok(true) => {
-                if is_first {
-                    tell_of_disk(self.share.memory());
+                if is_first_spill {
+                    warn_about_spilling(self.share.memory());
                 }
                 state.compact()?;
-                let has_room = self.shrink(state, states, used, more)?;
+                let has_room = self.shrink(state, states, access, more)?;
                 self.spilled.merge();
-                has_room || state.bytes(more) <= before / 8 * 7
+                has_room || state.bytes(more) <= bytes_before / 8 * 7
             }
-            put_away => put_away?,
+            result => result?,
         };
-        if !is_relieved {
-            self.rests_until = Some(Instant::now() + SPILL_BACKOFF_FACTOR * begun.elapsed());
+        if !has_freed_enough {
+            self.next_spill_at = Some(Instant::now() + SPILL_BACKOFF_FACTOR * started.elapsed());
         }
         Ok(())
     }
 
-    /// Puts half of the keys away, first those that were not used of late; false: none can go.
-    fn put_keys_away(
+    /// Spills the colder half of the keys that may leave memory. Returns whether any were spilled.
+    fn spill_coldest_keys(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<bool> {
         if states[0].keys.is_empty() || state.rows_kept() <= 2 * more {
             return Ok(false);
         }
-        let (mut ids, wide) = (state.table().ids(), wide_keys(state));
+
+        let mut ids = state.table().ids();
+        let wide = wide_keys(state);
         ids.retain(|id| !state.is_bound(*id) && wide.binary_search(id).is_err());
-        let first = used.coldest(ids);
-        if first.is_empty() {
+        let coldest = access.coldest(ids);
+        if coldest.is_empty() {
             return Ok(false);
         }
-        let (kept, bytes) = (state.rows_kept(), state.bytes(0));
-        for ids in by_change(first, used) {
-            let row_bytes = self.put_away(state, states, used, &ids)?;
-            self.copied = (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(MIN_COPY_FRACTION, 1.0);
-            used.forget_quietly(state, &ids)?;
+
+        let kept = state.rows_kept();
+        let bytes = state.bytes(0);
+        for ids in partition_by_change(coldest, access) {
+            let row_bytes = self.write_run(state, states, access, &ids)?;
+            self.row_data_fraction =
+                (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(MIN_COPY_FRACTION, 1.0);
+            access.evict(state, &ids)?;
         }
         state.table_mut().compact();
         Ok(true)
     }
 
-    /// Charges what the state takes now, without spilling any of it.
-    pub(super) fn charge(&mut self, state: &impl KeyedLogic, used: &LastAccess) {
-        self.share.is_too_large(self.needs(state, used, 0));
+    /// Charges the state's current size to the memory budget, without spilling.
+    pub(super) fn charge(&mut self, state: &impl KeyedLogic, access: &LastAccess) {
+        self.share.is_too_large(self.required_bytes(state, access, 0));
     }
 
     /// Spills all keys as one run, for a state that has no bound keys and is too small to be worth halving.
@@ -351,100 +403,120 @@ impl ColdState {
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
     ) -> OperatorResult<()> {
-        let (ids, rests) =
-            (state.table().ids(), self.rests_until.is_some_and(|until| Instant::now() < until));
-        if rests || ids.is_empty() || states[0].keys.is_empty() || !state.wide_keys().is_empty() {
+        let ids = state.table().ids();
+        if self.is_backing_off()
+            || ids.is_empty()
+            || states[0].keys.is_empty()
+            || !state.wide_keys().is_empty()
+        {
             return Ok(());
         }
+
         if self.is_empty() {
-            tell_of_disk(self.share.memory());
+            warn_about_spilling(self.share.memory());
         }
-        match self.put_away(state, states, used, &ids) {
-            // `make_room` tries again, and reports the failure.
+        match self.write_run(state, states, access, &ids) {
+            // `make_room` retries, and reports the failure.
             Err(error) if error.is_recoverable() => return Ok(()),
             written => written?,
         };
-        used.forget_quietly(state, &ids)?;
+
+        access.evict(state, &ids)?;
         state.table_mut().compact();
-        self.shrink(state, states, used, 0)?;
+        self.shrink(state, states, access, 0)?;
         self.spilled.merge();
         Ok(())
     }
 
-    /// Tables do not shrink: if others need what they have grown to, they are made anew for the keys that stay. The answer is whether there is room now.
+    /// Rebuilds the tables if they are sparse or the state is still over budget, because removing keys does
+    /// not reduce their capacity. Returns whether the state is within budget now.
     fn shrink(
         &mut self,
         state: &mut impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         more: usize,
     ) -> OperatorResult<bool> {
-        // Else ever fewer keys would have room beside tables that are mostly empty.
+        // Mostly empty tables would otherwise leave room for fewer keys after each spill.
         let is_sparse = state.table().len() < state.table().capacity() / 3;
-        if !self.share.is_too_large(self.needs(state, used, more)) && !is_sparse {
+        if !self.share.is_too_large(self.required_bytes(state, access, more)) && !is_sparse {
             return Ok(true);
         }
-        used.note_gone(state.table_mut())?;
+
+        access.collect_tombstones(state.table_mut())?;
         if state.wide_keys().is_empty() {
-            rebuild(state, states, used)?;
+            rebuild(state, states, access)?;
         } else {
-            // A wide key cannot be made of the rows in memory.
+            // A wide key cannot be rebuilt from its in-memory rows alone.
             let all = KeptKeyGroups::new(0..self.max_parallelism, self.max_parallelism);
             let keys = state.table_mut().retain(&all)?;
-            state.table_mut().remember_gone(used.turn > 0);
-            used.renumber(&keys);
+            state.table_mut().remember_gone(access.turn > 0);
+            access.renumber(&keys);
             state.renumber(&keys)?;
         }
-        Ok(!self.share.is_too_large(self.needs(state, used, more)))
+        Ok(!self.share.is_too_large(self.required_bytes(state, access, more)))
     }
 
-    /// With room for the copy that a checkpoint takes of what is in memory.
-    fn needs(&self, state: &impl KeyedLogic, used: &LastAccess, more: usize) -> usize {
-        let copy = (state.bytes(0) as f64 * self.copied) as usize;
-        with_sorting(state, more) + copy + used.bytes() + self.spilled.bytes() + self.due.bytes()
+    /// The bytes to charge to the budget, including the copy that a checkpoint makes of the in-memory rows.
+    fn required_bytes(&self, state: &impl KeyedLogic, access: &LastAccess, more: usize) -> usize {
+        let copy = (state.bytes(0) as f64 * self.row_data_fraction) as usize;
+        bytes_with_scratch(state, more) + copy + access.bytes() + self.spilled.bytes() + self.timers.bytes()
     }
 
-    /// Writes the rows of some keys. The answer is how many bytes one of them has in columns, on average.
-    fn put_away(
+    /// Writes the rows of these keys as one run. Returns the average columnar size of a row, in bytes.
+    fn write_run(
         &mut self,
         state: &impl KeyedLogic,
         states: &[KeyedStateDescriptor],
-        used: &LastAccess,
+        access: &LastAccess,
         ids: &[u32],
     ) -> OperatorResult<f64> {
-        let (mut places, mut hashes) = (Vec::with_capacity(ids.len()), Vec::new());
+        let mut spill_keys = Vec::with_capacity(ids.len());
+        let mut hashes = Vec::new();
         for ids in ids.chunks(CHUNK_ROWS) {
             hash_columns(&state.table().key_columns(ids)?, ids.len(), &mut hashes)?;
-            places.extend(
+            spill_keys.extend(
                 hashes.iter().map(|hash| place(*hash, self.max_parallelism)).zip(ids.iter().copied()),
             );
         }
-        places.sort_unstable();
-        self.due.add(places.iter().map(|(place, id)| (state.due(*id), *place)))?;
+        spill_keys.sort_unstable();
+        self.timers.add(spill_keys.iter().map(|(spill_key, id)| (state.due(*id), *spill_key)))?;
+
         let format = &self.format;
-        let rows = places.len() as u64 * state.rows_kept() as u64 / state.table().len().max(1) as u64;
-        let turn = ids.iter().map(|id| used.turn_of(*id)).max().unwrap_or(used.turn);
-        let (mut rows_seen, mut bytes_seen) = (0, 0);
+        let rows = spill_keys.len() as u64 * state.rows_kept() as u64 / state.table().len().max(1) as u64;
+        let turn = ids.iter().map(|id| access.turn_of(*id)).max().unwrap_or(access.turn);
+        let mut rows_seen = 0;
+        let mut bytes_seen = 0;
         self.spilled.add_unmerged(self.share.part(), rows, turn, |out| {
             let mut bytes = Vec::new();
-            for places in places.chunks(keys_at_once(state)) {
-                let ids: Vec<u32> = places.iter().map(|(_, id)| *id).collect();
-                let of_state = |(at, declared)| {
-                    let (rows, owners) = rows_of(state, at, declared, &ids)?;
-                    (rows_seen, bytes_seen) = (rows_seen + owners.len(), bytes_seen + rows.num_bytes());
-                    OperatorResult::Ok((format.states[at].1.convert_columns(rows.columns())?, owners))
+            for spill_keys in spill_keys.chunks(keys_per_chunk(state)) {
+                let ids: Vec<u32> = spill_keys.iter().map(|(_, id)| *id).collect();
+                let encode_state = |(state_index, descriptor)| {
+                    let (rows, owners) = rows_of(state, state_index, descriptor, &ids)?;
+                    rows_seen += owners.len();
+                    bytes_seen += rows.num_bytes();
+                    OperatorResult::Ok((
+                        format.states[state_index].1.convert_columns(rows.columns())?,
+                        owners,
+                    ))
                 };
-                let rows = states.iter().enumerate().map(of_state).collect::<OperatorResult<Vec<_>>>()?;
+                let rows = states.iter().enumerate().map(encode_state).collect::<OperatorResult<Vec<_>>>()?;
+
+                // Interleave the states, so that all rows of a key are adjacent in the run.
                 let mut next = vec![0; rows.len()];
-                for (owner, (place, id)) in places.iter().enumerate() {
-                    for (at, (rows, owners)) in rows.iter().enumerate() {
-                        while owners.get(next[at]) == Some(&(owner as u32)) {
-                            format.begin(at, used.ttls.spilled_expiry(state, at, *id), &mut bytes);
-                            bytes.extend_from_slice(rows.row(next[at]).data());
-                            out.push(*place, &bytes)?;
-                            next[at] += 1;
+                for (owner, (spill_key, id)) in spill_keys.iter().enumerate() {
+                    for (state_index, (rows, owners)) in rows.iter().enumerate() {
+                        while owners.get(next[state_index]) == Some(&(owner as u32)) {
+                            format.write_header(
+                                state_index,
+                                access.ttls.spilled_expiry(state, state_index, *id),
+                                &mut bytes,
+                            );
+                            bytes.extend_from_slice(rows.row(next[state_index]).data());
+                            out.push(*spill_key, &bytes)?;
+                            next[state_index] += 1;
                         }
                     }
                 }
@@ -454,23 +526,23 @@ impl ColdState {
         Ok(bytes_seen as f64 / rows_seen.max(1) as f64)
     }
 
-    /// Keeps the keys of some key groups.
+    /// Drops the spilled keys outside the `kept` key groups.
     pub(super) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         self.spilled.retain(kept.groups())
     }
 
-    /// Drops the rows whose TTL has ended by `now`, and those spilled later that have.
+    /// Drops the rows whose TTL has ended by `now`. This also applies to rows that are spilled later.
     pub(super) fn expire(&mut self, now: Timestamp) {
         self.expired_until = now;
         self.spilled.expire(now);
     }
 
-    /// The latest checkpoint has all that was written up to this turn.
-    pub(super) fn saved(&mut self, turn: Option<u32>) {
+    /// Records that the latest checkpoint contains all changes up to this turn.
+    pub(super) fn mark_checkpointed(&mut self, turn: Option<u32>) {
         self.spilled.saved(turn);
     }
 
-    /// What a checkpoint is to have of the keys that are here: all, or those that were put away behind a turn.
+    /// Captures the spilled rows for a checkpoint: all runs, or those with changes after turn `since`.
     pub(super) fn captured(
         &self,
         states: &[KeyedStateDescriptor],
@@ -480,7 +552,8 @@ impl ColdState {
         if rows.is_empty() {
             return None;
         }
-        let names = states.iter().map(|declared| (declared.name, declared.fingerprint.clone())).collect();
+        let names =
+            states.iter().map(|descriptor| (descriptor.name, descriptor.fingerprint.clone())).collect();
         Some(captured_spilled(names, rows, self.capture()))
     }
 
@@ -493,31 +566,35 @@ impl ColdState {
         SpillCapture { format: self.format.clone(), now: self.expired_until }
     }
 
-    /// How many rows are here, and the bytes of their files.
+    /// Returns the number of spilled rows, and the size of their files in bytes.
     pub(super) fn size(&self) -> (u64, u64) {
         (self.spilled.rows(), self.spilled.disk_bytes())
     }
 
-    /// The rows that the only state has here now, in parts; those of a key are in one part.
+    /// Reads a snapshot of the spilled rows in chunks, without splitting a key. There must be only one state.
     pub(super) fn rows(&self) -> ChunkReader<RecordBatch> {
         self.rows_since(None)
     }
 
     /// As [`ColdState::rows`], but only from the files that were written after a turn.
     pub(super) fn rows_since(&self, since: Option<u32>) -> ChunkReader<RecordBatch> {
-        let (rows, format) = (self.spilled.snapshot(since), self.format.clone());
+        let rows = self.spilled.snapshot(since);
+        let format = self.format.clone();
         Box::new(move |each| {
-            let (mut held, mut last) = (RowBytes::default(), None);
-            rows.read(|place, row| {
-                if (held.len() >= CHUNK_ROWS || held.bytes() >= DECODE_CHUNK_BYTES) && last != Some(place) {
-                    each(format.read(0, &held)?)?;
-                    held.clear();
+            let mut chunk = RowBytes::default();
+            let mut last = None;
+            rows.read(|spill_key, row| {
+                if (chunk.len() >= CHUNK_ROWS || chunk.bytes() >= DECODE_CHUNK_BYTES)
+                    && last != Some(spill_key)
+                {
+                    each(format.read(0, &chunk)?)?;
+                    chunk.clear();
                 }
-                last = Some(place);
-                held.push(format.parts(row).2);
+                last = Some(spill_key);
+                chunk.push(format.parse(row).data);
                 Ok(())
             })?;
-            if held.is_empty() { Ok(()) } else { each(format.read(0, &held)?) }
+            if chunk.is_empty() { Ok(()) } else { each(format.read(0, &chunk)?) }
         })
     }
 }
@@ -532,8 +609,8 @@ impl SpillDecoder for SpillCapture {
     type Batch = RecordBatch;
 
     fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])> {
-        let (end, state, row) = self.format.parts(row);
-        (end > self.now).then_some((state, row))
+        let row = self.format.parse(row);
+        (row.expires_at > self.now).then_some((row.state_index, row.data))
     }
 
     fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
@@ -548,21 +625,22 @@ pub(super) struct Expiries {
 }
 
 impl Expiries {
-    /// Calls `each` with the place, the state and the expiry time of each row, in the order of places.
+    /// Calls `each` with the spill key, state index and expiry time of each live row, in spill key order.
     pub(super) fn read(
         self,
         mut each: impl FnMut(u64, usize, Timestamp) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.rows.read(|place, row| {
-            let (end, state, _) = self.capture.format.parts(row);
-            if end > self.capture.now { each(place, state, end) } else { Ok(()) }
+        self.rows.read(|spill_key, row| {
+            let ColdRow { expires_at, state_index, .. } = self.capture.format.parse(row);
+            if expires_at > self.capture.now { each(spill_key, state_index, expires_at) } else { Ok(()) }
         })
     }
 }
 
-/// Some state has no room in memory.
-pub(crate) fn tell_of_disk(memory: &StateMemory) {
-    let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
+/// Warns the user that state no longer fits in memory.
+pub(crate) fn warn_about_spilling(memory: &StateMemory) {
+    let limit = memory.limit() >> 20;
+    let directory = memory.directory().display();
     notice::warn(format_args!(
         "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
          are slower to access. If more memory is available, raise taskmanager.memory.managed.size, \
@@ -570,14 +648,14 @@ pub(crate) fn tell_of_disk(memory: &StateMemory) {
     ));
 }
 
-/// How much memory state takes with `more` keys, and with room to put some away.
-fn with_sorting(state: &impl KeyedLogic, more: usize) -> usize {
+/// The state's size with `more` new keys, plus the scratch memory that spilling needs.
+fn bytes_with_scratch(state: &impl KeyedLogic, more: usize) -> usize {
     state.bytes(more) + state.table().capacity_with(more) * SPILL_SCRATCH_BYTES_PER_KEY
 }
 
-/// Keys that are put away together: those that were not used since the last checkpoint, and the others.
-fn by_change(mut ids: Vec<u32>, used: &LastAccess) -> impl Iterator<Item = Vec<u32>> + use<> {
-    let is_unchanged = |id: &u32| used.turn_of(*id) < used.turn;
+/// Groups keys into runs: those that are unchanged since the last checkpoint, and the others.
+fn partition_by_change(mut ids: Vec<u32>, access: &LastAccess) -> impl Iterator<Item = Vec<u32>> + use<> {
+    let is_unchanged = |id: &u32| access.turn_of(*id) < access.turn;
     let mut unchanged = Vec::new();
     if ids.iter().filter(|id| is_unchanged(id)).count() >= ids.len() / UNCHANGED_KEYS_DIVISOR {
         unchanged.extend(ids.extract_if(.., |id| is_unchanged(id)));
@@ -586,7 +664,7 @@ fn by_change(mut ids: Vec<u32>, used: &LastAccess) -> impl Iterator<Item = Vec<u
     [unchanged, ids].into_iter().filter(|ids| !ids.is_empty())
 }
 
-/// [`KeyedLogic::wide_keys`] in their order, each once.
+/// [`KeyedLogic::wide_keys`], sorted and deduplicated.
 pub(super) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {
     let mut keys = state.wide_keys();
     keys.sort_unstable();
@@ -594,60 +672,69 @@ pub(super) fn wide_keys(state: &impl KeyedLogic) -> Vec<u32> {
     keys
 }
 
-/// So many that their rows are not much more than a piece.
-pub(super) fn keys_at_once(state: &impl KeyedLogic) -> usize {
+/// The number of average keys whose rows fill one chunk.
+pub(super) fn keys_per_chunk(state: &impl KeyedLogic) -> usize {
     let keys = state.table().len();
     let by_rows = CHUNK_ROWS * keys / state.rows_kept().max(1);
     let by_bytes = DECODE_CHUNK_BYTES * keys / state.bytes(0).max(1);
     by_rows.min(by_bytes).clamp(1, CHUNK_ROWS)
 }
 
-/// Gives rows back to the operator.
-fn add(
+/// Decodes reloaded rows and adds them to the operator's state.
+fn add_reloaded(
     state: &mut impl KeyedLogic,
     states: &[KeyedStateDescriptor],
-    used: &mut LastAccess,
+    access: &mut LastAccess,
     format: &ColdRowFormat,
-    at: usize,
-    found: ReloadedRows,
+    state_index: usize,
+    reloaded: ReloadedRows,
 ) -> OperatorResult<()> {
-    come_back(state, states, used, (at, format.read(at, &found.rows)?, found.marks))
+    let rows = format.read(state_index, &reloaded.rows)?;
+    add_with_metadata(state, states, access, state_index, rows, &reloaded.metadata)
 }
 
-/// Adds rows whose keys have these marks.
-fn come_back(
+/// Adds rows to a state, and restores the access metadata of their keys, which is given per row.
+fn add_with_metadata(
     state: &mut impl KeyedLogic,
     states: &[KeyedStateDescriptor],
-    used: &mut LastAccess,
-    (at, rows, marks): (usize, RecordBatch, Vec<AccessMetadata>),
+    access: &mut LastAccess,
+    state_index: usize,
+    rows: RecordBatch,
+    metadata: &[AccessMetadata],
 ) -> OperatorResult<()> {
-    let (keys, count) = (key_columns(&rows, &states[at].keys)?, rows.num_rows());
-    state.add(at, rows)?;
+    let keys = key_columns(&rows, &states[state_index].keys)?;
+    let count = rows.num_rows();
+    state.add(state_index, rows)?;
+
     let mut ids = Vec::new();
     state.table().lookup(&keys, count, &mut ids)?;
-    used.come_back(at, &ids, &marks);
+    access.restore_metadata(state_index, &ids, metadata);
     Ok(())
 }
 
-/// Makes the tables of an operator anew, so that they take no more room than they need.
+/// Exports and reimports the operator's in-memory state, to free the unused capacity of its tables.
 fn rebuild(
     state: &mut impl KeyedLogic,
     states: &[KeyedStateDescriptor],
-    used: &mut LastAccess,
+    access: &mut LastAccess,
 ) -> OperatorResult<()> {
     let ids = state.table().ids();
-    let mut stays = Vec::new();
-    // In parts, since a column of texts has room for 2 GiB.
-    for ids in ids.chunks(keys_at_once(state)) {
-        for (at, declared) in states.iter().enumerate() {
-            let (rows, owners) = rows_of(state, at, declared, ids)?;
-            let marks = owners.iter().map(|owner| used.mark(at, ids[*owner as usize])).collect();
-            stays.push((at, rows, marks));
+    let mut exported = Vec::new();
+    // Export in chunks, because a string column is limited to 2 GiB.
+    for ids in ids.chunks(keys_per_chunk(state)) {
+        for (state_index, descriptor) in states.iter().enumerate() {
+            let (rows, owners) = rows_of(state, state_index, descriptor, ids)?;
+            let metadata: Vec<_> =
+                owners.iter().map(|owner| access.metadata_of(state_index, ids[*owner as usize])).collect();
+            exported.push((state_index, rows, metadata));
         }
     }
+
     state.clear()?;
-    state.table_mut().remember_gone(used.turn > 0);
-    stays.into_iter().try_for_each(|rows| come_back(state, states, used, rows))?;
-    used.renumber(&Renumbering::new(std::iter::repeat_n(true, state.table().capacity())));
+    state.table_mut().remember_gone(access.turn > 0);
+    for (state_index, rows, metadata) in exported {
+        add_with_metadata(state, states, access, state_index, rows, &metadata)?;
+    }
+    access.renumber(&Renumbering::new(std::iter::repeat_n(true, state.table().capacity())));
     state.settle()
 }

@@ -6,19 +6,19 @@ use crate::operators::deferred_errors::DeferredErrors;
 
 impl<S: KeyedLogic> SqlOperator for KeyedOperator<S> {
     fn defer_errors(&mut self, errors: DeferredErrors) {
-        self.held.state.defer_errors(errors);
+        self.tiers.state.defer_errors(errors);
     }
 
     fn footprint(&self) -> Footprint<'_> {
-        match &self.held.cold {
+        match &self.tiers.cold {
             Some(cold) => Footprint::Managed(cold.share()),
             // The state has a type that cannot spill, or its final results were emitted.
-            None => Footprint::Resident(self.held.state.bytes(0)),
+            None => Footprint::Resident(self.tiers.state.bytes(0)),
         }
     }
 
     fn set_ttl_options(&mut self, options: TtlOptions) {
-        self.held.used.ttls.expires_entries = options.expires_entries;
+        self.tiers.access.ttls.expires_entries = options.expires_entries;
         self.unmatched.is_explained_by_ttl |= options.has_upstream_ttl;
     }
 }

@@ -1,4 +1,18 @@
 //! Tracks an operator's incremental checkpoints: which earlier checkpoint each delta is based on.
+//!
+//! Changes are stamped with a *turn*, a counter that advances with each checkpoint. A delta holds the complete
+//! state of every key that changed after the last turn of its base, and tombstones for the deleted keys. The
+//! base is the latest completed checkpoint, so the changes of a failed one are written again.
+//!
+//! ```text
+//! turn   changes           checkpoint     base   contents
+//! 0      a=1, b=1, c=1     1              none   a=1, b=1, c=1
+//! 1      a=2               2 (fails)      1      a=2
+//! 2      delete b, d=1     3              1      a=2, d=1, tombstone for b
+//! ```
+//!
+//! Restoring checkpoint 3 reads checkpoint 1 and applies the delta, which results in a=2, c=1, d=1. A checkpoint
+//! is full instead when the state is small, or when the deltas have become too many or too large.
 
 use streamkeeper_dataflow::checkpoint::increment::{
     CheckpointParts, DeltaScope, IncrementHistory, IncrementTracker,
@@ -8,49 +22,61 @@ use streamkeeper_dataflow::element::CheckpointId;
 #[derive(Default)]
 pub(super) struct IncrementalTracker {
     increments: IncrementTracker,
-    /// The latest checkpoint, for the one that comes; `None`: that stands by itself.
+    /// The base for the next checkpoint. `None`: that checkpoint is self-contained.
     builds_on: Option<CheckpointId>,
-    /// The one that is captured, what it builds on, and what it has to have.
-    taking: Option<(CheckpointId, CheckpointId, DeltaScope)>,
+    in_progress: Option<CheckpointInProgress>,
+}
+
+/// The checkpoint whose state is being captured.
+#[derive(Clone, Copy)]
+struct CheckpointInProgress {
+    checkpoint: CheckpointId,
+    base: CheckpointId,
+    scope: DeltaScope,
 }
 
 impl IncrementalTracker {
-    /// The state is that of a checkpoint, which consists of these parts.
+    /// Registers the restored checkpoint as a possible base.
     pub(super) fn restored(&mut self, parts: CheckpointParts) {
         self.increments.restored(parts);
     }
 
-    /// The next checkpoint may leave out what this one has.
+    /// Sets the base of the next checkpoint.
     pub(super) fn builds_on(&mut self, checkpoint: CheckpointId) {
         self.builds_on = Some(checkpoint);
     }
 
-    /// A checkpoint begins. `None`: it stands by itself, and none builds on it.
-    pub(super) fn begin(&mut self, checkpoint: CheckpointId, has_layers: bool) -> Option<DeltaScope> {
-        let latest = self.builds_on.take().filter(|_| has_layers)?;
-        let begun = self.increments.begin(checkpoint, latest);
-        self.taking = Some((checkpoint, latest, begun));
-        Some(begun)
+    /// Starts a checkpoint. Returns `None` if it is self-contained and cannot be the base of another.
+    pub(super) fn begin(&mut self, checkpoint: CheckpointId, is_incremental: bool) -> Option<DeltaScope> {
+        let base = self.builds_on.take()?;
+        if !is_incremental {
+            return None;
+        }
+
+        let scope = self.increments.begin(checkpoint, base);
+        self.in_progress = Some(CheckpointInProgress { checkpoint, base, scope });
+        Some(scope)
     }
 
-    /// The turn in which something changes now.
+    /// The turn that current changes are stamped with.
     pub(super) fn turn(&self) -> u32 {
         self.increments.turn()
     }
 
-    /// The checkpoint that is captured has what has changed behind this turn; `None`: all.
+    /// The checkpoint in progress contains the changes after this turn. `None`: it is a full checkpoint.
     pub(super) fn since(&self) -> Option<u32> {
-        self.taking.and_then(|(.., begun)| begun.since)
+        self.in_progress?.scope.since
     }
 
-    /// The next checkpoint has all again.
+    /// Makes the next checkpoint a full one.
     pub(super) fn end(&mut self) {
         self.increments.end();
     }
 
-    /// For the checkpoint that was captured, by the columns that are the key in each state.
+    /// Ends the capture, and returns the history for the checkpoint's writer. `keys` lists each state's key
+    /// columns.
     pub(super) fn history(&mut self, keys: Vec<(&'static str, Vec<usize>)>) -> Option<IncrementHistory> {
-        let (checkpoint, latest, begun) = self.taking.take()?;
-        Some(self.increments.history(checkpoint, begun.since.and(Some(latest)), keys))
+        let CheckpointInProgress { checkpoint, base, scope } = self.in_progress.take()?;
+        Some(self.increments.history(checkpoint, scope.since.and(Some(base)), keys))
     }
 }

@@ -21,22 +21,22 @@ const MAX_HEAT: u8 = 3 * HEAT_PER_ACCESS;
 /// Access metadata per key. The operator reports the keys of each batch to it.
 pub struct LastAccess {
     pub(super) ttls: Ttls,
-    /// By key: how much it was used of late, up to [`MAX_HEAT`]. Not kept while there is much room.
+    /// By key id: a decaying access count, up to [`MAX_HEAT`]. It is only updated under memory pressure.
     heat: Vec<u8>,
-    pub(super) is_tight: bool,
-    /// The turn of the checkpoints, from 0. What came before the first one is not asked for.
+    pub(super) is_under_pressure: bool,
+    /// The current [turn](super::incremental). Turn 0 is not tracked, because the first checkpoint is full.
     pub(super) turn: u32,
-    /// By key: the last turn in which it was used.
+    /// By key id: the turn of the last access.
     turns: Vec<u32>,
-    /// The columns of keys that were removed in a turn.
-    gone: Vec<(u32, Vec<ArrayRef>)>,
+    /// Tombstones: a turn, and the columns of the keys that were deleted in it.
+    tombstones: Vec<(u32, Vec<ArrayRef>)>,
 }
 
 /// The access metadata of a key that is reloaded into the table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AccessMetadata {
-    /// When what a state has of it is forgotten.
-    pub(super) end: Timestamp,
+    /// When the TTL of the key's state ends.
+    pub(super) expires_at: Timestamp,
     turn: u32,
     heat: u8,
 }
@@ -52,14 +52,14 @@ impl LastAccess {
         Self {
             ttls: Ttls::new(ttl),
             heat: Vec::new(),
-            is_tight: false,
+            is_under_pressure: false,
             turn: 0,
             turns: Vec::new(),
-            gone: Vec::new(),
+            tombstones: Vec::new(),
         }
     }
 
-    /// Rows have come for these keys on an input, and renew their TTL.
+    /// Records an access to these keys by an input, and renews their TTL.
     pub(crate) fn touch(&mut self, input: usize, ids: &[u32]) {
         self.renew(input, ids.iter().copied());
         self.touch_without_renewal(ids);
@@ -70,99 +70,108 @@ impl LastAccess {
         self.ttls.renew(input, ids);
     }
 
-    /// Rows have come for these keys, but may be discarded, which does not renew a TTL.
+    /// Records an access without renewing the TTL, for rows that may be discarded.
     pub(crate) fn touch_without_renewal(&mut self, ids: &[u32]) {
-        if self.is_tight {
-            note(&mut self.heat, ids, |_, heat| (heat + HEAT_PER_ACCESS).min(MAX_HEAT));
+        if self.is_under_pressure {
+            update_by_id(&mut self.heat, ids, |_, heat| (heat + HEAT_PER_ACCESS).min(MAX_HEAT));
         }
         if self.turn > 0 {
-            note(&mut self.turns, ids, |_, _| self.turn);
+            update_by_id(&mut self.turns, ids, |_, _| self.turn);
         }
     }
 
-    /// How much memory it takes.
+    /// The memory of the metadata, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.ttls.bytes() + self.heat.capacity() + self.turns.capacity() * size_of::<u32>()
     }
 
-    /// The last turn in which a key was used.
+    /// The turn of a key's last access.
     pub(super) fn turn_of(&self, id: u32) -> u32 {
         self.turns.get(id as usize).copied().unwrap_or_default()
     }
 
-    /// Whether any key has been used behind the first turn.
+    /// Whether any key was accessed after turn 0.
     pub(super) fn has_turns(&self) -> bool {
         !self.turns.is_empty()
     }
 
-    /// These keys are as the checkpoint has them that was restored.
-    pub(super) fn unchanged(&mut self, ids: &[u32]) {
-        note(&mut self.turns, ids, |_, _| 0);
+    /// Marks keys as unchanged since the restored checkpoint.
+    pub(super) fn mark_unchanged(&mut self, ids: &[u32]) {
+        update_by_id(&mut self.turns, ids, |_, _| 0);
     }
 
-    /// Whether a key was used behind a turn.
-    pub(super) fn is_since(&self, turn: u32, id: u32) -> bool {
+    pub(super) fn is_accessed_after(&self, turn: u32, id: u32) -> bool {
         self.turn_of(id) > turn
     }
 
-    /// Takes over which keys have been removed from the table, before that is made anew or a checkpoint is taken.
-    pub(super) fn note_gone(&mut self, table: &mut GroupTable) -> OperatorResult<()> {
-        self.gone.extend(table.take_gone()?.map(|keys| (self.turn, keys)));
+    /// Collects the table's deleted keys as tombstones. Call it before a rebuild or a checkpoint.
+    pub(super) fn collect_tombstones(&mut self, table: &mut GroupTable) -> OperatorResult<()> {
+        self.tombstones.extend(table.take_gone()?.map(|keys| (self.turn, keys)));
         Ok(())
     }
 
-    /// Takes keys out of memory that are not gone for a checkpoint.
-    pub(super) fn forget_quietly(&mut self, state: &mut impl KeyedLogic, ids: &[u32]) -> OperatorResult<()> {
-        self.note_gone(state.table_mut())?;
+    /// Removes keys from memory without recording tombstones for them.
+    pub(super) fn evict(&mut self, state: &mut impl KeyedLogic, ids: &[u32]) -> OperatorResult<()> {
+        self.collect_tombstones(state.table_mut())?;
         state.table_mut().remember_gone(false);
         state.forget(ids);
         state.table_mut().remember_gone(self.turn > 0);
         Ok(())
     }
 
-    /// The keys that were removed behind a turn.
-    pub(super) fn gone_since(&self, turn: u32) -> impl Iterator<Item = &Vec<ArrayRef>> {
-        self.gone.iter().filter(move |(of, _)| *of > turn).map(|(_, keys)| keys)
+    /// The keys that were deleted after `turn`.
+    pub(super) fn tombstones_since(&self, turn: u32) -> impl Iterator<Item = &Vec<ArrayRef>> {
+        self.tombstones.iter().filter(move |(deleted_in, _)| *deleted_in > turn).map(|(_, keys)| keys)
     }
 
-    /// How many removed keys are remembered here.
-    pub(super) fn count_gone(&self) -> usize {
-        self.gone.iter().filter_map(|(_, keys)| keys.first()).map(|column| column.len()).sum()
+    pub(super) fn tombstone_count(&self) -> usize {
+        self.tombstones.iter().filter_map(|(_, keys)| keys.first()).map(|column| column.len()).sum()
     }
 
-    /// Nobody asks any more what has happened up to this turn.
-    pub(super) fn forget_gone(&mut self, turn: u32) {
-        self.gone.retain(|(of, _)| *of > turn);
+    /// Drops the tombstones up to this turn, which no future checkpoint needs.
+    pub(super) fn prune_tombstones(&mut self, turn: u32) {
+        self.tombstones.retain(|(deleted_in, _)| *deleted_in > turn);
     }
 
-    /// What is known of a key, for [`LastAccess::come_back`].
-    pub(super) fn mark(&self, state: usize, id: u32) -> AccessMetadata {
+    /// A key's metadata, for [`LastAccess::restore_metadata`].
+    pub(super) fn metadata_of(&self, state: usize, id: u32) -> AccessMetadata {
         AccessMetadata {
-            end: self.ttls.expiry(state, id),
+            expires_at: self.ttls.expiry(state, id),
             turn: self.turn_of(id),
             heat: self.heat.get(id as usize).copied().unwrap_or_default(),
         }
     }
 
-    /// The mark of a key that comes back from disk: whatever it was there, the next checkpoint has it from here.
-    pub(super) fn returning(&self, end: Timestamp) -> AccessMetadata {
-        AccessMetadata { end, turn: self.turn, heat: HEAT_PER_ACCESS / 2 }
+    /// The metadata of a reloaded key. It counts as changed, because its spill file no longer provides it to
+    /// the next checkpoint.
+    pub(super) fn reloaded_metadata(&self, expires_at: Timestamp) -> AccessMetadata {
+        AccessMetadata { expires_at, turn: self.turn, heat: HEAT_PER_ACCESS / 2 }
     }
 
-    /// The half of some keys that was used least of late, in their order. What was used until now counts less from here on.
+    /// Returns the colder half of `ids`, in their original order, and decays the heat of all keys.
     pub(super) fn coldest(&mut self, mut ids: Vec<u32>) -> Vec<u32> {
         let heat = |id: &u32| usize::from(self.heat.get(*id as usize).copied().unwrap_or(0));
         let mut counts = [0; MAX_HEAT as usize + 1];
         ids.iter().for_each(|id| counts[heat(id)] += 1);
-        let mut left = ids.len().div_ceil(2);
+
+        // Turn the histogram into a quota per heat level, starting with the coldest.
+        let mut remaining = ids.len().div_ceil(2);
         for count in &mut counts {
-            *count = left.min(*count);
-            left -= *count;
+            *count = remaining.min(*count);
+            remaining -= *count;
         }
-        ids.retain(|id| counts[heat(id)].checked_sub(1).map(|fewer| counts[heat(id)] = fewer).is_some());
+        ids.retain(|id| {
+            let quota = &mut counts[heat(id)];
+            if *quota == 0 {
+                return false;
+            }
+            *quota -= 1;
+            true
+        });
+
         self.heat.iter_mut().for_each(|heat| *heat -= heat.div_ceil(8));
-        // Other keys get these ids.
-        note(&mut self.heat, &ids, |_, _| 0);
+        // These ids will be reused for other keys.
+        update_by_id(&mut self.heat, &ids, |_, _| 0);
         ids
     }
 
@@ -172,24 +181,24 @@ impl LastAccess {
         self.ttls.renumber(keys);
     }
 
-    /// Keys come back to the table, maybe under other ids.
-    pub(super) fn come_back(&mut self, state: usize, ids: &[u32], marks: &[AccessMetadata]) {
-        self.ttls.set_expiries(state, ids.iter().copied().zip(marks.iter().map(|mark| mark.end)));
-        note(&mut self.heat, ids, |at, _| marks[at].heat);
+    /// Restores the metadata of keys that were added to the table again, possibly under new ids.
+    pub(super) fn restore_metadata(&mut self, state: usize, ids: &[u32], metadata: &[AccessMetadata]) {
+        self.ttls.set_expiries(state, ids.iter().copied().zip(metadata.iter().map(|entry| entry.expires_at)));
+        update_by_id(&mut self.heat, ids, |index, _| metadata[index].heat);
         if self.turn > 0 {
-            note(&mut self.turns, ids, |at, _| marks[at].turn);
+            update_by_id(&mut self.turns, ids, |index, _| metadata[index].turn);
         }
     }
 }
 
-/// Changes the value of each id; `change` is also told where that is among `ids`.
-fn note<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], change: impl Fn(usize, T) -> T) {
-    // `NO_GROUP` wraps around, and has no place.
-    let end = ids.iter().fold(0, |end, id| id.wrapping_add(1).max(end));
-    values.resize(values.len().max(end as usize), T::default());
-    for (at, id) in ids.iter().enumerate() {
+/// Updates the value of each id. `change` receives the id's index in `ids`, and the old value.
+fn update_by_id<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], change: impl Fn(usize, T) -> T) {
+    // `NO_GROUP` wraps around to 0, so it does not grow the vector.
+    let min_len = ids.iter().fold(0, |len, id| id.wrapping_add(1).max(len));
+    values.resize(values.len().max(min_len as usize), T::default());
+    for (index, id) in ids.iter().enumerate() {
         if let Some(value) = values.get_mut(*id as usize) {
-            *value = change(at, *value);
+            *value = change(index, *value);
         }
     }
 }

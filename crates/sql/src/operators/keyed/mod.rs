@@ -41,7 +41,7 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::store::{CapturedState, ChunkReader, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-pub(crate) use self::cold::tell_of_disk;
+pub(crate) use self::cold::warn_about_spilling;
 use self::incremental::IncrementalTracker;
 pub use self::last_access::LastAccess;
 use self::lazy_restore::LazyRestore;
@@ -68,14 +68,14 @@ const MAX_DELETED_KEYS: usize = 1 << 16;
 
 /// Describes one of the states that an operator writes to checkpoints.
 pub struct KeyedStateDescriptor {
-    /// Its name there.
+    /// The state's name in checkpoints.
     pub(crate) name: &'static str,
-    /// Describes its rows: those that were written under another description are refused.
+    /// Describes the row format. A restore rejects rows that were written with another fingerprint.
     pub(crate) fingerprint: String,
-    /// The columns that are the key.
+    /// The indices of the key columns.
     pub(crate) keys: Vec<usize>,
     pub(crate) schema: SchemaRef,
-    /// Reads what was written by an aggregation that had other functions.
+    /// Migrates state that was written with a different list of aggregate functions.
     pub(crate) layout: Option<Layout>,
 }
 
@@ -96,14 +96,14 @@ impl KeyedStateDescriptor {
 
 /// The state and logic of a keyed operator, indexed by the ids of a [`GroupTable`].
 pub trait KeyedLogic {
-    /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of
-    /// the same number writes it.
+    /// Describes the states, in the order in which they are restored. If each state has its own TTL, it is
+    /// written by the input with the same index.
     ///
     /// # Errors
-    /// When a type cannot be kept.
+    /// When a column type cannot be stored.
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>>;
 
-    /// Begins without any key, and gives memory back.
+    /// Resets the state to empty, and frees its memory.
     ///
     /// # Errors
     /// When a type cannot be a key.
@@ -115,27 +115,28 @@ pub trait KeyedLogic {
         let _ = errors;
     }
 
-    /// The keys.
+    /// The table that maps the keys in memory to their ids.
     fn table(&self) -> &GroupTable;
 
-    /// The same, to be changed.
+    /// Mutable access to [`KeyedLogic::table`].
     fn table_mut(&mut self) -> &mut GroupTable;
 
-    /// The columns of an input that are its key.
+    /// The indices of an input's key columns.
     fn key_columns(&self, input: usize) -> &[usize];
 
-    /// How many rows are kept.
+    /// The number of rows in memory.
     fn rows_kept(&self) -> usize {
         self.table().len()
     }
 
-    /// How much memory all takes once rows with so many new keys were added.
+    /// Estimates the state's memory in bytes after `more` new keys are added.
     fn bytes(&self, more: usize) -> usize;
 
-    /// The columns of the rows that a state has of some keys, key after key. `owners` becomes the place in `ids` of each row's key.
+    /// Exports a state's rows for the keys `ids`, grouped by key in that order. For each row, `owners`
+    /// receives the index of its key in `ids`.
     ///
     /// # Errors
-    /// When they take more room than a batch can have.
+    /// When the rows are too large for one batch.
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>>;
 
     /// Captures all rows of a state without copying them, if the operator can. Another thread gathers them.
@@ -150,16 +151,16 @@ pub trait KeyedLogic {
         None
     }
 
-    /// Adds rows of a state, behind those that their keys have.
+    /// Imports rows into a state, after the existing rows of their keys.
     ///
     /// # Errors
-    /// When they are damaged.
+    /// When the rows are corrupt.
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
 
-    /// Every key that rows were [added](KeyedLogic::add) for is complete: puts those rows in order.
+    /// Puts the [added](KeyedLogic::add) rows in order. It is called once their keys have all their rows.
     ///
     /// # Errors
-    /// When it is damaged.
+    /// When the rows are corrupt.
     fn settle(&mut self) -> OperatorResult<()> {
         Ok(())
     }
@@ -169,10 +170,10 @@ pub trait KeyedLogic {
         true
     }
 
-    /// Forgets keys.
+    /// Removes these keys and all their state.
     fn forget(&mut self, ids: &[u32]);
 
-    /// Gives back the memory that rows of forgotten keys still take.
+    /// Frees the memory that the rows of removed keys still occupy.
     ///
     /// # Errors
     /// When a row cannot be moved.
@@ -180,7 +181,7 @@ pub trait KeyedLogic {
         Ok(())
     }
 
-    /// The TTL of a state has passed for these keys. `state` is 0 if one TTL applies to all states.
+    /// Drops a state of these keys, whose TTL has passed. `state` is 0 if one TTL applies to all states.
     fn expire(&mut self, state: usize, ids: &[u32]) {
         let _ = state;
         self.forget(ids);
@@ -221,32 +222,34 @@ pub trait KeyedLogic {
         false
     }
 
-    /// Nothing happens to a key unless a row comes for it, so that rows may flow before all keys are restored.
+    /// Whether a key's state is only needed when a row for it arrives. This allows a lazy restore.
     fn is_passive(&self) -> bool {
         false
     }
 
-    /// Something waits for the key, so that it has to stay in memory.
+    /// Whether the key is pinned in memory, because pending work refers to it.
     fn is_bound(&self, id: u32) -> bool {
         let _ = id;
         false
     }
 
-    /// Puts on disk what [wide keys](streamkeeper_dataflow::spill::wide) keep, if that is a good part of all; false: it is not.
+    /// Spills the entries of [wide keys](streamkeeper_dataflow::spill::wide) if they are a significant part
+    /// of the state. Returns whether it did.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// When the spill file cannot be written.
     fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let _ = room;
         Ok(false)
     }
 
-    /// The keys that have entries on disk by that, in any order, maybe more than once. They stay in memory, and [`KeyedLogic::rows`] has only the rest of them.
+    /// The keys whose entries [`KeyedLogic::split`] has spilled, in any order and possibly repeated. These
+    /// keys stay in the table, and [`KeyedLogic::rows`] exports only their in-memory entries.
     fn wide_keys(&self) -> Vec<u32> {
         Vec::new()
     }
 
-    /// What some of them have on disk, as more rows of a state.
+    /// Exports the spilled entries of these wide keys, as additional rows of a state.
     ///
     /// # Errors
     /// When a key cannot be read.
@@ -255,102 +258,103 @@ pub trait KeyedLogic {
         Ok(Vec::new())
     }
 
-    /// The event time at which something is due of a key though no row comes for it: then it has to be in memory.
+    /// The time of a key's next event-time timer. A spilled key is reloaded when the watermark reaches it.
     fn due(&self, id: u32) -> Timestamp {
         let _ = id;
         Timestamp::MAX
     }
 
-    /// Keeps what belongs to the keys that stay.
+    /// Moves the state of the remaining keys to their new ids, and drops that of the others.
     ///
     /// # Errors
     /// When a row cannot be moved.
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()>;
 
-    /// Takes a batch from an input. What is kept of its keys is there; `used` is to be told which they are.
+    /// Processes an input batch, whose keys' state is in memory. The operator must report these keys to
+    /// `access`.
     ///
     /// # Errors
-    /// When it cannot be processed.
+    /// When the batch cannot be processed.
     fn on_batch(
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()>;
 
-    /// Event time has advanced: gives what is due by that, and tells which keys have changed. It is told again when keys have come back of which something
-    /// is due.
+    /// Emits the results that are due at this watermark, and reports the changed keys to `access`. It is called
+    /// again with the same watermark after spilled keys with due timers are reloaded.
     ///
     /// # Errors
-    /// When it cannot be given.
+    /// When the results cannot be emitted.
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let _ = (watermark, used, out);
+        let _ = (watermark, access, out);
         Ok(())
     }
 
-    /// The watermark for those behind, who may still get results of before this one.
+    /// The watermark to forward downstream. It is held back if results with earlier times may still follow.
     fn forwards(&self, watermark: Timestamp) -> Timestamp {
         watermark
     }
 
-    /// The same on one of several inputs; the others may be behind.
+    /// Notifies the operator of one input's watermark. The other inputs may lag behind it.
     fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
         let _ = (input, watermark);
     }
 
-    /// The event time up to which the state has done its work; `None`: it does not depend on that.
+    /// The last watermark that the operator has processed, or `None` if it does not depend on event time.
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         None
     }
 
-    /// The subtask begins, or goes on as another one.
+    /// Called when the subtask starts, and when it is reassigned in a rescale.
     fn adopt(&mut self, context: &OperatorContext) {
         let _ = context;
     }
 
-    /// When the state wants to be told of processing time.
+    /// The time of the next processing-time timer.
     fn next_processing_time(&self) -> Option<Timestamp> {
         None
     }
 
-    /// Processing time has advanced: gives what is due by that, and tells which keys have changed.
+    /// Emits the results that are due at this processing time, and reports the changed keys to `access`.
     ///
     /// # Errors
-    /// When it cannot be given.
+    /// When the results cannot be emitted.
     fn on_processing_time(
         &mut self,
         now: Timestamp,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let _ = (now, used, out);
+        let _ = (now, access, out);
         Ok(())
     }
 
-    /// The input has ended.
+    /// Called at the end of the input.
     ///
     /// # Errors
-    /// When what was held back cannot be given.
-    fn finish(&mut self, used: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let _ = (used, out);
+    /// When buffered results cannot be emitted.
+    fn finish(&mut self, access: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let _ = (access, out);
         Ok(())
     }
 
-    /// Nothing is given before the input has ended, and then by [`KeyedLogic::give`].
+    /// Whether the operator emits only at the end of the input, through [`KeyedLogic::give`].
     fn waits_for_end(&self) -> bool {
         false
     }
 
-    /// Gives the results of all keys that are here. `share` are the keys that the subtask owns.
+    /// Emits the final results of all keys in memory. `share` describes the key groups that the subtask owns.
     ///
     /// # Errors
-    /// When one cannot be computed.
+    /// When a result cannot be computed.
     fn give(&mut self, share: &KeyedShare, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let _ = (share, out);
         Ok(())
@@ -359,11 +363,11 @@ pub trait KeyedLogic {
 
 /// An operator with keyed state.
 pub struct KeyedOperator<S> {
-    pub(super) held: TieredState<S>,
+    pub(super) tiers: TieredState<S>,
     share: KeyedShare,
     has_ended: bool,
-    layers: IncrementalTracker,
-    unread: Option<LazyRestore>,
+    incremental: IncrementalTracker,
+    lazy_restore: Option<LazyRestore>,
     unmatched: UnmatchedRetractions,
     /// Set by joins, which can restore rows that were stored under other keys.
     pub(super) stored_keys: Option<Arc<StoredKeys>>,
@@ -371,13 +375,12 @@ pub struct KeyedOperator<S> {
 
 impl<S: KeyedLogic> KeyedOperator<S> {
     pub(super) fn of(state: S) -> Self {
-        let (share, layers) = (KeyedShare::default(), IncrementalTracker::default());
         Self {
-            held: TieredState::new(state),
-            share,
+            tiers: TieredState::new(state),
+            share: KeyedShare::default(),
             has_ended: false,
-            layers,
-            unread: None,
+            incremental: IncrementalTracker::default(),
+            lazy_restore: None,
             unmatched: UnmatchedRetractions::default(),
             stored_keys: None,
         }
@@ -385,62 +388,72 @@ impl<S: KeyedLogic> KeyedOperator<S> {
 
     /// Sets one TTL for all states, or one for each state. Zero disables a TTL.
     #[must_use]
-    pub(super) fn living<const N: usize>(mut self, ttl: [Duration; N]) -> Self {
-        self.held.used = LastAccess::new(&ttl);
-        self.unmatched.is_explained_by_ttl = self.held.used.ttls.is_enabled();
+    pub(super) fn with_state_ttls<const N: usize>(mut self, ttl: [Duration; N]) -> Self {
+        self.tiers.access = LastAccess::new(&ttl);
+        self.unmatched.is_explained_by_ttl = self.tiers.access.ttls.is_enabled();
         self
     }
 
     /// Whether checkpoints can be incremental. State without a key is small.
-    fn has_layers(&self) -> bool {
-        self.held.has_keys()
+    fn is_incremental(&self) -> bool {
+        self.tiers.has_keys()
     }
 
     /// Makes the next checkpoint a full one.
-    fn end_layers(&mut self) {
-        self.held.state.table_mut().remember_gone(false);
-        self.held.used.forget_gone(u32::MAX);
-        self.layers.end();
+    fn force_full_checkpoint(&mut self) {
+        self.tiers.state.table_mut().remember_gone(false);
+        self.tiers.access.prune_tombstones(u32::MAX);
+        self.incremental.end();
     }
 
     /// When expired state is dropped next. Sweeps wait for a lazy restore to end.
     fn next_sweep(&self) -> Option<Timestamp> {
-        self.held.used.ttls.next_sweep().filter(|_| self.unread.is_none())
+        if self.lazy_restore.is_some() {
+            return None;
+        }
+        self.tiers.access.ttls.next_sweep()
     }
 
-    /// Drops expired state, in memory and spilled. Spilled keys expire unread, so no layer could list them as
-    /// gone: the next checkpoint is full, which also frees their space in the checkpoint directory.
+    /// Drops expired state, in memory and spilled. Spilled keys expire unread, so no delta could list them as
+    /// deleted: the next checkpoint is full, which also frees their space in the checkpoint directory.
     fn sweep(&mut self, now: Timestamp) {
-        self.end_layers();
-        self.held.used.ttls.sweep(&mut self.held.state, now);
-        if let Some(cold) = &mut self.held.cold {
+        self.force_full_checkpoint();
+        self.tiers.access.ttls.sweep(&mut self.tiers.state, now);
+        if let Some(cold) = &mut self.tiers.cold {
             cold.expire(now);
         }
     }
 
-    /// Lets the next checkpoint build on the one that was restored, if that has the state as it would be written now.
+    /// Makes the restored checkpoint the base of the next one, if its state format and keys are unchanged.
     fn build_on(&mut self, restored: &RestoredState) {
-        let is_same = |entry: &StateEntry| {
-            let declared = self.held.states.iter().find(|declared| declared.name == entry.name);
-            declared.is_none_or(|it| it.fingerprint == entry.fingerprint && it.keys == entry.keys)
+        let is_unchanged = |entry: &StateEntry| {
+            let descriptor = self.tiers.states.iter().find(|descriptor| descriptor.name == entry.name);
+            descriptor.is_none_or(|it| it.fingerprint == entry.fingerprint && it.keys == entry.keys)
         };
         // With a TTL the first checkpoint is full: the restored one may lack access times.
-        let parts = restored.read_from().filter(|_| self.has_layers() && !self.held.used.ttls.is_enabled());
-        let Some(parts) = parts.filter(|parts| parts.entries.iter().all(is_same)) else { return };
-        self.layers.restored(parts.clone());
-        let turn = self.layers.turn();
-        self.held.turn(turn);
-        if let Some(cold) = &mut self.held.cold {
-            cold.saved(Some(turn - 1));
+        if !self.is_incremental() || self.tiers.access.ttls.is_enabled() {
+            return;
+        }
+        let Some(parts) = restored.read_from() else { return };
+        if !parts.entries.iter().all(is_unchanged) {
+            return;
+        }
+
+        self.incremental.restored(parts.clone());
+        let turn = self.incremental.turn();
+        self.tiers.start_turn(turn);
+        if let Some(cold) = &mut self.tiers.cold {
+            cold.mark_checkpointed(Some(turn - 1));
         }
     }
 
-    /// Gives the results of all keys, wherever they are, and forgets them.
-    fn give_all(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let Self { held: TieredState { state, cold, .. }, share, .. } = self;
+    /// Emits the final results of all keys, in memory and spilled, and drops their state.
+    fn emit_final_results(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let Self { tiers: TieredState { state, cold, .. }, share, .. } = self;
         if !state.waits_for_end() || std::mem::replace(&mut self.has_ended, true) {
             return Ok(());
         }
+
         state.give(share, out)?;
         state.clear()?;
         if let Some(cold) = cold.take() {
@@ -453,14 +466,14 @@ impl<S: KeyedLogic> KeyedOperator<S> {
         Ok(())
     }
 
-    /// Restores the slices that `take` chooses of those that are not there yet.
-    fn read(
+    /// Restores the slices that `take` selects, if a lazy restore is in progress.
+    fn restore_slices(
         &mut self,
         take: impl FnOnce(&mut LazyRestore) -> OperatorResult<Vec<RestoredState>>,
     ) -> OperatorResult<()> {
-        let Some(unread) = &mut self.unread else { return Ok(()) };
-        take(unread)?.iter().try_for_each(|slice| self.held.restore(slice))?;
-        self.unread.take_if(|unread| unread.has_ended());
+        let Some(lazy_restore) = &mut self.lazy_restore else { return Ok(()) };
+        take(lazy_restore)?.iter().try_for_each(|slice| self.tiers.restore(slice))?;
+        self.lazy_restore.take_if(|lazy_restore| lazy_restore.has_ended());
         Ok(())
     }
 }
@@ -471,86 +484,92 @@ impl<S: KeyedLogic> KeyedStore for KeyedOperator<S> {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        if self.held.state.is_passive() && self.has_layers() {
-            self.unread = LazyRestore::new(restored, self.share.max_parallelism(), self.held.memory());
+        if self.tiers.state.is_passive() && self.is_incremental() {
+            self.lazy_restore = LazyRestore::new(restored, self.share.max_parallelism(), self.tiers.memory());
         }
-        match self.unread {
-            // State that does not fit the operator is refused at once.
-            Some(_) => self.held.restore(&restored.of(&(0..0))),
-            None => self.held.restore(restored),
+        match self.lazy_restore {
+            // Restore an empty slice, so that incompatible state is rejected immediately.
+            Some(_) => self.tiers.restore(&restored.of(&(0..0))),
+            None => self.tiers.restore(restored),
         }
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        self.held.retain(kept)
+        self.tiers.retain(kept)
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        // Others may need the room though no rows come here.
-        self.held.make_room(0)?;
-        let (held, since) = (&self.held, self.layers.since());
+        // Other operators may need the memory, even if this one receives no rows.
+        self.tiers.make_room(0)?;
+
+        let tiers = &self.tiers;
+        let since = self.incremental.since();
         let mut all = Vec::new();
-        for (at, declared) in held.states.iter().enumerate() {
-            let rows = held.rows(at, since)?;
-            all.push(captured(declared.name, declared.fingerprint.clone(), &declared.keys, rows));
+        for (state_index, descriptor) in tiers.states.iter().enumerate() {
+            let rows = tiers.rows(state_index, since)?;
+            all.push(captured(descriptor.name, descriptor.fingerprint.clone(), &descriptor.keys, rows));
         }
-        all.extend(held.rows_on_disk(since)?);
-        all.extend(access_times::capture(held, since)?);
+        all.extend(tiers.rows_on_disk(since)?);
+        all.extend(access_times::capture(tiers, since)?);
+
         if let Some(since) = since {
-            let schema = gone_schema(&held.states);
-            let gone = held.used.gone_since(since);
-            let gone = gone.map(|keys| Ok(RecordBatch::try_new(schema.clone(), keys.clone())?));
-            let gone = gone.collect::<OperatorResult<Vec<_>>>()?;
+            let schema = tombstone_schema(&tiers.states);
+            let deleted = tiers.access.tombstones_since(since);
+            let deleted = deleted.map(|keys| Ok(RecordBatch::try_new(schema.clone(), keys.clone())?));
+            let deleted = deleted.collect::<OperatorResult<Vec<_>>>()?;
             let keys: Vec<usize> = (0..schema.fields().len()).collect();
-            all.push(captured(DELETED_KEYS_STATE, gone_fingerprint(&held.states), &keys, gone));
+            all.push(captured(DELETED_KEYS_STATE, tombstone_fingerprint(&tiers.states), &keys, deleted));
         }
         Ok(all)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
-        self.held.state.watermark()
+        self.tiers.state.watermark()
     }
 
     fn history(&mut self) -> Option<IncrementHistory> {
-        let states = &self.held.states;
-        let mut keys: Vec<_> = states.iter().map(|of| (of.name, of.keys.clone())).collect();
+        let states = &self.tiers.states;
+        let mut keys: Vec<_> = states.iter().map(|state| (state.name, state.keys.clone())).collect();
         keys.push((DELETED_KEYS_STATE, (0..states[0].keys.len()).collect()));
-        self.layers.history(keys)
+        self.incremental.history(keys)
     }
 }
 
 /// The columns of [`DELETED_KEYS_STATE`] keys.
-fn gone_schema(states: &[KeyedStateDescriptor]) -> SchemaRef {
+fn tombstone_schema(states: &[KeyedStateDescriptor]) -> SchemaRef {
     let types = states[0].keys.iter().map(|key| states[0].schema.field(*key).data_type().clone());
     let fields = (0..).zip(types).map(|(at, data_type)| Field::new(format!("$key{at}"), data_type, true));
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
 
-fn gone_fingerprint(states: &[KeyedStateDescriptor]) -> String {
-    let types =
-        gone_schema(states).fields().iter().map(|field| field.data_type().to_string()).collect::<Vec<_>>();
+fn tombstone_fingerprint(states: &[KeyedStateDescriptor]) -> String {
+    let types = tombstone_schema(states)
+        .fields()
+        .iter()
+        .map(|field| field.data_type().to_string())
+        .collect::<Vec<_>>();
     format!("keys({})", types.join(", "))
 }
 
-/// The rows that a state has of some keys, and the place in `ids` of each one's key.
+/// Exports a state's rows for these keys, and for each row the index of its key in `ids`.
 fn rows_of(
     state: &impl KeyedLogic,
-    at: usize,
-    declared: &KeyedStateDescriptor,
+    state_index: usize,
+    descriptor: &KeyedStateDescriptor,
     ids: &[u32],
 ) -> OperatorResult<(RecordBatch, Vec<u32>)> {
     let mut owners = Vec::with_capacity(ids.len());
-    let columns = state.rows(at, ids, &mut owners)?;
-    Ok((RecordBatch::try_new(declared.schema.clone(), columns)?, owners))
+    let columns = state.rows(state_index, ids, &mut owners)?;
+    Ok((RecordBatch::try_new(descriptor.schema.clone(), columns)?, owners))
 }
 
 impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.unmatched.open(context);
-        self.held.open(context, MemoryShare::new(context.memory.clone()))?;
+        self.tiers.open(context, MemoryShare::new(context.memory.clone()))?;
         if let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) {
             KeyedShare::open(self, &context.without_state())?;
-            return self.held.restore_rekeyed(&keys, context);
+            return self.tiers.restore_rekeyed(&keys, context);
         }
         KeyedShare::open(self, context)?;
         self.build_on(&context.restored);
@@ -562,11 +581,11 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
     }
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        // What comes from others is in no checkpoint of this one.
-        self.layers.end();
+        // State that moves here from other subtasks is in none of this subtask's checkpoints.
+        self.incremental.end();
         self.unmatched.open(context);
-        self.held.state.adopt(context);
-        self.held.used.ttls.open(&context.clock);
+        self.tiers.state.adopt(context);
+        self.tiers.access.ttls.open(&context.clock);
         KeyedShare::reassign(self, context)
     }
 
@@ -576,15 +595,18 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.unread.is_some() {
-            let keys = key_columns(&batch, self.held.state.key_columns(input))?;
-            self.read(|unread| unread.take_for(&keys, batch.num_rows()))?;
+        if self.lazy_restore.is_some() {
+            let keys = key_columns(&batch, self.tiers.state.key_columns(input))?;
+            self.restore_slices(|lazy_restore| lazy_restore.take_for(&keys, batch.num_rows()))?;
         }
-        self.held.on_batch(input, batch, out)?;
-        self.unmatched.report(self.held.state.take_unmatched_retractions());
-        let (table, used) = (self.held.state.table(), &self.held.used);
-        if table.count_gone() + used.count_gone() > MAX_DELETED_KEYS.max(table.len()) {
-            self.end_layers();
+
+        self.tiers.on_batch(input, batch, out)?;
+        self.unmatched.report(self.tiers.state.take_unmatched_retractions());
+
+        let table = self.tiers.state.table();
+        let access = &self.tiers.access;
+        if table.count_gone() + access.tombstone_count() > MAX_DELETED_KEYS.max(table.len()) {
+            self.force_full_checkpoint();
         }
         Ok(())
     }
@@ -594,31 +616,32 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         watermark: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<Timestamp> {
-        if self.held.state.waits_for_end() {
+        if self.tiers.state.waits_for_end() {
             if watermark < MAX_WATERMARK {
                 return Ok(MIN_WATERMARK);
             }
-            self.give_all(out)?;
+            self.emit_final_results(out)?;
         }
-        let previous = self.held.state.watermark().copied();
-        self.held.state.on_watermark(watermark, &mut self.held.used, out)?;
-        while self.held.wake(watermark)? {
+
+        let previous = self.tiers.state.watermark().copied();
+        self.tiers.state.on_watermark(watermark, &mut self.tiers.access, out)?;
+        while self.tiers.reload_due_keys(watermark)? {
             // Reloaded keys see the same advance as those in memory: their rows have not become late.
-            if let Some((current, previous)) = self.held.state.watermark().zip(previous) {
+            if let Some((current, previous)) = self.tiers.state.watermark().zip(previous) {
                 *current = previous;
             }
-            self.held.state.on_watermark(watermark, &mut self.held.used, out)?;
+            self.tiers.state.on_watermark(watermark, &mut self.tiers.access, out)?;
         }
-        Ok(self.held.state.forwards(watermark))
+        Ok(self.tiers.state.forwards(watermark))
     }
 
     fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
-        self.held.state.on_input_watermark(input, watermark);
+        self.tiers.state.on_input_watermark(input, watermark);
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        let unread = self.unread.as_ref().map(LazyRestore::due);
-        [self.next_sweep(), self.held.state.next_processing_time(), unread].into_iter().flatten().min()
+        let lazy_restore = self.lazy_restore.as_ref().map(LazyRestore::due);
+        [self.next_sweep(), self.tiers.state.next_processing_time(), lazy_restore].into_iter().flatten().min()
     }
 
     fn on_processing_time(
@@ -626,32 +649,38 @@ impl<S: KeyedLogic> Operator<RecordBatch, RecordBatch> for KeyedOperator<S> {
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let begun = Instant::now();
-        self.read(|unread| Ok(Vec::from_iter(unread.take_next())))?;
-        self.unread.iter_mut().for_each(|unread| unread.rest(now, begun.elapsed()));
+        let started = Instant::now();
+        self.restore_slices(|lazy_restore| Ok(Vec::from_iter(lazy_restore.take_next())))?;
+        if let Some(lazy_restore) = &mut self.lazy_restore {
+            lazy_restore.schedule_next(now, started.elapsed());
+        }
+
         if self.next_sweep().is_some_and(|due| due <= now) {
             self.sweep(now);
         }
-        self.held.state.on_processing_time(now, &mut self.held.used, out)
+        self.tiers.state.on_processing_time(now, &mut self.tiers.access, out)
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.give_all(out)?;
-        self.held.state.finish(&mut self.held.used, out)
+        self.emit_final_results(out)?;
+        self.tiers.state.finish(&mut self.tiers.access, out)
     }
 
     fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.layers.builds_on(checkpoint);
+        self.incremental.builds_on(checkpoint);
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        self.read(|unread| Ok(std::iter::from_fn(|| unread.take_next()).collect()))?;
-        let has_layers = self.has_layers();
-        let begun = self.layers.begin(checkpoint, has_layers);
-        begun.map_or(Ok(()), |begun| self.held.begin(begun))?;
+        self.restore_slices(|lazy_restore| Ok(std::iter::from_fn(|| lazy_restore.take_next()).collect()))?;
+
+        let is_incremental = self.is_incremental();
+        let scope = self.incremental.begin(checkpoint, is_incremental);
+        if let Some(scope) = scope {
+            self.tiers.begin(scope)?;
+        }
         let captured = KeyedShare::snapshot(self)?;
-        if begun.is_some() {
-            self.held.turn(self.layers.turn());
+        if scope.is_some() {
+            self.tiers.start_turn(self.incremental.turn());
         }
         Ok(captured)
     }

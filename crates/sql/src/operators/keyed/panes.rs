@@ -27,42 +27,42 @@ pub(crate) type PaneId = [i64; 3];
 /// The panes of an operator.
 pub(crate) struct Panes<S> {
     pub(crate) all: BTreeMap<PaneId, TieredState<S>>,
-    /// `None`: they are not kept for long, and stay in memory.
-    room: Option<(OperatorContext, MemoryShare)>,
-    layers: IncrementalTracker,
+    /// The context and memory account for spilling. `None`: the panes are short-lived, and stay in memory.
+    spill_context: Option<(OperatorContext, MemoryShare)>,
+    incremental: IncrementalTracker,
 }
 
 impl<S> Default for Panes<S> {
     fn default() -> Self {
-        Self { all: BTreeMap::new(), room: None, layers: IncrementalTracker::default() }
+        Self { all: BTreeMap::new(), spill_context: None, incremental: IncrementalTracker::default() }
     }
 }
 
 impl<S: KeyedLogic> Panes<S> {
-    /// The subtask begins, or goes on as another one.
+    /// Called when the subtask starts, and when it is reassigned in a rescale.
     pub(crate) fn adopt(&mut self, context: &OperatorContext) {
-        match &mut self.room {
-            Some((known, _)) => {
-                *known = context.without_state();
-                // What comes from others is in no checkpoint of this one.
-                self.layers.end();
+        match &mut self.spill_context {
+            Some((current, _)) => {
+                *current = context.without_state();
+                // State that moves here from other subtasks is in none of this subtask's checkpoints.
+                self.incremental.end();
             }
             none => *none = Some((context.without_state(), MemoryShare::new(context.memory.clone()))),
         }
     }
 
-    /// A pane of its own, for as long as the operator needs it.
-    pub(crate) fn new_one(&self, state: S) -> OperatorResult<TieredState<S>> {
-        new_one(&self.room, &self.layers, state)
+    /// Creates a pane that the caller owns, and that is not registered in [`Panes::all`].
+    pub(crate) fn new_pane(&self, state: S) -> OperatorResult<TieredState<S>> {
+        new_pane(&self.spill_context, &self.incremental, state)
     }
 
-    /// The account that all panes are part of.
+    /// The memory account that all panes share.
     pub(crate) fn share(&self) -> Option<&MemoryShare> {
-        self.room.as_ref().map(|(_, share)| share)
+        self.spill_context.as_ref().map(|(_, share)| share)
     }
 
-    /// Lets `add` add rows to the pane of this name, which is made if it is new. The caller has to
-    /// [make room](Self::make_room) afterwards.
+    /// Calls `add` to add rows to a pane, which is created if necessary. The caller must [make
+    /// room](Self::make_room) afterwards.
     pub(crate) fn update(
         &mut self,
         name: PaneId,
@@ -70,70 +70,83 @@ impl<S: KeyedLogic> Panes<S> {
         add: impl FnOnce(&mut TieredState<S>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let pane = match self.all.entry(name) {
-            Entry::Occupied(found) => found.into_mut(),
-            Entry::Vacant(vacant) => vacant.insert(new_one(&self.room, &self.layers, state())?),
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(vacant) => {
+                vacant.insert(new_pane(&self.spill_context, &self.incremental, state())?)
+            }
         };
         add(pane)?;
-        // A pane charges its size before it takes rows, and these may be its last.
-        pane.cold.iter_mut().for_each(|cold| cold.charge(&pane.state, &pane.used));
+        // A pane charges its size before it adds rows, and these rows may be its last.
+        if let Some(cold) = &mut pane.cold {
+            cold.charge(&pane.state, &pane.access);
+        }
         Ok(())
     }
 
-    /// Has panes put keys away if there is too much in memory: those to which no rows come would keep theirs.
+    /// Spills panes if memory is over its limit. A pane that receives no rows would never spill by itself.
     pub(crate) fn make_room(&mut self) -> OperatorResult<()> {
-        let Some((_, share)) = &self.room else { return Ok(()) };
+        let Some((_, share)) = &self.spill_context else { return Ok(()) };
         let memory = share.memory();
         if memory.used() <= memory.limit() {
             return Ok(());
         }
-        // The oldest go first, and free more than is needed now, so that those that get rows can stay.
-        for TieredState { state, states, used, cold, .. } in self.all.values_mut() {
+
+        // Spill the oldest panes first, and free more than is needed now, so that active panes can stay in
+        // memory.
+        for TieredState { state, states, access, cold, .. } in self.all.values_mut() {
             if memory.used() <= memory.limit() / 4 * 3 {
                 break;
             }
             if let Some(cold) = cold
                 && (share.part() / 4..SMALL_PANE_BYTES).contains(&state.bytes(0))
             {
-                cold.spill_all(state, states, used)?;
+                cold.spill_all(state, states, access)?;
             }
         }
+
         if memory.used() > memory.limit() {
-            self.all.values_mut().try_for_each(|held| held.make_room(0))?;
+            self.all.values_mut().try_for_each(|pane| pane.make_room(0))?;
         }
         Ok(())
     }
 
-    /// The next checkpoint may leave out what this one has.
+    /// Sets the base of the next checkpoint.
     pub(crate) fn builds_on(&mut self, checkpoint: CheckpointId) {
-        self.layers.builds_on(checkpoint);
+        self.incremental.builds_on(checkpoint);
     }
 
-    /// A checkpoint begins; without `has_layers` it stands by itself.
-    pub(crate) fn begin(&mut self, checkpoint: CheckpointId, has_layers: bool) -> OperatorResult<()> {
-        match self.layers.begin(checkpoint, has_layers) {
-            Some(begun) => self.all.values_mut().try_for_each(|held| held.begin(begun)),
+    /// Starts a checkpoint, which is self-contained unless `is_incremental` is set.
+    pub(crate) fn begin(&mut self, checkpoint: CheckpointId, is_incremental: bool) -> OperatorResult<()> {
+        match self.incremental.begin(checkpoint, is_incremental) {
+            Some(scope) => self.all.values_mut().try_for_each(|pane| pane.begin(scope)),
             None => Ok(()),
         }
     }
 
-    /// It has what has changed behind this turn; `None`: all.
+    /// The checkpoint in progress contains the changes after this turn. `None`: it is a full checkpoint.
     pub(crate) fn since(&self) -> Option<u32> {
-        self.layers.since()
+        self.incremental.since()
     }
 
-    /// The spilled rows that the checkpoint needs. Panes have one state, and no time to live.
+    /// Captures the spilled rows for the checkpoint in progress. Panes have one state, and no TTL.
     pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<CapturedState>> {
-        let (mut all, mut small) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut small = Vec::new();
         for pane in self.all.values() {
             let is_small = pane.on_disk().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
             match &pane.cold {
                 Some(cold) if is_small => {
-                    small.extend((!cold.is_empty()).then(|| cold.rows_since(self.since())))
+                    if !cold.is_empty() {
+                        small.push(cold.rows_since(self.since()));
+                    }
                 }
                 _ => all.extend(pane.rows_on_disk(self.since())?),
             }
         }
-        if let Some(pane) = self.all.values().next().filter(|_| !small.is_empty()) {
+
+        if !small.is_empty()
+            && let Some(pane) = self.all.values().next()
+        {
             let KeyedStateDescriptor { name, fingerprint, keys, .. } = &pane.states[0];
             let keys = HashKeys::new(keys.clone());
             all.push(captured_parts::<RecordBatch>(name, fingerprint.clone(), keys, coalesced(small)));
@@ -141,26 +154,26 @@ impl<S: KeyedLogic> Panes<S> {
         Ok(all)
     }
 
-    /// It is captured. The columns `keys` of `state` are its key.
+    /// Ends the capture of a checkpoint, and starts the next turn. `keys` are the key columns of `state`.
     pub(crate) fn end(&mut self, state: &'static str, keys: Vec<usize>) -> Option<IncrementHistory> {
-        let history = self.layers.history(vec![(state, keys)])?;
-        self.all.values_mut().for_each(|held| held.turn(self.layers.turn()));
+        let history = self.incremental.history(vec![(state, keys)])?;
+        self.all.values_mut().for_each(|pane| pane.start_turn(self.incremental.turn()));
         Some(history)
     }
 }
 
-fn new_one<S: KeyedLogic>(
-    room: &Option<(OperatorContext, MemoryShare)>,
-    layers: &IncrementalTracker,
+fn new_pane<S: KeyedLogic>(
+    spill_context: &Option<(OperatorContext, MemoryShare)>,
+    incremental: &IncrementalTracker,
     state: S,
 ) -> OperatorResult<TieredState<S>> {
-    let mut held = TieredState::new(state);
-    match room {
-        Some((context, share)) => held.open(context, share.beside())?,
-        None => held.begin_in_memory()?,
+    let mut pane = TieredState::new(state);
+    match spill_context {
+        Some((context, share)) => pane.open(context, share.beside())?,
+        None => pane.open_in_memory()?,
     }
-    if layers.turn() > 0 {
-        held.turn(layers.turn());
+    if incremental.turn() > 0 {
+        pane.start_turn(incremental.turn());
     }
-    Ok(held)
+    Ok(pane)
 }

@@ -68,15 +68,10 @@ impl<T: Copy> PendingRows<T> {
         self.by_key.take();
         self.counts[key as usize] += 1;
         self.arrivals += 1;
+
         let order = (time, self.arrivals);
-        match self
-            .queue
-            .iter()
-            .rev()
-            .take(MAX_SHIFTED_ROWS + 1)
-            .take_while(|(other, _)| *other > order)
-            .count()
-        {
+        let newest = self.queue.iter().rev().take(MAX_SHIFTED_ROWS + 1);
+        match newest.take_while(|(other, _)| *other > order).count() {
             0 => self.queue.push_back((order, (key, row))),
             later @ ..=MAX_SHIFTED_ROWS => self.queue.insert(self.queue.len() - later, (order, (key, row))),
             _ => {
@@ -91,6 +86,7 @@ impl<T: Copy> PendingRows<T> {
             self.shrink();
             return None;
         };
+
         self.by_key.take();
         rows.clear();
         rows.extend(std::iter::from_fn(|| self.pop_at(time)));
@@ -108,7 +104,7 @@ impl<T: Copy> PendingRows<T> {
         }
     }
 
-    /// Frees the memory of a backlog that is gone.
+    /// Frees the queue's excess capacity after a backlog has drained.
     fn shrink(&mut self) {
         /// The capacity that the next batch is likely to need.
         const MIN_CAPACITY: usize = 1024;
@@ -187,11 +183,11 @@ impl<T: Copy> PendingRows<T> {
         self.retain(|key, _| keys.get(*key).map(|new| *key = new).is_some());
     }
 
-    fn retain(&mut self, mut stays: impl FnMut(&mut u32, T) -> bool) {
+    fn retain(&mut self, mut should_retain: impl FnMut(&mut u32, T) -> bool) {
         self.by_key.take();
-        self.queue.retain_mut(|(_, (key, row))| stays(key, *row));
+        self.queue.retain_mut(|(_, (key, row))| should_retain(key, *row));
         self.queue.shrink_to_fit();
-        self.stragglers.retain(|_, (key, row)| stays(key, *row));
+        self.stragglers.retain(|_, (key, row)| should_retain(key, *row));
     }
 
     /// The memory for this many keys, with the entries of the rows. Tree nodes may be half full.
@@ -214,13 +210,15 @@ mod tests {
         fn rows_leave_by_time_and_then_by_arrival(
             steps in prop::collection::vec((0u8..60, 0i64..40, 0u32..4), 0..400),
         ) {
-            let (mut pending, mut expected) = (PendingRows::new(), Vec::<(Timestamp, (u32, i64))>::new());
+            let mut pending = PendingRows::new();
+            let mut expected = Vec::<(Timestamp, (u32, i64))>::new();
             pending.reserve_keys(4);
             for (row, (action, delay, key)) in (0i64..).zip(steps) {
                 let time = row / 4 - delay;
                 match action {
                     0 => {
-                        let (mut rows, mut popped) = (Vec::new(), Vec::new());
+                        let mut rows = Vec::new();
+                        let mut popped = Vec::new();
                         while let Some(time) = pending.pop_due(time, &mut rows) {
                             prop_assert!(popped.last().is_none_or(|(last, _)| *last < time));
                             popped.extend(rows.iter().map(|row| (time, *row)));

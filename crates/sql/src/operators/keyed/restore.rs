@@ -15,7 +15,7 @@ use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::access_times::AccessTimes;
-use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, gone_fingerprint};
+use super::{DELETED_KEYS_STATE, KeyedLogic, KeyedStateDescriptor, TieredState, tombstone_fingerprint};
 use crate::operators::join::StoredKeys;
 use crate::operators::keys::key_columns;
 
@@ -27,8 +27,8 @@ const MIN_SLICE_BYTES: usize = 4 << 10;
 const CONCURRENT_RESTORES: usize = 64;
 
 impl<S: KeyedLogic> TieredState<S> {
-    /// Adds the state of a checkpoint and its layers. None of its keys may be present yet. They count as
-    /// unchanged, so the next incremental checkpoint may leave them out.
+    /// Adds the state of a checkpoint and its deltas. None of its keys may be present yet. They count as
+    /// unchanged, so the next incremental checkpoint may omit them.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
         if let Some(cold) = &mut self.cold {
@@ -36,9 +36,10 @@ impl<S: KeyedLogic> TieredState<S> {
             // sweep.
             cold.expire(Timestamp::MIN);
         }
-        self.for_each_slice(restored, |held, slice| held.take_in(&states, slice))?;
-        for layer in restored.layers() {
-            self.for_each_slice(layer, |held, slice| held.apply_layer(&states, slice))?;
+
+        self.for_each_slice(restored, |tiers, slice| tiers.import_rows(&states, slice))?;
+        for delta in restored.layers() {
+            self.for_each_slice(delta, |tiers, slice| tiers.apply_delta(&states, slice))?;
         }
         Ok(())
     }
@@ -48,7 +49,7 @@ impl<S: KeyedLogic> TieredState<S> {
         restored: &RestoredState,
         mut each: impl FnMut(&mut Self, &RestoredState) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        if self.state.is_passive() && !self.used.ttls.is_enabled() {
+        if self.state.is_passive() && !self.access.ttls.is_enabled() {
             return each(self, restored);
         }
         let slices = slices(&restored.pieces(), slice_bytes(self.memory()));
@@ -58,25 +59,29 @@ impl<S: KeyedLogic> TieredState<S> {
         slices.iter().try_for_each(|slice| each(self, &restored.of(slice)))
     }
 
-    /// Replaces the state of each key that a layer contains, and drops the keys that it lists as gone.
-    fn apply_layer(&mut self, states: &[KeyedStateDescriptor], layer: &RestoredState) -> OperatorResult<()> {
-        for keys in layer.rows::<RecordBatch>(DELETED_KEYS_STATE, &gone_fingerprint(states))? {
+    /// Replaces the state of each key that a delta contains, and drops the keys that it lists as deleted.
+    fn apply_delta(&mut self, states: &[KeyedStateDescriptor], delta: &RestoredState) -> OperatorResult<()> {
+        for keys in delta.rows::<RecordBatch>(DELETED_KEYS_STATE, &tombstone_fingerprint(states))? {
             self.forget(keys?.columns())?;
         }
-        for declared in states {
-            for rows in declared.read(layer)? {
-                self.forget(&key_columns(&rows?, &declared.keys)?)?;
+        for descriptor in states {
+            for rows in descriptor.read(delta)? {
+                self.forget(&key_columns(&rows?, &descriptor.keys)?)?;
             }
         }
-        self.take_in(states, layer)
+        self.import_rows(states, delta)
     }
 
-    /// Adds the rows of a checkpoint without its layers, or those of one layer.
-    fn take_in(&mut self, states: &[KeyedStateDescriptor], restored: &RestoredState) -> OperatorResult<()> {
+    /// Adds the rows of a checkpoint's base, or those of one delta.
+    fn import_rows(
+        &mut self,
+        states: &[KeyedStateDescriptor],
+        restored: &RestoredState,
+    ) -> OperatorResult<()> {
         let access_times = AccessTimes::read(self, restored)?;
-        for (at, declared) in states.iter().enumerate() {
-            for rows in declared.read(restored)? {
-                self.add_restored(at, rows?, &access_times)?;
+        for (state_index, descriptor) in states.iter().enumerate() {
+            for rows in descriptor.read(restored)? {
+                self.add_restored(state_index, rows?, &access_times)?;
             }
         }
         self.state.settle()
@@ -89,7 +94,8 @@ impl<S: KeyedLogic> TieredState<S> {
         context: &OperatorContext,
     ) -> OperatorResult<()> {
         let access_times = AccessTimes::read(self, &RestoredState::default())?;
-        let restored = keys.rekey(context, &mut |at, rows| self.add_restored(at, rows, &access_times))?;
+        let restored = keys
+            .rekey(context, &mut |state_index, rows| self.add_restored(state_index, rows, &access_times))?;
         if let Some(watermark) = self.state.watermark() {
             *watermark = restored;
         }
@@ -98,21 +104,23 @@ impl<S: KeyedLogic> TieredState<S> {
 
     fn add_restored(
         &mut self,
-        at: usize,
+        state_index: usize,
         rows: RecordBatch,
         access_times: &AccessTimes,
     ) -> OperatorResult<()> {
-        let (keys, count) = (key_columns(&rows, &self.states[at].keys)?, rows.num_rows());
-        self.add(at, rows)?;
-        if !self.used.has_turns() && !self.used.ttls.is_enabled() {
+        let keys = key_columns(&rows, &self.states[state_index].keys)?;
+        let count = rows.num_rows();
+        self.add(state_index, rows)?;
+        if !self.access.has_turns() && !self.access.ttls.is_enabled() {
             return Ok(());
         }
+
         let mut ids = Vec::new();
         self.state.table().lookup(&keys, count, &mut ids)?;
-        access_times.apply(&mut self.used.ttls, at, &keys, &ids)?;
-        if self.used.has_turns() {
-            // Keys that have changed may have had these ids.
-            self.used.unchanged(&ids);
+        access_times.apply(&mut self.access.ttls, state_index, &keys, &ids)?;
+        if self.access.has_turns() {
+            // These ids may have been reused from keys that changed.
+            self.access.mark_unchanged(&ids);
         }
         Ok(())
     }
@@ -133,11 +141,16 @@ fn slices(pieces: &[(RangeInclusive<u16>, u64)], max_bytes: u64) -> Vec<Range<u1
         let share = bytes.div_ceil(sizes.len().max(1) as u64);
         sizes.iter_mut().for_each(|size| *size.get_or_insert(0) += share);
     }
-    let (mut slices, mut filled) = (Vec::<Range<u16>>::new(), 0);
+
+    let mut slices = Vec::<Range<u16>>::new();
+    let mut filled = 0;
     for (group, size) in (0u16..).zip(sizes).filter_map(|(group, size)| Some((group, size?))) {
-        match slices.last_mut().filter(|_| filled + size <= max_bytes) {
-            Some(slice) => (slice.end, filled) = (group + 1, filled + size),
-            None => {
+        match slices.last_mut() {
+            Some(slice) if filled + size <= max_bytes => {
+                slice.end = group + 1;
+                filled += size;
+            }
+            _ => {
                 slices.push(group..group + 1);
                 filled = size;
             }

@@ -12,12 +12,12 @@ use streamkeeper_dataflow::time::Timestamp;
 /// The hashes of spilled keys, ordered by due time.
 pub(super) struct SpilledTimers {
     entries: SpilledRows,
-    /// Places that are due, and exceeded the limit of the last [`SpilledTimers::take`].
+    /// Spill keys that are due, but exceeded the limit of the last [`SpilledTimers::take`].
     overdue: Vec<u64>,
 }
 
-/// Numbers in the order of time.
-fn number(time: Timestamp) -> u64 {
+/// Maps a timestamp to an unsigned integer with the same order.
+fn sort_key(time: Timestamp) -> u64 {
     time.cast_unsigned() ^ 1 << 63
 }
 
@@ -26,34 +26,40 @@ impl SpilledTimers {
         Self { entries: SpilledRows::new(directory, false), overdue: Vec::new() }
     }
 
-    /// Memory for finding them, in bytes.
+    /// The memory of the timers' index, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.entries.bytes()
     }
 
-    /// Notes times and places; of keys with [`Timestamp::MAX`] nothing is ever due.
-    pub(super) fn add(&mut self, all: impl Iterator<Item = (Timestamp, u64)>) -> OperatorResult<()> {
-        let mut all: Vec<_> = all.filter(|(time, _)| *time < Timestamp::MAX).collect();
-        if all.is_empty() {
+    /// Registers timers, each a time and a spill key. [`Timestamp::MAX`] means that the key has no timer.
+    pub(super) fn add(&mut self, timers: impl Iterator<Item = (Timestamp, u64)>) -> OperatorResult<()> {
+        let mut timers: Vec<_> = timers.filter(|(time, _)| *time < Timestamp::MAX).collect();
+        if timers.is_empty() {
             return Ok(());
         }
-        all.sort_unstable();
-        self.entries.add(0, all.len() as u64, 0, |out| {
-            all.iter().try_for_each(|(time, place)| out.push(number(*time), &place.to_le_bytes()))
+
+        timers.sort_unstable();
+        self.entries.add(0, timers.len() as u64, 0, |out| {
+            timers
+                .iter()
+                .try_for_each(|(time, spill_key)| out.push(sort_key(*time), &spill_key.to_le_bytes()))
         })
     }
 
-    /// Up to `limit` places of keys of which something is due by `now`, in their order. When there are none any more the answer is empty.
+    /// Removes up to `limit` spill keys that are due by `now`, and returns them sorted. The result is empty
+    /// only if none is left.
     pub(super) fn take(&mut self, now: Timestamp, limit: usize) -> OperatorResult<Vec<u64>> {
-        let (mut places, mut is_all) = (std::mem::take(&mut self.overdue), self.entries.is_empty());
-        while !is_all && places.is_empty() {
-            is_all = self.entries.take_before(number(now).saturating_add(1), |row| {
-                places.extend(row.first_chunk().map(|place| u64::from_le_bytes(*place)));
+        let mut spill_keys = std::mem::take(&mut self.overdue);
+        let mut is_exhausted = self.entries.is_empty();
+        while !is_exhausted && spill_keys.is_empty() {
+            is_exhausted = self.entries.take_before(sort_key(now).saturating_add(1), |row| {
+                spill_keys.extend(row.first_chunk().map(|spill_key| u64::from_le_bytes(*spill_key)));
             })?;
         }
-        places.sort_unstable();
-        places.dedup();
-        self.overdue = places.split_off(limit.min(places.len()));
-        Ok(places)
+
+        spill_keys.sort_unstable();
+        spill_keys.dedup();
+        self.overdue = spill_keys.split_off(limit.min(spill_keys.len()));
+        Ok(spill_keys)
     }
 }

@@ -5,8 +5,8 @@ use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::harness::{Harness, batch};
 use crate::plan::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
 
-/// What a count by key gives of these keys, which come one by one.
-fn counted(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialEq + std::fmt::Debug {
+/// Returns the output of a `COUNT(*)` by key that receives one row per batch.
+fn count_by_key(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialEq + std::fmt::Debug {
     let input = vec![Field::new("k", key.into())];
     let function = AggregateFunction::Count;
     let count = AggregateCall {
@@ -29,6 +29,7 @@ fn counted(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialE
         output: vec![input[0].clone(), Field::new("n", count.data_type.clone())],
         aggregates: vec![count],
     };
+
     let mut operator = Harness::restore_within(memory.into(), GroupAggregate::new(spec), &[], 0, 1).unwrap();
     for key in keys {
         operator.push(0, batch(&input, false, &[key]).unwrap()).unwrap();
@@ -37,20 +38,21 @@ fn counted(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialE
 }
 
 #[test]
-fn keys_stay_in_memory_while_the_disk_does_not_take_them() {
+fn keys_stay_in_memory_when_spilling_fails() {
     let keys: Vec<String> = (0..200).map(|n| (n * 7 % 90).to_string()).collect();
-    let run = |limit| counted(StateMemory::new(limit, "/nowhere/at/all"), TypeKind::Int, &keys);
+    let run = |limit| count_by_key(StateMemory::new(limit, "/nowhere/at/all"), TypeKind::Int, &keys);
     assert_eq!(run(1), run(usize::MAX));
 }
 
 #[test]
-fn a_key_comes_back_though_another_with_its_hash_went_to_disk_later() {
-    // The two zeros have one hash. Here they are two keys, of which the first is used once and the second often, so that they go one after the other.
+fn key_is_reloaded_when_a_colliding_key_was_spilled_later() {
+    // 0.0 and -0.0 have the same hash, but are distinct keys here. The second is accessed more often, so it
+    // is spilled later than the first.
     let mut keys = Vec::new();
     for round in 0..5 {
         keys.extend(["0.0", "-0.0", "-0.0", "-0.0"].map(String::from));
         keys.extend((1..=150).flat_map(|n| vec![(round * 1000 + n).to_string(); 1 + n % 2]));
     }
-    let run = |limit| counted(StateMemory::new(limit, std::env::temp_dir()), TypeKind::Double, &keys);
+    let run = |limit| count_by_key(StateMemory::new(limit, std::env::temp_dir()), TypeKind::Double, &keys);
     assert_eq!(run(1), run(usize::MAX));
 }

@@ -114,9 +114,12 @@ impl Ttl {
         let mut expired = Vec::new();
         for &id in ids {
             if id != NO_GROUP && self.expiry(id) <= now {
-                // A key with pending rows starts a new period, as in Flink. Others are not found twice.
+                // A key with pending rows starts a new period, as in Flink. For other keys, this skips
+                // repeated ids.
                 self.set(id, now);
-                expired.extend((!state.has_pending_rows(id)).then_some(id));
+                if !state.has_pending_rows(id) {
+                    expired.push(id);
+                }
             }
         }
         if !expired.is_empty() {
@@ -176,16 +179,18 @@ impl Ttls {
         }
     }
 
-    /// A state was written for these keys.
+    /// Renews the TTL of a state that was written for these keys.
     pub(super) fn renew(&mut self, state: usize, ids: impl Iterator<Item = u32>) {
         let Some(index) = self.index_of(state) else { return };
-        let (ttl, now) = (&mut self.ttls[index], self.clock.now_ms());
+        let ttl = &mut self.ttls[index];
+        let now = self.clock.now_ms();
         ids.for_each(|id| ttl.set(id, now));
     }
 
     /// Sets the access times of restored keys. A key without one counts as written now.
     pub(super) fn restore(&mut self, index: usize, keys: impl Iterator<Item = (u32, Option<Timestamp>)>) {
-        let (ttl, now) = (&mut self.ttls[index], self.clock.now_ms());
+        let ttl = &mut self.ttls[index];
+        let now = self.clock.now_ms();
         for (id, time) in keys {
             let time = time.unwrap_or(now);
             ttl.set_loaded(id, time);
@@ -227,19 +232,21 @@ impl Ttls {
         if !self.is_enabled() {
             return Ok(());
         }
-        let (keys, now) = (key_columns(batch, state.key_columns(input))?, self.clock.now_ms());
+
+        let keys = key_columns(batch, state.key_columns(input))?;
+        let now = self.clock.now_ms();
         let mut ids = Vec::new();
-        let mut looked_up_with = None;
+        let mut key_count_at_lookup = None;
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.is_enabled()) {
-            // The TTL before may have removed keys, whose ids are then invalid.
-            if looked_up_with.replace(state.table().len()) != Some(state.table().len()) {
+            // The previous TTL may have removed keys, whose ids are then invalid.
+            if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }
             ttl.expire(index, state, &ids, now);
         }
 
         for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.cutoff.is_some()) {
-            if looked_up_with.replace(state.table().len()) != Some(state.table().len()) {
+            if key_count_at_lookup.replace(state.table().len()) != Some(state.table().len()) {
                 state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
             }
             ttl.expire_entries(index, state, &ids, now, out)?;

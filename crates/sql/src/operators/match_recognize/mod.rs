@@ -186,13 +186,13 @@ impl MatchRecognize {
     /// The same, which follows no more than `most` unfinished matches in one partition.
     #[must_use]
     pub fn with_most_attempts(mut self, most: usize) -> Self {
-        self.held.state.most_attempts = most;
+        self.tiers.state.most_attempts = most;
         self
     }
 
     /// Sets the faster forms of the conditions, by variable.
     pub(crate) fn with_row_conditions(mut self, conditions: Vec<Option<RowCondition>>) -> Self {
-        self.held.state.row_conditions = conditions;
+        self.tiers.state.row_conditions = conditions;
         self
     }
 }

@@ -107,7 +107,7 @@ impl TableChangelogOperator {
     /// Takes back the rows that were not told since [`SNAPSHOT_BEGIN`].
     fn sweep(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let (schema, width) = (Self::input(&self.columns), self.columns.len());
-        let (epoch, all) = self.rows().map(|rows| (rows.held.state.epoch, rows.snapshot_rows()))?;
+        let (epoch, all) = self.rows().map(|rows| (rows.tiers.state.epoch, rows.snapshot_rows()))?;
         all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
             let gone = filter_record_batch(
                 &rows,
@@ -147,7 +147,7 @@ impl Operator<RecordBatch, RecordBatch> for TableChangelogOperator {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
-            Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.held.state.epoch += 1),
+            Some(&SNAPSHOT_BEGIN) => self.rows().map(|rows| rows.tiers.state.epoch += 1),
             Some(&SNAPSHOT_END) => self.sweep(out),
             Some(_) => self.change(batch, out),
             None => Ok(()),

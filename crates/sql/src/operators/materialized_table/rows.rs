@@ -112,7 +112,7 @@ impl KeyedOperator<TableRows> {
             changed: None,
         });
         rows.open(context)?;
-        let mut total = (rows.held.state.table.len() as u64 + rows.held.on_disk().0) as i64;
+        let mut total = (rows.tiers.state.table.len() as u64 + rows.tiers.on_disk().0) as i64;
         if adds {
             total = 0;
             rows.snapshot_rows().read(&[width], &mut |counts| {
@@ -120,14 +120,14 @@ impl KeyedOperator<TableRows> {
                 Ok(())
             })?;
         }
-        (rows.held.state.epoch, rows.held.state.total) = (1, total);
+        (rows.tiers.state.epoch, rows.tiers.state.total) = (1, total);
         Ok(rows)
     }
 
     /// A row for each of these keys, as it is kept; NULLs for one that has none.
     pub(super) fn find(&mut self, keys: &[ArrayRef], count: usize) -> OperatorResult<RecordBatch> {
-        self.held.load(keys, count)?;
-        let (rows, mut ids) = (&self.held.state, Vec::new());
+        self.tiers.load(keys, count)?;
+        let (rows, mut ids) = (&self.tiers.state, Vec::new());
         rows.table.lookup(keys, count, &mut ids)?;
         let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.slots[id as usize] };
         rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
@@ -135,12 +135,12 @@ impl KeyedOperator<TableRows> {
 
     /// All rows, at little cost.
     pub(super) fn snapshot_rows(&self) -> Snapshot {
-        Snapshot { in_memory: self.held.state.store.capture(None), on_disk: self.held.disk_rows() }
+        Snapshot { in_memory: self.tiers.state.store.capture(None), on_disk: self.tiers.disk_rows() }
     }
 
     /// What they take, in memory and on disk.
     pub(super) fn bytes(&self) -> u64 {
-        self.held.state.bytes(0) as u64 + self.held.on_disk().1
+        self.tiers.state.bytes(0) as u64 + self.tiers.on_disk().1
     }
 }
 

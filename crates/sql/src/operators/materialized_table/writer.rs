@@ -89,7 +89,7 @@ fn end_epoch(
     is_final: bool,
     inputs: InputVersions,
 ) -> OperatorResult<()> {
-    let rows = &mut kept.rows.held.state;
+    let rows = &mut kept.rows.tiers.state;
     let (epoch, total) = (rows.epoch, u64::try_from(rows.total).unwrap_or(0));
     rows.epoch += 1;
     kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final, inputs })
@@ -147,7 +147,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             let slice = rows.slice(start, step.min(rows.num_rows() - start));
             self.with(|kept| {
                 kept.rows.on_batch(0, slice, out)?;
-                let rows = &mut kept.rows.held.state;
+                let rows = &mut kept.rows.tiers.state;
                 rows.changed.take().map_or(Ok(()), |changed| kept.history.note(rows.epoch, changed))
             })?;
         }
@@ -170,7 +170,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
         // A retraction may overtake its row, but not across a barrier.
         let unmatched =
-            self.with(|kept| Ok(std::mem::take(&mut kept.rows.held.state.unmatched_retractions)))?;
+            self.with(|kept| Ok(std::mem::take(&mut kept.rows.tiers.state.unmatched_retractions)))?;
         self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
 
         let (builds_on, has_ended) = (self.builds_on.take(), self.has_ended);

@@ -132,20 +132,20 @@ impl SortedOver {
     /// The reference for the recomputation of neighborhoods.
     #[cfg(test)]
     pub(super) fn recomputing_whole_partitions(mut self) -> Self {
-        self.held.state.reach = None;
+        self.tiers.state.reach = None;
         self
     }
 
     /// Sets the state TTL of partitions. Zero disables it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        self.living([ttl])
+        self.with_state_ttls([ttl])
     }
 
     /// Declares that the only call is `RANK` or `DENSE_RANK`, and that the consumer drops the rows beyond
     /// this rank. They are neither computed nor emitted, and are stored only if the input has retractions.
     pub(crate) fn with_last_rank(mut self, last_rank: Option<u64>) -> Self {
-        let state = &mut self.held.state;
+        let state = &mut self.tiers.state;
         let mut calls = state.recomputed.iter().flat_map(|window| &window.spec.aggregates);
         let is_dense = calls.any(|call| call.function == AggregateFunction::DenseRank);
         state.top_ranks = last_rank.map(|last| TopRanks { last, is_dense });

@@ -158,7 +158,11 @@ impl TimedOver {
     /// time interval, whose rows are dropped when the interval has passed.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        if matches!(self.held.state.reach, FrameExtent::Time(_)) { self } else { self.living([ttl]) }
+        if matches!(self.tiers.state.reach, FrameExtent::Time(_)) {
+            self
+        } else {
+            self.with_state_ttls([ttl])
+        }
     }
 }
 

@@ -320,7 +320,7 @@ impl SlicedAggregate {
             let first = if is_last { self.panes.all.remove(&name) } else { None };
             let mut merged = match first {
                 Some(first) => first,
-                None => self.panes.new_one(Pane::new(&self.kind, name))?,
+                None => self.panes.new_pane(Pane::new(&self.kind, name))?,
             };
             for (_, pane) in self.panes.all.range([SLICE, start, i64::MIN]..[SLICE, end, i64::MIN]) {
                 merge(&mut merged, pane)?;
@@ -395,7 +395,7 @@ impl SlicedAggregate {
                     so_far
                 }
                 so_far => {
-                    let mut pane = self.panes.new_one(Pane::new(&self.kind, name))?;
+                    let mut pane = self.panes.new_pane(Pane::new(&self.kind, name))?;
                     so_far.iter().try_for_each(|so_far| merge(&mut pane, so_far))?;
                     pane
                 }

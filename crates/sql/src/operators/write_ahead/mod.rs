@@ -52,20 +52,20 @@ impl WriteAheadBuffer {
 
     /// Allows the changes up to `sequence` to be emitted.
     fn commit(&mut self, sequence: Sequence) {
-        self.changes.held.state.commit(sequence);
+        self.changes.tiers.state.commit(sequence);
         self.has_backlog = true;
     }
 
     fn commit_all(&mut self) {
-        let sequence = self.changes.held.state.seal();
+        let sequence = self.changes.tiers.state.seal();
         self.commit(sequence);
     }
 
     /// Emits the committed changes of up to `max_keys` keys.
     fn emit_step(&mut self, max_keys: usize, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let tiers = &mut self.changes.held;
+        let tiers = &mut self.changes.tiers;
         if self.has_backlog && !tiers.state.has_ready_keys() {
-            self.has_backlog = tiers.wake(tiers.state.committed())?;
+            self.has_backlog = tiers.reload_due_keys(tiers.state.committed())?;
             if !self.has_backlog {
                 // Returns the memory of the emitted rows. Any earlier, this could spill the reloaded keys again.
                 tiers.make_room(0)?;
@@ -91,7 +91,7 @@ impl SqlOperator for WriteAheadBuffer {
 impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.changes.open(&context.without_state())?;
-        restore::restore(&mut self.changes.held, &context.restored)?;
+        restore::restore(&mut self.changes.tiers, &context.restored)?;
         self.commit_all();
         Ok(())
     }
@@ -121,7 +121,7 @@ impl Operator<RecordBatch, RecordBatch> for WriteAheadBuffer {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let tiers = &mut self.changes.held;
+        let tiers = &mut self.changes.tiers;
         if tiers.state.table().is_empty() && tiers.is_in_memory() {
             return Ok(None);
         }
