@@ -126,7 +126,7 @@ impl ConflictState {
 
 impl KeyedLogic for ConflictState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.declared()])
+        Ok(vec![self.held.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {

@@ -64,7 +64,7 @@ impl RetractableRows {
 
 impl KeyedLogic for RetractableRows {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.stored.declared()])
+        Ok(vec![self.stored.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {

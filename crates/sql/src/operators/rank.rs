@@ -412,7 +412,7 @@ fn content_of(hashes: &[u128], row: usize) -> ContentHash {
 
 impl KeyedLogic for RankState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.declared()])
+        Ok(vec![self.held.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {

@@ -53,7 +53,7 @@ struct Side {
     /// Describes the rows and their keys to checkpoints.
     fingerprint: String,
     time_column: usize,
-    /// A row is of use while `watermark < time + reach`.
+    /// A row can still match while `watermark < time + reach`.
     reach: i64,
     /// Rows without a match are emitted with NULLs.
     outer: bool,
@@ -62,13 +62,13 @@ struct Side {
     by_key: Vec<VecDeque<(i64, u32)>>,
     /// By slot.
     state: Vec<Row>,
-    /// Times and slots. Of rows that were forgotten an entry may be left.
+    /// Times and slots, earliest first. It may contain stale entries for removed rows.
     by_time: BinaryHeap<Reverse<(i64, u32)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Row {
-    /// [`NO_GROUP`] when it is gone.
+    /// [`NO_GROUP`] if the slot is vacant.
     key: u32,
     time: i64,
     matched: bool,
@@ -77,7 +77,7 @@ struct Row {
 const VACANT_ROW: Row = Row { key: NO_GROUP, time: 0, matched: false };
 
 impl IntervalJoin {
-    /// A join within an interval.
+    /// Creates an interval join.
     pub fn new(spec: IntervalJoinSpec) -> Self {
         let join = &spec.join;
         let side = |name, columns: &[Field], keys: &[usize], time_column, reach, outer| Side {
@@ -93,12 +93,15 @@ impl IntervalJoin {
             state: Vec::new(),
             by_time: BinaryHeap::new(),
         };
+
         let left_outer = matches!(join.kind, JoinKind::Left | JoinKind::Full);
         let right_outer = matches!(join.kind, JoinKind::Right | JoinKind::Full);
         let left_reach = spec.lower_ms.saturating_neg();
         let left = side("left", &join.left, &join.left_keys, spec.left_time, left_reach, left_outer);
         let right = side("right", &join.right, &join.right_keys, spec.right_time, spec.upper_ms, right_outer);
-        let (joined, keys) = (JoinOutputBuilder::new(join, false), no_keys());
+
+        let joined = JoinOutputBuilder::new(join, false);
+        let keys = no_keys();
         Self::of(IntervalJoinState { joined, keys, sides: [left, right], watermark: MIN_WATERMARK })
     }
 
@@ -133,18 +136,18 @@ impl IntervalJoinState {
     ) -> OperatorResult<RecordBatch> {
         let columns = key_columns(&batch, &self.sides[input].key_columns)?;
         let Some(nulls) = any_null(&columns, batch.num_rows()) else { return Ok(batch) };
-        let with = |null| {
+        let rows_where_null_is = |null| {
             let rows = (0u32..).zip(&nulls).filter(|(_, n)| **n == null);
             UInt32Array::from_iter_values(rows.map(|(row, _)| row))
         };
         if self.sides[input].outer {
-            let unmatched = take_record_batch(&batch, &with(true))?;
-            self.pad(input, unmatched.columns().to_vec(), unmatched.num_rows(), out)?;
+            let unmatched = take_record_batch(&batch, &rows_where_null_is(true))?;
+            self.emit_null_padded(input, unmatched.columns().to_vec(), unmatched.num_rows(), out)?;
         }
-        Ok(take_record_batch(&batch, &with(false))?)
+        Ok(take_record_batch(&batch, &rows_where_null_is(false))?)
     }
 
-    /// Joins pairs of a row of `batch` (from `input`) and a held row of the other side.
+    /// Joins pairs of a row of `batch` (from `input`) and a stored row of the other side.
     fn join(
         &mut self,
         input: usize,
@@ -167,10 +170,13 @@ impl IntervalJoinState {
                 indices.retain(|_| keep.next() == Some(&true));
             }
         }
+
         for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
-            let (left, right) = self.both(input, batch, &rows[range.clone()], &slots[range.clone()])?;
+            let (left, right) =
+                self.gather_pairs(input, batch, &rows[range.clone()], &slots[range.clone()])?;
             out.emit(self.joined.batch(left, right, range.len(), None)?)?;
         }
+
         let other = &mut self.sides[1 - input];
         for (row, slot) in rows.iter().zip(slots.iter()) {
             matched[*row as usize] = true;
@@ -181,8 +187,8 @@ impl IntervalJoinState {
         Ok(())
     }
 
-    /// Columns of the left and of the right.
-    fn both(
+    /// Gathers the left and right columns of these pairs.
+    fn gather_pairs(
         &self,
         input: usize,
         batch: &RecordBatch,
@@ -195,7 +201,7 @@ impl IntervalJoinState {
     }
 
     /// Emits rows of one side with NULLs for the other.
-    fn pad(
+    fn emit_null_padded(
         &self,
         input: usize,
         own: Vec<ArrayRef>,
@@ -207,16 +213,17 @@ impl IntervalJoinState {
         out.emit(self.joined.batch(left, right, rows, None)?)
     }
 
-    /// Lets go of rows that can find no partner any more.
+    /// Removes the rows that can no longer match. An outer side emits its unmatched ones with NULLs.
     fn expire(
         &mut self,
         input: usize,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         loop {
             let side = &mut self.sides[input];
-            let (mut expired, mut keys) = (Vec::new(), Vec::new());
+            let mut expired = Vec::new();
+            let mut keys = Vec::new();
             while let Some(Reverse((time, slot))) = side.by_time.peek().copied()
                 && expired.len() < OUTPUT_ROWS
                 && time.saturating_add(side.reach) <= self.watermark
@@ -231,19 +238,21 @@ impl IntervalJoinState {
             if expired.is_empty() {
                 return Ok(());
             }
+
             if side.outer {
                 let unmatched = expired.iter().copied().filter(|slot| !side.state[*slot as usize].matched);
                 let unmatched = unmatched.collect::<Vec<_>>();
                 let store = &self.sides[input].rows;
                 let bytes = |at: usize| store.row_bytes(unmatched[at]);
                 for range in batch_size::ranges(unmatched.len(), store.widest_row(), bytes) {
-                    self.pad(input, store.gather(&unmatched[range.clone()])?, range.len(), out)?;
+                    self.emit_null_padded(input, store.gather(&unmatched[range.clone()])?, range.len(), out)?;
                 }
             }
-            used.touch(input, &keys);
+
+            access.touch(input, &keys);
             for (slot, key) in expired.iter().zip(&keys) {
-                let [one, two] = &mut self.sides;
-                let (side, other) = if input == 0 { (one, two) } else { (two, one) };
+                let [left, right] = &mut self.sides;
+                let (side, other) = if input == 0 { (left, right) } else { (right, left) };
                 let rows = &mut side.by_key[*key as usize];
                 while rows.front().is_some_and(|(time, _)| time.saturating_add(side.reach) <= self.watermark)
                 {
@@ -259,7 +268,7 @@ impl IntervalJoinState {
 }
 
 impl Side {
-    fn declared(&self) -> KeyedStateDescriptor {
+    fn descriptor(&self) -> KeyedStateDescriptor {
         KeyedStateDescriptor {
             name: self.name,
             fingerprint: self.fingerprint.clone(),
@@ -284,27 +293,28 @@ impl Side {
         self.by_key.get(key as usize).into_iter().flatten()
     }
 
-    /// When the first row of a key can find no partner any more.
+    /// The watermark at which the key's earliest row expires.
     fn due(&self, key: u32) -> Timestamp {
         self.of_key(key).next().map_or(Timestamp::MAX, |(time, _)| time.saturating_add(self.reach))
     }
 
-    /// Forgets the rows of a key.
+    /// Removes all rows of a key.
     fn forget(&mut self, key: u32) {
         for (_, slot) in self.by_key.get_mut(key as usize).map(std::mem::take).into_iter().flatten() {
             self.state[slot as usize].key = NO_GROUP;
             self.rows.remove(slot);
         }
+
         if self.by_time.len() > 2 * self.rows.len() + OUTPUT_ROWS {
-            let is_there = |Reverse((time, slot)): &Reverse<(i64, u32)>| {
+            let is_live = |Reverse((time, slot)): &Reverse<(i64, u32)>| {
                 let row = &self.state[*slot as usize];
                 row.key != NO_GROUP && row.time == *time
             };
-            self.by_time.retain(is_there);
+            self.by_time.retain(is_live);
         }
     }
 
-    /// Keeps the rows of keys that stay.
+    /// Moves the rows of the remaining keys to their new ids, and drops the others.
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.by_key);
         let slots = self.rows.keep(self.by_key.iter_mut().flatten().map(|(_, slot)| slot))?;
@@ -318,8 +328,8 @@ impl Side {
         Ok(())
     }
 
-    /// Holds all rows of `batch`.
-    fn hold(
+    /// Stores all rows of `batch`, and indexes them by key and by time.
+    fn insert_rows(
         &mut self,
         batch: RecordBatch,
         keys: &[u32],
@@ -344,7 +354,7 @@ impl Side {
 
 impl KeyedLogic for IntervalJoinState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(self.sides.iter().map(Side::declared).collect())
+        Ok(self.sides.iter().map(Side::descriptor).collect())
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -374,7 +384,8 @@ impl KeyedLogic for IntervalJoinState {
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let (side, mut slots) = (&self.sides[state], Vec::new());
+        let side = &self.sides[state];
+        let mut slots = Vec::new();
         for (owner, id) in (0..).zip(ids) {
             slots.extend(side.of_key(*id).map(|(_, slot)| *slot));
             owners.resize(slots.len(), owner);
@@ -395,7 +406,7 @@ impl KeyedLogic for IntervalJoinState {
         let matched: Vec<bool> = matched.into_iter().map(|matched| matched > 0).collect();
         let times = millis(rows.column(self.sides[state].time_column), EVENT_TIME)?;
         let keys = self.keys_of(state, &rows)?;
-        self.sides[state].hold(rows, &keys, &times, &matched)
+        self.sides[state].insert_rows(rows, &keys, &times, &matched)
     }
 
     fn forget(&mut self, ids: &[u32]) {
@@ -409,7 +420,7 @@ impl KeyedLogic for IntervalJoinState {
         self.sides.iter_mut().try_for_each(|side| side.rows.compact())
     }
 
-    /// A row that came late is held until the next watermark.
+    /// A late row stays in memory until the next watermark.
     fn is_bound(&self, id: u32) -> bool {
         self.due(id) <= self.watermark
     }
@@ -437,7 +448,7 @@ impl KeyedLogic for IntervalJoinState {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let times = millis(batch.column(self.sides[input].time_column), EVENT_TIME)?;
@@ -449,17 +460,20 @@ impl KeyedLogic for IntervalJoinState {
             millis(batch.column(self.sides[input].time_column), EVENT_TIME)?
         };
         let keys = self.keys_of(input, &batch)?;
-        used.touch(input, &keys);
+        access.touch(input, &keys);
+
         let mut matched = vec![false; batch.num_rows()];
-        let (reach, other_reach) = (self.sides[input].reach, self.sides[1 - input].reach);
+        let reach = self.sides[input].reach;
+        let other_reach = self.sides[1 - input].reach;
         let mut pairs = (Vec::new(), Vec::new());
         for (row, (key, time)) in keys.iter().zip(&times).enumerate() {
-            let (first, last) = (time.saturating_sub(other_reach), time.saturating_add(reach));
+            let first = time.saturating_sub(other_reach);
+            let last = time.saturating_add(reach);
             let mut next = {
                 let others = &self.sides[1 - input].by_key[*key as usize];
                 others.partition_point(|(other, _)| *other < first)
             };
-            // The index is kept across `join`, which changes no membership.
+            // `next` stays valid across `join`, which neither adds nor removes rows.
             while let Some((other, slot)) = self.sides[1 - input].by_key[*key as usize].get(next) {
                 if *other > last {
                     break;
@@ -472,19 +486,20 @@ impl KeyedLogic for IntervalJoinState {
                 }
             }
         }
+
         self.join(input, &batch, &mut pairs, &mut matched, out)?;
-        self.sides[input].hold(batch, &keys, &times, &matched)
+        self.sides[input].insert_rows(batch, &keys, &times, &matched)
     }
 
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);
-        self.expire(0, used, out)?;
-        self.expire(1, used, out)
+        self.expire(0, access, out)?;
+        self.expire(1, access, out)
     }
 }
 

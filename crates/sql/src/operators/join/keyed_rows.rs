@@ -34,7 +34,7 @@ pub(crate) struct KeyedRows {
     pub(crate) keys: Vec<usize>,
     /// Describes the rows and their keys to checkpoints.
     pub(super) fingerprint: String,
-    /// Rows without partners are emitted with NULLs.
+    /// Whether rows without a match are emitted with NULLs.
     pub(crate) outer: bool,
     /// The input has a row-kind column.
     pub(crate) changelog: bool,
@@ -45,7 +45,8 @@ pub(crate) struct KeyedRows {
     ends: Vec<(u32, u32)>,
     /// Previous and next row of the same key, by slot.
     links: Vec<(u32, u32)>,
-    /// How many partners a row has, by slot; empty when nobody asks.
+    /// By slot: the row's match count in a join, or its sequence number in other operators. It is empty
+    /// unless `counts` is set.
     associations: Vec<i32>,
     pub(super) counts: bool,
     /// The columns whose hash identifies a row.
@@ -73,7 +74,7 @@ struct ContentIndex {
 }
 
 impl KeyedRows {
-    /// An empty side. `counts`: the number of partners of each row is kept.
+    /// Creates an empty store. If `counts` is set, a match count or sequence number is stored with each row.
     pub(crate) fn new(
         name: &'static str,
         columns: &[Field],
@@ -110,7 +111,7 @@ impl KeyedRows {
         self.identity.retain(|column| columns.contains(column) || self.keys.contains(column));
     }
 
-    /// Prepares for retractions if there will be any.
+    /// Creates the content index, if the input has retractions.
     pub(crate) fn open(&mut self) -> OperatorResult<()> {
         if self.changelog {
             let types = key_types(&self.columns, &self.identity);
@@ -134,6 +135,7 @@ impl KeyedRows {
         if self.index.is_some() {
             return Ok(());
         }
+
         self.open()?;
         let linked: Vec<u32> = (0..self.ends.len() as u32).flat_map(|key| self.of_key(key)).collect();
         let schema = to_arrow_schema(&self.columns);
@@ -146,8 +148,8 @@ impl KeyedRows {
         Ok(())
     }
 
-    /// What a checkpoint has of the rows: each with a number, where these are kept.
-    pub(crate) fn declared(&self) -> KeyedStateDescriptor {
+    /// Describes these rows as a checkpointed state.
+    pub(crate) fn descriptor(&self) -> KeyedStateDescriptor {
         KeyedStateDescriptor {
             name: self.name,
             fingerprint: match self.rows.write_times {
@@ -160,14 +162,14 @@ impl KeyedRows {
         }
     }
 
-    /// The columns of these rows.
+    /// The schema of checkpointed rows: the input columns, then the number and the write time, if stored.
     pub(crate) fn stored_schema(&self) -> SchemaRef {
         let schema = to_arrow_schema(&self.columns);
         let schema = if self.counts { RowStore::stored_schema(&schema) } else { schema };
         if self.rows.write_times.is_some() { timed_schema(&schema) } else { schema }
     }
 
-    /// Adds such rows behind those that their keys have; the answer is their slots.
+    /// Appends checkpointed or spilled rows to the lists of their keys, and returns their slots.
     pub(crate) fn restore(
         &mut self,
         stored: RecordBatch,
@@ -182,12 +184,13 @@ impl KeyedRows {
         Ok(slots)
     }
 
-    /// Takes the rows of a key out of its list, so that others can come before them; the answer is for [`KeyedRows::attach`].
+    /// Detaches a key's list, so that other rows can be linked before it. Pass the result to
+    /// [`KeyedRows::attach`].
     pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
         std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
     }
 
-    /// Puts them behind those that it has now; the answer is their slots.
+    /// Appends a detached list to the key's current rows, and returns the slots of the appended rows.
     pub(crate) fn attach(&mut self, key: u32, ends: (u32, u32)) -> Vec<u32> {
         if ends.0 == NO_ROW {
             return Vec::new();
@@ -202,14 +205,15 @@ impl KeyedRows {
         slots
     }
 
-    /// All rows for a checkpoint, each with its number in `numbers`, by slot; `None`: with that which it was linked with.
+    /// Captures all rows for a checkpoint. `numbers`, by slot, overrides the numbers that they were linked
+    /// with.
     pub(crate) fn captured(&self, numbers: Option<&[i32]>) -> Vec<CapturedChunk> {
         let numbers = numbers.unwrap_or(&self.associations);
         let number = |slot: u32| numbers[slot as usize];
         self.rows.capture(if self.counts { Some(&number) } else { None })
     }
 
-    /// The rows of some keys as a checkpoint has them, with the place of each one's key among `keys`.
+    /// Exports the rows of these keys in the stored schema. `owners` receives each row's index in `keys`.
     pub(crate) fn rows_of(&self, keys: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let mut slots = Vec::new();
         for (owner, key) in (0u32..).zip(keys) {
@@ -219,7 +223,7 @@ impl KeyedRows {
         self.stored_rows(&slots, || slots.iter().map(|slot| self.associations[*slot as usize]).collect())
     }
 
-    /// The rows in these slots, with the numbers that they have in a checkpoint.
+    /// Exports the rows in these slots in the stored schema.
     pub(crate) fn stored_rows(
         &self,
         slots: &[u32],
@@ -252,20 +256,20 @@ impl KeyedRows {
         Ok(LoadedRows { rows, slots, numbers })
     }
 
-    /// About how much memory the rows take, and what finds them.
+    /// The approximate memory of the rows and their indexes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let index = self.index.as_ref().map_or(0, |index| {
             vector_bytes(&index.hashes, index.hashes.len())
                 + vector_bytes(&index.below, index.below.len())
                 + index.tops.allocation_size()
         });
-        let of_keys = vector_bytes(&self.ends, self.ends.len());
-        let of_rows = vector_bytes(&self.links, self.links.len())
+        let key_bytes = vector_bytes(&self.ends, self.ends.len());
+        let link_bytes = vector_bytes(&self.links, self.links.len())
             + vector_bytes(&self.associations, self.associations.len());
-        self.rows.bytes() + of_keys + of_rows + index
+        self.rows.bytes() + key_bytes + link_bytes + index
     }
 
-    /// Begins without rows.
+    /// Removes all rows, and frees their memory.
     pub(crate) fn clear(&mut self) -> OperatorResult<()> {
         let write_times = self.rows.write_times.as_ref().map(WriteTimes::cleared);
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
@@ -274,7 +278,7 @@ impl KeyedRows {
         self.open()
     }
 
-    /// One hash per row of `batch`, where rows can be retracted.
+    /// The content hash of each row of `batch`. The result is empty if there is no content index.
     pub(crate) fn content(&self, batch: &RecordBatch) -> OperatorResult<Vec<u128>> {
         let Some(index) = &self.index else { return Ok(Vec::new()) };
         if self.identity.is_empty() {
@@ -295,7 +299,7 @@ impl KeyedRows {
         self.ends.resize(capacity.max(self.ends.len()), (NO_ROW, NO_ROW));
     }
 
-    /// Prepares for rows that are linked to these keys.
+    /// Prefetches the list tails of these keys.
     pub(crate) fn read_ahead(&self, keys: &[u32]) {
         read_ahead(&self.ends, read_ahead::places(keys));
         let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
@@ -322,12 +326,12 @@ impl KeyedRows {
         (last != NO_ROW).then_some(last)
     }
 
-    /// What a linked row was found by.
+    /// The content hash of a linked row.
     pub(crate) fn content_of(&self, slot: u32) -> Option<u128> {
         self.index.as_ref()?.hashes.get(slot as usize).copied()
     }
 
-    /// Keeps the rows of `batch`, which are found only once they are linked.
+    /// Stores the rows of `batch`. Lookups find them only after they are linked.
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         let slots = self.rows.add(batch)?;
         self.reserve_slots();
@@ -359,7 +363,7 @@ impl KeyedRows {
         }
     }
 
-    /// Makes a row known under its key.
+    /// Appends a row to its key's list, and adds it to the content index.
     pub(crate) fn link(&mut self, slot: u32, key: u32, content: Option<u128>, associations: i32) {
         let (first, last) = &mut self.ends[key as usize];
         self.links[slot as usize] = (*last, NO_ROW);
@@ -369,45 +373,49 @@ impl KeyedRows {
             self.links[*last as usize].1 = slot;
         }
         *last = slot;
+
         if self.counts {
             self.associations[slot as usize] = associations;
         }
         if let (Some(index), Some(content)) = (&mut self.index, content) {
             index.insert(slot, content);
-            index.note_duplicate(slot, &mut self.rows);
+            index.register_duplicate(slot, &mut self.rows);
         }
     }
 
-    /// The same among rows that are in the order of their numbers.
+    /// Like [`KeyedRows::link`], for a list that is sorted by sequence number.
     pub(crate) fn link_in_order(&mut self, slot: u32, key: u32, content: u128, number: i32) {
         self.associations[slot as usize] = number;
         let mut before = self.ends[key as usize].1;
         while before != NO_ROW && self.associations[before as usize] > number {
             before = self.links[before as usize].0;
         }
+
         let next = match before {
             NO_ROW => &mut self.ends[key as usize].0,
             _ => &mut self.links[before as usize].1,
         };
-        let behind = std::mem::replace(next, slot);
-        self.links[slot as usize] = (before, behind);
-        match behind {
+        let after = std::mem::replace(next, slot);
+        self.links[slot as usize] = (before, after);
+        match after {
             NO_ROW => self.ends[key as usize].1 = slot,
-            _ => self.links[behind as usize].0 = slot,
+            _ => self.links[after as usize].0 = slot,
         }
+
         if let Some(index) = &mut self.index {
             index.insert(slot, content);
-            index.note_duplicate(slot, &mut self.rows);
-            index.sink(slot, content, &self.associations);
+            index.register_duplicate(slot, &mut self.rows);
+            index.sift_down(slot, content, &self.associations);
         }
     }
 
-    /// The number of a row that comes behind all others of its key.
+    /// The sequence number for a new last row of a key. On overflow, the key's rows are renumbered.
     pub(crate) fn next_number(&mut self, key: u32) -> i32 {
         let Some(last) = self.last_of_key(key) else { return 0 };
         if let Some(next) = self.associations[last as usize].checked_add(1) {
             return next;
         }
+
         let slots: Vec<u32> = self.of_key(key).collect();
         (0i32..).zip(&slots).for_each(|(number, slot)| self.associations[*slot as usize] = number);
         slots.len() as i32
@@ -472,11 +480,12 @@ impl KeyedRows {
         }
     }
 
-    /// Forgets the rows of a key.
+    /// Removes all rows of a key.
     pub(crate) fn clear_key(&mut self, key: u32) {
         let slots: Vec<u32> = self.of_key(key).collect();
         for slot in slots {
-            // Equal rows have one key, so that all of them go; those that are detached came before, and are below.
+            // Equal rows share a key, so all of them are popped. Detached rows were indexed earlier, and are
+            // lower in the stack.
             if let Some(index) = &mut self.index {
                 index.pop(index.hashes[slot as usize]);
             }
@@ -485,13 +494,14 @@ impl KeyedRows {
         self.ends[key as usize] = (NO_ROW, NO_ROW);
     }
 
-    /// Keeps the rows of keys that stay.
+    /// Moves the rows of the remaining keys to their new ids, and drops the others.
     pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        let mut stays = vec![false; self.rows.capacity()];
+        let mut is_retained = vec![false; self.rows.capacity()];
         for key in (0..self.ends.len() as u32).filter(|key| keys.get(*key).is_some()) {
-            self.of_key(key).for_each(|slot| stays[slot as usize] = true);
+            self.of_key(key).for_each(|slot| is_retained[slot as usize] = true);
         }
-        let slots = self.rows.retain(&stays)?;
+        let slots = self.rows.retain(&is_retained)?;
+
         let renumber = |(first, second): &mut (u32, u32)| {
             *first = slots.get(*first).unwrap_or(NO_ROW);
             *second = slots.get(*second).unwrap_or(NO_ROW);
@@ -539,7 +549,7 @@ impl ContentIndex {
     }
 
     /// Registers a row that was just inserted with the write times of `rows`, if it has a duplicate.
-    fn note_duplicate(&self, slot: u32, rows: &mut RowStore) {
+    fn register_duplicate(&self, slot: u32, rows: &mut RowStore) {
         let Some(times) = &mut rows.write_times else { return };
         let below = self.below[slot as usize];
         if below != NO_ROW {
@@ -561,13 +571,14 @@ impl ContentIndex {
         }
     }
 
-    /// Moves the row that was put on a stack below those with greater numbers.
-    fn sink(&mut self, slot: u32, content: u128, numbers: &[i32]) {
+    /// Moves the row that was just pushed below the equal rows with higher sequence numbers.
+    fn sift_down(&mut self, slot: u32, content: u128, numbers: &[i32]) {
         let number = |slot: u32| numbers[slot as usize];
         let top = self.below[slot as usize];
         if top == NO_ROW || number(top) <= number(slot) {
             return;
         }
+
         let mut above = top;
         while self.below[above as usize] != NO_ROW && number(self.below[above as usize]) > number(slot) {
             above = self.below[above as usize];
@@ -579,7 +590,7 @@ impl ContentIndex {
         }
     }
 
-    /// Keeps the rows that stay. Equal rows have the same key, so that a stack stays or goes as a whole.
+    /// Applies new slot numbers. Equal rows share a key, so a stack is retained or dropped as a whole.
     fn renumber(&mut self, slots: &Renumbering) {
         slots.apply(&mut self.hashes);
         slots.apply(&mut self.below);

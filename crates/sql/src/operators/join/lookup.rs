@@ -36,16 +36,16 @@ pub struct LookupJoin {
     rows: KeyedRows,
     calcs: Vec<Calc>,
     table: Option<Box<dyn LookupTable>>,
-    /// Of a table that is asked, instead of `table`.
-    answers: Option<LookupResultCache>,
-    complete: bool,
+    /// Set instead of `table` if the table is queried by key.
+    result_cache: Option<LookupResultCache>,
+    is_loaded: bool,
     /// Keys that may have lost their last row.
-    unused: Vec<u32>,
+    maybe_empty_keys: Vec<u32>,
     share: Option<MemoryShare>,
 }
 
-/// The rows to look up of those of the table.
-pub(super) fn computed(calcs: &mut [Calc], mut batch: RecordBatch) -> OperatorResult<RecordBatch> {
+/// Applies the lookup side's filters and projections to rows of the table.
+pub(super) fn apply_calcs(calcs: &mut [Calc], mut batch: RecordBatch) -> OperatorResult<RecordBatch> {
     let mut changed = Vec::new();
     for calc in calcs {
         calc.on_batch(0, batch, &mut changed)?;
@@ -58,7 +58,7 @@ pub(super) fn computed(calcs: &mut [Calc], mut batch: RecordBatch) -> OperatorRe
 }
 
 impl LookupJoin {
-    /// A join with a table that is looked up in.
+    /// Creates a lookup join.
     pub fn new(spec: LookupJoinSpec) -> Self {
         let join = &spec.join;
         Self {
@@ -67,9 +67,9 @@ impl LookupJoin {
             rows: KeyedRows::new("lookup", &join.right, &join.right_keys, false, true, false),
             calcs: spec.calcs.iter().cloned().map(Calc::new).collect(),
             table: None,
-            answers: None,
-            complete: false,
-            unused: Vec::new(),
+            result_cache: None,
+            is_loaded: false,
+            maybe_empty_keys: Vec::new(),
             share: None,
             spec,
         }
@@ -89,48 +89,51 @@ impl LookupJoin {
         })
     }
 
-    /// Takes in what has changed.
+    /// Applies the table's pending changes to the cache.
     fn refresh(&mut self) -> OperatorResult<()> {
         let Some(mut table) = self.table.take() else { return Ok(()) };
         while let Some(batch) = table.changes()? {
-            let batch = computed(&mut self.calcs, batch)?;
+            let batch = apply_calcs(&mut self.calcs, batch)?;
             if batch.num_rows() > 0 {
-                self.change(&batch)?;
+                self.apply_changes(&batch)?;
                 self.charge(batch.num_rows())?;
             }
         }
-        self.complete = table.is_complete();
+        self.is_loaded = table.is_complete();
         self.table = Some(table);
         Ok(())
     }
 
-    /// First what is new, then what is gone: of equal rows it does not matter which one goes.
-    fn change(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+    /// Applies a batch's additions, then its retractions. Equal rows are interchangeable, so it does not
+    /// matter which one is retracted.
+    fn apply_changes(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         let last = batch.num_columns().saturating_sub(1);
         let kinds = batch.columns().get(last).and_then(|c| c.as_primitive_opt::<Int8Type>());
         let kinds = kinds.ok_or_else(|| missing_row_kind("a lookup join"))?;
         let rows = batch.project(&(0..last).collect::<Vec<_>>())?;
-        for is_gone in [false, true] {
-            let chosen = (0u32..).zip(kinds.values()).filter(|(_, kind)| (**kind % 2 == 1) == is_gone);
+
+        for is_retraction in [false, true] {
+            let chosen = (0u32..).zip(kinds.values()).filter(|(_, kind)| (**kind % 2 == 1) == is_retraction);
             let chosen = UInt32Array::from_iter_values(chosen.map(|(row, _)| row));
             if chosen.is_empty() {
                 continue;
             }
             let is_all = chosen.len() == rows.num_rows();
             let rows = if is_all { rows.clone() } else { take_record_batch(&rows, &chosen)? };
+
             let columns = key_columns(&rows, &self.spec.join.right_keys)?;
             let mut keys = Vec::new();
             self.keys.intern(&columns, rows.num_rows(), &mut keys)?;
             self.rows.reserve_keys(self.keys.capacity());
-            if is_gone {
+            if is_retraction {
                 self.rows.index_linked_rows()?;
             }
             let content = self.rows.content(&rows)?;
-            if is_gone {
+            if is_retraction {
                 for (key, content) in keys.into_iter().zip(content) {
                     self.rows.retract(key, content);
                     if !self.rows.has_rows(key) {
-                        self.unused.push(key);
+                        self.maybe_empty_keys.push(key);
                     }
                 }
             } else {
@@ -140,9 +143,10 @@ impl LookupJoin {
                 }
             }
         }
-        self.unused.sort_unstable();
-        self.unused.dedup();
-        for key in std::mem::take(&mut self.unused) {
+
+        self.maybe_empty_keys.sort_unstable();
+        self.maybe_empty_keys.dedup();
+        for key in std::mem::take(&mut self.maybe_empty_keys) {
             if !self.rows.has_rows(key) {
                 self.keys.remove(key);
             }
@@ -159,11 +163,16 @@ impl LookupJoin {
         let (columns, kinds) = batch.columns().split_at(self.spec.join.left.len().min(batch.num_columns()));
         let joined = &self.joined[usize::from(!kinds.is_empty())];
         let outer = self.spec.join.kind == JoinKind::Left;
-        let pairs =
-            pairs.settle(joined, outer, RowSource::Columns(columns), RowSource::Store(&self.rows.rows))?;
+        let pairs = pairs.apply_condition(
+            joined,
+            outer,
+            RowSource::Columns(columns),
+            RowSource::Store(&self.rows.rows),
+        )?;
         if pairs.len() == 0 {
             return Ok(());
         }
+
         let mut appended = self.rows.rows.gather(&pairs.right)?;
         appended.extend(take_rows(kinds, &pairs.left)?);
         out.emit(joined.batch(take_rows(columns, &pairs.left)?, appended, pairs.len(), None)?)
@@ -182,12 +191,13 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
         let join = &self.spec.join;
         self.keys = GroupTable::new(&key_types(&join.right, &join.right_keys))?;
         if let Some((table, cache)) = self.spec.asks_by.as_ref().and_then(|keys| self.spec.table.ask(keys)) {
-            // Nobody takes rows back: they go with their key.
+            // Cached rows are never retracted: they are evicted with their key.
             self.rows = KeyedRows::new("lookup", &join.right, &join.right_keys, false, false, false);
-            self.answers = Some(LookupResultCache::new(table, cache, context.clock.clone(), join));
-            self.complete = true;
+            self.result_cache = Some(LookupResultCache::new(table, cache, context.clock.clone(), join));
+            self.is_loaded = true;
             return Ok(());
         }
+
         self.table = Some(self.spec.table.follow(context)?);
         self.refresh()
     }
@@ -199,13 +209,14 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let columns = key_columns(&batch, &self.spec.join.left_keys)?;
-        match &mut self.answers {
-            Some(answers) => {
-                answers.prepare((&mut self.keys, &mut self.rows), &columns, &mut self.calcs)?;
+        match &mut self.result_cache {
+            Some(result_cache) => {
+                result_cache.prepare((&mut self.keys, &mut self.rows), &columns, &mut self.calcs)?;
                 self.charge(0)?;
             }
             None => self.refresh()?,
         }
+
         let mut keys = Vec::new();
         self.keys.lookup(&columns, batch.num_rows(), &mut keys)?;
         let nulls = any_null(&columns, batch.num_rows());
@@ -227,7 +238,7 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
     }
 
     fn wants_input(&self) -> bool {
-        self.complete
+        self.is_loaded
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {

@@ -19,17 +19,19 @@ pub(super) struct MatchCounts {
 }
 
 impl MatchCounts {
-    /// Defers the change by a right row. False: it may change the output, so the left rows must be visited.
+    /// Defers a right row's effect on the counts. Returns `false` if it may change the output, so that the
+    /// left rows must be visited.
     pub(super) fn defer(&mut self, is_retraction: bool) -> bool {
-        let (decisive, change) = if is_retraction { (1, -1) } else { (0, 1) };
-        if self.floor <= decisive {
+        let (transition_count, change) = if is_retraction { (1, -1) } else { (0, 1) };
+        if self.floor <= transition_count {
             return false;
         }
-        (self.deferred, self.floor) = (self.deferred + change, self.floor.saturating_add(change));
+        self.deferred += change;
+        self.floor = self.floor.saturating_add(change);
         true
     }
 
-    /// Notes a new left row, which was stored with its true count.
+    /// Registers a new left row, which was stored with its true count.
     pub(super) fn add_left(&mut self, left: &mut KeyedRows, slot: u32) {
         self.floor = self.floor.min(left.associations(slot));
         left.add_association(slot, -self.deferred);

@@ -24,7 +24,7 @@ pub(super) fn value_hashes(column: &ArrayRef) -> OperatorResult<Vec<ValueHash>> 
     Ok(hashes.into_iter().enumerate().map(|(row, hash)| column.is_valid(row).then_some(hash)).collect())
 }
 
-/// The list of the rows whose value is NULL. The lists of other values are odd.
+/// The id of the list of rows whose value is NULL. All other list ids are odd.
 const NULL_LIST: u64 = 0;
 
 fn list_of(hash: ValueHash) -> u64 {
@@ -137,7 +137,9 @@ mod tests {
         let spec =
             RegularJoinSpec { join, left_changelog: true, right_changelog: true, output_changelog: true };
         let make = || RegularJoin::new(spec.clone()).with_not_in_columns(columns);
-        let (mut join, mut live, mut output) = (Harness::open(make()).unwrap(), [vec![], vec![]], Vec::new());
+        let mut join = Harness::open(make()).unwrap();
+        let mut live = [vec![], vec![]];
+        let mut output = Vec::new();
         for (input, rows, restores) in steps {
             let (live, mut lines): (&mut Vec<String>, _) = (&mut live[*input], Vec::new());
             for (value, retracts) in rows {
@@ -168,7 +170,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn the_changelog_is_that_of_the_nested_loop(steps in steps()) {
+        fn index_emits_the_same_changelog_as_a_nested_loop(steps in steps()) {
             prop_assert_eq!(changelog(&steps, Some([0, 0])), changelog(&steps, None));
         }
     }

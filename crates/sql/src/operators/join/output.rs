@@ -54,9 +54,10 @@ pub(crate) struct JoinOutputBuilder {
 }
 
 impl JoinOutputBuilder {
-    /// For the output of `spec`, with row kinds if asked.
+    /// Creates a builder for the output of `spec`, with a row kind column if `changelog` is set.
     pub(crate) fn new(spec: &JoinSpec, changelog: bool) -> Self {
-        let (left_width, read) = (spec.left.len(), spec.condition.as_ref().and_then(|c| c.columns()));
+        let left_width = spec.left.len();
+        let read = spec.condition.as_ref().and_then(|c| c.columns());
         let read_of = |first: usize, width: usize| {
             (0..width)
                 .filter(|at| read.is_none_or(|read| read.binary_search(&(first + at)).is_ok()))
@@ -75,8 +76,8 @@ impl JoinOutputBuilder {
         self.condition.is_some()
     }
 
-    /// Which pairs of a left and a right row the condition accepts. Every join calls this, so it checks for cancellation: a
-    /// join whose condition rejects all pairs emits nothing.
+    /// Evaluates the condition for pairs of a left and a right row. It also checks for cancellation, because
+    /// a join whose condition rejects all pairs never emits.
     pub(crate) fn accepted(&self, sides: [(RowSource<'_>, &[u32]); 2]) -> OperatorResult<BooleanArray> {
         let rows = sides[0].1.len();
         interrupt::check()?;
@@ -178,8 +179,9 @@ impl Candidates {
         self.left.len()
     }
 
-    /// Keeps the pairs that the condition of `joined` accepts; a left row without any keeps one with [`NO_ROW`] if `outer`.
-    pub(crate) fn settle(
+    /// Retains the pairs that the join condition accepts. If `outer` is set, a left row without a match is
+    /// paired with [`NO_ROW`].
+    pub(crate) fn apply_condition(
         self,
         joined: &JoinOutputBuilder,
         outer: bool,
@@ -198,21 +200,22 @@ impl Candidates {
         } else {
             None
         };
-        let mut answers = accepted.iter().flatten().map(|answer| answer == Some(true));
+
+        let mut results = accepted.iter().flatten().map(|result| result == Some(true));
         let mut kept = Self::default();
         let mut pairs = self.left.iter().zip(&self.right).peekable();
-        let mut found = false;
+        let mut has_match = false;
         while let Some((row, candidate)) = pairs.next() {
-            let matches = *candidate != NO_ROW && (accepted.is_none() || answers.next().unwrap_or_default());
+            let matches = *candidate != NO_ROW && (accepted.is_none() || results.next().unwrap_or_default());
             if matches {
                 kept.push(*row, *candidate);
             }
-            found |= matches;
+            has_match |= matches;
             if pairs.peek().is_none_or(|(next, _)| *next != row) {
-                if outer && !found {
+                if outer && !has_match {
                     kept.push(*row, NO_ROW);
                 }
-                found = false;
+                has_match = false;
             }
         }
         Ok(kept)
@@ -234,7 +237,7 @@ pub(crate) fn key_types(fields: &[Field], keys: &[usize]) -> Vec<ArrowType> {
     keys.iter().map(|key| fields[*key].data_type.to_arrow()).collect()
 }
 
-/// What an operator holds until it is opened.
+/// A placeholder for an operator's key table until the operator is opened.
 pub(crate) fn no_keys() -> GroupTable {
     GroupTable::new(&[]).expect("creating a table without key columns cannot fail")
 }

@@ -1,6 +1,18 @@
 //! Regular join: stores both inputs indefinitely, and joins each change on one side with the matching rows of
 //! the other.
 //!
+//! An outer side stores a match count with each row, to know when to emit or retract its null-padded result.
+//! For `orders LEFT JOIN payments`, with all rows under one key:
+//!
+//! ```text
+//! input            left state (matches)   right state   output
+//! orders   +I o1   o1 (0)                               +I (o1, NULL)
+//! payments +I p1   o1 (1)                 p1            -D (o1, NULL), +I (o1, p1)
+//! payments +I p2   o1 (2)                 p1, p2        +I (o1, p2)
+//! payments -D p1   o1 (1)                 p2            -D (o1, p1)
+//! payments -D p2   o1 (0)                               -D (o1, p2), +I (o1, NULL)
+//! ```
+//!
 //! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`JoinChangelogRules`]
 //! determines the changes to emit.
 
@@ -123,23 +135,24 @@ impl RegularJoin {
 }
 
 impl RegularJoinState {
-    /// The key of each row; [`NO_GROUP`] when it is NULL, for which no key is numbered.
+    /// Interns the key of each row, and returns the ids. A key that contains NULL gets [`NO_GROUP`].
     fn keys_of(&mut self, input: usize, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let columns = key_columns(rows, &self.sides[input].keys)?;
         let mut keys = Vec::new();
         match any_null(&columns, rows.num_rows()) {
             None => self.keys.intern(&columns, rows.num_rows(), &mut keys)?,
             Some(nulls) => {
-                let known = (0u32..).zip(&nulls).filter(|(_, null)| !**null).map(|(row, _)| row);
-                let known = UInt32Array::from_iter_values(known);
-                let take = |column| Ok(take(column, &known, None)?);
+                let non_null_rows = (0u32..).zip(&nulls).filter(|(_, null)| !**null).map(|(row, _)| row);
+                let non_null_rows = UInt32Array::from_iter_values(non_null_rows);
+                let take = |column| Ok(take(column, &non_null_rows, None)?);
                 let columns = columns.iter().map(|c| take(c.as_ref())).collect::<OperatorResult<Vec<_>>>()?;
-                self.keys.intern(&columns, known.len(), &mut keys)?;
-                let mut numbered = keys.iter();
-                let of = |null| if null { NO_GROUP } else { *numbered.next().unwrap_or(&NO_GROUP) };
-                keys = nulls.into_iter().map(of).collect();
+                self.keys.intern(&columns, non_null_rows.len(), &mut keys)?;
+                let mut interned = keys.iter();
+                let key_id = |is_null| if is_null { NO_GROUP } else { *interned.next().unwrap_or(&NO_GROUP) };
+                keys = nulls.into_iter().map(key_id).collect();
             }
         }
+
         for side in &mut self.sides {
             side.reserve_keys(self.keys.capacity());
         }
@@ -159,12 +172,13 @@ impl RegularJoinState {
 
         let side = &mut self.sides[input];
         let identities = side.content(&rows)?;
-        if !self.wide[input].wide.is_empty() {
+        if !self.wide[input].spilled.is_empty() {
             let mut keys = Vec::new();
             self.keys.lookup(&key_columns(&rows, &side.keys)?, kinds.len(), &mut keys)?;
-            let sought = (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
+            let rows_to_match =
+                (0..kinds.len()).filter(|row| matching.is_unique || is_retraction(kinds[*row]));
             self.not_in = None;
-            self.wide[input].fetch(side, sought.map(|row| (keys[row], identities[row])))?;
+            self.wide[input].reload_rows(side, rows_to_match.map(|row| (keys[row], identities[row])))?;
         }
 
         let matched = matching.apply(side, &rows, kinds, &identities)?;
@@ -172,12 +186,12 @@ impl RegularJoinState {
         matched.changes.into_batch(changelog_schema(&side.columns, true), &rows, &side.rows)
     }
 
-    /// Splits row kinds off, and stores the rows that are inserted.
-    fn take_in(
+    /// Splits off the row kinds, and adds the inserted rows to the row store without linking them.
+    fn prepare_changes(
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
     ) -> OperatorResult<InputChanges> {
         let (rows, kinds) = if self.sides[input].changelog {
             let last = batch.num_columns().saturating_sub(1);
@@ -188,38 +202,43 @@ impl RegularJoinState {
         } else {
             (batch, None)
         };
+
         let keys = self.keys_of(input, &rows)?;
-        used.touch(input, &keys);
+        access.touch(input, &keys);
         let side = &mut self.sides[input];
         let content = side.content(&rows)?;
-        if let Some(kinds) = kinds.as_ref().filter(|_| !self.wide[input].wide.is_empty()) {
+        if let Some(kinds) = &kinds
+            && !self.wide[input].spilled.is_empty()
+        {
             let retracted = (0..keys.len()).filter(|row| is_retraction(kinds[*row]));
             self.not_in = None;
-            self.wide[input].fetch(side, retracted.map(|row| (keys[row], content[row])))?;
+            self.wide[input].reload_rows(side, retracted.map(|row| (keys[row], content[row])))?;
         }
-        let kept = |row: usize| {
+
+        let is_stored = |row: usize| {
             keys[row] != NO_GROUP && kinds.as_ref().is_none_or(|kinds| !is_retraction(kinds[row]))
         };
-        let kept = (0..keys.len()).filter(|row| kept(*row)).map(|row| row as u32).collect::<Vec<_>>();
+        let stored_rows =
+            (0..keys.len()).filter(|row| is_stored(*row)).map(|row| row as u32).collect::<Vec<_>>();
         let mut slots = vec![NO_ROW; keys.len()];
-        if kept.len() == keys.len() {
+        if stored_rows.len() == keys.len() {
             slots = side.add(rows.clone())?;
-        } else if !kept.is_empty() {
-            let added = side.add(take_record_batch(&rows, &UInt32Array::from(kept.clone()))?)?;
-            for (row, slot) in kept.iter().zip(added) {
+        } else if !stored_rows.is_empty() {
+            let added = side.add(take_record_batch(&rows, &UInt32Array::from(stored_rows.clone()))?)?;
+            for (row, slot) in stored_rows.iter().zip(added) {
                 slots[*row as usize] = slot;
             }
         }
         Ok(InputChanges { input, rows, kinds, keys, content, slots })
     }
 
-    /// Prepares the [index](super::not_in) of a NOT IN, and returns the values of the changes in it. There are
-    /// none if it is not used.
+    /// Builds the [NOT IN index](super::not_in) if necessary, and returns the value hash of each change. The
+    /// result is empty if the index is not used.
     fn not_in_values(&mut self, changes: &InputChanges) -> OperatorResult<Vec<ValueHash>> {
         let (Some(columns), Some(key)) = (self.not_in_columns, changes.keys.first()) else {
             return Ok(Vec::new());
         };
-        if self.wide.iter().any(|wide| wide.wide.has(*key)) {
+        if self.wide.iter().any(|wide| wide.spilled.has(*key)) {
             self.not_in = None;
             return Ok(Vec::new());
         }
@@ -230,35 +249,37 @@ impl RegularJoinState {
         value_hashes(changes.rows.column(columns[changes.input]))
     }
 
-    /// The partners of the rows from `first` on, of as many rows as are looked up at once, up to one whose partners are on disk.
-    fn partners(
+    /// Finds the matches of the changes from row `first` on. It stops after about [`MATCH_CHUNK_ROWS`]
+    /// matches, or before a row whose matches are spilled.
+    fn find_matches(
         &self,
         input: usize,
         changes: &InputChanges,
         values: &[ValueHash],
         first: usize,
     ) -> OperatorResult<JoinMatches> {
-        let (other, wide) = (&self.sides[1 - input], &self.wide[1 - input].wide);
-        let mut partners = JoinMatches::default();
+        let other = &self.sides[1 - input];
+        let wide = &self.wide[1 - input].spilled;
+        let mut matches = JoinMatches::default();
         for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
             if let Some(keys) = from_here(&changes.keys, row) {
                 other.read_ahead(keys);
             }
             if let (Some(indexes), Some(Some(value))) = (&self.not_in, values.get(row)) {
-                indexes[1 - input].candidates(*value, &mut partners.slots);
+                indexes[1 - input].candidates(*value, &mut matches.slots);
             } else if *key != NO_GROUP {
-                partners.slots.extend(other.of_key(*key));
+                matches.slots.extend(other.of_key(*key));
             }
-            partners.ends.push(partners.slots.len());
-            if partners.slots.len() >= MATCH_CHUNK_ROWS && !changes.begins_update(row) {
+            matches.ends.push(matches.slots.len());
+            if matches.slots.len() >= MATCH_CHUNK_ROWS && !changes.begins_update(row) {
                 break;
             }
         }
-        self.rules.keep_accepted(changes, other, first, &mut partners)?;
-        Ok(partners)
+        self.rules.apply_condition(changes, other, first, &mut matches)?;
+        Ok(matches)
     }
 
-    /// Joins a row whose partners are on disk with one part of them after the other.
+    /// Joins a change whose matches are spilled, one page of them at a time.
     fn join_wide(
         &mut self,
         changes: &InputChanges,
@@ -266,20 +287,23 @@ impl RegularJoinState {
         pending: &mut PendingJoinOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (input, change, rules) = (changes.input, changes.of(row), &self.rules);
+        let input = changes.input;
+        let change = changes.change(row);
+        let rules = &self.rules;
         let [own, other] = own_and_other(&mut self.sides, input);
-        // Slots of the other side are given to other rows on the way.
+        // Emit first: paging reuses the other side's slots, which pending output refers to.
         rules.emit(changes, other, pending, out)?;
+
         let mut count = 0;
-        self.wide[1 - input].each_part(other, change.key, |other, slots| {
+        self.wide[1 - input].for_each_page(other, change.key, |other, slots| {
             interrupt::check()?;
-            let mut partners = JoinMatches { ends: vec![slots.len()], slots };
-            rules.keep_accepted(changes, other, row, &mut partners)?;
-            count += partners.slots.len();
-            rules.meet(&change, own.outer, other, &partners.slots, pending);
+            let mut matches = JoinMatches { ends: vec![slots.len()], slots };
+            rules.apply_condition(changes, other, row, &mut matches)?;
+            count += matches.slots.len();
+            rules.join_matches(&change, own.outer, other, &matches.slots, pending);
             rules.emit(changes, other, pending, out)
         })?;
-        rules.conclude(&change, own, count, pending);
+        rules.finish_change(&change, own, count, pending);
         Ok(())
     }
 
@@ -291,14 +315,14 @@ impl RegularJoinState {
     ) -> OperatorResult<()> {
         let ([left, right], mut pending) = (&mut self.sides, PendingJoinOutput::default());
         for (row, slot) in changes.slots.iter().enumerate() {
-            let change = changes.of(row);
+            let change = changes.change(row);
             let Some(counts) = self.counts.get_mut(change.key as usize) else {
-                self.rules.conclude(&change, left, 0, &mut pending);
+                self.rules.finish_change(&change, left, 0, &mut pending);
                 continue;
             };
-            let count = || (right.of_key(change.key).count() + self.wide[1].wide.count(change.key)) as u32;
-            let partners = *counts.right_rows.get_or_insert_with(count);
-            self.rules.conclude(&change, left, partners as usize, &mut pending);
+            let count = || (right.of_key(change.key).count() + self.wide[1].spilled.count(change.key)) as u32;
+            let matches = *counts.right_rows.get_or_insert_with(count);
+            self.rules.finish_change(&change, left, matches as usize, &mut pending);
             if *slot != NO_ROW {
                 counts.add_left(left, *slot);
             }
@@ -313,11 +337,14 @@ impl RegularJoinState {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         // Left rows that were reloaded may be spilled again at any time in this batch.
-        let (mut pending, mut has_reloaded) = (PendingJoinOutput::default(), false);
+        let mut pending = PendingJoinOutput::default();
+        let mut has_reloaded = false;
         for row in (0..changes.keys.len()).filter(|row| changes.keys[*row] != NO_GROUP) {
-            let (change, stored) = (changes.of(row), self.sides[1].rows.len());
-            let (key, retracts) = (change.key, is_retraction(change.kind));
-            if self.wide[0].wide.has(key) {
+            let change = changes.change(row);
+            let stored = self.sides[1].rows.len();
+            let key = change.key;
+            let retracts = is_retraction(change.kind);
+            if self.wide[0].spilled.has(key) {
                 has_reloaded = true;
                 self.join_wide(changes, row, &mut pending, out)?;
             } else {
@@ -326,14 +353,15 @@ impl RegularJoinState {
                     interrupt::check()?;
                     counts.flush(left, key);
                     let slots: Vec<u32> = left.of_key(key).collect();
-                    self.rules.meet(&change, false, left, &slots, &mut pending);
+                    self.rules.join_matches(&change, false, left, &slots, &mut pending);
                     if !has_reloaded {
                         counts.floor =
                             slots.iter().map(|slot| left.associations(*slot)).min().unwrap_or(i32::MAX);
                     }
                 }
-                self.rules.conclude(&change, right, 0, &mut pending);
+                self.rules.finish_change(&change, right, 0, &mut pending);
             }
+
             if let Some(count) = &mut self.counts[key as usize].right_rows {
                 // A retraction may not find its row.
                 *count =
@@ -356,48 +384,53 @@ impl RegularJoinState {
         }
     }
 
-    /// Joins each change with all its partners.
-    fn join_by_partners(
+    /// Joins each change with all its matches.
+    fn join_changes(
         &mut self,
         changes: &InputChanges,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (input, mut pending) = (changes.input, PendingJoinOutput::default());
-        let (values, mut row) = (self.not_in_values(changes)?, 0);
+        let input = changes.input;
+        let mut pending = PendingJoinOutput::default();
+        let values = self.not_in_values(changes)?;
+        let mut row = 0;
         let mut update = UpdateMatches::default();
         while row < changes.keys.len() {
             // A semi or anti join can visit many partners without emitting.
             interrupt::check()?;
-            let partners = self.partners(input, changes, &values, row)?;
-            if partners.ends.is_empty() {
+            let matches = self.find_matches(input, changes, &values, row)?;
+            if matches.ends.is_empty() {
                 self.join_wide(changes, row, &mut pending, out)?;
                 row += 1;
             }
+
             let [own, other] = own_and_other(&mut self.sides, input);
             let mut start = 0;
             let mut ends_update = false;
-            for (index, end) in partners.ends.iter().enumerate() {
+            for (index, end) in matches.ends.iter().enumerate() {
                 if let Some(keys) = from_here(&changes.keys, row) {
                     own.read_ahead(keys);
                 }
-                let change = changes.of(row);
-                let mut matches = &partners.slots[start..*end];
+                let change = changes.change(row);
+                let mut row_matches = &matches.slots[start..*end];
                 if std::mem::take(&mut ends_update) {
                     self.rules.update_matches(&change, &update.both, &mut pending);
-                    matches = &update.only_new;
+                    row_matches = &update.only_new;
                 } else if self.handling.netting.is_some() && changes.begins_update(row) {
-                    update.divide(matches, &partners.slots[*end..partners.ends[index + 1]], other);
-                    matches = &update.only_old;
+                    update.divide(row_matches, &matches.slots[*end..matches.ends[index + 1]], other);
+                    row_matches = &update.only_old;
                     ends_update = true;
                 }
-                self.rules.meet(&change, own.outer, other, matches, &mut pending);
-                let retracted = self.rules.conclude(&change, own, *end - start, &mut pending);
+
+                self.rules.join_matches(&change, own.outer, other, row_matches, &mut pending);
+                let retracted = self.rules.finish_change(&change, own, *end - start, &mut pending);
                 match (&mut self.not_in, retracted, changes.slots[row]) {
                     (None, ..) | (_, None, NO_ROW) => {}
                     (Some(indexes), Some(slot), _) => indexes[input].remove(slot),
                     (Some(indexes), None, slot) => indexes[input].insert(slot, values[row]),
                 }
-                (start, row) = (*end, row + 1);
+                start = *end;
+                row += 1;
                 if pending.len() >= OUTPUT_ROWS {
                     self.rules.emit(changes, other, &mut pending, out)?;
                 }
@@ -408,23 +441,24 @@ impl RegularJoinState {
 
     /// Whether any side has rows of a key.
     fn has_rows(&self, key: u32) -> bool {
-        self.sides.iter().zip(&self.wide).any(|(side, wide)| side.has_rows(key) || wide.wide.has(key))
+        self.sides.iter().zip(&self.wide).any(|(side, wide)| side.has_rows(key) || wide.spilled.has(key))
     }
 
     fn clear_key(&mut self, side: usize, key: u32) {
         self.not_in = None;
         self.sides[side].clear_key(key);
-        self.wide[side].wide.forget(key);
+        self.wide[side].spilled.forget(key);
         self.reset_counts(&[key]);
     }
 
-    /// Forgets keys that no row is left of.
-    fn forget_unused(&mut self, changes: &InputChanges) {
+    /// Removes the keys whose last row was retracted by these changes.
+    fn remove_empty_keys(&mut self, changes: &InputChanges) {
         let Some(kinds) = &changes.kinds else { return };
         let retracted = kinds.iter().zip(&changes.keys).filter(|(kind, _)| is_retraction(**kind));
         let mut keys = retracted.map(|(_, key)| *key).filter(|key| *key != NO_GROUP).collect::<Vec<_>>();
         keys.sort_unstable();
         keys.dedup();
+
         for key in keys {
             if !self.has_rows(key) {
                 self.keys.remove(key);
@@ -440,7 +474,7 @@ fn own_and_other(sides: &mut [KeyedRows; 2], input: usize) -> [&mut KeyedRows; 2
 
 impl KeyedLogic for RegularJoinState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(self.sides.iter().map(KeyedRows::declared).collect())
+        Ok(self.sides.iter().map(KeyedRows::descriptor).collect())
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -470,14 +504,14 @@ impl KeyedLogic for RegularJoinState {
     }
 
     fn bytes(&self, more: usize) -> usize {
-        let of_wide: usize = self.wide.iter().map(|wide| wide.wide.bytes()).sum();
+        let wide_bytes: usize = self.wide.iter().map(|wide| wide.spilled.bytes()).sum();
         let counts = vector_bytes(&self.counts, self.counts.len());
         let indexes: usize = self.not_in.iter().flatten().map(NotInIndex::bytes).sum();
         self.keys.bytes(more)
             + counts
             + indexes
             + self.sides.iter().map(KeyedRows::bytes).sum::<usize>()
-            + of_wide
+            + wide_bytes
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
@@ -496,32 +530,33 @@ impl KeyedLogic for RegularJoinState {
         if state == 1 || self.counts.is_empty() {
             return Some(side.captured(None));
         }
-        let mut numbers = vec![0; side.rows.capacity()];
+        let mut match_counts = vec![0; side.rows.capacity()];
         for (key, counts) in (0u32..).zip(&self.counts) {
             side.of_key(key)
-                .for_each(|slot| numbers[slot as usize] = side.associations(slot) + counts.deferred);
+                .for_each(|slot| match_counts[slot as usize] = side.associations(slot) + counts.deferred);
         }
-        Some(side.captured(Some(&numbers)))
+        Some(side.captured(Some(&match_counts)))
     }
 
-    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        let room = WideKeyBudget { bytes: room.bytes / 2, ..*room };
-        let found =
-            [0, 1].map(|side| self.wide[side].candidates(&self.sides[side], self.keys.capacity(), &room));
-        if !is_good_part(found[0].1 + found[1].1, self.rows_kept()) {
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let budget = WideKeyBudget { bytes: budget.bytes / 2, ..*budget };
+        let candidates =
+            [0, 1].map(|side| self.wide[side].candidates(&self.sides[side], self.keys.capacity(), &budget));
+        if !is_good_part(candidates[0].1 + candidates[1].1, self.rows_kept()) {
             return Ok(false);
         }
+
         self.not_in = None;
-        self.reset_counts(&found[0].0);
-        for ((wide, side), (keys, _)) in self.wide.iter_mut().zip(&mut self.sides).zip(found) {
-            wide.wide.prepare(&room);
-            wide.put(side, &keys)?;
+        self.reset_counts(&candidates[0].0);
+        for ((wide, side), (keys, _)) in self.wide.iter_mut().zip(&mut self.sides).zip(candidates) {
+            wide.spilled.prepare(&budget);
+            wide.spill(side, &keys)?;
         }
         Ok(true)
     }
 
     fn wide_keys(&self) -> Vec<u32> {
-        self.wide.iter().flat_map(|wide| wide.wide.keys()).collect()
+        self.wide.iter().flat_map(|wide| wide.spilled.keys()).collect()
     }
 
     fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
@@ -573,7 +608,7 @@ impl KeyedLogic for RegularJoinState {
     ) -> OperatorResult<()> {
         for &key in ids {
             let has_expired = self.sides[state].expire(key, cutoff);
-            let is_wide = self.wide[state].wide.has(key);
+            let is_wide = self.wide[state].spilled.has(key);
             if has_expired || is_wide {
                 self.not_in = None;
                 self.reset_counts(&[key]);
@@ -582,7 +617,7 @@ impl KeyedLogic for RegularJoinState {
                 self.wide[state].expire(&mut self.sides[state], key, cutoff)?;
             }
         }
-        self.wide[state].settle();
+        self.wide[state].end_batch();
         Ok(())
     }
 
@@ -593,7 +628,7 @@ impl KeyedLogic for RegularJoinState {
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.not_in = None;
         keys.apply(&mut self.counts);
-        self.wide.iter_mut().for_each(|wide| wide.wide.renumber(keys));
+        self.wide.iter_mut().for_each(|wide| wide.spilled.renumber(keys));
         self.sides.iter_mut().try_for_each(|side| side.renumber(keys))
     }
 
@@ -601,7 +636,7 @@ impl KeyedLogic for RegularJoinState {
         &mut self,
         input: usize,
         mut batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.sides[input].changelog {
@@ -611,14 +646,14 @@ impl KeyedLogic for RegularJoinState {
             }
         }
 
-        let changes = self.take_in(input, batch, used)?;
+        let changes = self.prepare_changes(input, batch, access)?;
         match (self.rules.only_counts_matches(), input) {
             (true, 0) => self.count_left(&changes, out)?,
             (true, _) => self.count_right(&changes, out)?,
-            (false, _) => self.join_by_partners(&changes, out)?,
+            (false, _) => self.join_changes(&changes, out)?,
         }
-        self.wide[1 - input].settle();
-        self.forget_unused(&changes);
+        self.wide[1 - input].end_batch();
+        self.remove_empty_keys(&changes);
         Ok(())
     }
 }

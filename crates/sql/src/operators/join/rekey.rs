@@ -77,7 +77,7 @@ impl StoredKeys {
         Self { sides, skips_null_keys: false }
     }
 
-    /// The same for an operator that does not store rows with a NULL key.
+    /// Skips rows with a NULL key, for an operator that does not store them.
     pub(crate) fn without_null_keys(self) -> Self {
         Self { skips_null_keys: true, ..self }
     }
@@ -110,7 +110,7 @@ impl StoredKeys {
         let own = context.segments.iter().filter(|segment| segment.uid == context.uid);
         let all = RestoredState::share(own, 0, 1, |_| true)?;
         let layers: Vec<&RestoredState> = std::iter::once(&all).chain(all.layers()).collect();
-        // A layer replaces or deletes whole keys, so the newest layer that names a key has all its rows.
+        // A delta replaces or deletes whole keys, so the newest delta that names a key has all its rows.
         let mut superseded = KeySet::default();
         for (at, layer) in layers.into_iter().enumerate().rev() {
             self.each_batch(layer, |input, keys, rows| {
@@ -134,7 +134,7 @@ impl StoredKeys {
         Ok(watermarks(&context.restored)?.into_values().min().unwrap_or(MIN_WATERMARK))
     }
 
-    /// Visits the rows of one layer, with their input and their stored key columns.
+    /// Visits the rows of the base or of one delta, with their input and their stored key columns.
     fn each_batch(
         &self,
         layer: &RestoredState,
@@ -168,7 +168,8 @@ impl StoredKeys {
         context: &OperatorContext,
     ) -> OperatorResult<RecordBatch> {
         let StoredSide { schema, keys, computed, .. } = &self.sides[input];
-        let (width, count) = (schema.fields().len() - computed.len(), stored.num_rows());
+        let width = schema.fields().len() - computed.len();
+        let count = stored.num_rows();
         let corrupt = || OperatorError::fatal("the rows of a join in the checkpoint are corrupt");
         let mut columns = stored.columns().get(..width).ok_or_else(corrupt)?.to_vec();
         for key in computed {
@@ -182,7 +183,8 @@ impl StoredKeys {
             columns.push(Arc::clone(stored.column(at)));
         }
         let rows = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
-        let (keys, mut hashes) = (key_columns(&rows, keys)?, Vec::new());
+        let keys = key_columns(&rows, keys)?;
+        let mut hashes = Vec::new();
         hash_columns(&keys, count, &mut hashes)?;
         let nulls = any_null(&keys, count).filter(|_| self.skips_null_keys);
         let is_owned = |(row, hash): (usize, &u64)| {
@@ -263,14 +265,15 @@ mod tests {
 
         /// A change retracts its row if that is present, and inserts it otherwise.
         #[test]
-        fn layers_and_deleted_keys_are_rekeyed(changes in prop::collection::vec((0usize..2, 0u8..8, 0usize..3), 60)) {
+        fn deltas_and_deleted_keys_are_rekeyed(changes in prop::collection::vec((0usize..2, 0u8..8, 0usize..3), 60)) {
             let mut present = std::collections::HashSet::new();
             let mut changes = changes.into_iter().map(|change @ (input, a, b)| {
                 let kind = if present.remove(&change) { "-D" } else { "+I" };
                 present.extend((kind == "+I").then_some(change));
                 (input, batch(&columns(), true, &[&format!("{kind}|{a}|{}", ["1", "2", "null"][b])]).unwrap())
             });
-            let (mut old, mut state) = (Harness::open(join(false)).unwrap(), Vec::new());
+            let mut old = Harness::open(join(false)).unwrap();
+            let mut state = Vec::new();
             for count in [25, 5, 5] {
                 changes.by_ref().take(count).for_each(|(input, row)| old.push(input, row).unwrap());
                 state = old.checkpoint(true).unwrap();

@@ -31,7 +31,7 @@ const SMALL_ROWS: usize = 4096;
 const SMALL_BYTES: usize = 256 << 10;
 /// How many small batches are merged at once.
 const SMALL_BATCHES: usize = 64;
-/// Rows of a rewritten batch.
+/// Maximum number of rows in a rewritten batch.
 const MERGED_ROWS: usize = 1 << 16;
 /// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
@@ -66,13 +66,13 @@ pub(crate) struct RowStore {
     nulls: Vec<ArrayRef>,
     chunks: Vec<Option<Chunk>>,
     free_chunks: Vec<u32>,
-    small: Vec<u32>,
+    small_chunks: Vec<u32>,
     /// Chunk and row of each slot.
-    places: Vec<(u32, u32)>,
+    positions: Vec<(u32, u32)>,
     free_slots: Vec<u32>,
     rows: usize,
     live: usize,
-    /// Of all chunks.
+    /// The total size of all chunks.
     bytes: usize,
     /// An upper bound of the bytes of every row that was ever added.
     widest: usize,
@@ -87,7 +87,7 @@ pub struct CapturedChunk {
     batch: RecordBatch,
     /// The live rows; `None`: all.
     rows: Option<Vec<u32>>,
-    /// A number for each row of the batch.
+    /// The value of [`EXTRA_COLUMN`] for each row of the batch.
     extra: Option<Vec<i32>>,
     /// The write time of each row of the batch.
     write_times: Option<Int64Array>,
@@ -101,8 +101,8 @@ impl RowStore {
             nulls,
             chunks: Vec::new(),
             free_chunks: Vec::new(),
-            small: Vec::new(),
-            places: Vec::new(),
+            small_chunks: Vec::new(),
+            positions: Vec::new(),
             free_slots: Vec::new(),
             rows: 0,
             live: 0,
@@ -118,16 +118,16 @@ impl RowStore {
         Self { has_short_pauses: true, ..self }
     }
 
-    /// About how much memory it takes.
+    /// The approximate memory of the store, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let slots = vector_bytes(&self.places, self.places.len()) + self.rows * size_of::<u32>();
+        let slots = vector_bytes(&self.positions, self.positions.len()) + self.rows * size_of::<u32>();
         let write_times = self.write_times.as_ref().map_or(0, WriteTimes::bytes);
         self.bytes + slots + write_times + vector_bytes(&self.free_slots, self.free_slots.len())
     }
 
-    /// One past the highest slot given out.
+    /// One past the highest allocated slot.
     pub(crate) fn capacity(&self) -> usize {
-        self.places.len()
+        self.positions.len()
     }
 
     /// Number of live rows.
@@ -146,7 +146,7 @@ impl RowStore {
     }
 
     fn columns_bytes(&self, columns: Range<usize>, slot: u32) -> usize {
-        let Some((chunk, row)) = self.places.get(slot as usize) else { return 0 };
+        let Some((chunk, row)) = self.positions.get(slot as usize) else { return 0 };
         let chunk = self.chunks[*chunk as usize].as_ref().expect("a live row's chunk is kept");
         row_bytes(&chunk.batch.columns()[columns], *row as usize)
     }
@@ -162,28 +162,34 @@ impl RowStore {
         batch_size::reserve(bytes, WIDE_ROWS).map(Some)
     }
 
-    /// Keeps all rows of `batch`; the answer is their slots.
+    /// Stores all rows of `batch`, and returns their slots.
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         let rows = batch.num_rows();
-        self.tidy(if self.has_short_pauses { REWRITE_STEP_ROWS + 4 * rows } else { usize::MAX })?;
-        if self.places.len() + rows >= NO_ROW as usize {
+        self.compact_if_needed(if self.has_short_pauses {
+            REWRITE_STEP_ROWS + 4 * rows
+        } else {
+            usize::MAX
+        })?;
+        if self.positions.len() + rows >= NO_ROW as usize {
             return Err(OperatorError::fatal(
                 "a join holds more than 4 billion rows in one subtask; raise the parallelism",
             ));
         }
+
         let mut slots = Vec::with_capacity(rows);
         for _ in 0..rows {
             slots.push(self.free_slots.pop().unwrap_or_else(|| {
-                self.places.push((0, 0));
-                (self.places.len() - 1) as u32
+                self.positions.push((0, 0));
+                (self.positions.len() - 1) as u32
             }));
         }
         if let Some(times) = &mut self.write_times {
-            times.stamp(&slots, self.places.len());
+            times.stamp(&slots, self.positions.len());
         }
+
         self.live += rows;
         self.widest = self.widest.max(widest_row(batch.columns()));
-        self.put(batch, slots.clone());
+        self.insert_chunk(batch, slots.clone());
         Ok(slots)
     }
 
@@ -192,9 +198,9 @@ impl RowStore {
         self.write_times.as_ref().is_some_and(|times| times.get(slot) < cutoff)
     }
 
-    /// Forgets a live row.
+    /// Removes a live row, and frees its slot for reuse.
     pub(crate) fn remove(&mut self, slot: u32) {
-        let (chunk_id, row) = self.places[slot as usize];
+        let (chunk_id, row) = self.positions[slot as usize];
         let chunk = self.chunks[chunk_id as usize].as_mut().expect("a live row's chunk is kept");
         debug_assert_eq!(chunk.slots[row as usize], slot);
         chunk.slots[row as usize] = NO_ROW;
@@ -217,9 +223,9 @@ impl RowStore {
         Some(chunk)
     }
 
-    /// Keeps the rows in slots for which `stays` is true; the answer is what becomes of their slots.
-    pub(crate) fn retain(&mut self, stays: &[bool]) -> OperatorResult<Renumbering> {
-        let slots = Renumbering::new(stays.iter().copied());
+    /// Retains the rows whose slots are set in `is_retained`. Returns the mapping from old to new slots.
+    pub(crate) fn retain(&mut self, is_retained: &[bool]) -> OperatorResult<Renumbering> {
+        let slots = Renumbering::new(is_retained.iter().copied());
         for id in 0..self.chunks.len() {
             let Some(chunk) = &mut self.chunks[id] else { continue };
             for slot in &mut chunk.slots {
@@ -230,60 +236,65 @@ impl RowStore {
                 self.take_chunk(id as u32);
             }
         }
-        slots.apply(&mut self.places);
+
+        slots.apply(&mut self.positions);
         if let Some(times) = &mut self.write_times {
             times.renumber(&slots);
         }
         self.free_slots = Vec::new();
         self.live = slots.len();
-        self.tidy(usize::MAX)?;
+        self.compact_if_needed(usize::MAX)?;
         Ok(slots)
     }
 
-    /// Keeps the rows in these slots, and changes them to where the rows are now; the answer is what becomes of all slots.
+    /// Retains only the rows in `slots`, and updates those slots in place. Returns the mapping from old to
+    /// new slots.
     pub(crate) fn keep<'a>(
         &mut self,
         slots: impl Iterator<Item = &'a mut u32>,
     ) -> OperatorResult<Renumbering> {
         let slots: Vec<&mut u32> = slots.filter(|slot| **slot != NO_ROW).collect();
-        let mut stays = vec![false; self.capacity()];
-        slots.iter().for_each(|slot| stays[**slot as usize] = true);
-        let new = self.retain(&stays)?;
+        let mut is_retained = vec![false; self.capacity()];
+        slots.iter().for_each(|slot| is_retained[**slot as usize] = true);
+        let new = self.retain(&is_retained)?;
         slots.into_iter().for_each(|slot| *slot = new.get(*slot).unwrap_or(NO_ROW));
         Ok(new)
     }
 
-    /// The batches that have the rows in these slots, and where each row is in them: batch 0 is one row of NULLs, which [`NO_ROW`] stands for.
+    /// Returns the batches that contain these rows, and each row's batch number and offset. The batches are
+    /// numbered from 1: number 0 is the row of NULLs that [`NO_ROW`] stands for.
     fn locate(&self, slots: &[u32]) -> (Vec<&RecordBatch>, Vec<(usize, usize)>) {
         crate::work::count(slots.len());
         let mut source_of = hashbrown::HashMap::<usize, usize, foldhash::fast::RandomState>::default();
         let mut sources: Vec<&RecordBatch> = Vec::new();
-        // In a pass of their own, without unpredictable branches, the cache misses overlap.
-        let place = |slot: &u32| if *slot == NO_ROW { (NO_ROW, 0) } else { self.places[*slot as usize] };
-        let mut places: Vec<_> =
-            slots.iter().map(place).map(|(chunk, row)| (chunk as usize, row as usize)).collect();
+        // A separate pass without unpredictable branches lets the cache misses overlap.
+        let position =
+            |slot: &u32| if *slot == NO_ROW { (NO_ROW, 0) } else { self.positions[*slot as usize] };
+        let mut positions: Vec<_> =
+            slots.iter().map(position).map(|(chunk, row)| (chunk as usize, row as usize)).collect();
+
         source_of.insert(NO_ROW as usize, 0);
-        for (source, _) in &mut places {
+        for (source, _) in &mut positions {
             *source = *source_of.entry(*source).or_insert_with(|| {
                 sources.push(&self.chunks[*source].as_ref().expect("a live row's chunk is kept").batch);
                 sources.len()
             });
         }
-        (sources, places)
+        (sources, positions)
     }
 
-    fn pick(
+    fn interleave_column(
         &self,
         column: usize,
         sources: &[&RecordBatch],
-        places: &[(usize, usize)],
+        positions: &[(usize, usize)],
     ) -> OperatorResult<ArrayRef> {
         let mut arrays: Vec<&dyn Array> = vec![self.nulls[column].as_ref()];
         arrays.extend(sources.iter().map(|batch| batch.column(column).as_ref()));
-        Ok(interleave(&arrays, places)?)
+        Ok(interleave(&arrays, positions)?)
     }
 
-    /// The rows in these slots, column by column; [`NO_ROW`] gives NULLs.
+    /// Copies the rows in these slots into columns. [`NO_ROW`] yields NULLs.
     pub(crate) fn gather(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         self.gather_columns(&Vec::from_iter(0..self.nulls.len()), slots)
     }
@@ -291,17 +302,18 @@ impl RowStore {
     /// Some columns of the rows in these slots.
     pub(crate) fn gather_columns(&self, columns: &[usize], slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let _reservation = self.reserve(columns, slots)?;
-        let (sources, places) = self.locate(slots);
+        let (sources, positions) = self.locate(slots);
         if let [only] = sources.as_slice()
-            && places.iter().all(|(source, _)| *source == 1)
+            && positions.iter().all(|(source, _)| *source == 1)
         {
-            let rows = UInt32Array::from_iter_values(places.iter().map(|(_, row)| *row as u32));
+            let rows = UInt32Array::from_iter_values(positions.iter().map(|(_, row)| *row as u32));
             return columns.iter().map(|column| Ok(take(only.column(*column), &rows)?)).collect();
         }
-        columns.iter().map(|column| self.pick(*column, &sources, &places)).collect()
+        columns.iter().map(|column| self.interleave_column(*column, &sources, &positions)).collect()
     }
 
-    /// Rows by their owner, their number and their slot, in this order. Behind the columns are the numbers.
+    /// Sorts `(owner, sequence number, slot)` entries and gathers their rows, with the sequence numbers as
+    /// the last column.
     pub(crate) fn numbered(
         &self,
         mut all: Vec<(u32, i32, u32)>,
@@ -317,18 +329,18 @@ impl RowStore {
 
     /// The array and the position of one value of a live row; `None` for [`NO_ROW`].
     pub(crate) fn cell(&self, slot: u32, column: usize) -> Option<(&ArrayRef, usize)> {
-        let (chunk, row) = *self.places.get(slot as usize)?;
+        let (chunk, row) = *self.positions.get(slot as usize)?;
         Some((self.chunks[chunk as usize].as_ref()?.batch.column(column), row as usize))
     }
 
     /// One column of the rows in these slots.
     pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
         let _reservation = self.reserve(&[column], slots)?;
-        let (sources, places) = self.locate(slots);
-        self.pick(column, &sources, &places)
+        let (sources, positions) = self.locate(slots);
+        self.interleave_column(column, &sources, &positions)
     }
 
-    /// Captures all live rows, each with a number if asked.
+    /// Captures all live rows. `extra` maps a slot to its value of [`EXTRA_COLUMN`], if there is one.
     pub(crate) fn capture(&self, extra: Option<&dyn Fn(u32) -> i32>) -> Vec<CapturedChunk> {
         let chunk = |chunk: &Chunk| {
             let rows = (chunk.live < chunk.slots.len()).then(|| {
@@ -345,16 +357,16 @@ impl RowStore {
 
     /// Captures the live rows in `slots` without copying them.
     pub(crate) fn capture_slots(&self, slots: impl Iterator<Item = u32>) -> Vec<CapturedChunk> {
-        // A bitmap fits the CPU's cache, whereas each lookup in `places` would miss it.
-        let mut wanted = vec![0u64; self.capacity() / 64 + 1];
-        slots.for_each(|slot| wanted[slot as usize / 64] |= 1 << (slot % 64));
-        let is_wanted = |slot: u32| {
+        // A bitmap fits the CPU's cache, whereas each lookup in `positions` would miss it.
+        let mut selected = vec![0u64; self.capacity() / 64 + 1];
+        slots.for_each(|slot| selected[slot as usize / 64] |= 1 << (slot % 64));
+        let is_selected = |slot: u32| {
             let slot = self.capacity().min(slot as usize);
-            (wanted[slot / 64] >> (slot % 64)) & 1 == 1
+            (selected[slot / 64] >> (slot % 64)) & 1 == 1
         };
         let capture = |chunk: &Chunk| {
             let mut rows: Vec<u32> = (0..chunk.slots.len() as u32).collect();
-            retain_branchless(&mut rows, |row| is_wanted(chunk.slots[row as usize]));
+            retain_branchless(&mut rows, |row| is_selected(chunk.slots[row as usize]));
             (!rows.is_empty()).then(|| CapturedChunk {
                 batch: chunk.batch.clone(),
                 rows: Some(rows),
@@ -365,8 +377,8 @@ impl RowStore {
         self.chunks.iter().flatten().filter_map(capture).collect()
     }
 
-    /// Keeps a batch, all of whose rows are live.
-    fn put(&mut self, batch: RecordBatch, slots: Vec<u32>) {
+    /// Stores a batch whose rows are all live.
+    fn insert_chunk(&mut self, batch: RecordBatch, slots: Vec<u32>) {
         if slots.is_empty() {
             return;
         }
@@ -376,17 +388,17 @@ impl RowStore {
             (self.chunks.len() - 1) as u32
         });
         for (row, slot) in (0u32..).zip(&chunk.slots) {
-            self.places[*slot as usize] = (id, row);
+            self.positions[*slot as usize] = (id, row);
         }
         self.rows += chunk.slots.len();
         self.bytes += chunk.bytes;
         if chunk.is_small() {
-            self.small.push(id);
+            self.small_chunks.push(id);
         }
         self.chunks[id as usize] = Some(chunk);
     }
 
-    /// Gives back the memory of rows that were removed, where they are more than a few.
+    /// Rewrites the batches in which more than an eighth of the rows are dead, to free their memory.
     pub(crate) fn compact(&mut self) -> OperatorResult<()> {
         self.rewrite_all(|chunk| chunk.live * 8 < chunk.slots.len() * 7)
     }
@@ -398,7 +410,7 @@ impl RowStore {
     }
 
     /// Merges small batches, and rewrites sparse ones until they add up to `max_rows` live and dead rows.
-    fn tidy(&mut self, max_rows: usize) -> OperatorResult<()> {
+    fn compact_if_needed(&mut self, max_rows: usize) -> OperatorResult<()> {
         if self.rows > 2 * self.live + MERGED_ROWS {
             let mut rows = 0;
             self.rewrite_all(|chunk| {
@@ -407,8 +419,10 @@ impl RowStore {
                 is_chosen
             })?;
         }
-        if self.small.len() >= if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES } {
-            let mut ids = std::mem::take(&mut self.small);
+
+        let merge_threshold = if self.has_short_pauses { MERGE_STEP_BATCHES } else { SMALL_BATCHES };
+        if self.small_chunks.len() >= merge_threshold {
+            let mut ids = std::mem::take(&mut self.small_chunks);
             ids.sort_unstable();
             ids.dedup();
             ids.retain(|id| self.chunks[*id as usize].as_ref().is_some_and(Chunk::is_small));
@@ -418,7 +432,8 @@ impl RowStore {
     }
 
     fn rewrite(&mut self, ids: &[u32]) -> OperatorResult<()> {
-        let (mut old, mut bytes) = (Vec::new(), 0);
+        let mut old = Vec::new();
+        let mut bytes = 0;
         for id in ids {
             let Some(chunk) = self.take_chunk(*id) else { continue };
             bytes += chunk.bytes;
@@ -431,23 +446,24 @@ impl RowStore {
         self.merge(&old)
     }
 
-    /// Keeps the live rows of chunks that were taken out.
+    /// Copies the live rows of removed chunks into new chunks.
     fn merge(&mut self, old: &[Chunk]) -> OperatorResult<()> {
         let mut live = Vec::new();
         for (source, chunk) in old.iter().enumerate() {
             let rows = chunk.slots.iter().enumerate().filter(|(_, slot)| **slot != NO_ROW);
             live.extend(rows.map(|(row, slot)| ((source, row), *slot)));
         }
+
         let sources = old.iter().map(|chunk| &chunk.batch).collect::<Vec<_>>();
         for part in live.chunks(MERGED_ROWS) {
-            let (places, slots): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
-            let batch = interleave_record_batch(&sources, &places)?;
-            self.put(batch, slots);
+            let (positions, slots): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
+            let batch = interleave_record_batch(&sources, &positions)?;
+            self.insert_chunk(batch, slots);
         }
         Ok(())
     }
 
-    /// The schema of rows in a checkpoint that have a number each.
+    /// Appends [`EXTRA_COLUMN`] to a schema.
     pub(crate) fn stored_schema(schema: &Schema) -> SchemaRef {
         let mut fields = schema.fields().to_vec();
         fields.push(Arc::new(ArrowField::new(EXTRA_COLUMN, ArrowType::Int32, true)));
@@ -455,16 +471,17 @@ impl RowStore {
     }
 }
 
-/// The numbers that a checkpoint has of a key's rows, by the order and the number among equal ones of each. Those of rows that were restored are kept, since
-/// others of the same key may still come.
+/// The sequence numbers to checkpoint for a key's rows, from each row's sort key and tie-breaker. Restored
+/// rows retain their numbers, because more rows of the same key may still be restored.
 pub(crate) fn numbers<'a, T: 'a>(
-    places: impl Iterator<Item = &'a (T, i64)> + Clone,
+    positions: impl Iterator<Item = &'a (T, i64)> + Clone,
 ) -> impl Iterator<Item = i32> {
-    let restored = places.clone().all(|(_, number)| i32::try_from(*number).is_ok_and(|number| number >= 0));
-    (0i32..).zip(places).map(move |(at, (_, number))| if restored { *number as i32 } else { at })
+    let restored =
+        positions.clone().all(|(_, number)| i32::try_from(*number).is_ok_and(|number| number >= 0));
+    (0i32..).zip(positions).map(move |(at, (_, number))| if restored { *number as i32 } else { at })
 }
 
-/// Rows of a checkpoint, and the number that was stored with each.
+/// Splits checkpointed rows into their data columns and the values of [`EXTRA_COLUMN`].
 pub(crate) fn split_extra(stored: &RecordBatch) -> OperatorResult<(RecordBatch, Vec<i32>)> {
     let last = stored.num_columns().saturating_sub(1);
     let extra = stored.columns().last().and_then(|column| column.as_primitive_opt::<Int32Type>());
@@ -485,7 +502,7 @@ impl CapturedChunk {
     }
 
     /// The rows, followed by the columns of their numbers and write times, if they have any.
-    pub(crate) fn into_picked(self) -> OperatorResult<RowSelection<RecordBatch>> {
+    pub(crate) fn into_selection(self) -> OperatorResult<RowSelection<RecordBatch>> {
         let Self { mut batch, rows, extra, write_times } = self;
         if let Some(extra) = extra {
             let mut columns = batch.columns().to_vec();
@@ -506,9 +523,9 @@ impl CapturedChunk {
         })
     }
 
-    /// The same as a batch of their own.
+    /// Like [`Self::into_selection`], but returns a batch of only the live rows.
     pub(crate) fn into_batch(self) -> OperatorResult<RecordBatch> {
-        match self.into_picked()? {
+        match self.into_selection()? {
             RowSelection { batch, rows: None } => Ok(batch),
             RowSelection { batch, rows: Some(rows) } => {
                 Ok(take_record_batch(&batch, &UInt32Array::from(rows))?)
@@ -566,10 +583,12 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_were_removed_give_their_memory_back() {
+    fn compaction_frees_the_memory_of_removed_rows() {
         let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
-        let (mut store, mut slots) = (RowStore::new(&schema), Vec::new());
-        let (rows, batches) = (1 << 16, 20);
+        let mut store = RowStore::new(&schema);
+        let mut slots = Vec::new();
+        let rows = 1 << 16;
+        let batches = 20;
         for batch in 0..batches {
             let values = Int64Array::from_iter_values(batch * rows..(batch + 1) * rows);
             slots.extend(
@@ -581,8 +600,8 @@ mod tests {
         slots.iter().step_by(2).for_each(|slot| store.remove(*slot));
         store.compact().unwrap();
         assert!(store.bytes <= before * 9 / 16, "{} of {before} bytes", store.bytes);
-        let stay: Vec<u32> = slots.into_iter().skip(1).step_by(2).collect();
-        let column = store.column(0, &stay).unwrap();
+        let remaining: Vec<u32> = slots.into_iter().skip(1).step_by(2).collect();
+        let column = store.column(0, &remaining).unwrap();
         assert!(
             column.as_primitive::<Int64Type>().values().iter().copied().eq((1..batches * rows).step_by(2))
         );

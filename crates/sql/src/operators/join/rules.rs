@@ -36,7 +36,7 @@ pub(super) struct InputChanges {
     pub(super) kinds: Option<Vec<i8>>,
     pub(super) keys: Vec<u32>,
     pub(super) content: Vec<u128>,
-    /// Slot of each row that is kept.
+    /// The slot of each row, or [`NO_ROW`] if it is not stored.
     pub(super) slots: Vec<u32>,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct InputChange {
     pub(super) kind: i8,
     row: u32,
     pub(super) key: u32,
-    /// [`NO_ROW`] when it is not kept.
+    /// [`NO_ROW`] if the row is not stored.
     slot: u32,
     content: Option<u128>,
 }
@@ -55,7 +55,7 @@ pub(super) struct InputChange {
 #[derive(Default)]
 pub(super) struct JoinMatches {
     pub(super) slots: Vec<u32>,
-    /// Where the partners of each row end.
+    /// For each row, the end offset of its matches in `slots`.
     pub(super) ends: Vec<usize>,
 }
 
@@ -82,15 +82,15 @@ impl UpdateMatches {
         self.only_old.clear();
         self.both.clear();
         self.only_new.clear();
-        // A row that arrived after the old row had expired never met it.
-        let has_met = |slot: u32| !other.counts || other.associations(slot) > 0;
-        if old == new && old.iter().all(|slot| has_met(*slot)) {
+        // A row that arrived after the old row had expired was never joined with it.
+        let was_joined = |slot: u32| !other.counts || other.associations(slot) > 0;
+        if old == new && old.iter().all(|slot| was_joined(*slot)) {
             return self.both.extend(old);
         }
 
         new.clone_into(&mut self.sorted_new);
         self.sorted_new.sort_unstable();
-        for &slot in old.iter().filter(|slot| has_met(**slot)) {
+        for &slot in old.iter().filter(|slot| was_joined(**slot)) {
             let matches_new = self.sorted_new.binary_search(&slot).is_ok();
             if matches_new { self.both.push(slot) } else { self.only_old.push(slot) }
         }
@@ -108,7 +108,7 @@ impl InputChanges {
     }
 
     #[inline]
-    pub(super) fn of(&self, row: usize) -> InputChange {
+    pub(super) fn change(&self, row: usize) -> InputChange {
         InputChange {
             input: self.input,
             kind: self.kinds.as_ref().map_or(INSERT, |kinds| kinds[row]),
@@ -139,24 +139,27 @@ impl JoinChangelogRules {
         self.is_left_only() && !self.joined.has_condition()
     }
 
-    /// Keeps the partners of the rows from `first` on that the condition accepts.
-    pub(super) fn keep_accepted(
+    /// Removes the matches that the join condition rejects. `matches` starts at row `first` of the batch.
+    pub(super) fn apply_condition(
         &self,
         changes: &InputChanges,
         other: &KeyedRows,
         first: usize,
-        partners: &mut JoinMatches,
+        matches: &mut JoinMatches,
     ) -> OperatorResult<()> {
         if !self.joined.has_condition() {
             return Ok(());
         }
-        let mut rows = Vec::with_capacity(partners.slots.len());
-        for (row, end) in (first as u32..).zip(&partners.ends) {
+
+        let mut rows = Vec::with_capacity(matches.slots.len());
+        for (row, end) in (first as u32..).zip(&matches.ends) {
             rows.resize(*end, row);
         }
+
         let mut accepted = Vec::with_capacity(rows.len());
-        for range in pair_ranges((&changes.rows, &rows), (&other.rows, &partners.slots)) {
-            let (rows, slots) = (&rows[range.clone()], &partners.slots[range]);
+        for range in pair_ranges((&changes.rows, &rows), (&other.rows, &matches.slots)) {
+            let rows = &rows[range.clone()];
+            let slots = &matches.slots[range];
             let own = (RowSource::Columns(changes.rows.columns()), rows);
             let others = (RowSource::Store(&other.rows), slots);
             let sides = if changes.input == 0 { [own, others] } else { [others, own] };
@@ -164,46 +167,49 @@ impl JoinChangelogRules {
                 None => self.joined.accepted(sides)?,
                 Some(errors) => self
                     .joined
-                    .accepted_deferring(sides, errors, |pair| changes.of(rows[pair] as usize).kind)?,
+                    .accepted_deferring(sides, errors, |pair| changes.change(rows[pair] as usize).kind)?,
             };
             accepted.extend(mask.iter().map(|a| a == Some(true)));
         }
-        let (mut kept, mut start) = (Vec::new(), 0);
-        for end in &mut partners.ends {
-            kept.extend((start..*end).filter(|i| accepted[*i]).map(|i| partners.slots[i]));
+
+        let mut kept = Vec::new();
+        let mut start = 0;
+        for end in &mut matches.ends {
+            kept.extend((start..*end).filter(|i| accepted[*i]).map(|i| matches.slots[i]));
             start = *end;
             *end = kept.len();
         }
-        partners.slots = kept;
+        matches.slots = kept;
         Ok(())
     }
 
-    /// A change meets some of its partners. `is_outer`: its own side is.
+    /// Buffers the output for a change and some of its matches, and updates their match counts. `is_outer` is
+    /// set if the change's own side is an outer side.
     #[inline]
-    pub(super) fn meet(
+    pub(super) fn join_matches(
         &self,
         change: &InputChange,
         is_outer: bool,
         other: &mut KeyedRows,
-        partners: &[u32],
+        matches: &[u32],
         pending: &mut PendingJoinOutput,
     ) {
-        let retraction = is_retraction(change.kind);
+        let retracts = is_retraction(change.kind);
         if self.is_left_only() {
             if change.input == 1 {
-                self.meet_left(change, other, partners, pending);
+                self.update_left_matches(change, other, matches, pending);
             }
         } else if !other.outer {
-            let kind = match (is_outer, retraction) {
+            let kind = match (is_outer, retracts) {
                 (true, true) => DELETE,
                 (true, false) => INSERT,
                 (false, _) => change.kind,
             };
-            pending.pairs(kind, change.row, partners);
-        } else if retraction {
+            pending.push_pairs(kind, change.row, matches);
+        } else if retracts {
             let kind = if is_outer { DELETE } else { change.kind };
-            for slot in partners {
-                // A row that arrived after the retracted one had expired never met it.
+            for slot in matches {
+                // A row that arrived after the retracted one had expired was never joined with it.
                 if other.associations(*slot) == 0 {
                     continue;
                 }
@@ -214,7 +220,7 @@ impl JoinChangelogRules {
                 other.add_association(*slot, -1);
             }
         } else {
-            for slot in partners {
+            for slot in matches {
                 if other.associations(*slot) == 0 {
                     pending.push(DELETE, NO_ROW, *slot);
                 }
@@ -236,59 +242,62 @@ impl JoinChangelogRules {
         }
     }
 
-    /// [`Self::meet`] for a change of the right of a semi or anti join.
-    fn meet_left(
+    /// [`Self::join_matches`] for a change on the right input of a semi or anti join.
+    fn update_left_matches(
         &self,
         change: &InputChange,
         left: &mut KeyedRows,
-        partners: &[u32],
+        matches: &[u32],
         pending: &mut PendingJoinOutput,
     ) {
-        let retraction = is_retraction(change.kind);
-        let (decisive, difference) = if retraction { (1, -1) } else { (0, 1) };
+        let retracts = is_retraction(change.kind);
+        let (transition_count, delta) = if retracts { (1, -1) } else { (0, 1) };
         let kind = match self.kind {
-            JoinKind::Anti if retraction => INSERT,
+            JoinKind::Anti if retracts => INSERT,
             JoinKind::Anti => DELETE,
             _ => change.kind,
         };
-        for slot in partners {
-            if left.associations(*slot) == decisive {
+        for slot in matches {
+            if left.associations(*slot) == transition_count {
                 pending.push(kind, NO_ROW, *slot);
             }
             // The retraction of an expired row must not make a count negative.
-            if !retraction || left.associations(*slot) > 0 {
-                left.add_association(*slot, difference);
+            if !retracts || left.associations(*slot) > 0 {
+                left.add_association(*slot, delta);
             }
         }
     }
 
-    /// A change has met all its partners, which were so many: its own side takes it in. Returns the slot of the
-    /// row that it has retracted, if any.
+    /// Completes a change after all its matches were joined: buffers its null-padded, semi or anti result,
+    /// and applies it to its own side. Returns the slot of the row that it retracted, if any.
     #[inline]
-    pub(super) fn conclude(
+    pub(super) fn finish_change(
         &self,
         change: &InputChange,
         own: &mut KeyedRows,
-        partners: usize,
+        match_count: usize,
         pending: &mut PendingJoinOutput,
     ) -> Option<u32> {
-        let retraction = is_retraction(change.kind);
+        let retracts = is_retraction(change.kind);
         if self.is_left_only() {
-            if change.input == 0 && (partners == 0) == (self.kind == JoinKind::Anti) {
+            if change.input == 0 && (match_count == 0) == (self.kind == JoinKind::Anti) {
                 pending.push(change.kind, change.row, NO_ROW);
             }
-        } else if partners == 0 && own.outer {
-            pending.push(if retraction { DELETE } else { INSERT }, change.row, NO_ROW);
+        } else if match_count == 0 && own.outer {
+            pending.push(if retracts { DELETE } else { INSERT }, change.row, NO_ROW);
         }
+
         match change.content {
-            Some(content) if retraction && change.key != NO_GROUP => return own.retract(change.key, content),
-            _ if change.slot != NO_ROW => own.link(change.slot, change.key, change.content, partners as i32),
+            Some(content) if retracts && change.key != NO_GROUP => return own.retract(change.key, content),
+            _ if change.slot != NO_ROW => {
+                own.link(change.slot, change.key, change.content, match_count as i32)
+            }
             _ => {}
         }
         None
     }
 
-    /// Emits what is pending.
+    /// Emits and clears the buffered output.
     pub(super) fn emit(
         &self,
         changes: &InputChanges,
@@ -301,11 +310,15 @@ impl JoinChangelogRules {
                 "a join planned as insert-only has to retract a row; this is a planner bug",
             ));
         }
-        let (input, left_only) = (changes.input, self.is_left_only());
+
+        let input = changes.input;
+        let left_only = self.is_left_only();
         for range in pair_ranges((&changes.rows, &pending.own), (&other.rows, &pending.other)) {
             let kinds = &pending.kinds[range.clone()];
-            let (own, others) = (&pending.own[range.clone()], &pending.other[range]);
-            let (mut left, mut right) = (Vec::new(), Vec::new());
+            let own = &pending.own[range.clone()];
+            let others = &pending.other[range];
+            let mut left = Vec::new();
+            let mut right = Vec::new();
             let (own_columns, other_columns) =
                 if input == 0 { (&mut left, &mut right) } else { (&mut right, &mut left) };
             if !left_only || input == 0 {
@@ -333,7 +346,7 @@ impl PendingJoinOutput {
         self.other.push(other);
     }
 
-    fn pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
+    fn push_pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
         let length = self.kinds.len() + others.len();
         self.kinds.resize(length, kind);
         self.own.resize(length, own);

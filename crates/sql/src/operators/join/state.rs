@@ -16,13 +16,13 @@ use super::row_store::CapturedChunk;
 use crate::operators::keys::HashKeys;
 use crate::zone::Zone;
 
-/// Names the columns and the keys of rows in a checkpoint.
+/// Describes the column types and keys of checkpointed rows, so that a restore can detect a change.
 pub(crate) fn fingerprint(columns: &[Field], keys: &[usize]) -> String {
     let types = columns.iter().map(|c| c.data_type.clone().with_nullable(true).to_string());
     format!("rows({}) by {keys:?}", types.collect::<Vec<_>>().join(", "))
 }
 
-/// Rows for a checkpoint, by their columns `keys`.
+/// Captures rows for a checkpoint, partitioned by the columns `keys`.
 pub(crate) fn captured<C: Into<CapturedChunk>>(
     name: &'static str,
     fingerprint: String,
@@ -30,11 +30,11 @@ pub(crate) fn captured<C: Into<CapturedChunk>>(
     rows: impl IntoIterator<Item = C>,
 ) -> CapturedState {
     let rows: Vec<CapturedChunk> = rows.into_iter().map(Into::into).collect();
-    let rows = move || rows.into_iter().map(CapturedChunk::into_picked).collect();
+    let rows = move || rows.into_iter().map(CapturedChunk::into_selection).collect();
     store::captured_picked(name, fingerprint, HashKeys::new(keys), rows)
 }
 
-/// Keeps the rows whose `keys` are of kept key groups.
+/// Drops the rows outside the `kept` key groups.
 pub(crate) fn retain_rows(
     batches: &mut Vec<RecordBatch>,
     keys: &[usize],
@@ -44,9 +44,9 @@ pub(crate) fn retain_rows(
     let mut hashes = Vec::new();
     for batch in &mut *batches {
         selector.hash(batch, &mut hashes)?;
-        let stays = hashes.iter().map(|hash| kept.keeps(*hash)).collect::<BooleanArray>();
-        if stays.true_count() < stays.len() {
-            *batch = filter_record_batch(batch, &stays)?;
+        let is_retained = hashes.iter().map(|hash| kept.keeps(*hash)).collect::<BooleanArray>();
+        if is_retained.true_count() < is_retained.len() {
+            *batch = filter_record_batch(batch, &is_retained)?;
         }
     }
     batches.retain(|batch| batch.num_rows() > 0);
@@ -54,7 +54,7 @@ pub(crate) fn retain_rows(
     Ok(())
 }
 
-/// An event-time column in milliseconds. NULL is refused, since a row without a time can be given to no window.
+/// Reads an event-time column as milliseconds. NULL is an error, since such a row belongs to no window.
 pub(crate) fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> {
     if column.null_count() > 0 {
         return Err(OperatorError::fatal(format!(
@@ -104,7 +104,8 @@ impl EventTime {
         Ok(Self(zone))
     }
 
-    /// The instant of a local time. Of two, the later; a time that the clock skips counts from before the gap.
+    /// The instant of a local time. An ambiguous time maps to the later instant, and a time in a daylight
+    /// saving gap uses the offset from before the gap.
     pub(crate) fn instant(self, local_ms: i64) -> i64 {
         self.0.last_instant(local_ms)
     }
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_times_become_instants_across_both_changes_of_the_clock() {
+    fn local_times_convert_across_daylight_saving_transitions() {
         let berlin = EventTime::new(Some("Europe/Berlin")).unwrap();
         let local = |text: &str| {
             chrono::NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M")

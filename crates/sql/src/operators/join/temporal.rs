@@ -54,22 +54,22 @@ pub struct TemporalJoinState {
     joined: JoinOutputBuilder,
     keys: GroupTable,
     versions: Versions,
-    /// The rows that wait, with their row kinds if there are any.
+    /// The pending left rows, with their row kinds if the input is a changelog.
     left: RowStore,
-    /// Time and slot of the rows of a key that wait, ascending.
-    waiting: Vec<VecDeque<(i64, u32)>>,
-    /// Numbers the rows that wait in their order of arrival, by slot.
+    /// By key: the times and slots of its pending rows, in ascending order.
+    pending: Vec<VecDeque<(i64, u32)>>,
+    /// By slot: the arrival sequence number of a pending row.
     arrivals: Vec<u64>,
     next_arrival: u64,
-    /// When a key is looked at next.
+    /// By key: the time of its timer.
     timers: Vec<Option<i64>>,
-    /// All timers, and some that were moved since.
+    /// All timers, earliest first. It may contain stale entries for rescheduled timers.
     by_time: BinaryHeap<Reverse<(i64, u32)>>,
     watermark: Timestamp,
-    /// That of the right alone.
+    /// The watermark of the right input alone.
     right_watermark: Timestamp,
-    /// Rows of the left that were added and have no place yet.
-    added: Vec<RecordBatch>,
+    /// Restored or reloaded left rows that wait for [`KeyedLogic::settle`].
+    unsettled: Vec<RecordBatch>,
 }
 
 /// The row pairs to emit when timers fire, and the versions that expire as a result.
@@ -80,7 +80,7 @@ struct TimerOutput {
 }
 
 impl TemporalJoin {
-    /// A join with versions.
+    /// Creates an event-time temporal join.
     pub fn new(spec: TemporalJoinSpec) -> Self {
         let join = &spec.join;
         Self::of(TemporalJoinState {
@@ -88,14 +88,14 @@ impl TemporalJoin {
             keys: no_keys(),
             versions: Versions::new(&join.right, &join.right_keys, spec.last_rows),
             left: RowStore::new(&changelog_schema(&join.left, spec.left_changelog)),
-            waiting: Vec::new(),
+            pending: Vec::new(),
             arrivals: Vec::new(),
             next_arrival: 0,
             timers: Vec::new(),
             by_time: BinaryHeap::new(),
             watermark: MIN_WATERMARK,
             right_watermark: MIN_WATERMARK,
-            added: Vec::new(),
+            unsettled: Vec::new(),
             spec,
         })
     }
@@ -109,26 +109,29 @@ impl TemporalJoin {
 }
 
 impl TemporalJoinState {
-    /// The key of each row; [`NO_GROUP`] for a NULL on the right, which is the key of nothing.
+    /// The key id of each row. A right row with a NULL key matches nothing, and gets [`NO_GROUP`].
     fn keys_of(&mut self, rows: &RecordBatch, is_left: bool) -> OperatorResult<Vec<u32>> {
         let join = &self.spec.join;
         let columns = key_columns(rows, if is_left { &join.left_keys } else { &join.right_keys })?;
         let mut keys = Vec::new();
         self.keys.intern(&columns, rows.num_rows(), &mut keys)?;
-        if let (false, Some(nulls)) = (is_left, any_null(&columns, rows.num_rows())) {
+        if let Some(nulls) = any_null(&columns, rows.num_rows())
+            && !is_left
+        {
             for (key, null) in keys.iter_mut().zip(nulls) {
                 *key = if null { NO_GROUP } else { *key };
             }
         }
+
         let capacity = self.keys.capacity();
         self.versions.reserve_keys(capacity);
-        self.waiting.resize_with(capacity, VecDeque::new);
+        self.pending.resize_with(capacity, VecDeque::new);
         self.timers.resize(capacity, None);
         Ok(keys)
     }
 
-    /// Lets the key be looked at when the watermark has reached `time`, if that is not to be sooner.
-    fn register(&mut self, key: u32, time: i64) {
+    /// Sets the key's timer to `time`, unless it is already set to fire earlier.
+    fn register_timer(&mut self, key: u32, time: i64) {
         let timer = &mut self.timers[key as usize];
         if timer.is_none_or(|registered| registered > time) {
             *timer = Some(time);
@@ -136,7 +139,7 @@ impl TemporalJoinState {
         }
     }
 
-    fn hold(&mut self, rows: RecordBatch) -> OperatorResult<Vec<u32>> {
+    fn buffer_left(&mut self, rows: RecordBatch) -> OperatorResult<Vec<u32>> {
         let times = millis(rows.column(self.spec.left_time), LEFT_TIME)?;
         let keys = self.keys_of(&rows, true)?;
         let slots = self.left.add(rows)?;
@@ -144,62 +147,67 @@ impl TemporalJoinState {
         for ((slot, key), time) in slots.into_iter().zip(keys.iter().copied()).zip(times) {
             self.arrivals[slot as usize] = self.next_arrival;
             self.next_arrival += 1;
-            let waiting = &mut self.waiting[key as usize];
-            let at = waiting.partition_point(|(other, _)| *other <= time);
-            waiting.insert(at, (time, slot));
-            self.register(key, time);
+            let pending = &mut self.pending[key as usize];
+            let at = pending.partition_point(|(other, _)| *other <= time);
+            pending.insert(at, (time, slot));
+            self.register_timer(key, time);
         }
         Ok(keys)
     }
 
-    fn take_versions(
+    fn add_versions(
         &mut self,
         rows: RecordBatch,
         deleted: &[bool],
-        marks: &[VersionValidity],
+        validity: &[VersionValidity],
         are_new: bool,
     ) -> OperatorResult<Vec<u32>> {
         let times = millis(rows.column(self.spec.right_time), RIGHT_TIME)?;
         let keys = self.keys_of(&rows, false)?;
-        self.versions.add(rows, &keys, &times, deleted, marks)?;
+        self.versions.add(rows, &keys, &times, deleted, validity)?;
         for (key, time) in keys.iter().zip(times).filter(|(key, _)| **key != NO_GROUP) {
-            // One that is alone does not go, and its key may be put away.
+            // A key's only version never expires, so a restored one needs no timer, and its key may be
+            // spilled.
             if are_new || self.versions.has_several_current(*key) {
-                self.register(*key, time);
+                self.register_timer(*key, time);
             }
         }
         Ok(keys)
     }
 
-    /// The rows of a changelog that say what is now, and whether that is nothing.
-    fn without_old_rows(&self, batch: RecordBatch) -> OperatorResult<(RecordBatch, Vec<bool>)> {
+    /// Drops the `-U` rows of a right batch. Returns the other rows, and whether each is a deletion.
+    fn without_update_before(&self, batch: RecordBatch) -> OperatorResult<(RecordBatch, Vec<bool>)> {
         if !self.spec.right_changelog {
             let rows = batch.num_rows();
             return Ok((batch, vec![false; rows]));
         }
+
         let last = batch.num_columns().saturating_sub(1);
         let kinds = batch.columns().get(last).and_then(|c| c.as_primitive_opt::<Int8Type>());
         let kinds = kinds.ok_or_else(|| missing_row_kind("a temporal join"))?.values().clone();
         let rows = batch.project(&(0..last).collect::<Vec<_>>())?;
+
         let kept = (0u32..).zip(kinds.iter()).filter(|(_, kind)| **kind != UPDATE_BEFORE);
         let kept = kept.map(|(row, _)| row).collect::<Vec<_>>();
         let deleted = kept.iter().map(|row| kinds[*row as usize] == DELETE).collect();
         Ok((take_record_batch(&rows, &UInt32Array::from(kept))?, deleted))
     }
 
-    /// Looks at a key whose timer has come.
+    /// Fires a key's timer: joins its due left rows, and expires its old versions.
     fn fire(&mut self, key: u32, watermark: Timestamp, due: &mut TimerOutput) -> OperatorResult<()> {
-        let waiting = &mut self.waiting[key as usize];
-        let count = waiting.partition_point(|(time, _)| *time <= watermark);
-        let mut rows = waiting.drain(..count).collect::<Vec<_>>();
-        let next = waiting.front().map(|(time, _)| *time);
+        let pending = &mut self.pending[key as usize];
+        let count = pending.partition_point(|(time, _)| *time <= watermark);
+        let mut rows = pending.drain(..count).collect::<Vec<_>>();
+        let next = pending.front().map(|(time, _)| *time);
         rows.sort_unstable_by_key(|(_, slot)| self.arrivals[*slot as usize]);
-        let users = self.users(&rows)?;
+
+        let ref_deltas = self.ref_deltas(&rows)?;
         for (row, (time, slot)) in rows.into_iter().enumerate() {
             let late = time <= self.watermark && !self.spec.left_changelog;
-            let users = users.get(row).copied().unwrap_or_default();
-            due.pairs.push(slot, self.versions.at(key, time, late, users));
+            let ref_delta = ref_deltas.get(row).copied().unwrap_or_default();
+            due.pairs.push(slot, self.versions.version_at(key, time, late, ref_delta));
         }
+
         let expiry = self.versions.expire(key, watermark, &mut due.expired);
         let next = next.into_iter().chain(expiry).min();
         self.timers[key as usize] = next;
@@ -212,8 +220,8 @@ impl TemporalJoinState {
         Ok(())
     }
 
-    /// For each row by how many more rows are joined by it; nothing if rows are never taken back.
-    fn users(&self, rows: &[(i64, u32)]) -> OperatorResult<Vec<i32>> {
+    /// How each row changes the reference count of its version. The result is empty for insert-only input.
+    fn ref_deltas(&self, rows: &[(i64, u32)]) -> OperatorResult<Vec<i32>> {
         if !self.spec.left_changelog || rows.is_empty() {
             return Ok(Vec::new());
         }
@@ -228,12 +236,12 @@ impl TemporalJoinState {
             .collect())
     }
 
-    /// Emits what is due, and lets go of it.
+    /// Emits the joined rows, then frees the left rows and the expired versions.
     fn emit(&mut self, due: &mut TimerOutput, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let TimerOutput { pairs, expired } = std::mem::take(due);
-        let gone = pairs.left.clone();
+        let left_slots = pairs.left.clone();
         let outer = self.spec.join.kind == JoinKind::Left;
-        let pairs = pairs.settle(
+        let pairs = pairs.apply_condition(
             &self.joined,
             outer,
             RowSource::Store(&self.left),
@@ -247,7 +255,8 @@ impl TemporalJoinState {
             let kinds = kinds.map(|kinds| kinds.values().as_ref());
             out.emit(self.joined.batch(left, right, pairs.len(), kinds)?)?;
         }
-        gone.into_iter().for_each(|slot| self.left.remove(slot));
+
+        left_slots.into_iter().for_each(|slot| self.left.remove(slot));
         expired.into_iter().for_each(|slot| self.versions.rows.remove(slot));
         Ok(())
     }
@@ -257,10 +266,10 @@ impl TemporalJoinState {
         fingerprint(&self.spec.join.left, &self.spec.join.left_keys) + kinds
     }
 
-    /// Keeps the rows that wait, and the timers, of keys that stay.
+    /// Moves the pending rows and timers of the remaining keys to their new ids.
     fn renumber_left(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        keys.apply(&mut self.waiting);
-        let slots = self.left.keep(self.waiting.iter_mut().flatten().map(|(_, slot)| slot))?;
+        keys.apply(&mut self.pending);
+        let slots = self.left.keep(self.pending.iter_mut().flatten().map(|(_, slot)| slot))?;
         slots.apply(&mut self.arrivals);
         keys.apply(&mut self.timers);
         let timers = (0u32..).zip(&self.timers);
@@ -274,19 +283,19 @@ impl TemporalJoinState {
         move |slot| i32::try_from(self.arrivals[slot as usize] - oldest).unwrap_or(i32::MAX)
     }
 
-    /// Rows that waited come back in their order of arrival.
-    fn hold_again(&mut self, stored: &[RecordBatch]) -> OperatorResult<()> {
+    /// Buffers restored left rows in their original arrival order.
+    fn buffer_restored_left(&mut self, stored: &[RecordBatch]) -> OperatorResult<()> {
         let stored = stored.iter().map(split_extra).collect::<OperatorResult<Vec<_>>>()?;
         let mut order = Vec::new();
         for (index, (_, arrivals)) in stored.iter().enumerate() {
             order.extend(arrivals.iter().enumerate().map(|(row, arrival)| (*arrival, (index, row))));
         }
-        // Stable, for the sake of nothing but that a restore should give the same twice.
+        // A stable sort makes the restore deterministic.
         order.sort_by_key(|(arrival, _)| *arrival);
         let batches = stored.iter().map(|(rows, _)| rows).collect::<Vec<_>>();
         for part in order.chunks(OUTPUT_ROWS) {
-            let places = part.iter().map(|(_, place)| *place).collect::<Vec<_>>();
-            self.hold(interleave_record_batch(&batches, &places)?)?;
+            let positions = part.iter().map(|(_, position)| *position).collect::<Vec<_>>();
+            self.buffer_left(interleave_record_batch(&batches, &positions)?)?;
         }
         Ok(())
     }
@@ -302,7 +311,7 @@ impl KeyedLogic for TemporalJoinState {
             schema: RowStore::stored_schema(&schema),
             layout: None,
         };
-        Ok(self.versions.declared().into_iter().chain([left]).collect())
+        Ok(self.versions.descriptors().into_iter().chain([left]).collect())
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -310,7 +319,7 @@ impl KeyedLogic for TemporalJoinState {
         self.keys = GroupTable::new(&key_types(&join.left, &join.left_keys))?;
         self.left = RowStore::new(&changelog_schema(&join.left, self.spec.left_changelog));
         self.versions.clear();
-        (self.waiting, self.arrivals, self.timers) = (Vec::new(), Vec::new(), Vec::new());
+        (self.pending, self.arrivals, self.timers) = (Vec::new(), Vec::new(), Vec::new());
         self.by_time = BinaryHeap::new();
         Ok(())
     }
@@ -336,7 +345,7 @@ impl KeyedLogic for TemporalJoinState {
         let keys = self.keys.capacity_with(more);
         self.keys.bytes(more)
             + self.versions.bytes(keys)
-            + vector_bytes(&self.waiting, keys)
+            + vector_bytes(&self.pending, keys)
             + vector_bytes(&self.timers, keys)
             + self.by_time.capacity() * size_of::<(i64, u32)>()
             + self.left.len() * PENDING_ROW_BYTES
@@ -348,9 +357,11 @@ impl KeyedLogic for TemporalJoinState {
         if state < 2 {
             return self.versions.rows_of(state == 1, ids, owners);
         }
-        let (mut slots, mut arrivals) = (Vec::new(), Vec::new());
+
+        let mut slots = Vec::new();
+        let mut arrivals = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
-            let of_key = self.waiting[*id as usize].iter().map(|(_, slot)| *slot);
+            let of_key = self.pending[*id as usize].iter().map(|(_, slot)| *slot);
             slots.extend(of_key.clone());
             arrivals.extend(of_key.clone().map(self.arrival_among(of_key)));
             owners.resize(slots.len(), owner);
@@ -365,7 +376,7 @@ impl KeyedLogic for TemporalJoinState {
             0 => Some(self.versions.captured()),
             1 => None,
             _ => {
-                let slots = self.waiting.iter().flatten().map(|(_, slot)| *slot);
+                let slots = self.pending.iter().flatten().map(|(_, slot)| *slot);
                 Some(self.left.capture(Some(&self.arrival_among(slots))))
             }
         }
@@ -373,32 +384,33 @@ impl KeyedLogic for TemporalJoinState {
 
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
         if state == 2 {
-            // The keys are known from here on, as are those of the other states.
+            // Intern the keys now, as for the other states.
             self.keys_of(&rows, true)?;
-            self.added.push(rows);
+            self.unsettled.push(rows);
             return Ok(());
         }
-        // What is stored was newest once.
+
+        // Each stored version was once the newest, so none may be discarded as out of order.
         let last_rows = std::mem::take(&mut self.versions.last_rows);
-        let stored = self.versions.stored(state == 1, &rows)?;
-        self.take_versions(stored.rows, &stored.deleted, &stored.marks, false)?;
+        let stored = self.versions.decode(state == 1, &rows)?;
+        self.add_versions(stored.rows, &stored.deleted, &stored.validity, false)?;
         self.versions.last_rows = last_rows;
         Ok(())
     }
 
     fn settle(&mut self) -> OperatorResult<()> {
-        let added = std::mem::take(&mut self.added);
-        self.hold_again(&added)
+        let unsettled = std::mem::take(&mut self.unsettled);
+        self.buffer_restored_left(&unsettled)
     }
 
     fn is_settled(&self) -> bool {
-        self.added.is_empty()
+        self.unsettled.is_empty()
     }
 
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
-            let waiting = std::mem::take(&mut self.waiting[*id as usize]);
-            waiting.iter().for_each(|(_, slot)| self.left.remove(*slot));
+            let pending = std::mem::take(&mut self.pending[*id as usize]);
+            pending.iter().for_each(|(_, slot)| self.left.remove(*slot));
             self.versions.forget(*id);
             self.timers[*id as usize] = None;
         }
@@ -411,11 +423,11 @@ impl KeyedLogic for TemporalJoinState {
     }
 
     fn has_pending_rows(&self, id: u32) -> bool {
-        !self.waiting[id as usize].is_empty()
+        !self.pending[id as usize].is_empty()
     }
 
     fn is_bound(&self, id: u32) -> bool {
-        let rows = self.waiting[id as usize].len() + self.versions.count(id);
+        let rows = self.pending[id as usize].len() + self.versions.count(id);
         self.timers[id as usize].is_some() && rows > MAX_SPILLED_PENDING_ROWS
     }
 
@@ -436,21 +448,23 @@ impl KeyedLogic for TemporalJoinState {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if input == 0 {
-            used.touch(0, &self.hold(batch)?);
+            access.touch(0, &self.buffer_left(batch)?);
             return Ok(());
         }
-        let (rows, deleted) = self.without_old_rows(batch)?;
-        let known = self.right_watermark.max(self.watermark);
-        // A late version counts for all rows that still wait.
-        let waiting = if self.spec.left_changelog { self.watermark } else { MIN_WATERMARK };
-        let behind = |deleted: &bool| VersionValidity::behind(if *deleted { known } else { waiting });
-        let marks = deleted.iter().map(behind).collect::<Vec<_>>();
-        let keys = self.take_versions(rows, &deleted, &marks, true)?;
-        used.touch(0, &keys);
+
+        let (rows, deleted) = self.without_update_before(batch)?;
+        let deletions_after = self.right_watermark.max(self.watermark);
+        // A late version applies to all left rows that are still pending.
+        let versions_after = if self.spec.left_changelog { self.watermark } else { MIN_WATERMARK };
+        let validity_of =
+            |deleted: &bool| VersionValidity::after(if *deleted { deletions_after } else { versions_after });
+        let validity = deleted.iter().map(validity_of).collect::<Vec<_>>();
+        let keys = self.add_versions(rows, &deleted, &validity, true)?;
+        access.touch(0, &keys);
         Ok(())
     }
 
@@ -463,7 +477,7 @@ impl KeyedLogic for TemporalJoinState {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut due = TimerOutput::default();
@@ -475,7 +489,8 @@ impl KeyedLogic for TemporalJoinState {
             if self.timers.get(key as usize) != Some(&Some(time)) {
                 continue;
             }
-            used.touch(0, &[key]);
+
+            access.touch(0, &[key]);
             self.fire(key, watermark, &mut due)?;
             if due.pairs.len() >= OUTPUT_ROWS {
                 self.emit(&mut due, out)?;

@@ -34,34 +34,34 @@ const IS_MARKED: i32 = 2;
 /// Determines the left rows for which a version is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VersionValidity {
-    /// For those behind this time only; of versions of one time the later ones follow.
-    pub(crate) behind: Timestamp,
-    /// From here on another one was valid. Known once that has taken its place.
+    /// The version applies only to left rows after this time. Versions with equal times are ordered by it.
+    pub(crate) after: Timestamp,
+    /// The time from which a newer version applies. It is set once this version is superseded.
     until: Timestamp,
-    /// So many rows were joined with it and not taken back.
-    users: u32,
+    /// The number of left rows that were joined with the version and not retracted.
+    ref_count: u32,
 }
 
 impl VersionValidity {
-    /// For rows behind this time.
-    pub(crate) fn behind(behind: Timestamp) -> Self {
-        Self { behind, until: Timestamp::MAX, users: 0 }
+    /// Valid for all left rows after this time.
+    pub(crate) fn after(after: Timestamp) -> Self {
+        Self { after, until: Timestamp::MAX, ref_count: 0 }
     }
 
-    const NONE: Self = Self { behind: MIN_WATERMARK, until: Timestamp::MAX, users: 0 };
+    const NONE: Self = Self { after: MIN_WATERMARK, until: Timestamp::MAX, ref_count: 0 };
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Version {
-    began: i64,
-    marks: VersionValidity,
+    event_time: i64,
+    validity: VersionValidity,
     slot: u32,
 }
 
 impl Version {
     /// The first time for which it can be valid.
     fn start(&self) -> i64 {
-        self.began.max(self.marks.behind.saturating_add(1))
+        self.event_time.max(self.validity.after.saturating_add(1))
     }
 }
 
@@ -69,22 +69,22 @@ impl Version {
 pub(crate) struct RestoredVersions {
     pub(crate) rows: RecordBatch,
     pub(crate) deleted: Vec<bool>,
-    pub(crate) marks: Vec<VersionValidity>,
+    pub(crate) validity: Vec<VersionValidity>,
 }
 
 /// Versions by key.
 pub(crate) struct Versions {
     columns: Vec<Field>,
     keys: Vec<usize>,
-    /// Rows that are older than the newest of their key are left out.
+    /// Whether a row that is older than the newest version of its key is discarded.
     pub(crate) last_rows: bool,
     pub(crate) rows: RowStore,
-    /// Ascending, by key.
+    /// By key: its versions in ascending order of time.
     by_key: Vec<Vec<Version>>,
-    /// The version says that there is nothing, by slot.
+    /// By slot: whether the version is a deletion.
     deleted: Vec<bool>,
-    /// When those began of the key that is looked at whose last user was taken back.
-    unused: Vec<i64>,
+    /// For the key whose timer is firing: the times of the versions that lost their last reference.
+    unreferenced: Vec<i64>,
 }
 
 impl Versions {
@@ -96,7 +96,7 @@ impl Versions {
             rows: RowStore::new(&to_arrow_schema(columns)),
             by_key: Vec::new(),
             deleted: Vec::new(),
-            unused: Vec::new(),
+            unreferenced: Vec::new(),
         }
     }
 
@@ -105,27 +105,30 @@ impl Versions {
         self.by_key.resize_with(capacity.max(self.by_key.len()), Vec::new);
     }
 
-    /// Takes in versions: for each row its key ([`NO_GROUP`]: none), its time, whether it says that there is nothing any more, and the
-    /// rows for which it counts.
+    /// Adds versions. Each slice has one entry per row. Rows whose key is [`NO_GROUP`] are skipped.
     pub(crate) fn add(
         &mut self,
         rows: RecordBatch,
         keys: &[u32],
         times: &[i64],
         deleted: &[bool],
-        marks: &[VersionValidity],
+        validity: &[VersionValidity],
     ) -> OperatorResult<()> {
-        let known = (0..keys.len()).filter(|row| keys[*row] != NO_GROUP).collect::<Vec<_>>();
-        let rows = if known.len() == keys.len() {
+        let keyed_rows = (0..keys.len()).filter(|row| keys[*row] != NO_GROUP).collect::<Vec<_>>();
+        let rows = if keyed_rows.len() == keys.len() {
             rows
         } else {
-            take_record_batch(&rows, &UInt32Array::from_iter_values(known.iter().map(|row| *row as u32)))?
+            take_record_batch(
+                &rows,
+                &UInt32Array::from_iter_values(keyed_rows.iter().map(|row| *row as u32)),
+            )?
         };
+
         let slots = self.rows.add(rows)?;
         self.deleted.resize(self.rows.capacity(), false);
-        for (row, slot) in known.into_iter().zip(slots) {
+        for (row, slot) in keyed_rows.into_iter().zip(slots) {
             self.deleted[slot as usize] = deleted[row];
-            let version = Version { began: times[row], marks: marks[row], slot };
+            let version = Version { event_time: times[row], validity: validity[row], slot };
             if let Some(replaced) = self.insert(keys[row], version) {
                 self.rows.remove(replaced);
             }
@@ -133,18 +136,18 @@ impl Versions {
         Ok(())
     }
 
-    /// Makes a version known; the answer is the row that is of no use by that.
+    /// Inserts a version. Returns the slot of the row that becomes obsolete, which may be the new one.
     fn insert(&mut self, key: u32, mut version: Version) -> Option<u32> {
         let versions = &mut self.by_key[key as usize];
-        let at = versions.partition_point(|other| other.began <= version.began);
+        let at = versions.partition_point(|other| other.event_time <= version.event_time);
         if self.last_rows && at < versions.len() {
             return Some(version.slot);
         }
-        if version.marks.behind < version.began {
-            version.marks.behind = MIN_WATERMARK;
+        if version.validity.after < version.event_time {
+            version.validity.after = MIN_WATERMARK;
         }
-        if let Some(last) = versions[..at].last_mut().filter(|last| last.began == version.began)
-            && last.marks.behind >= version.marks.behind
+        if let Some(last) = versions[..at].last_mut().filter(|last| last.event_time == version.event_time)
+            && last.validity.after >= version.validity.after
         {
             return Some(std::mem::replace(&mut last.slot, version.slot));
         }
@@ -155,52 +158,57 @@ impl Versions {
         None
     }
 
-    /// The row that was valid at `time`, or [`NO_ROW`]. `late`: for a row that came behind the watermark all versions count that are there.
-    /// `users`: by how many more rows are joined with it than are taken back.
-    pub(crate) fn at(&mut self, key: u32, time: i64, late: bool, users: i32) -> u32 {
+    /// Returns the row that was valid at `time`, or [`NO_ROW`], and adds `ref_delta` to its reference count.
+    /// A `late` row sees all remaining versions, regardless of when they arrived.
+    pub(crate) fn version_at(&mut self, key: u32, time: i64, late: bool, ref_delta: i32) -> u32 {
         let versions = &mut self.by_key[key as usize];
-        let began = versions.partition_point(|version| version.began <= time);
-        let valid = versions[..began].iter_mut().rfind(|version| late || version.marks.behind < time);
-        let Some(version) = valid.filter(|version| time < version.marks.until) else { return NO_ROW };
-        version.marks.users = version.marks.users.saturating_add_signed(users);
-        if users < 0 && version.marks.users == 0 {
-            self.unused.push(version.began);
+        let end = versions.partition_point(|version| version.event_time <= time);
+        let valid = versions[..end].iter_mut().rfind(|version| late || version.validity.after < time);
+        let Some(version) = valid.filter(|version| time < version.validity.until) else { return NO_ROW };
+
+        version.validity.ref_count = version.validity.ref_count.saturating_add_signed(ref_delta);
+        if ref_delta < 0 && version.validity.ref_count == 0 {
+            self.unreferenced.push(version.event_time);
         }
         if self.deleted[version.slot as usize] { NO_ROW } else { version.slot }
     }
 
-    /// The newest version that counts for all rows behind `watermark`.
+    /// The index of the newest version that applies to all rows after `watermark`.
     fn newest(versions: &[Version], watermark: Timestamp) -> usize {
-        let began = versions.partition_point(|version| version.began <= watermark);
-        versions[..began].iter().rposition(|version| version.marks.behind <= watermark).unwrap_or(0)
+        let end = versions.partition_point(|version| version.event_time <= watermark);
+        versions[..end].iter().rposition(|version| version.validity.after <= watermark).unwrap_or(0)
     }
 
-    /// Takes out the versions of a key that nobody can ask for whose time is behind `watermark`. Their rows go to `gone`, and the caller
-    /// removes them. The answer is the watermark at which the next one can go, if no other comes.
+    /// Removes the unreferenced versions of a key that no row after `watermark` can match. Their slots are
+    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version expires,
+    /// unless another arrives.
     pub(crate) fn expire(
         &mut self,
         key: u32,
         watermark: Timestamp,
-        gone: &mut Vec<u32>,
+        expired: &mut Vec<u32>,
     ) -> Option<Timestamp> {
         let versions = &mut self.by_key[key as usize];
         let newest = Self::newest(versions, watermark);
-        let next = versions.get(newest + 1).map(|version| version.began.max(version.marks.behind));
-        // Those before have been looked at, and stay for their users.
-        let known = versions[..newest].iter().rposition(|version| version.marks.until < Timestamp::MAX);
-        let first = known.map_or(0, |known| known + 1);
+        let next = versions.get(newest + 1).map(|version| version.event_time.max(version.validity.after));
+
+        // Skip the versions that were already superseded, and are retained only for their references.
+        let superseded =
+            versions[..newest].iter().rposition(|version| version.validity.until < Timestamp::MAX);
+        let first = superseded.map_or(0, |superseded| superseded + 1);
         let mut end = versions.get(newest).map_or(watermark, Version::start);
         for version in versions[first..newest].iter_mut().rev() {
-            version.marks.until = end;
+            version.validity.until = end;
             end = end.min(version.start());
         }
-        let unused = versions.extract_if(first..newest, |version| version.marks.users == 0);
-        gone.extend(unused.map(|version| version.slot));
-        for began in self.unused.drain(..) {
-            let mut at = versions.partition_point(|version| version.began < began);
-            while let Some(version) = versions.get(at).filter(|version| version.began == began) {
-                if version.marks.users == 0 && version.marks.until < Timestamp::MAX {
-                    gone.push(versions.remove(at).slot);
+
+        let unreferenced = versions.extract_if(first..newest, |version| version.validity.ref_count == 0);
+        expired.extend(unreferenced.map(|version| version.slot));
+        for event_time in self.unreferenced.drain(..) {
+            let mut at = versions.partition_point(|version| version.event_time < event_time);
+            while let Some(version) = versions.get(at).filter(|version| version.event_time == event_time) {
+                if version.validity.ref_count == 0 && version.validity.until < Timestamp::MAX {
+                    expired.push(versions.remove(at).slot);
                 } else {
                     at += 1;
                 }
@@ -209,7 +217,7 @@ impl Versions {
         next
     }
 
-    /// Keeps the versions of keys that stay.
+    /// Moves the versions of the remaining keys to their new ids, and drops the others.
     pub(crate) fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.by_key);
         let slots = self.rows.keep(self.by_key.iter_mut().flatten().map(|version| &mut version.slot))?;
@@ -228,20 +236,20 @@ impl Versions {
     /// Whether a key has several versions, not counting superseded ones that are retained only for
     /// retractions.
     pub(crate) fn has_several_current(&self, key: u32) -> bool {
-        matches!(&self.by_key[key as usize][..], [.., older, _] if older.marks.until == Timestamp::MAX)
+        matches!(&self.by_key[key as usize][..], [.., older, _] if older.validity.until == Timestamp::MAX)
     }
 
-    /// [`MARKED`] versions have more columns.
+    /// The columns of the [`MARKED`] state: the row, followed by its validity metadata.
     fn marked_columns(&self) -> Vec<Field> {
         let more = ["$deleted", "$behind", "$until", "$users"];
         let more = more.into_iter().map(|name| Field::new(name, TypeKind::BigInt.into()));
         self.columns.iter().cloned().chain(more).collect()
     }
 
-    /// What a checkpoint has of the versions: first all, then again those that are marked.
-    pub(crate) fn declared(&self) -> [KeyedStateDescriptor; 2] {
+    /// Describes the two checkpointed states: all versions, and again those with validity metadata.
+    pub(crate) fn descriptors(&self) -> [KeyedStateDescriptor; 2] {
         let marked = self.marked_columns();
-        let declared = |name, columns: &[Field], schema| KeyedStateDescriptor {
+        let descriptor = |name, columns: &[Field], schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint(columns, &self.keys),
             keys: self.keys.clone(),
@@ -249,29 +257,31 @@ impl Versions {
             layout: None,
         };
         [
-            declared(ROWS, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
-            declared(MARKED, &marked, to_arrow_schema(&marked)),
+            descriptor(ROWS, &self.columns, RowStore::stored_schema(&to_arrow_schema(&self.columns))),
+            descriptor(MARKED, &marked, to_arrow_schema(&marked)),
         ]
     }
 
-    /// What is to be said of a row of [`ROWS`].
-    fn note(&self, version: &Version) -> i32 {
-        match version.marks == VersionValidity::NONE {
-            true => i32::from(self.deleted[version.slot as usize]) * DELETED,
-            false => IS_MARKED,
+    /// The flag that is stored with a version in the [`ROWS`] state.
+    fn flag(&self, version: &Version) -> i32 {
+        if version.validity == VersionValidity::NONE {
+            i32::from(self.deleted[version.slot as usize]) * DELETED
+        } else {
+            IS_MARKED
         }
     }
 
     /// All [`ROWS`] for a checkpoint.
     pub(crate) fn captured(&self) -> Vec<CapturedChunk> {
-        let mut notes = vec![0; self.rows.capacity()];
+        let mut flags = vec![0; self.rows.capacity()];
         for version in self.by_key.iter().flatten() {
-            notes[version.slot as usize] = self.note(version);
+            flags[version.slot as usize] = self.flag(version);
         }
-        self.rows.capture(Some(&|slot| notes[slot as usize]))
+        self.rows.capture(Some(&|slot| flags[slot as usize]))
     }
 
-    /// The rows of some keys, or of these the marked ones.
+    /// Exports the versions of these keys for the [`MARKED`] state if `marked` is set, and otherwise for
+    /// [`ROWS`].
     pub(crate) fn rows_of(
         &self,
         marked: bool,
@@ -281,21 +291,23 @@ impl Versions {
         let mut versions: Vec<&Version> = Vec::new();
         for (owner, key) in (0u32..).zip(keys) {
             let of_key = self.by_key[*key as usize].iter();
-            versions.extend(of_key.filter(|version| !marked || version.marks != VersionValidity::NONE));
+            versions.extend(of_key.filter(|version| !marked || version.validity != VersionValidity::NONE));
             owners.resize(versions.len(), owner);
         }
+
         let mut columns =
             self.rows.gather(&versions.iter().map(|version| version.slot).collect::<Vec<_>>())?;
         if !marked {
-            let notes = versions.iter().map(|version| self.note(version));
-            columns.push(Arc::new(Int32Array::from_iter_values(notes)));
+            let flags = versions.iter().map(|version| self.flag(version));
+            columns.push(Arc::new(Int32Array::from_iter_values(flags)));
             return Ok(columns);
         }
+
         let numbers: [&dyn Fn(&Version) -> i64; 4] = [
             &|version| i64::from(self.deleted[version.slot as usize]),
-            &|version| version.marks.behind,
-            &|version| version.marks.until,
-            &|version| i64::from(version.marks.users),
+            &|version| version.validity.after,
+            &|version| version.validity.until,
+            &|version| i64::from(version.validity.ref_count),
         ];
         for number in numbers {
             let values = versions.iter().map(|version| number(version));
@@ -304,45 +316,46 @@ impl Versions {
         Ok(columns)
     }
 
-    /// Rows of a checkpoint, or of these the marked ones, as versions.
-    pub(crate) fn stored(&self, marked: bool, rows: &RecordBatch) -> OperatorResult<RestoredVersions> {
+    /// Decodes rows that [`Versions::rows_of`] exported.
+    pub(crate) fn decode(&self, marked: bool, rows: &RecordBatch) -> OperatorResult<RestoredVersions> {
         if !marked {
-            let (rows, notes) = split_extra(rows)?;
+            let (rows, flags) = split_extra(rows)?;
             let kept: Vec<u32> =
-                (0u32..).zip(&notes).filter(|(_, note)| **note != IS_MARKED).map(|(row, _)| row).collect();
-            let deleted = kept.iter().map(|row| notes[*row as usize] == DELETED).collect();
-            let marks = vec![VersionValidity::NONE; kept.len()];
+                (0u32..).zip(&flags).filter(|(_, flag)| **flag != IS_MARKED).map(|(row, _)| row).collect();
+            let deleted = kept.iter().map(|row| flags[*row as usize] == DELETED).collect();
+            let validity = vec![VersionValidity::NONE; kept.len()];
             return Ok(RestoredVersions {
                 rows: take_record_batch(&rows, &UInt32Array::from(kept))?,
                 deleted,
-                marks,
+                validity,
             });
         }
+
         let width = self.columns.len();
         let numbers = |at: usize| rows.column(width + at).as_primitive::<Int64Type>().values();
-        let marks = |row: usize| VersionValidity {
-            behind: numbers(1)[row],
+        let validity = |row: usize| VersionValidity {
+            after: numbers(1)[row],
             until: numbers(2)[row],
-            users: u32::try_from(numbers(3)[row]).unwrap_or(u32::MAX),
+            ref_count: u32::try_from(numbers(3)[row]).unwrap_or(u32::MAX),
         };
         let deleted = numbers(0).iter().map(|deleted| *deleted != 0).collect();
-        let marks = (0..rows.num_rows()).map(marks).collect();
-        Ok(RestoredVersions { rows: rows.project(&(0..width).collect::<Vec<_>>())?, deleted, marks })
+        let validity = (0..rows.num_rows()).map(validity).collect();
+        Ok(RestoredVersions { rows: rows.project(&(0..width).collect::<Vec<_>>())?, deleted, validity })
     }
 
-    /// Forgets a key.
+    /// Removes all versions of a key.
     pub(crate) fn forget(&mut self, key: u32) {
         let versions = std::mem::take(&mut self.by_key[key as usize]);
         versions.iter().for_each(|version| self.rows.remove(version.slot));
     }
 
-    /// Begins without versions.
+    /// Removes all versions, and frees their memory.
     pub(crate) fn clear(&mut self) {
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
-        (self.by_key, self.deleted, self.unused) = (Vec::new(), Vec::new(), Vec::new());
+        (self.by_key, self.deleted, self.unreferenced) = (Vec::new(), Vec::new(), Vec::new());
     }
 
-    /// About how much memory it takes with so many keys.
+    /// The approximate memory in bytes, with capacity for this many keys.
     pub(crate) fn bytes(&self, keys: usize) -> usize {
         vector_bytes(&self.by_key, keys) + self.rows.bytes() + self.rows.len() * (size_of::<Version>() + 16)
     }
@@ -368,11 +381,11 @@ mod tests {
     }
 
     fn times(versions: &Versions) -> Vec<i64> {
-        versions.by_key[0].iter().map(|version| version.began).collect()
+        versions.by_key[0].iter().map(|version| version.event_time).collect()
     }
 
     #[test]
-    fn the_newest_version_that_is_not_newer_than_the_watermark_stays() {
+    fn latest_version_at_or_before_the_watermark_is_retained() {
         let mut versions = versions(false, &[20, 10, 30, 20]);
         assert_eq!((times(&versions), versions.rows.len()), (vec![10, 20, 30], 3));
         for (watermark, left) in
@@ -384,12 +397,12 @@ mod tests {
             assert_eq!(versions.rows.len(), left.len());
             assert_eq!(times(&versions), left, "at {watermark}");
         }
-        assert_eq!(versions.at(0, 29, false, 0), NO_ROW);
-        assert_ne!(versions.at(0, 30, false, 0), NO_ROW);
+        assert_eq!(versions.version_at(0, 29, false, 0), NO_ROW);
+        assert_ne!(versions.version_at(0, 30, false, 0), NO_ROW);
     }
 
     #[test]
-    fn of_last_rows_an_older_one_is_not_kept() {
+    fn out_of_order_version_is_discarded_when_keeping_last_rows() {
         let versions = versions(true, &[20, 10, 20, 30, 25]);
         assert_eq!((times(&versions), versions.rows.len()), (vec![20, 30], 2));
     }

@@ -35,8 +35,8 @@ pub struct WindowJoin {
     sides: [Side; 2],
     time_zone: Option<String>,
     windows: OpenWindows<WindowRows>,
-    /// From when it is opened.
-    room: Option<WindowSpillContext>,
+    /// Set when the operator is opened.
+    spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
     stored_keys: Option<Arc<StoredKeys>>,
@@ -51,7 +51,7 @@ struct Side {
     fingerprint: String,
     /// `(window_start, window_end)`.
     window: (usize, usize),
-    /// Of this input alone.
+    /// The watermark of this input alone.
     watermark: Timestamp,
 }
 
@@ -64,7 +64,7 @@ struct Rows {
 }
 
 impl WindowJoin {
-    /// A join per window.
+    /// Creates a window join.
     pub fn new(spec: WindowJoinSpec) -> Self {
         let join = &spec.join;
         let side = |name, columns: &[Field], keys: &[usize], window| Side {
@@ -85,7 +85,7 @@ impl WindowJoin {
             ],
             time_zone: None,
             windows: OpenWindows::default(),
-            room: None,
+            spill_context: None,
             share: KeyedShare::default(),
             metrics: Arc::default(),
             stored_keys: None,
@@ -108,47 +108,51 @@ impl WindowJoin {
         self
     }
 
-    /// Adds rows to their windows; the answer is how many came too late.
+    /// Adds rows to their windows. Returns the number of late rows.
     fn add(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<u64> {
-        let (side, room) = (&self.sides[input], self.room.as_ref().ok_or_else(not_open)?);
-        let (end, known) = (side.window.1, side.watermark);
+        let side = &self.sides[input];
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        let end = side.window.1;
+        let watermark = side.watermark;
         self.windows.add(
             end,
-            known,
+            watermark,
             batch,
-            || room.window(),
+            || spill_context.window(),
             |window, batch| {
-                window.add(room, input, batch)?;
-                window.make_room(room)
+                window.add(spill_context, input, batch)?;
+                window.make_room(spill_context)
             },
         )
     }
 
     fn fire(&self, window: &[Vec<RecordBatch>], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let [left_rows, right_rows] = [0, 1].map(|input| rows_of(&window[input]));
-        let useless = match self.kind {
+        let has_no_output = match self.kind {
             JoinKind::Inner | JoinKind::Semi => left_rows == 0 || right_rows == 0,
             JoinKind::Left | JoinKind::Anti => left_rows == 0,
             JoinKind::Right => right_rows == 0,
             JoinKind::Full => false,
         };
-        if useless {
+        if has_no_output {
             return Ok(());
         }
+
         let types = key_types(&self.sides[0].columns, &self.sides[0].keys);
         let mut table = GroupTable::new(&types)?;
         let mut left = self.rows(0, &window[0], &mut table)?;
         let mut right = self.rows(1, &window[1], &mut table)?;
         self.join(&mut left, &mut right, table.capacity(), out)?;
+
         match self.kind {
             JoinKind::Inner => Ok(()),
             JoinKind::Semi => self.emit_left(&left, true, out),
             JoinKind::Anti => self.emit_left(&left, false, out),
-            JoinKind::Left => self.pad(&left, &right, 0, out),
-            JoinKind::Right => self.pad(&left, &right, 1, out),
+            JoinKind::Left => self.emit_null_padded(&left, &right, 0, out),
+            JoinKind::Right => self.emit_null_padded(&left, &right, 1, out),
             JoinKind::Full => {
-                self.pad(&left, &right, 0, out)?;
-                self.pad(&left, &right, 1, out)
+                self.emit_null_padded(&left, &right, 0, out)?;
+                self.emit_null_padded(&left, &right, 1, out)
             }
         }
     }
@@ -159,6 +163,7 @@ impl WindowJoin {
         if rows.num_rows() >= NO_ROW as usize {
             return Err(OperatorError::fatal("a window join holds more than 4 billion rows in one window"));
         }
+
         let columns = key_columns(&rows, &side.keys)?;
         let mut keys = Vec::new();
         table.intern(&columns, rows.num_rows(), &mut keys)?;
@@ -170,7 +175,7 @@ impl WindowJoin {
         Ok(Rows { columns: rows.columns().to_vec(), matched: vec![false; keys.len()], keys })
     }
 
-    /// Finds all matches, and emits them where the kind of join wants them.
+    /// Marks all matching rows, and emits the pairs unless this is a semi or anti join.
     fn join(
         &self,
         left: &mut Rows,
@@ -186,29 +191,33 @@ impl WindowJoin {
         for key in 0..keys {
             starts[key + 1] += starts[key];
         }
+
         let mut next = starts.clone();
         let mut by_key = vec![0u32; starts[keys] as usize];
         for (row, key) in (0u32..).zip(&right.keys).filter(|(_, key)| **key != NO_GROUP) {
             by_key[next[*key as usize] as usize] = row;
             next[*key as usize] += 1;
         }
-        let exists = matches!(self.kind, JoinKind::Semi | JoinKind::Anti) && !self.joined.has_condition();
-        let (mut left_rows, mut right_rows) = (Vec::new(), Vec::new());
+
+        let only_tests_existence =
+            matches!(self.kind, JoinKind::Semi | JoinKind::Anti) && !self.joined.has_condition();
+        let mut left_rows = Vec::new();
+        let mut right_rows = Vec::new();
         for row in 0..left.keys.len() {
             let key = left.keys[row];
             if key == NO_GROUP {
                 continue;
             }
-            let mut partners = &by_key[starts[key as usize] as usize..starts[key as usize + 1] as usize];
-            if exists {
-                left.matched[row] = !partners.is_empty();
+            let mut candidates = &by_key[starts[key as usize] as usize..starts[key as usize + 1] as usize];
+            if only_tests_existence {
+                left.matched[row] = !candidates.is_empty();
                 continue;
             }
-            while !partners.is_empty() {
-                let (now, later) = partners.split_at(partners.len().min(OUTPUT_ROWS - left_rows.len()));
-                left_rows.extend(std::iter::repeat_n(row as u32, now.len()));
-                right_rows.extend_from_slice(now);
-                partners = later;
+            while !candidates.is_empty() {
+                let (chunk, rest) = candidates.split_at(candidates.len().min(OUTPUT_ROWS - left_rows.len()));
+                left_rows.extend(std::iter::repeat_n(row as u32, chunk.len()));
+                right_rows.extend_from_slice(chunk);
+                candidates = rest;
                 if left_rows.len() == OUTPUT_ROWS {
                     self.emit_pairs(left, right, &mut left_rows, &mut right_rows, out)?;
                 }
@@ -226,13 +235,15 @@ impl WindowJoin {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.joined.has_condition() && !left_rows.is_empty() {
-            let (lefts, rights) = (RowSource::Columns(&left.columns), RowSource::Columns(&right.columns));
+            let lefts = RowSource::Columns(&left.columns);
+            let rights = RowSource::Columns(&right.columns);
             let accepted = self.joined.accepted([(lefts, left_rows), (rights, right_rows)])?;
             let mut keep = accepted.iter().map(|a| a == Some(true));
             left_rows.retain(|_| keep.next() == Some(true));
             let mut keep = accepted.iter().map(|a| a == Some(true));
             right_rows.retain(|_| keep.next() == Some(true));
         }
+
         for (l, r) in left_rows.iter().zip(right_rows.iter()) {
             left.matched[*l as usize] = true;
             right.matched[*r as usize] = true;
@@ -248,7 +259,7 @@ impl WindowJoin {
 
     /// Emits the left rows that were matched, or those that were not.
     fn emit_left(&self, left: &Rows, matched: bool, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        for rows in left.which(matched).chunks(OUTPUT_ROWS) {
+        for rows in left.rows_where_matched_is(matched).chunks(OUTPUT_ROWS) {
             let columns = take_rows(&left.columns, rows)?;
             out.emit(self.joined.batch(columns, Vec::new(), rows.len(), None)?)?;
         }
@@ -256,7 +267,7 @@ impl WindowJoin {
     }
 
     /// Emits unmatched rows of one side with NULLs for the other.
-    fn pad(
+    fn emit_null_padded(
         &self,
         left: &Rows,
         right: &Rows,
@@ -264,10 +275,10 @@ impl WindowJoin {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let own = if input == 0 { left } else { right };
-        for rows in own.which(false).chunks(OUTPUT_ROWS) {
+        for rows in own.rows_where_matched_is(false).chunks(OUTPUT_ROWS) {
             let nulls = vec![NO_ROW; rows.len()];
-            let (of_left, of_right) = if input == 0 { (rows, &nulls[..]) } else { (&nulls[..], rows) };
-            let columns = (take_rows(&left.columns, of_left)?, take_rows(&right.columns, of_right)?);
+            let (left_rows, right_rows) = if input == 0 { (rows, &nulls[..]) } else { (&nulls[..], rows) };
+            let columns = (take_rows(&left.columns, left_rows)?, take_rows(&right.columns, right_rows)?);
             out.emit(self.joined.batch(columns.0, columns.1, rows.len(), None)?)?;
         }
         Ok(())
@@ -275,7 +286,7 @@ impl WindowJoin {
 }
 
 impl Rows {
-    fn which(&self, matched: bool) -> Vec<u32> {
+    fn rows_where_matched_is(&self, matched: bool) -> Vec<u32> {
         let rows = (0u32..).zip(&self.matched).filter(|(_, m)| **m == matched);
         rows.map(|(row, _)| row).collect()
     }
@@ -288,7 +299,8 @@ fn state_keys(keys: &[usize], (start, end): (usize, usize)) -> Vec<usize> {
 
 impl Side {
     fn input(&self) -> Input {
-        let (keys, fingerprint) = (state_keys(&self.keys, self.window), self.fingerprint.clone());
+        let keys = state_keys(&self.keys, self.window);
+        let fingerprint = self.fingerprint.clone();
         Input { state: self.name, fingerprint, schema: self.schema.clone(), keys }
     }
 }
@@ -310,14 +322,14 @@ impl KeyedStore for WindowJoin {
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        let room = self.room.as_ref().ok_or_else(not_open)?;
-        self.windows.retain(|window| window.retain(room, kept))
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.retain(|window| window.retain(spill_context, kept))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let room = self.room.as_ref().ok_or_else(not_open)?;
-        self.windows.make_room(room)?;
-        Ok(room.captured(self.windows.iter()))
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.make_room(spill_context)?;
+        Ok(spill_context.captured(self.windows.iter()))
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -327,7 +339,7 @@ impl KeyedStore for WindowJoin {
 
 impl SqlOperator for WindowJoin {
     fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.room.as_ref().map(WindowSpillContext::share))
+        Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
     }
 }
 
@@ -336,7 +348,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         self.metrics = Arc::clone(&context.metrics);
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
         let inputs = self.sides.iter().map(Side::input).collect();
-        self.room = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
+        self.spill_context = Some(WindowSpillContext::new(context, inputs, !self.sides[0].keys.is_empty())?);
         let Some(keys) = self.stored_keys.clone().filter(|keys| keys.differ_from(context)) else {
             return KeyedShare::open(self, context);
         };
@@ -364,10 +376,11 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }
-        self.windows.make_room(self.room.as_ref().ok_or_else(not_open)?)
+        self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open)?)
     }
 
-    /// A row is late by the rows before it in its own input, however far the other has been read.
+    /// Lateness is determined by the watermark of a row's own input, regardless of the other input's
+    /// progress.
     fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
         self.sides[input].watermark = watermark;
     }
@@ -379,8 +392,8 @@ impl Operator<RecordBatch, RecordBatch> for WindowJoin {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
-            let room = self.room.as_ref().ok_or_else(not_open)?;
-            window.close(room, |rows| self.fire(rows, out))?;
+            let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+            window.close(spill_context, |rows| self.fire(rows, out))?;
         }
         Ok(watermark)
     }

@@ -437,7 +437,7 @@ fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
 
 impl KeyedLogic for SortedOverState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.declared()])
+        Ok(vec![self.held.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
