@@ -44,21 +44,21 @@ const FIRST_ARRIVAL: i64 = 1 << 32;
 pub struct RankSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// Rows with equal values there are ranked among each other.
+    /// The `PARTITION BY` columns.
     pub partition: Vec<usize>,
-    /// By what they are ranked; nothing: by their arrival.
+    /// The `ORDER BY` keys. If there are none, rows are ranked by arrival.
     pub order: Vec<SortKey>,
-    /// Of rows that compare equal the newest comes first.
+    /// Whether ties are ranked newest first.
     pub newest_first: bool,
     /// The first rank that is emitted, from 1.
     pub rank_start: u64,
-    /// The last one.
+    /// The last rank that is emitted, inclusive.
     pub rank_end: u64,
-    /// The rank is a column behind those of the input.
+    /// Whether the rank is appended to the input columns.
     pub output_rank: bool,
     /// The input has a row-kind column.
     pub input_changelog: bool,
-    /// What is updated is emitted before the new row as well.
+    /// Whether an update emits the old row (`-U`) before the new one.
     pub emit_update_before: bool,
     /// Columns of the output, without the row kind.
     pub output: Vec<Field>,
@@ -72,14 +72,14 @@ pub type Rank = KeyedOperator<RankState>;
 /// State and logic of [`Rank`].
 pub struct RankState {
     spec: RankSpec,
-    last: usize,
+    rank_end: usize,
     /// See [`Rank::with_limit_column`].
     limit_column: Option<usize>,
     /// By key, with a limit column: its maximum in the partition so far, which serves as the last rank.
     limits: Vec<usize>,
     schema: SchemaRef,
     keys: GroupTable,
-    held: KeyedRows,
+    stored: KeyedRows,
     /// By key.
     partitions: Vec<Partition>,
     converter: Option<RowConverter>,
@@ -88,15 +88,15 @@ pub struct RankState {
 
 #[derive(Default)]
 struct Partition {
-    /// Up to the last rank.
-    first: RankedRows,
+    /// The rows up to the last rank.
+    top: RankedRows,
     /// The rows after it, which may move up. Boxed, since most queries have none.
     rest: Option<Box<RankedRows>>,
 }
 
 impl Partition {
-    fn add_to_rest(&mut self, place: RankPosition, kept: RankEntry) {
-        self.rest.get_or_insert_default().insert(place, kept);
+    fn add_to_rest(&mut self, position: RankPosition, entry: RankEntry) {
+        self.rest.get_or_insert_default().insert(position, entry);
     }
 
     /// Removes a row from the rest, and frees that if it becomes empty.
@@ -106,31 +106,31 @@ impl Partition {
         taken
     }
 
-    /// Moves rows from one to the other until the first `last` of all are in their place.
-    fn settle(&mut self, last: usize) {
-        while let Some((place, kept)) = self.take_from_rest(RankedRows::pop_first) {
-            let is_full = self.first.len() >= last;
-            if is_full && self.first.last().is_none_or(|last| *last < place) {
-                return self.add_to_rest(place, kept);
+    /// Moves rows between `top` and `rest` until `top` holds the `last` best-ranked rows.
+    fn rebalance(&mut self, last: usize) {
+        while let Some((position, entry)) = self.take_from_rest(RankedRows::pop_first) {
+            let is_full = self.top.len() >= last;
+            if is_full && self.top.last().is_none_or(|last| *last < position) {
+                return self.add_to_rest(position, entry);
             }
-            if is_full && let Some((place, displaced)) = self.first.pop_last() {
-                self.add_to_rest(place, displaced);
+            if is_full && let Some((position, displaced)) = self.top.pop_last() {
+                self.add_to_rest(position, displaced);
             }
-            self.first.insert(place, kept);
+            self.top.insert(position, entry);
         }
     }
 
     /// All rows, in order.
     fn values(&self) -> impl Iterator<Item = &RankEntry> {
-        self.first.values().chain(self.rest.iter().flat_map(|rest| rest.values()))
+        self.top.values().chain(self.rest.iter().flat_map(|rest| rest.values()))
     }
 
-    fn places(&self) -> impl Iterator<Item = &RankPosition> + Clone {
-        self.first.places().chain(self.rest.iter().flat_map(|rest| rest.places()))
+    fn positions(&self) -> impl Iterator<Item = &RankPosition> + Clone {
+        self.top.positions().chain(self.rest.iter().flat_map(|rest| rest.positions()))
     }
 
     fn values_mut(&mut self) -> impl Iterator<Item = &mut RankEntry> {
-        self.first.values_mut().chain(self.rest.iter_mut().flat_map(|rest| rest.values_mut()))
+        self.top.values_mut().chain(self.rest.iter_mut().flat_map(|rest| rest.values_mut()))
     }
 }
 
@@ -140,7 +140,7 @@ struct PendingRankOutput {
     kinds: Vec<i8>,
     slots: Vec<u32>,
     ranks: Vec<i64>,
-    /// Rows that nobody needs once these changes are emitted.
+    /// The slots to free once these changes are emitted.
     dead: Vec<u32>,
     /// A buffer for the slots of the rows whose rank changes.
     shifted: Vec<u32>,
@@ -160,15 +160,15 @@ impl PendingRankOutput {
 }
 
 impl Rank {
-    /// An operator that does what `spec` says.
+    /// Creates a Top-N or deduplication operator.
     pub fn new(spec: RankSpec) -> Self {
         Self::of(RankState {
-            last: usize::try_from(spec.rank_end).unwrap_or(usize::MAX),
+            rank_end: usize::try_from(spec.rank_end).unwrap_or(usize::MAX),
             limit_column: None,
             limits: Vec::new(),
             schema: changelog_schema(&spec.output, spec.output_changelog),
             keys: no_keys(),
-            held: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, spec.input_changelog, true),
+            stored: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, spec.input_changelog, true),
             partitions: Vec::new(),
             converter: None,
             arrivals: FIRST_ARRIVAL,
@@ -192,8 +192,8 @@ impl Rank {
 }
 
 impl RankState {
-    /// The changes of one rank are seen, so that a row that moves is updated at all ranks on its way.
-    fn shows_ranks(&self) -> bool {
+    /// Whether the output depends on exact ranks, so that every rank whose row shifts needs an update.
+    fn exposes_ranks(&self) -> bool {
         self.spec.output_rank || self.spec.rank_start > 1
     }
 
@@ -203,11 +203,11 @@ impl RankState {
     }
 
     fn last_rank(&self, key: u32) -> usize {
-        self.limits.get(key as usize).copied().unwrap_or(self.last)
+        self.limits.get(key as usize).copied().unwrap_or(self.rank_end)
     }
 
-    /// Raises the last rank of partitions to the limits of their new rows. The rows that this adds to the
-    /// first are beyond their own limits, so they are not emitted.
+    /// Raises the last rank of partitions to the limits of their new rows. The rows that this promotes are
+    /// beyond their own limits, so they are not emitted.
     fn raise_limits(&mut self, rows: &RecordBatch, keys: &[u32]) -> OperatorResult<()> {
         let Some(column) = self.limit_column.map(|column| rows.column(column)) else { return Ok(()) };
         let limits =
@@ -217,7 +217,7 @@ impl RankState {
             let limit = usize::try_from(*limit).unwrap_or(0);
             if column.is_valid(row) && limit > self.limits[*key as usize] {
                 self.limits[*key as usize] = limit;
-                self.partitions[*key as usize].settle(limit);
+                self.partitions[*key as usize].rebalance(limit);
             }
         }
         Ok(())
@@ -231,7 +231,7 @@ impl RankState {
         Ok(keys)
     }
 
-    fn ordered(&self, rows: &RecordBatch) -> OperatorResult<Option<Rows>> {
+    fn sort_keys(&self, rows: &RecordBatch) -> OperatorResult<Option<Rows>> {
         let columns: Vec<ArrayRef> =
             self.spec.order.iter().map(|key| Arc::clone(rows.column(key.column))).collect();
         self.converter.as_ref().map(|converter| Ok(converter.convert_columns(&columns)?)).transpose()
@@ -241,48 +241,53 @@ impl RankState {
     #[inline]
     fn prefetch(&self, keys: &[u32], row: usize) {
         if let Some(keys) = from_here(keys, row) {
-            read_ahead_by(&self.partitions, places(keys), |partition| partition.first.len());
+            read_ahead_by(&self.partitions, places(keys), |partition| partition.top.len());
             read_ahead_by(&self.partitions, places(keys), |partition| {
-                partition.first.last().map(|last| last.1)
+                partition.top.last().map(|last| last.1)
             });
         }
     }
 
-    /// Whether a row that comes now would be among the first.
-    fn enters(&self, key: u32, order: &[u8]) -> bool {
-        let first = &self.partitions[key as usize].first;
-        first.len() < self.last_rank(key)
-            || first.last().is_some_and(|(last, _)| {
-                if self.spec.newest_first { order <= &**last } else { order < &**last }
-            })
+    /// Whether a new row with this sort key would be in the top N.
+    fn enters_top(&self, key: u32, order: &[u8]) -> bool {
+        let top = &self.partitions[key as usize].top;
+        top.len() < self.last_rank(key)
+            || top.last().is_some_and(
+                |(last, _)| {
+                    if self.spec.newest_first { order <= &**last } else { order < &**last }
+                },
+            )
     }
 
-    /// The number of a row that comes now among equal ones.
-    fn arrive(&mut self) -> i64 {
+    /// Allocates the sequence number that breaks ties for a new row.
+    fn next_sequence_number(&mut self) -> i64 {
         self.arrivals += 1;
         if self.spec.newest_first { -self.arrivals } else { self.arrivals }
     }
 
-    fn insert(&mut self, key: u32, order: &[u8], kept: RankEntry, pending: &mut PendingRankOutput) {
-        let (enters, shows_ranks) = (self.enters(key, order), self.shows_ranks());
-        let place = (order.into(), self.arrive());
-        let (keeps_rest, last) = (self.keeps_rest(), self.last_rank(key));
+    fn insert(&mut self, key: u32, order: &[u8], entry: RankEntry, pending: &mut PendingRankOutput) {
+        let enters_top = self.enters_top(key, order);
+        let exposes_ranks = self.exposes_ranks();
+        let position = (order.into(), self.next_sequence_number());
+        let keeps_rest = self.keeps_rest();
+        let last = self.last_rank(key);
         let partition = &mut self.partitions[key as usize];
-        if !enters {
+        if !enters_top {
             if keeps_rest {
-                partition.add_to_rest(place, kept);
+                partition.add_to_rest(position, entry);
             } else {
-                pending.dead.push(kept.slot);
+                pending.dead.push(entry.slot);
             }
             return;
         }
-        let displaced = if partition.first.len() >= last { partition.first.pop_last() } else { None };
+
+        let displaced = if partition.top.len() >= last { partition.top.pop_last() } else { None };
         let old = displaced.as_ref().map(|(_, old)| old.slot);
-        if shows_ranks {
-            partition.first.slots_from(&place, &mut pending.shifted);
-            let mut rank = partition.first.len() - pending.shifted.len() + 1;
+        if exposes_ranks {
+            partition.top.slots_from(&position, &mut pending.shifted);
+            let mut rank = partition.top.len() - pending.shifted.len() + 1;
             pending.shifted.extend(old);
-            let mut moving = kept.slot;
+            let mut moving = entry.slot;
             for at in 0..pending.shifted.len() {
                 let old = pending.shifted[at];
                 pending.update(old, moving, rank);
@@ -293,21 +298,23 @@ impl RankState {
                 pending.push(INSERT, moving, rank);
             }
         } else {
-            // The only row of a key is updated; which of several takes whose place, nobody can tell.
+            // A partition's only row is updated. With several rows and no rank column, an update would not
+            // identify the row that it replaces.
             let update = last == 1 && !keeps_rest;
             let (before, after) = if update { (UPDATE_BEFORE, UPDATE_AFTER) } else { (DELETE, INSERT) };
             match old {
                 Some(old) => {
                     pending.push(before, old, 1);
-                    pending.push(after, kept.slot, 1);
+                    pending.push(after, entry.slot, 1);
                 }
-                None => pending.push(INSERT, kept.slot, 1),
+                None => pending.push(INSERT, entry.slot, 1),
             }
         }
-        partition.first.insert(place, kept);
-        if let Some((place, displaced)) = displaced {
+
+        partition.top.insert(position, entry);
+        if let Some((position, displaced)) = displaced {
             if keeps_rest {
-                partition.add_to_rest(place, displaced);
+                partition.add_to_rest(position, displaced);
             } else {
                 pending.dead.push(displaced.slot);
             }
@@ -315,23 +322,24 @@ impl RankState {
     }
 
     fn remove(&mut self, key: u32, order: &[u8], content: ContentHash, pending: &mut PendingRankOutput) {
-        let shows_ranks = self.shows_ranks();
+        let exposes_ranks = self.exposes_ranks();
         let partition = &mut self.partitions[key as usize];
-        if let Some((_, gone)) = partition.take_from_rest(|rest| rest.remove(order, content)) {
-            self.discard_retracted(gone.slot, pending);
+        if let Some((_, removed)) = partition.take_from_rest(|rest| rest.remove(order, content)) {
+            self.discard_retracted(removed.slot, pending);
             return;
         }
-        let Some((place, gone)) = partition.first.remove(order, content) else {
-            self.held.unmatched_retractions += 1;
+        let Some((position, removed)) = partition.top.remove(order, content) else {
+            self.stored.unmatched_retractions += 1;
             return;
         };
+
         let entering = partition.take_from_rest(RankedRows::pop_first);
-        let next = entering.as_ref().map(|(_, kept)| kept.slot);
-        if shows_ranks {
-            partition.first.slots_from(&place, &mut pending.shifted);
-            let mut rank = partition.first.len() - pending.shifted.len() + 1;
+        let next = entering.as_ref().map(|(_, entry)| entry.slot);
+        if exposes_ranks {
+            partition.top.slots_from(&position, &mut pending.shifted);
+            let mut rank = partition.top.len() - pending.shifted.len() + 1;
             pending.shifted.extend(next);
-            let mut leaving = gone.slot;
+            let mut leaving = removed.slot;
             for at in 0..pending.shifted.len() {
                 let next = pending.shifted[at];
                 pending.update(leaving, next, rank);
@@ -342,27 +350,28 @@ impl RankState {
                 pending.push(DELETE, leaving, rank);
             }
         } else {
-            pending.push(DELETE, gone.slot, 1);
+            pending.push(DELETE, removed.slot, 1);
             if let Some(next) = next {
                 pending.push(INSERT, next, 1);
             }
         }
-        if let Some((place, kept)) = entering {
-            partition.first.insert(place, kept);
+
+        if let Some((position, entry)) = entering {
+            partition.top.insert(position, entry);
         }
-        self.discard_retracted(gone.slot, pending);
+        self.discard_retracted(removed.slot, pending);
     }
 
     /// Registers a row of a changelog, so that the retraction of a duplicate can renew it.
     fn index_write_time(&mut self, slot: u32, content: Option<&u128>) {
-        if let (Some(times), Some(content)) = (&mut self.held.rows.write_times, content) {
+        if let (Some(times), Some(content)) = (&mut self.stored.rows.write_times, content) {
             times.index(slot, *content);
         }
     }
 
     /// Frees a retracted row once the pending changes are emitted.
     fn discard_retracted(&mut self, slot: u32, pending: &mut PendingRankOutput) {
-        if let Some(times) = &mut self.held.rows.write_times {
+        if let Some(times) = &mut self.stored.rows.write_times {
             times.retract(slot);
         }
         pending.dead.push(slot);
@@ -373,15 +382,16 @@ impl RankState {
         pending: &mut PendingRankOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let first = self.spec.rank_start.max(1) as i64;
-        let seen = |at: &usize| {
-            (!self.shows_ranks() || pending.ranks[*at] >= first)
+        let rank_start = self.spec.rank_start.max(1) as i64;
+        let is_visible = |at: &usize| {
+            (!self.exposes_ranks() || pending.ranks[*at] >= rank_start)
                 && (self.spec.emit_update_before || pending.kinds[*at] != UPDATE_BEFORE)
         };
-        let seen: Vec<usize> = (0..pending.slots.len()).filter(seen).collect();
-        for rows in seen.chunks(OUTPUT_ROWS) {
+        let visible: Vec<usize> = (0..pending.slots.len()).filter(is_visible).collect();
+
+        for rows in visible.chunks(OUTPUT_ROWS) {
             let slots: Vec<u32> = rows.iter().map(|at| pending.slots[*at]).collect();
-            let mut columns = self.held.rows.gather(&slots)?;
+            let mut columns = self.stored.rows.gather(&slots)?;
             if self.spec.output_rank {
                 columns
                     .push(Arc::new(Int64Array::from_iter_values(rows.iter().map(|at| pending.ranks[*at]))));
@@ -396,13 +406,14 @@ impl RankState {
             }
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
         }
-        pending.dead.drain(..).for_each(|slot| self.held.rows.remove(slot));
+
+        pending.dead.drain(..).for_each(|slot| self.stored.rows.remove(slot));
         *pending = PendingRankOutput::default();
         Ok(())
     }
 }
 
-fn order_of(order: &Option<Rows>, row: usize) -> &[u8] {
+fn sort_key_of(order: &Option<Rows>, row: usize) -> &[u8] {
     order.as_ref().map_or(&[], |rows| rows.row(row).data())
 }
 
@@ -412,7 +423,7 @@ fn content_of(hashes: &[u128], row: usize) -> ContentHash {
 
 impl KeyedLogic for RankState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.descriptor()])
+        Ok(vec![self.stored.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
@@ -425,7 +436,7 @@ impl KeyedLogic for RankState {
             };
             self.converter = Some(RowConverter::new(self.spec.order.iter().map(field).collect())?);
         }
-        self.held.clear()
+        self.stored.clear()
     }
 
     fn table(&self) -> &GroupTable {
@@ -441,57 +452,61 @@ impl KeyedLogic for RankState {
     }
 
     fn rows_kept(&self) -> usize {
-        self.held.rows.len()
+        self.stored.rows.len()
     }
 
     fn bytes(&self, more: usize) -> usize {
         let partitions = vector_bytes(&self.partitions, self.keys.capacity_with(more))
             + vector_bytes(&self.limits, self.limits.len());
-        let in_trees = self.held.rows.len().saturating_sub(self.keys.len());
+        let in_trees = self.stored.rows.len().saturating_sub(self.keys.len());
         let entry = ranked::TREE_BYTES + if self.spec.input_changelog { ranked::INDEX_BYTES } else { 0 };
-        self.keys.bytes(more) + partitions + self.held.bytes() + in_trees * entry
+        self.keys.bytes(more) + partitions + self.stored.bytes() + in_trees * entry
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let (mut slots, mut all) = (Vec::new(), Vec::new());
+        let mut slots = Vec::new();
+        let mut sequence_numbers = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
             let partition = &self.partitions[*id as usize];
-            slots.extend(partition.values().map(|kept| kept.slot));
-            all.extend(numbers(partition.places()));
+            slots.extend(partition.values().map(|entry| entry.slot));
+            sequence_numbers.extend(numbers(partition.positions()));
             owners.resize(slots.len(), owner);
         }
-        self.held.stored_rows(&slots, || all)
+        self.stored.stored_rows(&slots, || sequence_numbers)
     }
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        // Equal rows go back into their order.
-        let mut places = vec![0; self.held.rows.capacity()];
+        // The sequence numbers preserve the order of ties across a restore.
+        let mut sequence_numbers = vec![0; self.stored.rows.capacity()];
         for partition in &self.partitions {
-            for (number, kept) in numbers(partition.places()).zip(partition.values()) {
-                places[kept.slot as usize] = number;
+            for (number, entry) in numbers(partition.positions()).zip(partition.values()) {
+                sequence_numbers[entry.slot as usize] = number;
             }
         }
-        Some(self.held.captured(Some(&places)))
+        Some(self.stored.captured(Some(&sequence_numbers)))
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let LoadedRows { rows, slots, numbers: places } = self.held.load(rows)?;
-        let (keys, order) = (self.keys_of(&rows)?, self.ordered(&rows)?);
-        let content = self.held.content(&rows)?;
+        let LoadedRows { rows, slots, numbers: sequence_numbers } = self.stored.load(rows)?;
+        let keys = self.keys_of(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.stored.content(&rows)?;
         self.raise_limits(&rows, &keys)?;
+
         for (row, slot) in slots.into_iter().enumerate() {
             self.index_write_time(slot, content.get(row));
-            let place = (order_of(&order, row).into(), i64::from(places[row]));
-            let kept = RankEntry { slot, content: content_of(&content, row) };
+            let position = (sort_key_of(&order, row).into(), i64::from(sequence_numbers[row]));
+            let entry = RankEntry { slot, content: content_of(&content, row) };
             let last = self.last_rank(keys[row]);
             match &mut self.partitions[keys[row] as usize] {
-                Partition { first, rest: None } if first.len() < last => first.insert(place, kept),
-                partition => partition.add_to_rest(place, kept),
+                Partition { top, rest: None } if top.len() < last => top.insert(position, entry),
+                partition => partition.add_to_rest(position, entry),
             }
         }
+
         for key in keys {
             let last = self.last_rank(key);
-            self.partitions[key as usize].settle(last);
+            self.partitions[key as usize].rebalance(last);
         }
         Ok(())
     }
@@ -499,14 +514,16 @@ impl KeyedLogic for RankState {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             let partition = std::mem::take(&mut self.partitions[*id as usize]);
-            partition.values().for_each(|kept| self.held.rows.remove(kept.slot));
-            self.limits.get_mut(*id as usize).into_iter().for_each(|limit| *limit = 0);
+            partition.values().for_each(|entry| self.stored.rows.remove(entry.slot));
+            if let Some(limit) = self.limits.get_mut(*id as usize) {
+                *limit = 0;
+            }
         }
         self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {
-        self.held.rows.compact()
+        self.stored.rows.compact()
     }
 
     fn is_passive(&self) -> bool {
@@ -515,10 +532,10 @@ impl KeyedLogic for RankState {
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
         // The only row of a partition expires with its key.
-        if self.last == 1 && !self.keeps_rest() {
+        if self.rank_end == 1 && !self.keeps_rest() {
             return false;
         }
-        self.held.track_write_times(clock);
+        self.stored.track_write_times(clock);
         true
     }
 
@@ -540,64 +557,73 @@ impl KeyedLogic for RankState {
     }
 
     fn take_unmatched_retractions(&mut self) -> u64 {
-        std::mem::take(&mut self.held.unmatched_retractions)
+        std::mem::take(&mut self.stored.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.partitions);
         keys.apply(&mut self.limits);
         let rows = self.partitions.iter_mut().flat_map(Partition::values_mut);
-        self.held.rows.keep(rows.map(|kept| &mut kept.slot)).map(drop)
+        self.stored.rows.keep(rows.map(|entry| &mut entry.slot)).map(drop)
     }
 
     fn on_batch(
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let width = self.spec.input.len();
-        let kinds = match self.spec.input_changelog {
-            false => None,
-            true => {
-                let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-                Some(kinds.ok_or_else(|| missing_row_kind("a Top-N"))?.clone())
-            }
+        let kinds = if self.spec.input_changelog {
+            let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+            Some(kinds.ok_or_else(|| missing_row_kind("a Top-N"))?.clone())
+        } else {
+            None
         };
         let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
         let is_new =
             |row: usize| kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER));
-        let (keys, order, content) = (self.keys_of(&rows)?, self.ordered(&rows)?, self.held.content(&rows)?);
-        used.touch_without_renewal(&keys);
+
+        let keys = self.keys_of(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.stored.content(&rows)?;
+        access.touch_without_renewal(&keys);
         self.raise_limits(&rows, &keys)?;
-        // What would not enter now cannot later either, unless rows are taken back.
-        let enters = |row: usize| {
+
+        // Without retractions, a row that misses the top N now can never enter it later.
+        let enters_top = |row: usize| {
             self.prefetch(&keys, row);
-            self.enters(keys[row], order_of(&order, row))
+            self.enters_top(keys[row], sort_key_of(&order, row))
         };
-        let is_kept = |row: &usize| is_new(*row) && (self.keeps_rest() || enters(*row));
-        let kept: Vec<usize> = (0..rows.num_rows()).filter(is_kept).collect();
+        let should_store = |row: &usize| is_new(*row) && (self.keeps_rest() || enters_top(*row));
+        let rows_to_store: Vec<usize> = (0..rows.num_rows()).filter(should_store).collect();
         match kinds {
-            Some(_) => used.renew(0, keys.iter().copied()),
-            None => used.renew(0, kept.iter().map(|row| keys[*row])),
+            Some(_) => access.renew(0, keys.iter().copied()),
+            None => access.renew(0, rows_to_store.iter().map(|row| keys[*row])),
         }
-        let chosen = UInt32Array::from_iter_values(kept.iter().map(|row| *row as u32));
+
+        let chosen = UInt32Array::from_iter_values(rows_to_store.iter().map(|row| *row as u32));
         let mut slots = vec![NO_ROW; rows.num_rows()];
-        if kept.len() == rows.num_rows() {
-            slots = self.held.rows.add(rows)?;
-        } else if !kept.is_empty() {
-            for (row, slot) in kept.iter().zip(self.held.rows.add(take_record_batch(&rows, &chosen)?)?) {
+        if rows_to_store.len() == rows.num_rows() {
+            slots = self.stored.rows.add(rows)?;
+        } else if !rows_to_store.is_empty() {
+            for (row, slot) in
+                rows_to_store.iter().zip(self.stored.rows.add(take_record_batch(&rows, &chosen)?)?)
+            {
                 slots[*row] = slot;
             }
         }
-        let (mut pending, mut emptied) = (PendingRankOutput::default(), Vec::new());
+
+        let mut pending = PendingRankOutput::default();
+        let mut emptied = Vec::new();
         for (row, key) in keys.iter().enumerate() {
             if self.keeps_rest() {
                 self.prefetch(&keys, row);
             }
             let hash = content.get(row);
-            let (order, content) = (order_of(&order, row), content_of(&content, row));
+            let order = sort_key_of(&order, row);
+            let content = content_of(&content, row);
             if !is_new(row) {
                 self.remove(*key, order, content, &mut pending);
                 emptied.push(*key);
@@ -610,13 +636,16 @@ impl KeyedLogic for RankState {
             }
         }
         self.emit(&mut pending, out)?;
+
         emptied.sort_unstable();
         emptied.dedup();
         for key in emptied {
             let partition = &self.partitions[key as usize];
-            if partition.first.is_empty() && partition.rest.is_none() {
+            if partition.top.is_empty() && partition.rest.is_none() {
                 self.partitions[key as usize] = Partition::default();
-                self.limits.get_mut(key as usize).into_iter().for_each(|limit| *limit = 0);
+                if let Some(limit) = self.limits.get_mut(key as usize) {
+                    *limit = 0;
+                }
                 self.keys.remove(key);
             }
         }

@@ -12,8 +12,8 @@ impl RankState {
     /// Drops the rows of a partition that were written before `cutoff`.
     pub(super) fn expire_rows(&mut self, key: u32, cutoff: Timestamp, pending: &mut PendingRankOutput) {
         let last_rank = self.last_rank(key);
-        let shows_ranks = self.shows_ranks();
-        let is_live = |slot: u32| !self.held.rows.is_expired(slot, cutoff);
+        let exposes_ranks = self.exposes_ranks();
+        let is_live = |slot: u32| !self.stored.rows.is_expired(slot, cutoff);
         let partition = &mut self.partitions[key as usize];
 
         let dead_before = pending.dead.len();
@@ -22,19 +22,19 @@ impl RankState {
             return;
         }
 
-        let old_slots: Vec<u32> = partition.first.values().map(|entry| entry.slot).collect();
-        partition.first.retain(is_live);
+        let old_slots: Vec<u32> = partition.top.values().map(|entry| entry.slot).collect();
+        partition.top.retain(is_live);
         if let Some(rest) = &mut partition.rest {
             rest.retain(is_live);
         }
-        let survivors = partition.first.len();
-        partition.settle(last_rank);
+        let survivors = partition.top.len();
+        partition.rebalance(last_rank);
         if !self.spec.output_changelog {
             return;
         }
 
-        let mut new_slots = partition.first.values().map(|entry| entry.slot);
-        if !shows_ranks {
+        let mut new_slots = partition.top.values().map(|entry| entry.slot);
+        if !exposes_ranks {
             new_slots.skip(survivors).for_each(|slot| pending.push(INSERT, slot, 1));
             return;
         }

@@ -12,7 +12,7 @@ pub(super) type RankPosition = (EncodedSortKey, i64);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RankEntry {
     pub(super) slot: u32,
-    /// A hash of all columns, where rows can be taken back.
+    /// A hash of all columns, if the input has retractions.
     pub(super) content: ContentHash,
 }
 
@@ -47,11 +47,11 @@ pub(super) struct RankTree {
 }
 
 impl RankTree {
-    fn insert(&mut self, place: RankPosition, entry: RankEntry) {
+    fn insert(&mut self, position: RankPosition, entry: RankEntry) {
         if let Some(index) = &mut self.by_content {
-            index.insert((entry.content, place.1));
+            index.insert((entry.content, position.1));
         }
-        self.rows.insert(place, entry);
+        self.rows.insert(position, entry);
     }
 
     /// Completes the removal of a row from `rows`.
@@ -72,14 +72,15 @@ impl RankTree {
     fn first_number(&mut self, order: &[u8], content: ContentHash) -> Option<i64> {
         if self.by_content.is_none() {
             let mut ties =
-                self.rows.range((order.into(), i64::MIN)..).take_while(|(place, _)| *place.0 == *order);
+                self.rows.range((order.into(), i64::MIN)..).take_while(|(position, _)| *position.0 == *order);
             let mut scanned = ties.by_ref().take(MAX_SCANNED_TIES).inspect(|_| crate::work::count(1));
-            if let Some((place, _)) = scanned.find(|(_, entry)| entry.content == content) {
-                return Some(place.1);
+            if let Some((position, _)) = scanned.find(|(_, entry)| entry.content == content) {
+                return Some(position.1);
             }
             ties.next()?;
             crate::work::count(self.rows.len());
-            self.by_content = Some(self.rows.iter().map(|(place, entry)| (entry.content, place.1)).collect());
+            self.by_content =
+                Some(self.rows.iter().map(|(position, entry)| (entry.content, position.1)).collect());
         }
         // The content includes the sort key.
         let equal = self.by_content.as_ref()?.range((content, i64::MIN)..).next();
@@ -95,7 +96,7 @@ pub(super) enum RankedRows {
     One(RankPosition, RankEntry),
     /// Sorted. These two variants may have fewer rows after some were removed.
     Few(Vec<(RankPosition, RankEntry)>),
-    More(RankTree),
+    Tree(RankTree),
 }
 
 impl RankedRows {
@@ -104,7 +105,7 @@ impl RankedRows {
             RankedRows::Empty => 0,
             RankedRows::One(..) => 1,
             RankedRows::Few(rows) => rows.len(),
-            RankedRows::More(tree) => tree.rows.len(),
+            RankedRows::Tree(tree) => tree.rows.len(),
         }
     }
 
@@ -112,42 +113,42 @@ impl RankedRows {
         self.len() == 0
     }
 
-    pub(super) fn insert(&mut self, place: RankPosition, kept: RankEntry) {
+    pub(super) fn insert(&mut self, position: RankPosition, entry: RankEntry) {
         match self {
-            RankedRows::Empty => *self = RankedRows::One(place, kept),
+            RankedRows::Empty => *self = RankedRows::One(position, entry),
             RankedRows::One(..) => {
                 let mut rows = Vec::with_capacity(2);
                 rows.extend(self.take_one());
                 *self = RankedRows::Few(rows);
-                self.insert(place, kept);
+                self.insert(position, entry);
             }
             RankedRows::Few(rows) if rows.len() < MAX_FEW_ROWS => {
                 if rows.len() == rows.capacity() {
                     rows.reserve_exact(rows.len().div_ceil(2));
                 }
-                rows.insert(rows.partition_point(|(other, _)| *other < place), (place, kept));
+                rows.insert(rows.partition_point(|(other, _)| *other < position), (position, entry));
             }
             RankedRows::Few(rows) => {
-                let rows = rows.drain(..).chain([(place, kept)]).collect();
-                *self = RankedRows::More(RankTree { rows, by_content: None });
+                let rows = rows.drain(..).chain([(position, entry)]).collect();
+                *self = RankedRows::Tree(RankTree { rows, by_content: None });
             }
-            RankedRows::More(tree) => tree.insert(place, kept),
+            RankedRows::Tree(tree) => tree.insert(position, entry),
         }
     }
 
-    /// The place of the last row.
+    /// The position of the last row.
     pub(super) fn last(&self) -> Option<&RankPosition> {
         match self {
             RankedRows::Empty => None,
-            RankedRows::One(place, _) => Some(place),
-            RankedRows::Few(rows) => rows.last().map(|(place, _)| place),
-            RankedRows::More(tree) => tree.rows.last_key_value().map(|(place, _)| place),
+            RankedRows::One(position, _) => Some(position),
+            RankedRows::Few(rows) => rows.last().map(|(position, _)| position),
+            RankedRows::Tree(tree) => tree.rows.last_key_value().map(|(position, _)| position),
         }
     }
 
     pub(super) fn pop_first(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            RankedRows::More(tree) => {
+            RankedRows::Tree(tree) => {
                 let first = tree.rows.pop_first();
                 tree.unindex(first)
             }
@@ -158,7 +159,7 @@ impl RankedRows {
 
     pub(super) fn pop_last(&mut self) -> Option<(RankPosition, RankEntry)> {
         match self {
-            RankedRows::More(tree) => {
+            RankedRows::Tree(tree) => {
                 let last = tree.rows.pop_last();
                 tree.unindex(last)
             }
@@ -173,7 +174,7 @@ impl RankedRows {
             RankedRows::One(_, entry) if !keep(entry.slot) => *self = RankedRows::Empty,
             RankedRows::Empty | RankedRows::One(..) => {}
             RankedRows::Few(rows) => rows.retain(|(_, entry)| keep(entry.slot)),
-            RankedRows::More(tree) => {
+            RankedRows::Tree(tree) => {
                 tree.rows.retain(|_, entry| keep(entry.slot));
                 tree.by_content = None;
             }
@@ -182,66 +183,70 @@ impl RankedRows {
 
     fn take_one(&mut self) -> Option<(RankPosition, RankEntry)> {
         match std::mem::take(self) {
-            RankedRows::One(place, kept) => Some((place, kept)),
+            RankedRows::One(position, entry) => Some((position, entry)),
             _ => None,
         }
     }
 
     /// Replaces `slots` by those of the rows from a position on.
-    pub(super) fn slots_from(&self, place: &RankPosition, slots: &mut Vec<u32>) {
+    pub(super) fn slots_from(&self, position: &RankPosition, slots: &mut Vec<u32>) {
         slots.clear();
         match self {
-            RankedRows::More(tree) => slots.extend(tree.rows.range(place..).map(|(_, kept)| kept.slot)),
-            _ => slots.extend(self.iter().skip_while(|(other, _)| *other < place).map(|(_, kept)| kept.slot)),
+            RankedRows::Tree(tree) => slots.extend(tree.rows.range(position..).map(|(_, entry)| entry.slot)),
+            _ => slots
+                .extend(self.iter().skip_while(|(other, _)| *other < position).map(|(_, entry)| entry.slot)),
         }
     }
 
-    /// Takes out the first row with this order and content.
+    /// Removes the first row with this sort key and content.
     pub(super) fn remove(&mut self, order: &[u8], content: ContentHash) -> Option<(RankPosition, RankEntry)> {
         match self {
             RankedRows::Empty => None,
-            RankedRows::One(place, kept) => {
-                if &place.0[..] == order && kept.content == content {
+            RankedRows::One(position, entry) => {
+                if &position.0[..] == order && entry.content == content {
                     self.take_one()
                 } else {
                     None
                 }
             }
             RankedRows::Few(rows) => {
-                let at =
-                    rows.iter().position(|(place, kept)| kept.content == content && *place.0 == *order)?;
+                let at = rows
+                    .iter()
+                    .position(|(position, entry)| entry.content == content && *position.0 == *order)?;
                 Some(rows.remove(at))
             }
-            RankedRows::More(tree) => tree.remove(order, content),
+            RankedRows::Tree(tree) => tree.remove(order, content),
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = (&RankPosition, &RankEntry)> + Clone {
         let (one, few, more) = match self {
             RankedRows::Empty => (None, &[][..], None),
-            RankedRows::One(place, kept) => (Some((place, kept)), &[][..], None),
+            RankedRows::One(position, entry) => (Some((position, entry)), &[][..], None),
             RankedRows::Few(rows) => (None, &rows[..], None),
-            RankedRows::More(tree) => (None, &[][..], Some(tree.rows.iter())),
+            RankedRows::Tree(tree) => (None, &[][..], Some(tree.rows.iter())),
         };
-        one.into_iter().chain(few.iter().map(|(place, kept)| (place, kept))).chain(more.into_iter().flatten())
+        one.into_iter()
+            .chain(few.iter().map(|(position, entry)| (position, entry)))
+            .chain(more.into_iter().flatten())
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = &RankEntry> {
-        self.iter().map(|(_, kept)| kept)
+        self.iter().map(|(_, entry)| entry)
     }
 
-    pub(super) fn places(&self) -> impl Iterator<Item = &RankPosition> + Clone {
-        self.iter().map(|(place, _)| place)
+    pub(super) fn positions(&self) -> impl Iterator<Item = &RankPosition> + Clone {
+        self.iter().map(|(position, _)| position)
     }
 
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut RankEntry> {
         let (one, few, more) = match self {
             RankedRows::Empty => (None, &mut [][..], None),
-            RankedRows::One(_, kept) => (Some(kept), &mut [][..], None),
+            RankedRows::One(_, entry) => (Some(entry), &mut [][..], None),
             RankedRows::Few(rows) => (None, &mut rows[..], None),
-            RankedRows::More(tree) => (None, &mut [][..], Some(tree.rows.values_mut())),
+            RankedRows::Tree(tree) => (None, &mut [][..], Some(tree.rows.values_mut())),
         };
-        one.into_iter().chain(few.iter_mut().map(|(_, kept)| kept)).chain(more.into_iter().flatten())
+        one.into_iter().chain(few.iter_mut().map(|(_, entry)| entry)).chain(more.into_iter().flatten())
     }
 }
 
@@ -251,7 +256,7 @@ mod tests {
 
     use super::*;
 
-    /// A place, and the slot and the content there.
+    /// A position, with its row's slot and content.
     type Entry = ((Vec<u8>, i64), (u32, u8));
 
     #[test]
@@ -272,17 +277,16 @@ mod tests {
             prop_assert_eq!(EncodedSortKey::from(&a[..]).cmp(&EncodedSortKey::from(&b[..])), a.cmp(&b));
         }
 
-        /// Whatever is done, it answers like a tree.
         #[test]
-        fn it_is_a_tree(steps in prop::collection::vec((0u8..9, 0u8..24, any::<bool>()), 0..160)) {
+        fn ranked_rows_behave_like_a_btree_map(steps in prop::collection::vec((0u8..9, 0u8..24, any::<bool>()), 0..160)) {
             let (mut ranked, mut tree) = (RankedRows::default(), BTreeMap::<(Vec<u8>, i64), (u32, u8)>::new());
-            let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), kept)| ((order.to_vec(), number), kept.slot));
-            let of_tree = |found: Option<Entry>| found.map(|(place, (slot, _))| (place, slot));
-            for (slot, (what, value, is_long)) in (0u32..).zip(steps) {
+            let plain = |found: Option<(RankPosition, RankEntry)>| found.map(|((order, number), entry)| ((order.to_vec(), number), entry.slot));
+            let of_tree = |found: Option<Entry>| found.map(|(position, (slot, _))| (position, slot));
+            for (slot, (action, value, is_long)) in (0u32..).zip(steps) {
                 // Two sort keys, one inline and one boxed, each with many ties. The content determines the key.
                 let (order, value) = if is_long { (vec![1; 30], value + 100) } else { (vec![2], value) };
                 let number = i64::from(slot);
-                match what {
+                match action {
                     0 | 1 | 4..=6 => {
                         let content = ContentHash::from(u128::from(value));
                         ranked.insert((order[..].into(), number), RankEntry { slot, content });
@@ -292,21 +296,21 @@ mod tests {
                     3 => prop_assert_eq!(plain(ranked.pop_last()), of_tree(tree.pop_last())),
                     _ => {
                         // Rows that compare equal may differ.
-                        let is_it = |(place, row): &(&(Vec<u8>, i64), &(u32, u8))| place.0 == order && row.1 == value;
-                        let place = tree.iter().find(is_it).map(|(place, _)| place.clone());
-                        let expected = of_tree(place.and_then(|place| tree.remove_entry(&place)));
+                        let is_target = |(position, row): &(&(Vec<u8>, i64), &(u32, u8))| position.0 == order && row.1 == value;
+                        let position = tree.iter().find(is_target).map(|(position, _)| position.clone());
+                        let expected = of_tree(position.and_then(|position| tree.remove_entry(&position)));
                         prop_assert_eq!(plain(ranked.remove(&order, ContentHash::from(u128::from(value)))), expected);
                     }
                 }
                 prop_assert_eq!(ranked.len(), tree.len());
                 prop_assert_eq!(ranked.is_empty(), tree.is_empty());
-                prop_assert_eq!(ranked.values().map(|kept| kept.slot).collect::<Vec<_>>(), tree.values().map(|(slot, _)| *slot).collect::<Vec<_>>());
-                prop_assert_eq!(ranked.last().map(|(order, number)| (order.to_vec(), *number)), tree.last_key_value().map(|(place, _)| place.clone()));
+                prop_assert_eq!(ranked.values().map(|entry| entry.slot).collect::<Vec<_>>(), tree.values().map(|(slot, _)| *slot).collect::<Vec<_>>());
+                prop_assert_eq!(ranked.last().map(|(order, number)| (order.to_vec(), *number)), tree.last_key_value().map(|(position, _)| position.clone()));
                 let middle = (vec![1u8; 9], 0);
-                let behind: Vec<u32> = tree.range(middle..).map(|(_, (slot, _))| *slot).collect();
+                let expected_slots: Vec<u32> = tree.range(middle..).map(|(_, (slot, _))| *slot).collect();
                 let mut slots = vec![0];
                 ranked.slots_from(&([1u8; 9][..].into(), 0), &mut slots);
-                prop_assert_eq!(slots, behind);
+                prop_assert_eq!(slots, expected_slots);
             }
         }
     }

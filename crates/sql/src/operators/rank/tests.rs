@@ -1,4 +1,4 @@
-//! An operator that knows the limit of its consumer's filter emits what passes that filter without it.
+//! Pushing a rank limit into an operator does not change the rows that pass the consumer's filter.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,9 @@ fn run<O: Operator<RecordBatch, RecordBatch> + 'static>(
     batches: &[(Vec<Change>, bool)],
     changelog: bool,
 ) -> Vec<Vec<String>> {
-    let (mut operator, mut live, mut outputs) = (Harness::open(make()).unwrap(), Vec::new(), Vec::new());
+    let mut operator = Harness::open(make()).unwrap();
+    let mut live = Vec::new();
+    let mut outputs = Vec::new();
     for (changes, restores) in batches {
         let mut lines = Vec::new();
         for (key, value, limit, retracts) in changes {
