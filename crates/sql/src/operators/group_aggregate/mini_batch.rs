@@ -29,15 +29,19 @@ impl GroupAggregateState {
             self.process_mini_batch(&batch.slice(0, first.len()), first, out)?;
             return self.process_mini_batch(&batch.slice(first.len(), second.len()), second, out);
         }
+
         let existed: Vec<bool> = groups.iter().map(|group| self.has_rows(*group)).collect();
         let before = self.aggregates.evaluate(&groups)?;
         self.accumulate(ids, batch)?;
         let after = self.aggregates.evaluate(&groups)?;
-        let mut is_unchanged = vec![!self.tells_use || before.is_empty(); groups.len()];
+
+        let mut is_unchanged = vec![!self.emits_unchanged || before.is_empty(); groups.len()];
         for (before, after) in before.iter().zip(&after) {
             keep_equal(before, after, &mut is_unchanged)?;
         }
-        let (mut kinds, mut positions) = (Vec::new(), Vec::new());
+
+        let mut kinds = Vec::new();
+        let mut positions = Vec::new();
         for (position, group) in groups.iter().enumerate() {
             let changes: &[i8] = match (existed[position], self.has_rows(*group)) {
                 (false, false) => &[],
@@ -50,6 +54,7 @@ impl GroupAggregateState {
             kinds.extend_from_slice(changes);
             positions.extend(changes.iter().map(|kind| (usize::from(is_new_row(*kind)), position)));
         }
+
         let changed: Vec<u32> = positions.iter().map(|(_, position)| groups[*position]).collect();
         let mut columns = self.table.key_columns(&changed)?;
         for (before, after) in before.iter().zip(&after) {

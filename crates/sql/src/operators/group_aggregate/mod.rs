@@ -44,10 +44,10 @@ pub type GroupAggregate = KeyedOperator<GroupAggregateState>;
 pub struct GroupAggregateState {
     spec: GroupAggregateSpec,
     output: SchemaRef,
-    /// Nothing is given before the input has ended: see [`GroupAggregate::at_end`].
+    /// Whether results are emitted only at the end of the input. See [`GroupAggregate::at_end`].
     at_end: bool,
-    /// State has a time to live. Those behind learn from each row that it is still used.
-    tells_use: bool,
+    /// Set with a state TTL: an unchanged result is emitted too, to renew the TTL of downstream state.
+    emits_unchanged: bool,
     /// See [`GroupAggregate::with_mini_batch`].
     is_mini_batch: bool,
     table: GroupTable,
@@ -62,7 +62,7 @@ pub struct GroupAggregateState {
 }
 
 impl GroupAggregate {
-    /// The operator of `spec`.
+    /// Creates a group aggregation.
     pub fn new(spec: GroupAggregateSpec) -> Self {
         Self::of(GroupAggregateState::new(spec))
     }
@@ -70,7 +70,7 @@ impl GroupAggregate {
     /// Sets the state TTL of groups. Zero disables it.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.tiers.state.tells_use = !ttl.is_zero();
+        self.tiers.state.emits_unchanged = !ttl.is_zero();
         self.with_state_ttls([ttl])
     }
 
@@ -82,7 +82,8 @@ impl GroupAggregate {
         self
     }
 
-    /// Gives each result once, when the input, which is never taken back, has ended. Without keys there is one also of no rows.
+    /// Emits each result once, at the end of the input, which must be insert-only. A global aggregation emits
+    /// a row even for empty input.
     #[must_use]
     pub fn at_end(mut self) -> Self {
         self.tiers.state.at_end = true;
@@ -96,7 +97,7 @@ impl GroupAggregateState {
         Self {
             output: changelog_schema(&spec.output, spec.output_changelog),
             at_end: false,
-            tells_use: false,
+            emits_unchanged: false,
             is_mini_batch: false,
             table: no_keys(),
             aggregates: Aggregates::default(),
@@ -124,12 +125,13 @@ impl GroupAggregateState {
             self.rows.count(ids, None);
             return self.aggregates.update(capacity, ids, batch);
         }
+
         let changes = self.rows.count(ids, Some(&retractions(batch)?));
-        let known = (0u32..).zip(changes).filter(|(_, change)| *change != GroupChange::Ignored);
-        let known = UInt32Array::from_iter_values(known.map(|(row, _)| row));
-        self.unmatched_retractions += (ids.len() - known.len()) as u64;
-        let ids: Vec<u32> = known.values().iter().map(|row| ids[*row as usize]).collect();
-        let batch = arrow::compute::take_record_batch(batch, &known)?;
+        let applied_rows = (0u32..).zip(changes).filter(|(_, change)| *change != GroupChange::Ignored);
+        let applied_rows = UInt32Array::from_iter_values(applied_rows.map(|(row, _)| row));
+        self.unmatched_retractions += (ids.len() - applied_rows.len()) as u64;
+        let ids: Vec<u32> = applied_rows.values().iter().map(|row| ids[*row as usize]).collect();
+        let batch = arrow::compute::take_record_batch(batch, &applied_rows)?;
         self.aggregates.update_changes(capacity, &ids, &batch, row_kinds(&batch)?)
     }
 
@@ -175,7 +177,7 @@ impl GroupAggregateState {
         out.emit(RecordBatch::try_new(self.output.clone(), columns)?)
     }
 
-    /// Processes as many rows at a time as have a batch's worth of results. Each row of a LISTAGG, for example,
+    /// Processes a batch in slices whose results fit one output batch. Each row of a LISTAGG, for example,
     /// emits its whole group.
     fn process(
         &mut self,
@@ -206,24 +208,27 @@ impl GroupAggregateState {
             let ignored = changes.iter().filter(|change| **change == GroupChange::Ignored);
             self.unmatched_retractions += ignored.count() as u64;
         }
+
         if self.spec.aggregates.is_empty() {
-            let picked = |(row, change): (usize, &GroupChange)| match change {
+            let output_change = |(row, change): (usize, &GroupChange)| match change {
                 GroupChange::Created => Some((row as u32, INSERT)),
                 GroupChange::Deleted => Some((row as u32, DELETE)),
                 GroupChange::Updated | GroupChange::Ignored => None,
             };
-            let (rows, kinds): (Vec<u32>, Vec<i8>) = changes.iter().enumerate().filter_map(picked).unzip();
+            let (rows, kinds): (Vec<u32>, Vec<i8>) =
+                changes.iter().enumerate().filter_map(output_change).unzip();
             return self.emit(take_all(&keys, rows)?, kinds, out);
         }
+
         if changes.contains(&GroupChange::Ignored) {
-            let known = (0u32..).zip(&changes).filter(|(_, change)| **change != GroupChange::Ignored);
-            let known = known.map(|(row, _)| row).collect::<Vec<_>>();
+            let applied_rows = (0u32..).zip(&changes).filter(|(_, change)| **change != GroupChange::Ignored);
+            let applied_rows = applied_rows.map(|(row, _)| row).collect::<Vec<_>>();
             let pick = |row: &u32| *row as usize;
-            let ids = known.iter().map(|row| ids[pick(row)]).collect::<Vec<_>>();
+            let ids = applied_rows.iter().map(|row| ids[pick(row)]).collect::<Vec<_>>();
             let retract =
-                retract.map(|retract| known.iter().map(|row| retract[pick(row)]).collect::<Vec<_>>());
-            let changes = known.iter().map(|row| changes[pick(row)]).collect::<Vec<_>>();
-            let batch = arrow::compute::take_record_batch(batch, &UInt32Array::from(known))?;
+                retract.map(|retract| applied_rows.iter().map(|row| retract[pick(row)]).collect::<Vec<_>>());
+            let changes = applied_rows.iter().map(|row| changes[pick(row)]).collect::<Vec<_>>();
+            let batch = arrow::compute::take_record_batch(batch, &UInt32Array::from(applied_rows))?;
             return self.update(&batch, &ids, retract.as_deref(), &changes, out);
         }
         self.update(batch, ids, retract, &changes, out)
@@ -241,17 +246,20 @@ impl GroupAggregateState {
             return Ok(());
         }
         let changed = self.aggregates.changes(self.rows.capacity(), ids, batch, retract)?;
-        let same = if self.tells_use { None } else { unchanged(&changed, ids.len())? };
-        // Rows of the batch, for the keys, and for each result a place among its values.
-        let most = 2 * ids.len();
-        let (mut rows, mut kinds) = (Vec::with_capacity(most), Vec::with_capacity(most));
+        let is_unchanged = if self.emits_unchanged { None } else { unchanged(&changed, ids.len())? };
+
+        // For each output change: its input row and its row kind.
+        let max_changes = 2 * ids.len();
+        let mut rows = Vec::with_capacity(max_changes);
+        let mut kinds = Vec::with_capacity(max_changes);
         for (row, change) in changes.iter().enumerate() {
             match change {
                 GroupChange::Created => {
                     rows.push(row as u32);
                     kinds.push(INSERT);
                 }
-                GroupChange::Updated if same.as_ref().is_some_and(|same| same[row]) => {}
+                GroupChange::Updated
+                    if is_unchanged.as_ref().is_some_and(|is_unchanged| is_unchanged[row]) => {}
                 GroupChange::Updated => {
                     if self.spec.emit_update_before {
                         rows.push(row as u32);
@@ -267,16 +275,17 @@ impl GroupAggregateState {
                 GroupChange::Ignored => {}
             }
         }
+
         let mut columns = key_columns(batch, &self.spec.keys)?;
-        let places = changed.places.iter().map(|places| {
-            let place = |(row, kind): (&u32, &i8)| {
+        let positions = changed.places.iter().map(|positions| {
+            let position = |(row, kind): (&u32, &i8)| {
                 let before = matches!(*kind, UPDATE_BEFORE | DELETE);
-                if before { places.before[*row as usize] } else { places.after[*row as usize] }
+                if before { positions.before[*row as usize] } else { positions.after[*row as usize] }
             };
-            UInt32Array::from_iter_values(rows.iter().zip(&kinds).map(place))
+            UInt32Array::from_iter_values(rows.iter().zip(&kinds).map(position))
         });
-        let places = places.collect::<Vec<_>>();
-        let values = changed.results.iter().map(|(values, at)| Ok(take(values, &places[*at], None)?));
+        let positions = positions.collect::<Vec<_>>();
+        let values = changed.results.iter().map(|(values, at)| Ok(take(values, &positions[*at], None)?));
         let values = values.collect::<OperatorResult<Vec<_>>>()?;
         columns = take_all(&columns, rows)?;
         columns.extend(values);
@@ -284,19 +293,19 @@ impl GroupAggregateState {
     }
 }
 
-/// Whether each row leaves all results as they were; `None` when no row does.
+/// Whether each row leaves all results unchanged. `None` if every row changes one.
 fn unchanged(changed: &RunningResults, rows: usize) -> OperatorResult<Option<Vec<bool>>> {
     if changed.counts_every_row {
         return Ok(None);
     }
-    let mut same = vec![true; rows];
+    let mut is_unchanged = vec![true; rows];
     for (values, at) in &changed.results {
-        let places = &changed.places[*at];
-        let before = take(values, &UInt32Array::from(places.before.clone()), None)?;
-        let after = take(values, &UInt32Array::from(places.after.clone()), None)?;
-        keep_equal(&before, &after, &mut same)?;
+        let positions = &changed.places[*at];
+        let before = take(values, &UInt32Array::from(positions.before.clone()), None)?;
+        let after = take(values, &UInt32Array::from(positions.after.clone()), None)?;
+        keep_equal(&before, &after, &mut is_unchanged)?;
     }
-    Ok(Some(same))
+    Ok(Some(is_unchanged))
 }
 
 fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
@@ -317,6 +326,7 @@ impl GroupAggregateState {
             }
             self.aggregates.merge(self.rows.capacity(), groups, &state)?;
         }
+
         slots.spare.clone().for_each(|slot| self.aggregates.reset(slot));
         self.rows.grow(self.table.capacity(), 0);
         Ok(())
@@ -333,12 +343,12 @@ impl GroupAggregateState {
         errors.replace(&self.table.key_columns(&groups)?, groups.iter().map(error_of))
     }
 
-    /// Forgets the groups without rows.
-    fn forget_empty(&mut self, ids: &[u32]) {
-        let mut gone = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
-        gone.sort_unstable();
-        gone.dedup();
-        self.forget(&gone);
+    /// Removes those of these groups that have no rows left.
+    fn remove_empty_groups(&mut self, ids: &[u32]) {
+        let mut empty = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
+        empty.sort_unstable();
+        empty.dedup();
+        self.forget(&empty);
     }
 
     fn layout(&self) -> OperatorResult<Layout> {
@@ -346,6 +356,7 @@ impl GroupAggregateState {
         let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
         let mut state = keys.map(|(name, t)| ArrowField::new(name, t.clone(), true)).collect::<Vec<_>>();
         state.push(ArrowField::new("$rows", ArrowType::Int64, true));
+
         let changelog = if self.spec.input_changelog { " of a changelog" } else { "" };
         let head = format!("groups{changelog} by {types:?}:");
         let layout = Layout::new(head, state, &self.spec.aggregates, self.spec.input_changelog)?;
@@ -364,8 +375,8 @@ impl GroupAggregateState {
         Ok(aggregates)
     }
 
-    /// What the state has of some groups before their aggregates: the keys, and how many rows they have.
-    fn heads(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+    /// The state columns that precede the accumulators: the keys and the row count.
+    fn key_and_count_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let mut columns = self.table.key_columns(ids)?;
         columns.push(Arc::new(Int64Array::from_iter_values(ids.iter().map(|id| self.rows.get(*id)))));
         Ok(columns)
@@ -417,13 +428,13 @@ impl KeyedLogic for GroupAggregateState {
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         owners.extend(0..ids.len() as u32);
-        let mut columns = self.heads(ids)?;
+        let mut columns = self.key_and_count_columns(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
     }
 
-    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        self.aggregates.split(room)
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        self.aggregates.split(budget)
     }
 
     fn wide_keys(&self) -> Vec<u32> {
@@ -431,11 +442,12 @@ impl KeyedLogic for GroupAggregateState {
     }
 
     fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.layout()?)
+        self.aggregates.wide_rows(ids, &self.key_and_count_columns(ids)?, &self.layout()?)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (keys, mut ids) = (self.spec.keys.len(), Vec::new());
+        let keys = self.spec.keys.len();
+        let mut ids = Vec::new();
         self.table.intern(&rows.columns()[..keys], rows.num_rows(), &mut ids)?;
         self.rows.grow(self.table.capacity(), 0);
         for (id, count) in ids.iter().zip(rows.column(keys).as_primitive::<Int64Type>().values()) {
@@ -486,21 +498,22 @@ impl KeyedLogic for GroupAggregateState {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.is_mini_batch {
             let ids = self.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows())?;
-            used.touch(0, &ids);
+            access.touch(0, &ids);
             self.process_mini_batch(&batch, &ids, out)?;
             self.record_errors(&ids)?;
-            self.forget_empty(&ids);
+            self.remove_empty_groups(&ids);
             return Ok(());
         }
+
         let mut ids = Vec::new();
         if !self.spec.input_changelog {
             self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
-            used.touch(0, &ids);
+            access.touch(0, &ids);
             if !self.at_end {
                 self.rows.grow(self.table.capacity(), 0);
                 return self.process(&batch, &ids, None, out);
@@ -508,18 +521,21 @@ impl KeyedLogic for GroupAggregateState {
             self.rows.grow(self.table.capacity(), 1);
             return self.aggregates.update(self.table.capacity(), &ids, &batch);
         }
+
         let retract = retractions(&batch)?;
         self.table.intern(&key_columns(&batch, &self.spec.keys)?, batch.num_rows(), &mut ids)?;
-        used.touch(0, &ids);
+        access.touch(0, &ids);
+
         let groups = self.table.capacity();
         self.rows.grow(groups, 0);
         let slots = self.rows.slots(&ids, &retract, groups as u32);
         self.rows.grow(slots.spare.end as usize, 0);
         self.aggregates.grow(slots.spare.end as usize);
+
         self.process(&batch, &slots.of_rows, Some(&retract), out)?;
         self.release_spare_slots(&slots)?;
         self.record_errors(&ids)?;
-        self.forget_empty(&ids);
+        self.remove_empty_groups(&ids);
         Ok(())
     }
 
@@ -533,6 +549,7 @@ impl KeyedLogic for GroupAggregateState {
             self.aggregates.grow(1);
             ids.push(0);
         }
+
         let key_bytes = self.table.bytes(0) / self.table.capacity().max(1);
         for ids in ids.chunks(OUTPUT_ROWS) {
             let mut bytes = self.aggregates.result_bytes(ids);
