@@ -45,10 +45,11 @@ pub type ConflictResolver = KeyedOperator<ConflictState>;
 pub struct ConflictState {
     schema: SchemaRef,
     table: GroupTable,
-    held: KeyedRows,
-    does: OnConflict,
+    stored: KeyedRows,
+    on_conflict: OnConflict,
     options: MaterializerOptions,
-    /// The keys with new rows since the last watermark, where several are an error.
+    /// With `DO ERROR`: the keys that received rows since the last watermark, and must be checked for
+    /// conflicts.
     unchecked: BTreeSet<u32>,
 }
 
@@ -65,13 +66,13 @@ pub(crate) struct MaterializerOptions {
 }
 
 impl ConflictResolver {
-    /// Of rows with these columns, by `keys`.
-    pub fn new(columns: &[Field], keys: &[usize], does: OnConflict) -> Self {
+    /// Creates a materializer for rows with these columns, whose primary key is the columns `keys`.
+    pub fn new(columns: &[Field], keys: &[usize], on_conflict: OnConflict) -> Self {
         Self::of(ConflictState {
             schema: changelog_schema(columns, true),
             table: no_keys(),
-            held: KeyedRows::new(ROWS, columns, keys, false, true, true),
-            does,
+            stored: KeyedRows::new(ROWS, columns, keys, false, true, true),
+            on_conflict,
             options: MaterializerOptions::default(),
             unchecked: BTreeSet::new(),
         })
@@ -85,7 +86,7 @@ impl ConflictResolver {
 
     pub(crate) fn with_options(mut self, options: MaterializerOptions) -> Self {
         if let Some(identity) = &options.identity {
-            self.tiers.state.held.identify_by(&identity.columns);
+            self.tiers.state.stored.identify_by(&identity.columns);
         }
         self.tiers.state.options = options;
         self
@@ -93,15 +94,15 @@ impl ConflictResolver {
 }
 
 impl ConflictState {
-    /// The row of a key that the sink has.
-    fn shown(&self, key: u32) -> Option<u32> {
-        match self.does {
-            OnConflict::Nothing => self.held.of_key(key).next(),
-            OnConflict::Deduplicate | OnConflict::Error => self.held.last_of_key(key),
+    /// The slot of the key's row that was last emitted to the sink.
+    fn emitted_row(&self, key: u32) -> Option<u32> {
+        match self.on_conflict {
+            OnConflict::Nothing => self.stored.of_key(key).next(),
+            OnConflict::Deduplicate | OnConflict::Error => self.stored.last_of_key(key),
         }
     }
 
-    /// Buffers what turns the sink's row of a key from `old` into `new`.
+    /// Buffers the changes that replace the sink's row `old` with `new`.
     fn replace(&self, old: Option<u32>, new: Option<u32>, changes: &mut ChangeBuffer) {
         match (old, new) {
             (None, Some(new)) => changes.push(INSERT, RowLocation::Stored(new)),
@@ -116,23 +117,23 @@ impl ConflictState {
         }
     }
 
-    fn of(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
-        self.table.intern(&key_columns(rows, &self.held.keys)?, rows.num_rows(), &mut keys)?;
-        self.held.reserve_keys(self.table.capacity());
+        self.table.intern(&key_columns(rows, &self.stored.keys)?, rows.num_rows(), &mut keys)?;
+        self.stored.reserve_keys(self.table.capacity());
         Ok(keys)
     }
 }
 
 impl KeyedLogic for ConflictState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.descriptor()])
+        Ok(vec![self.stored.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.held.columns, &self.held.keys))?;
+        self.table = GroupTable::new(&key_types(&self.stored.columns, &self.stored.keys))?;
         self.unchecked.clear();
-        self.held.clear()
+        self.stored.clear()
     }
 
     fn table(&self) -> &GroupTable {
@@ -144,53 +145,55 @@ impl KeyedLogic for ConflictState {
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.held.keys
+        &self.stored.keys
     }
 
     fn rows_kept(&self) -> usize {
-        self.held.rows.len()
+        self.stored.rows.len()
     }
 
     fn bytes(&self, more: usize) -> usize {
-        self.table.bytes(more) + self.held.bytes()
+        self.table.bytes(more) + self.stored.bytes()
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        self.held.rows_of(ids, owners)
+        self.stored.rows_of(ids, owners)
     }
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        Some(self.held.captured(None))
+        Some(self.stored.captured(None))
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let LoadedRows { rows, slots, numbers } = self.held.load(rows)?;
-        let (keys, contents) = (self.of(&rows)?, self.held.content(&rows)?);
-        self.held.reserve_slots();
+        let LoadedRows { rows, slots, numbers } = self.stored.load(rows)?;
+        let keys = self.intern_keys(&rows)?;
+        let contents = self.stored.content(&rows)?;
+        self.stored.reserve_slots();
         for (((slot, key), content), number) in slots.into_iter().zip(&keys).zip(contents).zip(numbers) {
-            self.held.link_in_order(slot, *key, content, number);
+            self.stored.link_in_order(slot, *key, content, number);
         }
-        if self.does == OnConflict::Error {
-            self.unchecked.extend(keys.into_iter().filter(|key| self.held.of_key(*key).nth(1).is_some()));
+
+        if self.on_conflict == OnConflict::Error {
+            self.unchecked.extend(keys.into_iter().filter(|key| self.stored.of_key(*key).nth(1).is_some()));
         }
         Ok(())
     }
 
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
-            self.held.clear_key(*id);
+            self.stored.clear_key(*id);
             self.unchecked.remove(id);
         }
         self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {
-        self.held.rows.compact()
+        self.stored.rows.compact()
     }
 
     /// A conflict is reported at the next watermark, however late that comes.
     fn has_pending_rows(&self, id: u32) -> bool {
-        self.unchecked.contains(&id) && self.held.of_key(id).nth(1).is_some()
+        self.unchecked.contains(&id) && self.stored.of_key(id).nth(1).is_some()
     }
 
     fn is_bound(&self, id: u32) -> bool {
@@ -198,11 +201,11 @@ impl KeyedLogic for ConflictState {
     }
 
     fn track_write_times(&mut self, _state: usize, clock: &Arc<dyn Clock>) -> bool {
-        // Several rows of a key are an error then, which expiry must not hide.
-        if self.does == OnConflict::Error {
+        // With `DO ERROR`, expiry must not hide a conflict.
+        if self.on_conflict == OnConflict::Error {
             return false;
         }
-        self.held.track_write_times(clock);
+        self.stored.track_write_times(clock);
         true
     }
 
@@ -214,75 +217,76 @@ impl KeyedLogic for ConflictState {
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         for &key in ids {
-            // The row that the sink has expires only with its key.
-            if let (Some(shown), Some(times)) = (self.shown(key), &mut self.held.rows.write_times) {
-                times.set(shown, times.get(shown).max(cutoff));
+            // The emitted row expires only with its key.
+            if let (Some(emitted), Some(times)) = (self.emitted_row(key), &mut self.stored.rows.write_times) {
+                times.set(emitted, times.get(emitted).max(cutoff));
             }
-            self.held.expire(key, cutoff);
+            self.stored.expire(key, cutoff);
         }
         Ok(())
     }
 
     fn take_unmatched_retractions(&mut self) -> u64 {
-        std::mem::take(&mut self.held.unmatched_retractions)
+        std::mem::take(&mut self.stored.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.unchecked = self.unchecked.iter().filter_map(|key| keys.get(*key)).collect();
-        self.held.renumber(keys)
+        self.stored.renumber(keys)
     }
 
     fn on_batch(
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let inserts = vec![INSERT; batch.num_rows()];
-        let (rows, kinds) = match batch.num_columns() > self.held.columns.len() {
-            true => split_kinds(&batch, "a sink materializer")?,
-            false => (batch.clone(), inserts.as_slice()),
+        let (rows, kinds) = if batch.num_columns() > self.stored.columns.len() {
+            split_kinds(&batch, "a sink materializer")?
+        } else {
+            (batch.clone(), inserts.as_slice())
         };
-        let mut keys = self.of(&rows)?;
-        used.touch(0, &keys);
-        let identities = self.held.content(&rows)?;
-        let slots = self.held.add_additions(&rows, kinds)?;
+        let mut keys = self.intern_keys(&rows)?;
+        access.touch(0, &keys);
+        let identities = self.stored.content(&rows)?;
+        let slots = self.stored.add_additions(&rows, kinds)?;
 
         let multiplicity = self.options.identity.as_ref().map(|identity| identity.multiplicity);
         let mut changes = ChangeBuffer::default();
         let mut retracted = Vec::new();
         for (row, (&key, &identity)) in keys.iter().zip(&identities).enumerate() {
-            let old = self.shown(key);
+            let old = self.emitted_row(key);
             if !is_retraction(kinds[row]) {
                 if multiplicity == Some(Multiplicity::One) {
-                    retracted.extend(self.held.take(key, identity));
+                    retracted.extend(self.stored.take(key, identity));
                 }
-                let number = self.held.next_number(key);
-                self.held.link_in_order(slots[row], key, identity, number);
-                if self.does == OnConflict::Error {
+                let number = self.stored.next_number(key);
+                self.stored.link_in_order(slots[row], key, identity, number);
+                if self.on_conflict == OnConflict::Error {
                     self.unchecked.insert(key);
                 }
-                self.replace(old, self.shown(key), &mut changes);
-            } else if let Some(slot) = self.held.take(key, identity) {
+                self.replace(old, self.emitted_row(key), &mut changes);
+            } else if let Some(slot) = self.stored.take(key, identity) {
                 retracted.push(slot);
-                let new = self.shown(key);
-                let is_equal =
-                    multiplicity.is_none() && new.and_then(|new| self.held.content_of(new)) == Some(identity);
+                let new = self.emitted_row(key);
+                let is_equal = multiplicity.is_none()
+                    && new.and_then(|new| self.stored.content_of(new)) == Some(identity);
                 if !is_equal {
                     self.replace(old, new, &mut changes);
                 }
             } else {
-                self.held.unmatched_retractions += 1;
+                self.stored.unmatched_retractions += 1;
                 if old.is_none() && self.options.deletes_unknown_keys {
                     changes.push(DELETE, RowLocation::Input(row));
                 }
             }
         }
-        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.held.rows)?;
+        let changes = changes.into_batch(Arc::clone(&self.schema), &rows, &self.stored.rows)?;
 
-        retracted.into_iter().for_each(|slot| self.held.rows.remove(slot));
-        keys.retain(|key| !self.held.has_rows(*key));
+        retracted.into_iter().for_each(|slot| self.stored.rows.remove(slot));
+        keys.retain(|key| !self.stored.has_rows(*key));
         keys.sort_unstable();
         keys.dedup();
         self.forget(&keys);
@@ -293,13 +297,13 @@ impl KeyedLogic for ConflictState {
     fn on_watermark(
         &mut self,
         _watermark: Timestamp,
-        _used: &mut LastAccess,
+        _access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         for key in std::mem::take(&mut self.unchecked) {
-            if self.does == OnConflict::Error && self.held.of_key(key).nth(1).is_some() {
+            if self.on_conflict == OnConflict::Error && self.stored.of_key(key).nth(1).is_some() {
                 let columns = self.table.key_columns(&[key])?;
-                let names = self.held.keys.iter().map(|column| &self.held.columns[*column]);
+                let names = self.stored.keys.iter().map(|column| &self.stored.columns[*column]);
                 let values = names.zip(&columns).map(|(field, value)| {
                     let value = shown(value, &field.data_type, 0, Zone::UTC).unwrap_or_else(|| "NULL".into());
                     format!("{}={value}", field.name)

@@ -41,13 +41,13 @@ pub type Normalize = KeyedOperator<NormalizeState>;
 
 /// State and logic of [`Normalize`].
 pub struct NormalizeState {
-    /// Of the changes.
+    /// The schema of the output changelog.
     schema: SchemaRef,
     columns: Vec<Field>,
-    by: Vec<usize>,
+    key_indices: Vec<usize>,
     table: GroupTable,
     rows: RowStore,
-    /// By key; `NO_ROW`: it has none.
+    /// By key: the slot of its last row, or `NO_ROW`.
     last: Vec<u32>,
     /// The input has the old rows of updates.
     has_update_before: bool,
@@ -58,14 +58,15 @@ pub struct NormalizeState {
 }
 
 impl Normalize {
-    /// Of rows with these columns and a row kind behind them, by `keys`. State that no row has touched for `ttl` is dropped; 0: none is.
+    /// Creates the operator for input with these columns followed by a row kind, whose primary key is the
+    /// columns `keys`. A key expires after `ttl` without a row; zero disables that.
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, ttl: Duration) -> Self {
         let rows = RowStore::new(&to_arrow_schema(&columns));
         let schema = changelog_schema(&columns, true);
         Self::of(NormalizeState {
             schema,
             columns,
-            by: keys,
+            key_indices: keys,
             table: no_keys(),
             rows,
             last: Vec::new(),
@@ -76,11 +77,13 @@ impl Normalize {
         .with_state_ttls([ttl])
     }
 
-    /// For a full changelog whose events may be repeated, or whose old rows are unreliable. With a state TTL, unchanged rows must not be skipped: they
-    /// renew the state of downstream operators.
+    /// Configures the operator for a full changelog whose events may be repeated, or whose old rows are
+    /// unreliable. With a state TTL, unchanged rows must not be skipped: they renew the state of downstream
+    /// operators.
     #[must_use]
     pub(crate) fn deduplicating(mut self, skips_unchanged: bool) -> Self {
-        (self.tiers.state.has_update_before, self.tiers.state.skips_unchanged) = (true, skips_unchanged);
+        self.tiers.state.has_update_before = true;
+        self.tiers.state.skips_unchanged = skips_unchanged;
         self
     }
 
@@ -93,9 +96,9 @@ impl Normalize {
 }
 
 impl NormalizeState {
-    fn of(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+    fn intern_keys(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
-        self.table.intern(&key_columns(rows, &self.by)?, rows.num_rows(), &mut keys)?;
+        self.table.intern(&key_columns(rows, &self.key_indices)?, rows.num_rows(), &mut keys)?;
         self.last.resize(self.table.capacity().max(self.last.len()), NO_ROW);
         Ok(keys)
     }
@@ -105,8 +108,9 @@ impl NormalizeState {
 type ValueLocation = (usize, usize);
 
 impl NormalizeState {
-    /// The rows with the values of the rows before where they are marked as unchanged. `is_new`: which ones are rows, and not deletions.
-    fn filled(
+    /// Fills in the values that are marked as unchanged from the previous row of the same key. `is_new`
+    /// distinguishes upserts from retractions.
+    fn fill_unchanged(
         &self,
         rows: &RecordBatch,
         keys: &[u32],
@@ -114,9 +118,9 @@ impl NormalizeState {
         unchanged: &BinaryArray,
     ) -> OperatorResult<RecordBatch> {
         let mut slots = Vec::new();
-        // Of each key the newest row so far, if the batch has told one, or that it is gone.
+        // For each key seen in this batch so far: its latest row, or `None` if it was deleted.
         let mut newest: HashMap<u32, Option<usize>> = HashMap::default();
-        let mut places: Vec<Option<Vec<ValueLocation>>> = vec![None; rows.num_columns()];
+        let mut locations: Vec<Option<Vec<ValueLocation>>> = vec![None; rows.num_columns()];
         for (row, key) in (0u32..).zip(keys) {
             let at = row as usize;
             if unchanged.is_valid(at) {
@@ -126,36 +130,39 @@ impl NormalizeState {
                         slots.push(slot);
                         (1, slots.len() - 1)
                     }
+                    // With the flag after the bitmap, the values in the row itself are the fallback.
                     _ if unchanged.value(at).get(rows.num_columns().div_ceil(8)) == Some(&1) => {
                         newest.insert(*key, is_new(&row).then_some(at));
                         continue;
                     }
-                    _ => return Err(self.unknown(rows, at)),
+                    _ => return Err(self.missing_row_error(rows, at)),
                 };
-                let marks = unchanged.value(at);
+
+                let bitmap = unchanged.value(at);
                 let is_marked =
-                    |column: &usize| marks.get(column / 8).is_some_and(|byte| byte >> (column % 8) & 1 == 1);
+                    |column: &usize| bitmap.get(column / 8).is_some_and(|byte| byte >> (column % 8) & 1 == 1);
                 for column in (0..rows.num_columns()).filter(is_marked) {
-                    let places = places[column]
+                    let locations = locations[column]
                         .get_or_insert_with(|| (0..rows.num_rows()).map(|row| (0, row)).collect());
-                    // It may be as it was there, too.
-                    places[at] = if before.0 == 0 { places[before.1] } else { before };
+                    // The previous row in this batch may have inherited the value too.
+                    locations[at] = if before.0 == 0 { locations[before.1] } else { before };
                 }
             }
             newest.insert(*key, is_new(&row).then_some(at));
         }
-        let kept = self.rows.gather(&slots)?;
-        let column = |(at, places): (usize, Option<Vec<ValueLocation>>)| -> OperatorResult<ArrayRef> {
-            let (new, Some(places)) = (rows.column(at), places) else { return Ok(rows.column(at).clone()) };
-            Ok(interleave(&[new.as_ref(), kept[at].as_ref()], &places)?)
+
+        let stored = self.rows.gather(&slots)?;
+        let column = |(at, locations): (usize, Option<Vec<ValueLocation>>)| -> OperatorResult<ArrayRef> {
+            let Some(locations) = locations else { return Ok(rows.column(at).clone()) };
+            Ok(interleave(&[rows.column(at).as_ref(), stored[at].as_ref()], &locations)?)
         };
-        let columns = places.into_iter().enumerate().map(column).collect::<OperatorResult<Vec<_>>>()?;
+        let columns = locations.into_iter().enumerate().map(column).collect::<OperatorResult<Vec<_>>>()?;
         Ok(RecordBatch::try_new(rows.schema(), columns)?)
     }
 
-    /// Why an update cannot be told whose values are those of a row that is not kept.
-    fn unknown(&self, rows: &RecordBatch, row: usize) -> OperatorError {
-        let key = self.by.iter().map(|column| {
+    /// The error for an update that omits values, when the previous row is not in state.
+    fn missing_row_error(&self, rows: &RecordBatch, row: usize) -> OperatorError {
+        let key = self.key_indices.iter().map(|column| {
             let Field { name, data_type } = &self.columns[*column];
             let value = shown(rows.column(*column), data_type, row, Zone::UTC);
             format!("{name} = {}", value.as_deref().unwrap_or("NULL"))
@@ -181,6 +188,7 @@ fn without_unchanged(changes: &RecordBatch) -> OperatorResult<RecordBatch> {
     for column in &changes.columns()[..width] {
         keep_equal(&take(column, &before, None)?, &take(column, &after, None)?, &mut same)?;
     }
+
     let mut kept = vec![true; changes.num_rows()];
     for (row, _) in before.values().iter().zip(same).filter(|(_, same)| *same) {
         kept[*row as usize..][..2].fill(false);
@@ -192,15 +200,15 @@ impl KeyedLogic for NormalizeState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         Ok(vec![KeyedStateDescriptor {
             name: ROWS,
-            fingerprint: fingerprint(&self.columns, &self.by),
-            keys: self.by.clone(),
+            fingerprint: fingerprint(&self.columns, &self.key_indices),
+            keys: self.key_indices.clone(),
             schema: to_arrow_schema(&self.columns),
             layout: None,
         }])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.columns, &self.by))?;
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key_indices))?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
         self.last = Vec::new();
         Ok(())
@@ -215,7 +223,7 @@ impl KeyedLogic for NormalizeState {
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.by
+        &self.key_indices
     }
 
     fn bytes(&self, more: usize) -> usize {
@@ -237,7 +245,7 @@ impl KeyedLogic for NormalizeState {
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let keys = self.of(&rows)?;
+        let keys = self.intern_keys(&rows)?;
         let slots = self.rows.add(rows)?;
         keys.into_iter().zip(slots).for_each(|(key, slot)| self.last[key as usize] = slot);
         Ok(())
@@ -267,23 +275,29 @@ impl KeyedLogic for NormalizeState {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let width = self.columns.len();
         let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let kinds = kinds.ok_or_else(|| missing_row_kind("changelog normalization"))?.clone();
         let mut rows = batch.project(&(0..width).collect::<Vec<_>>())?;
-        let keys = self.of(&rows)?;
-        used.touch(0, &keys);
+        let keys = self.intern_keys(&rows)?;
+        access.touch(0, &keys);
+
         let is_new = |row: &u32| matches!(kinds.value(*row as usize), INSERT | UPDATE_AFTER);
-        let unchanged = batch.column_by_name(UNCHANGED_COLUMN).and_then(|marks| marks.as_binary_opt::<i32>());
-        if let Some(unchanged) = unchanged.filter(|marks| marks.null_count() < marks.len()) {
-            rows = self.filled(&rows, &keys, is_new, unchanged)?;
+        let unchanged =
+            batch.column_by_name(UNCHANGED_COLUMN).and_then(|bitmap| bitmap.as_binary_opt::<i32>());
+        if let Some(unchanged) = unchanged.filter(|bitmap| bitmap.null_count() < bitmap.len()) {
+            rows = self.fill_unchanged(&rows, &keys, is_new, unchanged)?;
         }
-        let new = UInt32Array::from_iter_values((0..keys.len() as u32).filter(is_new));
-        let mut new = self.rows.add(take_record_batch(&rows, &new)?)?.into_iter();
-        let (mut slots, mut changes, mut gone) = (Vec::new(), Vec::new(), Vec::new());
+
+        let additions = UInt32Array::from_iter_values((0..keys.len() as u32).filter(is_new));
+        let mut new_slots = self.rows.add(take_record_batch(&rows, &additions)?)?.into_iter();
+
+        let mut slots = Vec::new();
+        let mut changes = Vec::new();
+        let mut freed_slots = Vec::new();
         for (row, key) in (0u32..).zip(&keys) {
             // An old row is a deletion only if the update changes the key.
             let at = row as usize;
@@ -294,16 +308,18 @@ impl KeyedLogic for NormalizeState {
             {
                 continue;
             }
+
             let last = &mut self.last[*key as usize];
-            let next = if is_new(&row) { new.next().unwrap_or(NO_ROW) } else { NO_ROW };
+            let next = if is_new(&row) { new_slots.next().unwrap_or(NO_ROW) } else { NO_ROW };
             if self.skips_placeholders
                 && kinds.value(at) == INSERT
                 && keys.get(at + 1) == Some(key)
                 && kinds.value(at + 1) == DELETE
             {
-                gone.push(next);
+                freed_slots.push(next);
                 continue;
             }
+
             let before = std::mem::replace(last, next);
             let (old, new) = match (before, next) {
                 (NO_ROW, _) => (DELETE, INSERT),
@@ -314,8 +330,11 @@ impl KeyedLogic for NormalizeState {
                 slots.push(slot);
                 changes.push(kind);
             }
-            gone.extend((before != NO_ROW).then_some(before));
+            if before != NO_ROW {
+                freed_slots.push(before);
+            }
         }
+
         if !slots.is_empty() {
             let mut columns = self.rows.gather(&slots)?;
             columns.push(Arc::new(Int8Array::from(changes)));
@@ -325,12 +344,13 @@ impl KeyedLogic for NormalizeState {
                 out.emit(changes)?;
             }
         }
-        gone.into_iter().for_each(|slot| self.rows.remove(slot));
-        let mut empty = keys;
-        empty.retain(|key| self.last[*key as usize] == NO_ROW);
-        empty.sort_unstable();
-        empty.dedup();
-        empty.into_iter().for_each(|key| self.table.remove(key));
+
+        freed_slots.into_iter().for_each(|slot| self.rows.remove(slot));
+        let mut deleted_keys = keys;
+        deleted_keys.retain(|key| self.last[*key as usize] == NO_ROW);
+        deleted_keys.sort_unstable();
+        deleted_keys.dedup();
+        deleted_keys.into_iter().for_each(|key| self.table.remove(key));
         Ok(())
     }
 }
@@ -346,33 +366,34 @@ mod tests {
     use super::*;
     use crate::operators::harness::{Harness, batch};
 
-    /// Rows with a mark for each that says in which columns it is as the row before was.
+    /// Builds a batch in which each row has a bitmap of its unchanged columns.
     fn marked(columns: &[Field], lines: &[(&str, Option<u8>)]) -> RecordBatch {
         let lines: Vec<_> =
-            lines.iter().map(|(line, marks)| (*line, marks.map(|marks| vec![marks]))).collect();
+            lines.iter().map(|(line, bitmap)| (*line, bitmap.map(|bitmap| vec![bitmap]))).collect();
         marked_by(columns, &lines)
     }
 
     fn marked_by(columns: &[Field], lines: &[(&str, Option<Vec<u8>>)]) -> RecordBatch {
         let rows =
             batch(columns, true, &lines.iter().map(|(line, _)| *line).collect::<Vec<_>>()).expect("rows");
-        let marks: ArrayRef =
-            Arc::new(lines.iter().map(|(_, marks)| marks.as_deref()).collect::<BinaryArray>());
+        let bitmap: ArrayRef =
+            Arc::new(lines.iter().map(|(_, bitmap)| bitmap.as_deref()).collect::<BinaryArray>());
         let schema = rows.schema();
         let named =
             schema.fields().iter().map(|field| field.name().clone()).zip(rows.columns().iter().cloned());
-        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), marks)])).expect("a batch")
+        RecordBatch::try_from_iter(named.chain([(UNCHANGED_COLUMN.to_owned(), bitmap)])).expect("a batch")
     }
 
     #[test]
-    fn values_that_were_left_as_they_were_are_those_of_the_row_that_is_kept() {
+    fn unchanged_values_are_filled_in_from_the_previous_row() {
         let text = |name| Field::new(name, DataType::string());
         let columns = [Field::new("id", TypeKind::Int.into()), text("title"), text("body")];
         let open = || Normalize::new(columns.to_vec(), vec![0], Duration::ZERO);
         let mut rows = Harness::open(open()).expect("it opens");
         rows.push(0, marked(&columns, &[("+U|1|a|large", None), ("+U|2|b|other", None)])).expect("rows");
         assert_eq!(rows.take(), ["+I[1, a, large]", "+I[2, b, other]"]);
-        // Twice in a batch, behind a new value, and of a row that came with the batch.
+        // The value is inherited twice in one batch, after a new value, and from a row first seen in this
+        // batch.
         let changes = [
             ("+U|1|A|null", Some(4)),
             ("+U|1|AA|null", Some(4)),
@@ -398,22 +419,25 @@ mod tests {
                 "+U[3, C, third]",
             ]
         );
-        // Values that the source has asked for count only for a row that is not kept.
-        let asked = [
+
+        // Values that the source has queried are used only if no previous row is stored.
+        let queried = [
             ("+U|1|AA|later", Some(vec![4, 1])),
             ("+U|4|d|asked", Some(vec![4, 1])),
             ("+U|4|D|null", Some(vec![4])),
         ];
-        rows.push(0, marked_by(&columns, &asked)).expect("all are known");
-        let told =
+        rows.push(0, marked_by(&columns, &queried)).expect("all are known");
+        let expected =
             ["-U[1, AA, large]", "+U[1, AA, large]", "+I[4, d, asked]", "-U[4, d, asked]", "+U[4, D, asked]"];
-        assert_eq!(rows.take(), told);
+        assert_eq!(rows.take(), expected);
+
         let state = rows.snapshot().expect("it is written");
         let mut rows = Harness::restore(open(), &state, 0, 1).expect("it is read");
         rows.push(0, marked(&columns, &[("+U|1|B|null", Some(4))])).expect("it is known");
         assert_eq!(rows.take(), ["-U[1, AA, large]", "+U[1, B, large]"]);
+
         let unknown = [("-D|1|null|null", None), ("+U|1|C|null", Some(4))];
-        let said = rows.push(0, marked(&columns, &unknown)).expect_err("it is gone").to_string();
-        assert!(said.contains("the previous row with id = 1 is not in state"), "{said}");
+        let message = rows.push(0, marked(&columns, &unknown)).expect_err("it is gone").to_string();
+        assert!(message.contains("the previous row with id = 1 is not in state"), "{message}");
     }
 }
