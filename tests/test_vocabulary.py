@@ -58,7 +58,7 @@ COMMENT_ALLOWANCE = {
     "net": 21,
     "node": 21,
     "postgres": 8,
-    "sql": 97,
+    "sql": 72,
     "types": 2,
     "zk-client": 7,
     "zookeeper": 12,

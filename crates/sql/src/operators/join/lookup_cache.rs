@@ -195,8 +195,8 @@ impl LookupResultCache {
 /// Number of rows that can be numbered in the `Int8` row kind column.
 const NUMBERED_CHUNK_ROWS: usize = 1 << 7;
 
-/// Applies `calcs`, and returns the surviving rows with their entries of `key_indices`. A calc can drop rows but
-/// passes the row kind column through, so that column carries each row's index in its chunk.
+/// Applies `calcs`, and returns the surviving rows with their entries of `key_indices`. A calc can drop rows
+/// but passes the row kind column through, so that column carries each row's index in its chunk.
 fn apply_calcs_with_indices(
     calcs: &mut [Calc],
     batch: &RecordBatch,

@@ -180,8 +180,8 @@ impl Versions {
     }
 
     /// Removes the unreferenced versions of a key that no row after `watermark` can match. Their slots are
-    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version expires,
-    /// unless another arrives.
+    /// appended to `expired`, for the caller to free. Returns the watermark at which the next version
+    /// expires, unless another arrives.
     pub(crate) fn expire(
         &mut self,
         key: u32,

@@ -1,8 +1,8 @@
 //! Spills keyed state: when memory is full, idle keys are moved to local disk, and reloaded when their next
 //! row arrives.
 //!
-//! Each spill writes the colder half of the keys as a run that is sorted by *spill key*: the key group followed
-//! by 48 bits of the key's hash ([`place`]). Reloading takes a key's rows out of their run.
+//! Each spill writes the colder half of the keys as a run that is sorted by *spill key*: the key group
+//! followed by 48 bits of the key's hash ([`place`]). Reloading takes a key's rows out of their run.
 //!
 //! ```text
 //! event                       in memory    on disk

@@ -1,8 +1,8 @@
 //! Tracks an operator's incremental checkpoints: which earlier checkpoint each delta is based on.
 //!
-//! Changes are stamped with a *turn*, a counter that advances with each checkpoint. A delta holds the complete
-//! state of every key that changed after the last turn of its base, and tombstones for the deleted keys. The
-//! base is the latest completed checkpoint, so the changes of a failed one are written again.
+//! Changes are stamped with a *turn*, a counter that advances with each checkpoint. A delta holds the
+//! complete state of every key that changed after the last turn of its base, and tombstones for the deleted
+//! keys. The base is the latest completed checkpoint, so the changes of a failed one are written again.
 //!
 //! ```text
 //! turn   changes           checkpoint     base   contents
@@ -11,8 +11,8 @@
 //! 2      delete b, d=1     3              1      a=2, d=1, tombstone for b
 //! ```
 //!
-//! Restoring checkpoint 3 reads checkpoint 1 and applies the delta, which results in a=2, c=1, d=1. A checkpoint
-//! is full instead when the state is small, or when the deltas have become too many or too large.
+//! Restoring checkpoint 3 reads checkpoint 1 and applies the delta, which results in a=2, c=1, d=1. A
+//! checkpoint is full instead when the state is small, or when the deltas have become too many or too large.
 
 use streamkeeper_dataflow::checkpoint::increment::{
     CheckpointParts, DeltaScope, IncrementHistory, IncrementTracker,

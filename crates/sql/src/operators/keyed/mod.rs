@@ -283,8 +283,8 @@ pub trait KeyedLogic {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()>;
 
-    /// Emits the results that are due at this watermark, and reports the changed keys to `access`. It is called
-    /// again with the same watermark after spilled keys with due timers are reloaded.
+    /// Emits the results that are due at this watermark, and reports the changed keys to `access`. It is
+    /// called again with the same watermark after spilled keys with due timers are reloaded.
     ///
     /// # Errors
     /// When the results cannot be emitted.
