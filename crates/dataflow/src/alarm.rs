@@ -13,18 +13,19 @@ pub(crate) struct TimerAlarm(Option<TimerDeadline>);
 #[derive(Debug, Clone, Copy)]
 struct TimerDeadline {
     due: Timestamp,
-    /// The same by the steady clock.
+    /// The deadline in monotonic time.
     steady_ms: i64,
 }
 
 impl TimerAlarm {
-    /// Milliseconds until the next timer, which is due at `due`, fires; none are left if it does now.
+    /// The milliseconds until the timer at `due` fires. Zero or negative if it fires now.
     pub(crate) fn left_ms(&mut self, due: Option<Timestamp>, clock: &dyn Clock) -> Option<i64> {
         let Some(due) = due else {
             self.0 = None;
             return None;
         };
-        let (now_ms, steady_ms) = (clock.now_ms(), clock.steady_ms());
+        let now_ms = clock.now_ms();
+        let steady_ms = clock.steady_ms();
         let left_ms = due.saturating_sub(now_ms);
         let known = self.0.filter(|set| set.due == due);
         let set = *self
@@ -33,10 +34,10 @@ impl TimerAlarm {
         Some(left_ms.min(set.steady_ms.saturating_sub(steady_ms)))
     }
 
-    /// The time that timers are told, if the next one fires now.
+    /// The processing time to pass to the operator, if the timer fires now.
     pub(crate) fn fires(&mut self, due: Option<Timestamp>, clock: &dyn Clock) -> Option<Timestamp> {
         let left_ms = self.left_ms(due, clock)?;
-        // One that fires by the steady clock alone is told its own time.
+        // If the wall clock was set back, the timer still sees its own due time.
         (left_ms <= 0).then(|| due.map_or(Timestamp::MIN, |due| due.max(clock.now_ms())))
     }
 }
@@ -49,7 +50,7 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     #[test]
-    fn a_timer_has_its_time_whoever_sets_the_clock() {
+    fn timer_is_not_delayed_by_wall_clock_adjustments() {
         let clock = ManualClock::new(10 * HOUR);
         let mut alarm = TimerAlarm::default();
         let due = Some(10 * HOUR + 100);
@@ -61,7 +62,7 @@ mod tests {
         clock.set(9 * HOUR + 100);
         assert_eq!(alarm.fires(due, &clock), due);
 
-        // What is set after the step goes by the clock as it is.
+        // A timer registered after the adjustment uses the adjusted clock.
         let due = Some(9 * HOUR + 150);
         assert_eq!(alarm.left_ms(due, &clock), Some(50));
         clock.step(HOUR);

@@ -20,8 +20,8 @@ impl Rows for RecordBatch {
     }
 
     fn num_bytes(&self) -> usize {
-        // `get_array_memory_size` counts a shared buffer in full for each slice of it; a slice's own share is what
-        // a channel holds back.
+        // `get_array_memory_size` counts a shared buffer in full for each slice of it; a slice's own share is
+        // what a channel holds back.
         self.columns().iter().map(slice_bytes).sum()
     }
 
@@ -104,7 +104,7 @@ fn slice_bytes(array: &ArrayRef) -> usize {
     }
 }
 
-/// As `interleave` of texts without NULL, but it does not wait for one after the other where they lie far apart.
+/// Like `interleave` for non-null strings, but prefetches them so that their cache misses overlap.
 fn texts(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, OperatorError> {
     let arrays: Vec<&StringArray> = arrays.iter().map(|texts| texts.as_string()).collect();
     let texts: Vec<&[u8]> = rows.iter().map(|(array, row)| arrays[*array].value(*row).as_bytes()).collect();

@@ -50,9 +50,9 @@ impl BatchCodec<RecordBatch> for ArrowCodec {
     }
 
     fn decode(&mut self, frame: Buffer) -> Result<RecordBatch, OperatorError> {
-        // Of a damaged column, Arrow's reader asserts some of what it needs. Nothing is decoded after an error.
+        // Arrow's reader can panic on a corrupt column. The codec is not used again after an error.
         catch_unwind(AssertUnwindSafe(|| self.read(frame)))
-            .unwrap_or_else(|_| Err(damaged("invalid column data")))
+            .unwrap_or_else(|_| Err(corrupt("invalid column data")))
     }
 }
 
@@ -60,10 +60,10 @@ impl ArrowCodec {
     fn read(&mut self, mut frame: Buffer) -> Result<RecordBatch, OperatorError> {
         loop {
             let (metadata, after) = split(&frame)?;
-            let message = root_as_message(&metadata).map_err(damaged)?;
-            let length = usize::try_from(message.bodyLength()).map_err(damaged)?;
+            let message = root_as_message(&metadata).map_err(corrupt)?;
+            let length = usize::try_from(message.bodyLength()).map_err(corrupt)?;
             if length > after.len() {
-                return Err(damaged("truncated IPC message"));
+                return Err(corrupt("truncated IPC message"));
             }
             let body = after.slice_with_length(0, length);
             if let Some(batch) = self.take(message, &body)? {
@@ -80,16 +80,16 @@ impl ArrowCodec {
             self.dictionaries.clear();
             return Ok(None);
         }
-        let schema = self.schema.as_ref().ok_or_else(|| damaged("a message precedes the schema"))?;
+        let schema = self.schema.as_ref().ok_or_else(|| corrupt("a message precedes the schema"))?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
-            let values = dictionary.data().ok_or_else(|| damaged("a dictionary batch has no values"))?;
+            let values = dictionary.data().ok_or_else(|| corrupt("a dictionary batch has no values"))?;
             check(values, body)?;
             read_dictionary(body, dictionary, schema, &mut self.dictionaries, &version)?;
             return Ok(None);
         }
         let Some(batch) = message.header_as_record_batch() else {
             let kind: MessageHeader = message.header_type();
-            return Err(damaged(format_args!("unexpected IPC message type {kind:?}")));
+            return Err(corrupt(format_args!("unexpected IPC message type {kind:?}")));
         };
         check(batch, body)?;
         let decoder = RecordBatchDecoder::try_new(body, batch, schema.clone(), &self.dictionaries, &version)?;
@@ -102,37 +102,37 @@ fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
     let (Some((marker, after)), Some(prefix)) =
         (frame.split_first_chunk::<4>(), frame.first_chunk::<PREFIX>())
     else {
-        return Err(damaged("the frame contains no record batch"));
+        return Err(corrupt("the frame contains no record batch"));
     };
     let [_, _, _, _, length @ ..] = *prefix;
     let length = u32::from_le_bytes(length) as usize;
     if *marker != CONTINUATION || length > after.len() - 4 {
-        return Err(damaged("invalid IPC message prefix"));
+        return Err(corrupt("invalid IPC message prefix"));
     }
     Ok((frame.slice_with_length(PREFIX, length), frame.slice(PREFIX + length)))
 }
 
-/// Whether all that Arrow's reader takes for granted is so.
+/// Validates the lengths and offsets that Arrow's reader trusts.
 fn check(batch: arrow::ipc::RecordBatch<'_>, body: &Buffer) -> Result<(), OperatorError> {
     if batch.compression().is_some() {
-        return Err(damaged("compressed batches are not supported"));
+        return Err(corrupt("compressed batches are not supported"));
     }
     let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
     let nodes = batch.nodes().into_iter().flatten();
     if !rows(batch.length()) || nodes.into_iter().any(|n| !rows(n.length()) || !rows(n.null_count())) {
-        return Err(damaged("invalid row count"));
+        return Err(corrupt("invalid row count"));
     }
     for buffer in batch.buffers().into_iter().flatten() {
         let end = buffer.offset().checked_add(buffer.length());
         let end = end.filter(|_| buffer.offset() >= 0 && buffer.length() >= 0);
         if end.and_then(|end| usize::try_from(end).ok()).is_none_or(|end| end > body.len()) {
-            return Err(damaged("a column is longer than the frame"));
+            return Err(corrupt("a column is longer than the frame"));
         }
     }
     Ok(())
 }
 
-fn damaged(what: impl std::fmt::Display) -> OperatorError {
+fn corrupt(what: impl std::fmt::Display) -> OperatorError {
     OperatorError::fatal(format!("corrupt record batch frame: {what}"))
 }
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_come_back_with_the_schema_sent_once() {
+    fn batches_round_trip_with_the_schema_sent_once() {
         let (mut encoder, mut decoder) = (ArrowCodec::default(), ArrowCodec::default());
         let all = batch(1000);
         let other = RecordBatch::try_from_iter([("n", all.column(2).clone())]).expect("a batch");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_frame_is_an_error_or_a_valid_batch_but_no_panic() {
+    fn corrupt_frame_yields_an_error_or_a_valid_batch_but_no_panic() {
         let batch = batch(20);
         let frame = encode(&mut ArrowCodec::default(), &batch);
         for length in 0..frame.len() - 64 {
@@ -232,10 +232,10 @@ mod tests {
         }
         for (at, _) in frame.iter().enumerate() {
             for value in [0, 1, 0x7f, 0x80, 0xff, frame[at] ^ 0x10] {
-                let mut damaged = frame.clone();
-                damaged[at] = value;
-                if let Ok(decoded) = ArrowCodec::default().decode(aligned(&damaged)) {
-                    // Whoever walks over it finds nothing that is not there.
+                let mut corrupt = frame.clone();
+                corrupt[at] = value;
+                if let Ok(decoded) = ArrowCodec::default().decode(aligned(&corrupt)) {
+                    // A decoded batch must be safe to traverse.
                     for column in decoded.columns() {
                         column.to_data().validate_full().expect("valid");
                     }

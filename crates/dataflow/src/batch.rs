@@ -40,16 +40,16 @@ pub trait BatchCodec<B>: Default + Send {
     /// When a value has no encoding.
     fn encode(&mut self, batch: B, frame: &mut Vec<Buffer>) -> Result<(), OperatorError>;
 
-    /// Reads a frame, whose memory the batch shares where it can.
+    /// Decodes a frame, without copying where possible.
     ///
     /// # Errors
-    /// When `frame` was damaged, is of another type, or one before it is missing.
+    /// When `frame` is corrupt or has another type, or an earlier frame is missing.
     fn decode(&mut self, frame: Buffer) -> Result<B, OperatorError>;
 }
 
 /// A group of records that move together. Typed records ([`Records`]) and Arrow's `RecordBatch` are batches.
 pub trait Batch: Rows + Clone + Send {
-    /// How they travel to another process.
+    /// The codec for sending batches to another process.
     type Codec: BatchCodec<Self>;
 
     /// Rows `offset .. offset + length`.
@@ -64,12 +64,12 @@ pub trait Batch: Rows + Clone + Send {
     /// Row `i` goes to part `targets[i]` (`< parts`), keeping order. Empty parts are `None`.
     fn partition(self, targets: &[u32], parts: usize) -> Vec<Option<Self>>;
 
-    /// The parts of [`Batch::partition`] one after the other.
+    /// Iterates over the parts of [`Batch::partition`].
     fn each_part(self, targets: Vec<u32>, parts: usize) -> impl Iterator<Item = Option<Self>> {
         self.partition(&targets, parts).into_iter()
     }
 
-    /// One batch of some `rows`, each the number of one of `batches` and of a row there; `rows` is not empty.
+    /// Gathers `rows`, given as (batch index, row index), into one batch. `rows` must not be empty.
     ///
     /// # Errors
     /// When the rows do not fit one batch.
@@ -83,10 +83,10 @@ pub trait Batch: Rows + Clone + Send {
     /// When a value has no encoding.
     fn encode(&self, into: &mut Vec<u8>) -> Result<(), OperatorError>;
 
-    /// Reads what [`Batch::encode`] wrote.
+    /// Decodes the output of [`Batch::encode`].
     ///
     /// # Errors
-    /// When `bytes` were damaged or are of another type.
+    /// When `bytes` are corrupt or encode another type.
     fn decode(bytes: &[u8]) -> Result<Self, OperatorError>;
 }
 
@@ -123,9 +123,9 @@ impl<T: 'static> Rows for Records<T> {
 /// A batch, or a record, of one of the two types that an operator with two inputs takes.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Either<A, B> {
-    /// Of the first input.
+    /// A value from the first input.
     First(A),
-    /// Of the second.
+    /// A value from the second input.
     Second(B),
 }
 

@@ -19,17 +19,17 @@ const MIN_LONG_CALL_MS: u64 = 1_000;
 /// The reason for which an operator or a source is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallPurpose {
-    /// To read from the outside.
+    /// Polling a source.
     Read,
-    /// To take rows.
+    /// Processing rows.
     Rows,
-    /// Since time has passed.
+    /// Handling a watermark, a timer or the end of input.
     Time,
-    /// To give its state to a checkpoint, and before that all that it holds back.
+    /// Flushing and taking a snapshot.
     Checkpoint,
-    /// To commit what a checkpoint holds.
+    /// Committing a checkpoint's output.
     Commit,
-    /// The task waits until it can take more: somebody outside has not answered yet.
+    /// Waiting for an external response before accepting more input.
     Answer,
 }
 
@@ -47,9 +47,9 @@ const PURPOSES: [CallPurpose; 6] = [
 pub struct LongRunningCall {
     /// Which operator of the task's chain, counted from 0. In a source, that is the source itself.
     pub operator: u16,
-    /// What for.
+    /// The purpose of the call.
     pub purpose: CallPurpose,
-    /// How long, in milliseconds.
+    /// The duration so far, in milliseconds.
     pub ms: u64,
 }
 
@@ -60,10 +60,10 @@ pub struct CallTracker {
     now: AtomicU64,
     /// When that began, in nanoseconds since `begin`; [`PAUSED`]: the task waits, or does not run.
     since: AtomicU64,
-    /// By operator, the nanoseconds that it has worked, without those that it calls.
+    /// Each operator's self time in nanoseconds, excluding the operators that it calls.
     spent: Box<[AtomicU64]>,
     begin: Instant,
-    /// What was seen last, and when it was first.
+    /// The last observed call, and when it was first observed.
     seen: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -82,7 +82,7 @@ pub struct CallSite(u64);
 const CALL_SITE_BITS: u32 = 20;
 
 impl CallTracker {
-    /// Of a task with so many operators.
+    /// Creates a tracker for a chain of this length.
     pub(crate) fn of(operators: usize) -> Self {
         Self {
             now: AtomicU64::new(0),
@@ -93,33 +93,33 @@ impl CallTracker {
         }
     }
 
-    /// The task calls an operator. Only the task itself does this. Gives where it was.
+    /// Records a call to an operator, and returns the previous call site. Only the task's thread may call it.
     pub fn enter(&self, operator: u16, purpose: CallPurpose) -> CallSite {
         let before = self.now.load(Ordering::Relaxed);
-        self.go(before, u64::from(operator) | (purpose as u64) << 16);
+        self.switch_to(before, u64::from(operator) | (purpose as u64) << 16);
         CallSite(before)
     }
 
-    /// As [`Self::enter`], unless it is there already.
+    /// Like [`Self::enter`], but does nothing if the operator and purpose are unchanged.
     pub fn stay(&self, operator: u16, purpose: CallPurpose) {
-        let (before, place) =
-            (self.now.load(Ordering::Relaxed), u64::from(operator) | (purpose as u64) << 16);
+        let before = self.now.load(Ordering::Relaxed);
+        let place = u64::from(operator) | (purpose as u64) << 16;
         if before & ((1 << CALL_SITE_BITS) - 1) != place {
-            self.go(before, place);
+            self.switch_to(before, place);
         }
     }
 
-    /// The call is over, and the operator that made it goes on.
+    /// Records the return to the calling operator.
     pub fn back_to(&self, place: CallSite) {
-        self.go(self.now.load(Ordering::Relaxed), place.0 & ((1 << CALL_SITE_BITS) - 1));
+        self.switch_to(self.now.load(Ordering::Relaxed), place.0 & ((1 << CALL_SITE_BITS) - 1));
     }
 
-    fn go(&self, before: u64, place: u64) {
+    fn switch_to(&self, before: u64, place: u64) {
         let at = self.nanos();
         if self.since.load(Ordering::Relaxed) != PAUSED {
             self.count(before, at);
         }
-        // Nobody else writes. Readers look at these in the opposite order.
+        // There is a single writer. Readers load these fields in the opposite order.
         self.now
             .store(((before >> CALL_SITE_BITS).wrapping_add(1) << CALL_SITE_BITS) | place, Ordering::Release);
     }
@@ -128,7 +128,7 @@ impl CallTracker {
         u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(PAUSED - 1)
     }
 
-    /// The time until `at` was that of a place's operator; what follows begins then.
+    /// Charges the time until `at` to the call site's operator, and starts the next interval.
     fn count(&self, place: u64, at: u64) {
         let since = self.since.swap(at, Ordering::Release);
         if let Some(spent) = self.spent.get(usize::from(place as u16)) {
@@ -136,7 +136,7 @@ impl CallTracker {
         }
     }
 
-    /// The task waits from now on, or has ended: that is no operator's time.
+    /// Stops charging time to operators, because the task waits or has ended.
     pub(crate) fn pause(&self) {
         if self.since.load(Ordering::Relaxed) != PAUSED {
             self.count(self.now.load(Ordering::Relaxed), self.nanos());
@@ -144,7 +144,7 @@ impl CallTracker {
         }
     }
 
-    /// It goes on.
+    /// Resumes charging time to the current operator.
     pub(crate) fn resume(&self) {
         if self.since.load(Ordering::Relaxed) == PAUSED {
             self.since.store(self.nanos(), Ordering::Release);
@@ -164,7 +164,7 @@ impl CallTracker {
         spent.into_iter().map(|nanos| i64::try_from(nanos / 1_000_000).unwrap_or(i64::MAX))
     }
 
-    /// The call that lasts at a time, if the task is busy and has made no other since somebody last asked.
+    /// The current call, if the task is busy and has been observed in it for at least [`MIN_LONG_CALL_MS`].
     pub(crate) fn lasting(&self, is_busy: bool, at: Instant) -> Option<LongRunningCall> {
         let now = self.now.load(Ordering::Relaxed);
         let mut seen = lock(&self.seen);
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_goes_to_the_operator_that_works_and_not_to_who_calls_it() {
+    fn time_is_charged_to_the_callee_and_not_the_caller() {
         let calls = CallTracker::of(2);
         let spent = || calls.spent_ms().collect::<Vec<_>>();
         let work = |least: i64, operator: usize| {
@@ -221,7 +221,7 @@ mod tests {
         let ended = spent();
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(spent(), ended);
-        // Where nobody counts.
+        // An operator index without a counter.
         calls.resume();
         calls.enter(9, CallPurpose::Rows);
         calls.back_to(outer);

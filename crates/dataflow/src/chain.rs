@@ -22,16 +22,16 @@ pub(crate) struct ChainLink<I, O> {
     /// Ids of the operators that are fused into it.
     pub(crate) parts: Vec<String>,
     pub(crate) operator: Box<dyn Operator<I, O>>,
-    /// Of one that is not the task's first.
+    /// The operator's own metrics. `None` for the first operator of a task.
     pub(crate) metrics: Option<Arc<ChainedMetrics>>,
-    /// Of its task, and which operator of that it is.
+    /// The task's metrics, and the operator's index in the task.
     pub(crate) task: (Arc<TaskMetrics>, u16),
-    /// For the next of the operator's timers.
+    /// Tracks the operator's next processing-time timer.
     pub(crate) alarm: TimerAlarm,
 }
 
 impl<I, O> ChainLink<I, O> {
-    /// Makes and opens the operator; `context` is the task's, and becomes the operator's own.
+    /// Creates and opens the operator.
     pub(crate) fn open(node: &OperatorNode<I, O>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut operator = (node.factory)();
         operator.open(context)?;
@@ -47,7 +47,7 @@ impl<I, O> ChainLink<I, O> {
         })
     }
 
-    /// Goes on with the operator as another subtask.
+    /// Reuses the operator as another subtask.
     pub(crate) fn reassign(mut self, context: &OperatorContext) -> OperatorResult<Self> {
         self.operator.reassign(context)?;
         self.operator.on_config(&context.config)?;
@@ -56,17 +56,17 @@ impl<I, O> ChainLink<I, O> {
         Ok(self)
     }
 
-    /// Notes that it is about to be called. Gives where the task was before.
+    /// Records that the operator is about to be called. Returns the previous call site.
     pub(crate) fn enter(&self, purpose: CallPurpose) -> CallSite {
         self.task.0.calls.enter(self.task.1, purpose)
     }
 
-    /// Notes that whoever has called it goes on.
+    /// Records that control has returned to the caller.
     pub(crate) fn leave(&self, to: CallSite) {
         self.task.0.calls.back_to(to);
     }
 
-    /// Counts a batch that it is about to get.
+    /// Counts the rows of an input batch, and enters the operator.
     pub(crate) fn count(&self, rows: usize) -> CallSite {
         if let Some(metrics) = &self.metrics {
             metrics.num_records_in.add(rows as u64);
@@ -74,7 +74,7 @@ impl<I, O> ChainLink<I, O> {
         self.enter(CallPurpose::Rows)
     }
 
-    /// Keeps the watermark that it is about to get.
+    /// Records the input watermark, and enters the operator.
     pub(crate) fn note_watermark(&self, watermark: Timestamp) -> CallSite {
         if let Some(metrics) = &self.metrics {
             metrics.current_input_watermark.set(watermark);
@@ -87,15 +87,15 @@ impl<I, O> ChainLink<I, O> {
         self.alarm.left_ms(self.operator.next_processing_time(), clock)
     }
 
-    /// The processing time that its operator is told, if a timer is due.
+    /// Returns the processing time to pass to the operator, if a timer is due.
     pub(crate) fn timer_fires(&mut self, clock: &dyn Clock) -> Option<Timestamp> {
         let fires = self.alarm.fires(self.operator.next_processing_time(), clock)?;
         self.enter(CallPurpose::Time);
         Some(fires)
     }
 
-    /// Adds the ids whose state the operator can keep.
-    pub(crate) fn keeps(&self, into: &mut BTreeSet<String>) {
+    /// Adds the uids whose state the operator can retain when it is reassigned.
+    pub(crate) fn collect_reusable_uids(&self, into: &mut BTreeSet<String>) {
         if self.operator.is_reassignable() {
             into.insert(self.uid.clone());
             into.extend(self.parts.iter().cloned());
@@ -145,7 +145,7 @@ impl<O: Batch> Output<O> for ChainOutput<'_, O> {
 pub(crate) struct Chain<O>(pub(crate) Vec<ChainLink<O, O>>);
 
 impl<O: Batch> Chain<O> {
-    /// Calls `step` on each operator in order, with the output that leads to the operators behind it.
+    /// Calls `step` on each operator in order, with an output that feeds the rest of the chain.
     fn each(
         &mut self,
         out: &mut dyn Output<O>,

@@ -55,14 +55,14 @@ impl Signal {
     }
 }
 
-/// Locks, also after another holder panicked: what these locks guard is consistent between statements.
+/// Locks a mutex, ignoring poisoning. The guarded data is consistent between statements.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The producer's end of a channel.
 pub trait Sender<B>: Send {
-    /// Hands over an element.
+    /// Sends an element without blocking.
     ///
     /// # Errors
     /// When the element cannot be encoded, or the connection to the consumer's process is lost (recoverable).
@@ -82,10 +82,10 @@ pub trait Sender<B>: Send {
 
 /// The consumer's end of a channel.
 pub trait Receiver<B>: Send {
-    /// The next element, if there is one.
+    /// Returns the next element, if there is one.
     ///
     /// # Errors
-    /// When what came is damaged, or the connection to the producer's process is lost (recoverable).
+    /// When a frame is corrupt, or the connection to the producer's process is lost (recoverable).
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>>;
 }
 
@@ -128,7 +128,8 @@ fn cost<B: Rows>(element: &Element<B>) -> u64 {
 
 impl<B: Rows + Send> Sender<B> for MemorySender<B> {
     fn send(&mut self, element: Element<B>) -> OperatorResult<()> {
-        let (bytes, now) = (cost(&element), monotonic::now());
+        let bytes = cost(&element);
+        let now = monotonic::now();
         let was_empty = {
             let mut queue = lock(&self.0.queue);
             let was_empty = queue.elements.is_empty();

@@ -13,19 +13,20 @@ pub type CheckpointId = u64;
 pub enum BarrierKind {
     /// A periodic checkpoint.
     Checkpoint,
-    /// A checkpoint that brings a new configuration.
+    /// A checkpoint that applies a new configuration.
     Reconfigure,
     /// The last checkpoint of a job whose input has ended.
     Final,
-    /// A checkpoint that belongs to the user. The job does not restart from it, so nothing is committed for it.
+    /// A checkpoint that belongs to the user. The job does not restart from it, so nothing is committed for
+    /// it.
     Savepoint,
-    /// A savepoint with which the job ends: sources read nothing after it, and what it holds is committed.
+    /// Stop with savepoint: sources read nothing after the barrier, and sinks commit.
     Stop {
-        /// Event time has come to its end before: operators have emitted all that they held back.
+        /// Event time is advanced to its end first, so operators emit all pending results.
         drain: bool,
     },
-    /// A checkpoint behind which the tasks stand still, until each is told which subtask it is from then on, and where: key groups are
-    /// going to change their owner.
+    /// A checkpoint for rescaling. Tasks pause after the barrier until they resume or are reassigned, because
+    /// key groups are about to move.
     Rescale,
 }
 
@@ -43,13 +44,14 @@ pub struct Barrier {
     pub checkpoint: CheckpointId,
     /// Why it was sent.
     pub kind: BarrierKind,
-    /// What the rows behind it are computed under.
+    /// The configuration that applies to the rows after the barrier.
     #[serde(with = "crate::live_config::as_text")]
     pub config: Arc<ConfigSnapshot>,
-    /// The directory that its state goes to; `None`: with the job's checkpoints.
+    /// The savepoint directory, or `None` to write to the job's checkpoint directory.
     pub savepoint: Option<String>,
-    /// The latest complete checkpoint, whose files it may name instead of writing again what they have; 0: there is none yet, but later ones may build
-    /// on this one. `None`: it stands by itself.
+    /// The base of an incremental checkpoint: the latest completed checkpoint, whose files it may reference.
+    /// 0 means that there is no base yet, but this checkpoint may become one. `None` requires a
+    /// self-contained snapshot.
     pub builds_on: Option<CheckpointId>,
 }
 
@@ -58,7 +60,7 @@ pub struct Barrier {
 pub enum Element<B> {
     /// Records.
     Batch(B),
-    /// What goes to every channel, whatever its records are.
+    /// A control element, which is broadcast to every channel.
     Control(Control),
 }
 
@@ -67,7 +69,7 @@ pub enum Element<B> {
 pub enum Control {
     /// No record with an event time at or below this one is to come.
     Watermark(Timestamp),
-    /// A checkpoint's cut.
+    /// A checkpoint barrier.
     Barrier(Barrier),
     /// The channel holds back no watermark until `Active`.
     Idle,

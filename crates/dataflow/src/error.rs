@@ -17,7 +17,8 @@ pub struct OperatorError {
 }
 
 impl OperatorError {
-    /// What it quotes of the job's options goes to logs, events and whoever looks at the job.
+    /// Redacts secrets, because a message can quote job options and appears in logs, events and the job's
+    /// status.
     fn new(message: impl std::fmt::Display, recoverable: bool) -> Self {
         Self { message: hidden(&message.to_string()).into_owned(), recoverable }
     }
@@ -27,18 +28,18 @@ impl OperatorError {
         Self::new(message, true)
     }
 
-    /// A failure that would come again at the same place (a malformed row, a division by zero): no restart.
+    /// A deterministic failure, such as a malformed row or a division by zero. The job does not restart.
     pub fn fatal(message: impl std::fmt::Display) -> Self {
         Self::new(message, false)
     }
 
-    /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart strategy decides, if it is
-    /// [transient](is_transient).
+    /// The failure of an operation on a file or directory, such as `cannot write to /a/b`: the restart
+    /// strategy decides, if it is [transient](is_transient).
     pub fn io(what: impl std::fmt::Display, error: &io::Error) -> Self {
         Self::new(format_args!("{what}: {error}"), is_transient(error))
     }
 
-    /// Whether the restart strategy is asked at all.
+    /// Whether the restart strategy applies to this failure.
     pub fn is_recoverable(&self) -> bool {
         self.recoverable
     }
@@ -48,9 +49,9 @@ impl OperatorError {
 #[doc(hidden)]
 pub use self::is_transient as may_pass;
 
-/// Whether a retry can cure this I/O error without a change to the job: a full disk or quota (ENOSPC, EDQUOT),
-/// a failing or read-only device (EIO, EROFS), too many open files (EMFILE, ENFILE), or an unavailable shared
-/// directory (ESTALE, ENOENT, ETIMEDOUT, …). An invalid path or invalid data is permanent.
+/// Whether a retry can cure this I/O error without a change to the job: a full disk or quota (ENOSPC,
+/// EDQUOT), a failing or read-only device (EIO, EROFS), too many open files (EMFILE, ENFILE), or an
+/// unavailable shared directory (ESTALE, ENOENT, ETIMEDOUT, …). An invalid path or invalid data is permanent.
 pub fn is_transient(error: &io::Error) -> bool {
     !matches!(
         error.kind(),
@@ -81,9 +82,9 @@ pub enum Error {
         operator: String,
         /// Index of the subtask, from 0.
         subtask: usize,
-        /// How often the subtask had been started before, from 0.
+        /// The attempt number, from 0.
         attempt: u32,
-        /// What the operator said.
+        /// The operator's error.
         source: OperatorError,
     },
     /// State could not be written.
@@ -93,7 +94,7 @@ pub enum Error {
         checkpoint: CheckpointId,
         /// Directory or object.
         location: String,
-        /// What the store said.
+        /// The storage error.
         reason: String,
     },
     /// State could not be read back, or does not belong to this job.
@@ -101,15 +102,15 @@ pub enum Error {
     CheckpointRead {
         /// Directory or object.
         location: String,
-        /// What was found, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
-    /// The directory for checkpoints cannot be had.
+    /// The checkpoint directory is inaccessible.
     #[error("checkpoint directory {location}: {reason}")]
     CheckpointDirectory {
         /// The directory.
         location: String,
-        /// What the system said.
+        /// The I/O error.
         reason: io::Error,
     },
     /// The graph or the configuration asks for something impossible.
@@ -118,7 +119,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the restart strategy is asked. A checkpoint that cannot be read may be in a directory that is away.
+    /// Whether the restart strategy applies. A read failure is recoverable, because the checkpoint directory
+    /// may be temporarily unavailable.
     pub fn is_recoverable(&self) -> bool {
         match self {
             Self::Task { source, .. } => source.is_recoverable(),
@@ -134,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_may_cure_what_the_job_has_not_named_wrongly() {
+    fn io_errors_are_transient_unless_the_path_or_input_is_invalid() {
         let of = |code| OperatorError::io("cannot write to /a", &io::Error::from_raw_os_error(code));
         // ENOSPC, EDQUOT, EIO, EROFS, EMFILE, ENFILE, ESTALE, ENOENT, ETIMEDOUT, ENOTCONN, EBUSY
         for code in [28, 122, 5, 30, 24, 23, 116, 2, 110, 107, 16] {

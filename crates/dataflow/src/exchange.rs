@@ -26,8 +26,8 @@ use crate::time::{MAX_WATERMARK, Timestamp};
 
 /// Rows at which a channel's pending rows are sent.
 const COALESCE_ROWS: usize = 1024;
-/// Partitioning has a fixed cost per channel, so batches are first coalesced to this many rows per channel, up
-/// to [`MAX_PARTITION_ROWS`] in all.
+/// Partitioning has a fixed cost per channel, so batches are first coalesced to this many rows per channel,
+/// up to [`MAX_PARTITION_ROWS`] in all.
 const PARTITION_ROWS_PER_CHANNEL: usize = 128;
 const MAX_PARTITION_ROWS: usize = 8192;
 /// The number of a producer's channels from which an edge is wide.
@@ -47,11 +47,11 @@ pub trait Partitioner<B>: Send + Sync {
 pub enum Exchange<B> {
     /// Subtask i to subtask i; both have the same parallelism.
     Forward,
-    /// Batch by batch to the consumers in turn.
+    /// Batches are distributed round-robin.
     Rebalance,
-    /// As `Rebalance`, but among few: each producer has its own share of the consumers, or the other way round.
+    /// Like `Rebalance`, but each producer is connected to a subset of the consumers only.
     Rescale,
-    /// Everything to everyone.
+    /// Every row goes to every consumer.
     Broadcast,
     /// Row by row to the owner of the key's key group.
     Hash(Arc<dyn KeySelector<B>>),
@@ -85,7 +85,8 @@ impl<B> Exchange<B> {
         }
     }
 
-    /// Whether there is a channel from subtask `producer` of `producers` to subtask `consumer` of `consumers`.
+    /// Whether there is a channel from subtask `producer` of `producers` to subtask `consumer` of
+    /// `consumers`.
     fn connects(&self, (producer, producers): (usize, usize), (consumer, consumers): (usize, usize)) -> bool {
         match self {
             Self::Forward => producer == consumer,
@@ -99,7 +100,7 @@ impl<B> Exchange<B> {
 /// Where the other end of a channel is.
 #[derive(Clone)]
 pub(crate) enum Peer {
-    /// In this process; what its task waits on.
+    /// In this process, with the signal that wakes its task.
     Local(Arc<Signal>),
     /// In the process whose exchange listens at this address (`host:port`).
     Remote(Arc<str>),
@@ -148,9 +149,11 @@ pub(crate) type EdgeEnds = (Vec<EdgeEnd>, Vec<EdgeEnd>);
 /// # Errors
 /// When a subtask is in another process and there is no network.
 pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -> Result<EdgeEnds, Error> {
-    let (producers, consumers) = (setup.producers.len(), setup.consumers.len());
+    let producers = setup.producers.len();
+    let consumers = setup.consumers.len();
     let owner = |group| subtask_of(group, consumers, setup.max_parallelism) as u32;
     let owners: Arc<[u32]> = (0..setup.max_parallelism).map(owner).collect();
+
     let mut receivers: Vec<EdgeInput<B>> = setup.consumers.iter().map(|_| Vec::new()).collect();
     let mut outputs: Vec<EdgeEnd> = Vec::new();
     for (p, producer) in setup.producers.iter().enumerate() {
@@ -159,7 +162,8 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             if !exchange.connects((p, producers), (c, consumers)) {
                 continue;
             }
-            let (channel, capacity) = (setup.channel(p, c), setup.capacity_bytes);
+            let channel = setup.channel(p, c);
+            let capacity = setup.capacity_bytes;
             let sender: Box<dyn Sender<B>> = match (producer, consumer) {
                 (Peer::Local(producer), Peer::Local(consumer)) => {
                     let (sender, receiver) = in_memory(capacity, producer.clone(), consumer.clone());
@@ -187,6 +191,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
                 had_room: Cell::new(false),
             });
         }
+
         if matches!(producer, Peer::Remote(_)) {
             outputs.push(None);
             continue;
@@ -206,6 +211,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             targets: Vec::new(),
         })));
     }
+
     let end = |(consumer, receivers): (&Peer, EdgeInput<B>)| -> EdgeEnd {
         matches!(consumer, Peer::Local(_)).then(|| Box::new(receivers) as Box<dyn Any + Send>)
     };
@@ -296,20 +302,20 @@ impl<B: Batch> EdgeOutput<B> {
             }
             Exchange::Hash(_) | Exchange::Custom(_) if parallelism == 1 => self.channels[0].add(batch)?,
             Exchange::Hash(_) => {
-                let enough = MAX_PARTITION_ROWS.min(parallelism * PARTITION_ROWS_PER_CHANNEL);
-                if batch.num_rows() >= enough {
+                let min_rows = MAX_PARTITION_ROWS.min(parallelism * PARTITION_ROWS_PER_CHANNEL);
+                if batch.num_rows() >= min_rows {
                     // A large batch is not copied for the sake of a few rows.
                     self.partition_by_key()?;
                 }
                 self.unpartitioned_rows += batch.num_rows();
                 self.unpartitioned.push(batch);
-                if self.unpartitioned_rows >= enough {
+                if self.unpartitioned_rows >= min_rows {
                     self.partition_by_key()?;
                 }
             }
             Exchange::Custom(partitioner) => {
                 partitioner.partition(&batch, parallelism, &mut self.targets)?;
-                self.deal(batch)?;
+                self.send_to_targets(batch)?;
             }
         }
         if self.pending_since.is_none() {
@@ -324,16 +330,17 @@ impl<B: Batch> EdgeOutput<B> {
         };
         let batch = B::concat(std::mem::take(&mut self.unpartitioned))?;
         self.unpartitioned_rows = 0;
+
         keys.hash(&batch, &mut self.hashes)?;
         let owners = &self.owners;
         self.targets.clear();
         let target = |hash: &u64| owners[usize::from(key_group(*hash, owners.len() as u16))];
         self.targets.extend(self.hashes.iter().map(target));
-        self.deal(batch)
+        self.send_to_targets(batch)
     }
 
     /// Row i goes to `self.targets[i]`.
-    fn deal(&mut self, batch: B) -> OperatorResult<()> {
+    fn send_to_targets(&mut self, batch: B) -> OperatorResult<()> {
         let parts = batch.partition(&self.targets, self.channels.len());
         for (channel, part) in self.channels.iter_mut().zip(parts) {
             if let Some(part) = part {
@@ -373,7 +380,7 @@ impl<B: Batch> EdgeOutput<B> {
         self.channels.iter().try_for_each(|channel| channel.sender.check_connection())
     }
 
-    /// Sends it to every channel, after all rows.
+    /// Sends a control element to every channel, after all pending rows.
     pub(crate) fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         if let Control::Watermark(watermark) = *control
             && watermark < MAX_WATERMARK

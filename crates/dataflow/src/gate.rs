@@ -1,6 +1,27 @@
-//! The inputs of a task: which channel is read next, the combined watermark, and barrier alignment.
+//! The input gate of a task: channel selection, the combined watermark, and barrier alignment.
 //!
-//! Invariants:
+//! # Barrier alignment
+//!
+//! A snapshot must reflect every row before the checkpoint's barrier and no row after it, on all channels.
+//! The gate therefore blocks a channel at its barrier until the other channels have delivered theirs:
+//!
+//! ```text
+//! channel A sends:  a1, barrier 7, a2
+//! channel B sends:  b1, b2, b3, barrier 7
+//!
+//! the gate reads   it returns   blocked
+//! A: a1            Batch        -
+//! B: b1            Batch        -
+//! A: barrier 7     Nothing      A         a2 stays in its channel
+//! B: b2            Batch        A
+//! B: b3            Batch        A
+//! B: barrier 7     Aligned(7)   -         the task takes a snapshot and forwards the barrier
+//! A: a2            Batch        -
+//! ```
+//!
+//! Checkpoint 7 reflects a1, b1, b2 and b3. After a restore from it, only a2 is replayed.
+//!
+//! # Invariants
 //!
 //! - The watermark is the minimum over the active channels, and never goes back. An idle channel is not active, nor
 //!   is one that has reached the end of event time. Event time ends only when it has ended on every channel.
@@ -10,19 +31,22 @@
 //!   start order would decide whether readers without splits hold the watermark back, and so which records are late.
 //!   In return, a producer must begin before it waits for anything but its own producers' first elements.
 //!
-//! A *wide* gate coalesces the small batches that wait in its channels, since an operator has a fixed cost per batch.
-//! It never waits for more, and the elements of each channel stay in order.
+//! # Wide and ordered gates
 //!
-//! An *ordered* gate also blocks each channel whose watermark is ahead of another's. The combined watermark is then that
-//! of the channel being read: a record is late only by its predecessors in its own channel, whatever the speed of the
-//! others. The order is suspended during alignment, since everything before the barrier belongs to the checkpoint.
+//! A *wide* gate coalesces the small batches that wait in its channels, since an operator has a fixed cost
+//! per batch. It never waits for more, and the elements of each channel stay in order.
 //!
-//! Ordered reads form no wait cycle. The awaited channel is empty, so its producer has sent nothing after the watermark
-//! known here. If that producer is backpressured, some other gate blocks it and waits for a still smaller watermark.
-//! This requires that tasks forward watermarks without delay, and that none has overtaken an idle input (see
-//! [`Vertex::reads_in_order`](crate::graph::Vertex)).
-//! Alignment upstream is such a delay, and can depend on a producer that this gate blocks. So from the announcement of a
-//! checkpoint until its barrier, an ordered gate reads ahead rather than wait.
+//! An *ordered* gate also blocks each channel whose watermark is ahead of another's. The combined watermark
+//! is then that of the channel being read: a record is late only by its predecessors in its own channel,
+//! whatever the speed of the others. The order is suspended during alignment, since everything before the
+//! barrier belongs to the checkpoint.
+//!
+//! Ordered reads form no wait cycle. The awaited channel is empty, so its producer has sent nothing after the
+//! watermark known here. If that producer is backpressured, some other gate blocks it and waits for a still
+//! smaller watermark. This requires that tasks forward watermarks without delay, and that none has overtaken
+//! an idle input (see [`Vertex::reads_in_order`](crate::graph::Vertex)). Alignment upstream is such a delay,
+//! and can depend on a producer that this gate blocks. So from the announcement of a checkpoint until its
+//! barrier, an ordered gate reads ahead rather than wait.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -43,11 +67,12 @@ const COALESCE_BYTES: usize = 1 << 20;
 
 struct InputChannel<B> {
     receiver: Box<dyn Receiver<B>>,
-    /// Which input of the operator its rows are.
+    /// The index of the operator input that this channel feeds.
     index: usize,
     watermark: Timestamp,
     idle: bool,
     ended: bool,
+    /// The channel has delivered the current barrier, and is blocked.
     aligned: bool,
     begun: bool,
 }
@@ -78,7 +103,7 @@ pub(crate) enum GateEvent<B> {
     Watermark(Timestamp),
     /// All channels are idle, or one is active again.
     Idle(bool),
-    /// The barrier has arrived on every channel; they are open again.
+    /// The barrier has arrived on every channel, and the channels are unblocked.
     Aligned(Barrier),
     /// Every channel has ended.
     End,
@@ -91,25 +116,25 @@ pub(crate) enum GateEvent<B> {
 pub(crate) struct Gate<B> {
     channels: Vec<InputChannel<B>>,
     next: usize,
-    /// Elements that were received for coalescing, with their channels: batches, then at most one control element
-    /// per channel. No channel is read until they have been processed.
+    /// Elements that were received for coalescing, with their channels: batches, then at most one control
+    /// element per channel. No channel is read until they have been processed.
     received: VecDeque<(usize, Element<B>)>,
     /// Channels are read in the order of their watermarks.
     in_order: bool,
     watermark: Timestamp,
-    /// That of each of several inputs.
+    /// The last reported watermark of each operator input. Empty if there is only one input.
     inputs: Vec<Timestamp>,
     idle: bool,
     /// The gate has just reported a change of idleness, and the watermark may have advanced with it.
     watermark_is_stale: bool,
     barrier: Option<Barrier>,
-    /// When the barrier came on the first channel.
-    aligns_since: Instant,
-    /// Barriers of this checkpoint and earlier ones that still come are of checkpoints that were given up.
+    /// When the barrier arrived on the first channel.
+    alignment_started_at: Instant,
+    /// The latest checkpoint that was aligned or aborted. Late barriers up to this id are ignored.
     closed: CheckpointId,
     /// The latest checkpoint that is known to have been triggered.
     announced: CheckpointId,
-    /// All channels have.
+    /// Every channel has delivered its first element.
     begun: bool,
 }
 
@@ -142,14 +167,14 @@ impl<B: Rows> Gate<B> {
             idle: false,
             watermark_is_stale: false,
             barrier: None,
-            aligns_since: Instant::now(),
+            alignment_started_at: Instant::now(),
             closed: 0,
             announced: 0,
             begun: false,
         }
     }
 
-    /// The next of several inputs whose own watermark has advanced since it was asked for, and that watermark.
+    /// Returns the next input whose watermark has advanced since it was last returned, with that watermark.
     pub(crate) fn next_input_watermark(&mut self) -> Option<(usize, Timestamp)> {
         self.inputs.iter_mut().enumerate().find_map(|(input, known)| {
             let channels = self.channels.iter().filter(|c| c.index == input);
@@ -164,17 +189,17 @@ impl<B: Rows> Gate<B> {
         self.begun
     }
 
-    /// How long the last barrier that came on every channel took from the first to the last.
-    pub(crate) fn aligned_within(&self) -> Duration {
-        self.aligns_since.elapsed()
+    /// The time since the latest alignment started. Call it after [`GateEvent::Aligned`].
+    pub(crate) fn alignment_duration(&self) -> Duration {
+        self.alignment_started_at.elapsed()
     }
 
-    /// The barrier is here on some channels but not on all.
+    /// Whether the barrier has arrived on some channels but not on all.
     pub(crate) fn is_aligning(&self) -> bool {
         self.barrier.is_some()
     }
 
-    /// The barriers of this checkpoint are on their way.
+    /// Records that this checkpoint was triggered, so its barriers are expected.
     pub(crate) fn announce(&mut self, checkpoint: CheckpointId) {
         self.announced = self.announced.max(checkpoint);
     }
@@ -183,21 +208,21 @@ impl<B: Rows> Gate<B> {
         self.is_aligning() || self.announced > self.closed
     }
 
-    /// Waits no more for the barriers of this checkpoint and of earlier ones.
+    /// Aborts the alignment of this checkpoint and of earlier ones.
     pub(crate) fn abort(&mut self, checkpoint: CheckpointId) {
         if self.barrier.as_ref().is_some_and(|barrier| barrier.checkpoint <= checkpoint) {
-            self.open(checkpoint);
+            self.unblock_channels(checkpoint);
         }
         self.closed = self.closed.max(checkpoint);
     }
 
-    fn open(&mut self, checkpoint: CheckpointId) {
+    fn unblock_channels(&mut self, checkpoint: CheckpointId) {
         self.channels.iter_mut().for_each(|c| c.aligned = false);
         self.barrier = None;
         self.closed = self.closed.max(checkpoint);
     }
 
-    /// Channels whose watermark is beyond this one are ahead of others.
+    /// The watermark above which an ordered gate blocks a channel.
     fn limit(&self) -> Timestamp {
         if !self.in_order || self.is_aligning() {
             return MAX_WATERMARK;
@@ -223,7 +248,7 @@ impl<B: Rows> Gate<B> {
         (reason, (0..self.channels.len()).filter(move |position| is_awaited(&self.channels[*position])))
     }
 
-    /// Takes one element from the channels in turn.
+    /// Reads one element, polling the channels round-robin.
     ///
     /// # Errors
     /// When a channel is broken.
@@ -253,6 +278,7 @@ impl<B: Rows> Gate<B> {
             if is_ahead || channel.aligned || (channel.begun && !self.begun) {
                 continue;
             }
+
             if let Some(element) = channel.receiver.receive()? {
                 if !self.begun {
                     channel.begun = true;
@@ -274,13 +300,17 @@ impl<B: Rows> Gate<B> {
         self.channels.len() >= WIDE_GATE_CHANNELS && self.begun && !self.in_order
     }
 
-    /// Queues a batch from channel `first`, coalesced with those that wait in it and in the following channels of the
-    /// same input.
+    /// Queues a batch from channel `first`, coalesced with those that wait in it and in the following
+    /// channels of the same input.
     fn coalesce(&mut self, first: usize, batch: B) -> OperatorResult<()> {
-        let (mut rows, mut bytes) = (batch.num_rows(), batch.num_bytes());
-        let (mut batches, mut controls) = (vec![batch], Vec::new());
-        let (input, count) = (self.channels[first].index, self.channels.len());
+        let mut rows = batch.num_rows();
+        let mut bytes = batch.num_bytes();
+        let mut batches = vec![batch];
+        let mut controls = Vec::new();
+        let input = self.channels[first].index;
+        let count = self.channels.len();
         let has_room = |rows, bytes| rows < COALESCE_ROWS && bytes < COALESCE_BYTES;
+
         for position in (first..count).chain(0..first) {
             let channel = &mut self.channels[position];
             // Stopping at another input gives it its turn.
@@ -301,6 +331,7 @@ impl<B: Rows> Gate<B> {
                 }
             }
         }
+
         let batches = B::coalesce(batches)?.into_iter().map(|batch| (first, Element::Batch(batch)));
         self.received.extend(batches.chain(controls));
         Ok(())
@@ -338,18 +369,20 @@ impl<B: Rows> Gate<B> {
                     return GateEvent::Nothing;
                 }
                 if self.barrier.as_ref().is_some_and(|earlier| earlier.checkpoint < barrier.checkpoint) {
-                    // What is before this barrier on this channel was not taken into the earlier checkpoint.
+                    // This channel skipped the earlier barrier, so that checkpoint cannot complete.
                     self.abort(barrier.checkpoint - 1);
                 }
+
                 self.channels[current].aligned = true;
                 if self.barrier.is_none() {
-                    self.aligns_since = Instant::now();
+                    self.alignment_started_at = Instant::now();
                 }
                 self.barrier = Some(barrier.clone());
                 if self.channels.iter().any(|c| !c.aligned) {
                     return GateEvent::Nothing;
                 }
-                self.open(barrier.checkpoint);
+
+                self.unblock_channels(barrier.checkpoint);
                 GateEvent::Aligned(barrier)
             }
         }

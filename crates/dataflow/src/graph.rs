@@ -1,8 +1,8 @@
 //! The job graph: tasks (chains of operators) and the exchanges between them.
 //!
-//! The graph holds factories, not instances, so any subset of its subtasks can be made at any time, on any process.
-//! Types are erased here and nowhere else: within a vertex everything is typed, and [`Port`] carries the type of a
-//! vertex's output, so that only inputs of that type can be connected to it.
+//! The graph holds factories, not instances, so any subset of its subtasks can be made at any time, on any
+//! process. Types are erased here and nowhere else: within a vertex everything is typed, and [`Port`] carries
+//! the type of a vertex's output, so that only inputs of that type can be connected to it.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -67,13 +67,13 @@ impl<O> std::fmt::Debug for Port<O> {
 pub struct Input<I> {
     /// Where the rows come from.
     pub from: Port<I>,
-    /// How they are dealt out.
+    /// How the rows are partitioned.
     pub exchange: Exchange<I>,
-    /// Which input of the operator they are.
+    /// The index of the operator input that receives the rows.
     pub index: usize,
 }
 
-/// Turns a consumer's erased end of an edge into receivers of what its operator takes, for the task that counts here.
+/// Converts the type-erased consumer end of an edge into typed receivers, given the consumer's metrics.
 type TakeReceivers<I> =
     Arc<dyn Fn(Box<dyn Any + Send>, &Arc<TaskMetrics>) -> OperatorResult<EdgeInput<I>> + Send + Sync>;
 
@@ -100,7 +100,7 @@ impl<X: Batch> Input<X> {
             exchange: self.exchange.name(),
             index: self.index,
             make: Arc::new(move |setup| match &exchange {
-                // One of the two has another parallelism since the job was rescaled.
+                // After a rescale, the producer and consumer can differ in parallelism.
                 Exchange::Forward if setup.producers.len() != setup.consumers.len() => {
                     connect(&Exchange::<X>::Rebalance, &setup)
                 }
@@ -136,7 +136,7 @@ impl<X, I> Receiver<I> for ConvertingReceiver<X, I> {
 
 /// An operator of a chain.
 pub struct OperatorNode<I, O> {
-    /// Stable id within the job: state is found by it.
+    /// The stable id within the job, which identifies the operator's state.
     pub uid: String,
     /// Ids of the operators that are fused into this one, whose state it keeps beside its own.
     pub parts: Vec<String>,
@@ -173,9 +173,9 @@ pub struct SourceNode<S> {
     pub name: String,
     /// Stable id within the job.
     pub uid: String,
-    /// What is read.
+    /// The source to read.
     pub source: Arc<dyn Source<S>>,
-    /// How watermarks are found; `None`: there are none before the end.
+    /// The watermark strategy. With `None`, the only watermark is the one at the end of input.
     pub watermarks: Option<Arc<dyn WatermarkStrategy<S>>>,
 }
 
@@ -231,9 +231,9 @@ pub(crate) type KafkaSuccessorFactory = Arc<dyn Fn() -> Option<Box<dyn KafkaSucc
 /// The uid and name of an operator in a chain. Fused operators count as one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChainedOperator {
-    /// Its uid.
+    /// The operator's uid.
     pub uid: String,
-    /// Its name.
+    /// The operator's name.
     pub name: String,
 }
 
@@ -246,24 +246,25 @@ pub struct Vertex {
     pub name: String,
     /// Number of subtasks.
     pub parallelism: usize,
-    /// What becomes of that when the job is rescaled.
+    /// How the parallelism changes when the job is rescaled.
     pub scaling: Scaling,
     /// Uids of all its operators, in order.
     pub operators: Vec<String>,
-    /// The operators that its name names, in order.
+    /// The chained operators, in the order in which they appear in `name`.
     pub chain: Vec<ChainedOperator>,
-    /// Requests that channels are read in watermark order, so that lateness does not depend on the producers' speed.
+    /// Requests that channels are read in watermark order, so that lateness does not depend on the producers'
+    /// speed.
     ///
-    /// Inputs must be bounded. Upstream operators must forward each watermark at once, unless their inputs have no
-    /// other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request applies only if all
-    /// inputs are sources.
+    /// Inputs must be bounded. Upstream operators must forward each watermark at once, unless their inputs
+    /// have no other consumer; otherwise tasks could deadlock. In a job with an idle timeout, the request
+    /// applies only if all inputs are sources.
     pub reads_in_order: bool,
     pub(crate) body: BodyFactory,
     pub(crate) enumerator: Option<EnumeratorFactory>,
     pub(crate) kafka_successor: Option<KafkaSuccessorFactory>,
-    /// Of a source that may never end.
+    /// Whether the vertex is an unbounded source.
     pub unbounded: bool,
-    /// Of a source that keeps pace with others.
+    /// The watermark alignment settings of a source.
     pub(crate) alignment: Option<WatermarkAlignment>,
     /// Whether it is a source with an idle timeout.
     can_idle: bool,
@@ -309,7 +310,7 @@ impl Vertex {
         }
     }
 
-    /// Chains an operator to it.
+    /// Appends an operator to the chain.
     fn append<I, O>(&mut self, node: &OperatorNode<I, O>) {
         self.name.push_str(" -> ");
         self.name.push_str(&node.name);
@@ -321,18 +322,19 @@ impl Vertex {
 
     /// The uids of an operator of its chain: its own, and those of operators that are fused into it.
     pub fn uids_of(&self, operator: usize) -> &[String] {
-        let place = |chained: &ChainedOperator| self.operators.iter().position(|uid| *uid == chained.uid);
-        let begin = self.chain.get(operator).and_then(place).unwrap_or(self.operators.len());
-        let end = self.chain.get(operator + 1).and_then(place).unwrap_or(self.operators.len());
+        let position_of =
+            |chained: &ChainedOperator| self.operators.iter().position(|uid| *uid == chained.uid);
+        let begin = self.chain.get(operator).and_then(position_of).unwrap_or(self.operators.len());
+        let end = self.chain.get(operator + 1).and_then(position_of).unwrap_or(self.operators.len());
         self.operators.get(begin..end).unwrap_or_default()
     }
 
-    /// Whether it reads from the outside.
+    /// Whether the vertex starts with a source.
     pub fn is_source(&self) -> bool {
         self.enumerator.is_some()
     }
 
-    /// Whether nothing reads what it emits.
+    /// Whether the vertex has no outgoing edges.
     pub fn is_sink(&self) -> bool {
         self.ports.iter().all(|port| port.edges.is_empty())
     }
@@ -350,15 +352,16 @@ pub struct JobGraph {
     pub vertices: Vec<Vertex>,
     /// Number of key groups.
     pub max_parallelism: u16,
-    /// By uid, what the state of an operator means: by this an operator whose uid is another one finds it again. Others need none.
+    /// The semantics of operators' state by uid, used to match state to an operator whose uid has changed.
+    /// Operators with stable uids need no entry.
     pub meanings: BTreeMap<String, StateSemantics>,
-    /// By uid, what an operator does, for people: its keys, conditions and columns.
+    /// Human-readable operator descriptions by uid: keys, conditions and columns.
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
     pub results: Option<Results>,
-    /// The job does not end with its input: others [read its state](crate::queryable).
+    /// The job keeps running after its input ends, to serve [queryable state](crate::queryable).
     pub stays: bool,
-    /// Its sources read nothing.
+    /// The job's sources are paused.
     pub is_suspended: bool,
 }
 
@@ -411,6 +414,7 @@ impl JobGraph {
         let enumerator_source = source.source.clone();
         let enumerator: EnumeratorFactory =
             Arc::new(move |parallelism, restored| enumerator_source.enumerator(parallelism, restored));
+
         let mut vertex = Vertex::new(source.uid.clone(), source.name.clone(), parallelism);
         vertex.enumerator = Some(enumerator);
         let successor_source = source.source.clone();
@@ -419,6 +423,7 @@ impl JobGraph {
         vertex.alignment = source.watermarks.as_ref().and_then(|strategy| strategy.alignment());
         vertex.can_idle =
             source.watermarks.as_ref().is_some_and(|strategy| strategy.idle_timeout().is_some());
+
         head.iter().for_each(|head| vertex.append(head));
         rest.iter().for_each(|node| vertex.append(node));
         vertex.body = Arc::new(move |setup, _| task::source_body(&source, head.as_ref(), &rest, setup));
@@ -427,16 +432,16 @@ impl JobGraph {
 
     /// Whether a vertex reads its channels in watermark order.
     ///
-    /// While a source is idle, its consumers' watermarks overtake it. An ordered gate further downstream would then
-    /// block such a consumer, and wait for the source that this consumer backpressures.
+    /// While a source is idle, its consumers' watermarks overtake it. An ordered gate further downstream
+    /// would then block such a consumer, and wait for the source that this consumer backpressures.
     pub(crate) fn has_ordered_gate(&self, v: VertexId) -> bool {
         let vertex = &self.vertices[v];
         let reads_only_sources = || vertex.inputs.iter().all(|edge| self.vertices[edge.from].is_source());
         vertex.reads_in_order && (reads_only_sources() || !self.vertices.iter().any(|other| other.can_idle))
     }
 
-    /// Adds an operator with its inputs, and the operators chained to it. A sink is an operator whose output nobody
-    /// is connected to ([`crate::sink::node`]).
+    /// Adds an operator with its inputs, and the operators chained to it. A sink is an operator with an
+    /// unconnected output ([`crate::sink::node`]).
     pub fn add_operator<I: Batch, O: Batch>(
         &mut self,
         parallelism: usize,
@@ -483,6 +488,7 @@ impl JobGraph {
         vertex.operators.extend(head.parts.iter().cloned());
         vertex.committers.extend(head.committer.clone().map(|committer| (head.uid.clone(), committer)));
         rest.iter().for_each(|node| vertex.append(node));
+
         let edges: usize = self.vertices.iter().map(|vertex| vertex.inputs.len()).sum();
         for (gate, input) in inputs.iter().enumerate() {
             let (from, port) = input.from;
@@ -520,7 +526,8 @@ impl JobGraph {
         }
     }
 
-    /// Holds something that the operators need, such as temporary files, until the graph and its clones are dropped.
+    /// Holds something that the operators need, such as temporary files, until the graph and its clones are
+    /// dropped.
     #[doc(hidden)]
     pub fn keep_alive(&mut self, resource: Arc<dyn Send + Sync>) {
         if let Some(vertex) = self.vertices.first_mut() {
@@ -529,8 +536,8 @@ impl JobGraph {
     }
 
     /// Makes the parts of keyed state that `filter` selects available to every subtask of the first operator
-    /// of a vertex, in [`OperatorContext::segments`](crate::operator::OperatorContext::segments). The operator
-    /// can then redistribute state that was stored under other keys.
+    /// of a vertex, in [`OperatorContext::segments`](crate::operator::OperatorContext::segments). The
+    /// operator can then redistribute state that was stored under other keys.
     #[doc(hidden)]
     pub fn restore_in_all_subtasks(
         &mut self,
@@ -540,7 +547,7 @@ impl JobGraph {
         self.vertices[vertex].shared_state = Some(Arc::new(filter));
     }
 
-    /// Whether what it writes is never seen without checkpoints: it may not end, and a sink commits only with them.
+    /// Whether output stays invisible without checkpoints: the job is unbounded, and has a committing sink.
     pub fn needs_checkpoints(&self) -> bool {
         let commits = self.vertices.iter().any(|vertex| !vertex.committers.is_empty());
         commits && self.vertices.iter().any(|vertex| vertex.unbounded)
@@ -558,6 +565,7 @@ impl JobGraph {
                 self.max_parallelism
             ));
         }
+
         let mut uids = std::collections::HashSet::new();
         for vertex in &self.vertices {
             if vertex.parallelism == 0 || vertex.parallelism > usize::from(self.max_parallelism) {
@@ -587,7 +595,7 @@ impl JobGraph {
         Ok(())
     }
 
-    /// Tells whether two processes have planned the same job: same tasks, same operators, same edges.
+    /// A hash of the tasks, operators and edges, to check that two processes have planned the same job.
     pub fn fingerprint(&self) -> u64 {
         let mut text = format!("v1 {}", self.max_parallelism);
         for vertex in &self.vertices {
@@ -609,13 +617,15 @@ impl JobGraph {
         xxhash_rust::xxh3::xxh3_64(text.as_bytes())
     }
 
-    /// The pipelined regions: sets of vertices connected by edges. A failure restarts one region; `regions()[v]` is
-    /// the region of vertex v, the smallest vertex in it.
+    /// The pipelined regions: sets of vertices connected by edges. A failure restarts one region;
+    /// `regions()[v]` is the region of vertex v, the smallest vertex in it.
     pub fn regions(&self) -> Vec<VertexId> {
         let mut region: Vec<VertexId> = (0..self.vertices.len()).collect();
         for edge in self.vertices.iter().flat_map(|v| &v.inputs) {
-            let (a, b) = (region[edge.from], region[edge.to]);
-            let (low, high) = (a.min(b), a.max(b));
+            let a = region[edge.from];
+            let b = region[edge.to];
+            let low = a.min(b);
+            let high = a.max(b);
             for r in &mut region {
                 if *r == high {
                     *r = low;

@@ -36,7 +36,7 @@ const MAX_KEY_CHARS: usize = 80;
 /// A key with many rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
-    /// For people.
+    /// The human-readable key.
     pub key: String,
     /// Its share of the subtask's rows, in percent.
     pub percent: u8,
@@ -72,7 +72,7 @@ impl HotKeys {
         Some(rows(batch_rows, std::mem::take(&mut counts.skipped_rows), waited))
     }
 
-    /// Takes the key of a row, of some that are chosen without regard to it.
+    /// Counts a sampled key. Rows must be sampled independently of their keys.
     pub(crate) fn sample(&self, mut key: String) {
         if let Some((end, _)) = key.char_indices().nth(MAX_KEY_CHARS) {
             key.truncate(end);
@@ -84,7 +84,7 @@ impl HotKeys {
         match keys.iter().position(|(known, _)| *known == key) {
             Some(at) => keys[at].1 += 1,
             None if keys.len() < MAX_TRACKED_KEYS => keys.push((key, 1)),
-            // What is seldom goes, and what is frequent stays (Misra and Gries).
+            // Misra-Gries: decrementing all counts evicts the rare keys.
             None => {
                 keys.iter_mut().for_each(|(_, count)| *count -= 1);
                 keys.retain(|(_, count)| *count > 0);
@@ -96,7 +96,7 @@ impl HotKeys {
         }
     }
 
-    /// The most frequent, if it has a good part of the rows.
+    /// The most frequent key, if its share is large enough to report.
     pub fn hottest(&self) -> Option<HotKey> {
         let counts = lock(&self.0);
         let (key, count) = counts.keys.iter().max_by_key(|(_, count)| *count)?;
@@ -123,11 +123,12 @@ impl<B: Batch> SamplingReceiver<B> {
     }
 }
 
-/// Which rows of a batch are looked at. A subtask that is slow gets few batches, and it is the one whose key people ask for: so one batch may tell it.
+/// Selects the rows of a batch to sample. A slow subtask gets few batches but matters most, so one batch can
+/// supply enough samples.
 fn rows(of_batch: usize, passed: usize, waited: Duration) -> impl Iterator<Item = usize> {
     let pauses = (waited.as_millis() / SAMPLE_INTERVAL.as_millis()).min(MIN_SAMPLES.into()) as usize;
     let count = pauses.min(passed / ROWS_PER_SAMPLE).min(of_batch);
-    // Each is of another part of the batch, and not always its first: keys may come in turns.
+    // Samples are spread over the batch at varying offsets, because keys may be periodic.
     (0..count).map(move |part| part * of_batch / count + (passed + part * 7) % (of_batch / count))
 }
 

@@ -2,9 +2,9 @@
 //! the time.
 //!
 //! A barrier has to wait for all data in flight before it. A channel therefore holds only as much as its
-//! consumer processes in [`DEBLOAT_TARGET`]: its full capacity while the consumer is fast, and one batch at a time if
-//! it is very slow. The consumer's rate is estimated from each element that it takes: how long the element
-//! was queued, and how much was queued with it.
+//! consumer processes in [`DEBLOAT_TARGET`]: its full capacity while the consumer is fast, and one batch at a
+//! time if it is very slow. The consumer's rate is estimated from each element that it takes: how long the
+//! element was queued, and how much was queued with it.
 //!
 //! Invariant: an empty channel always accepts data.
 
@@ -26,15 +26,16 @@ pub struct InFlight {
 
 #[derive(Debug)]
 struct InFlightElement {
-    /// Of it, what was not taken yet.
+    /// The bytes of this element that are not yet consumed.
     left: u64,
-    /// What was in flight once it was sent, with it.
+    /// The bytes in flight just after this element was sent, including its own.
     with: u64,
     at: Instant,
 }
 
 impl InFlight {
-    /// Nothing yet, and never more than `capacity` and one piece. Before the consumer has taken anything it may be slow.
+    /// Creates an empty tracker that admits at most `capacity` bytes plus one element. The limit starts low,
+    /// because the consumer's rate is unknown.
     pub fn new(capacity: u64) -> Self {
         Self { capacity, limit: capacity / 8, bytes: 0, sent: VecDeque::new() }
     }
@@ -49,13 +50,13 @@ impl InFlight {
         self.bytes == 0
     }
 
-    /// The producer has sent a piece.
+    /// Records that the producer has sent an element.
     pub fn sent(&mut self, bytes: u64, now: Instant) {
         self.bytes += bytes;
         self.sent.push_back(InFlightElement { left: bytes, with: self.bytes, at: now });
     }
 
-    /// The consumer has taken so many bytes of what is in flight. Returns whether there is room again.
+    /// Records consumed bytes. Returns whether a full channel now has room again.
     pub fn taken(&mut self, bytes: u64, now: Instant) -> bool {
         let had_room = self.has_room();
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -66,15 +67,16 @@ impl InFlight {
                 break;
             }
             left -= first.left;
-            let (with, time) = (first.with, now.saturating_duration_since(first.at));
-            self.limit = self.limit_by(with, time);
+            let queued_bytes = first.with;
+            let latency = now.saturating_duration_since(first.at);
+            self.limit = self.limit_for_rate(queued_bytes, latency);
             self.sent.pop_front();
         }
         !had_room && self.has_room()
     }
 
-    /// What the consumer takes within the time, if it has taken this much in that.
-    fn limit_by(&self, taken: u64, time: Duration) -> u64 {
+    /// The bytes consumed within [`DEBLOAT_TARGET`] at the measured rate, capped at the capacity.
+    fn limit_for_rate(&self, taken: u64, time: Duration) -> u64 {
         let within = u128::from(taken) * DEBLOAT_TARGET.as_nanos() / time.as_nanos().max(1);
         u64::try_from(within).unwrap_or(u64::MAX).min(self.capacity)
     }
@@ -84,7 +86,8 @@ impl InFlight {
 mod tests {
     use super::*;
 
-    /// A producer that sends pieces while there is room, and a consumer that takes one each `pause`: how much is in flight in the end.
+    /// The steady-state bytes in flight when the producer fills the channel and the consumer takes one
+    /// element per `pause`.
     fn settled(channel: &mut InFlight, piece: u64, pause: Duration, now: &mut Instant) -> u64 {
         for _ in 0..2000 {
             while channel.has_room() {
@@ -97,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_flight_is_what_the_consumer_takes_in_a_moment() {
+    fn in_flight_limit_follows_the_consumer_rate() {
         let (mut channel, mut now) = (InFlight::new(1 << 20), Instant::now());
         let fast = settled(&mut channel, 1 << 10, Duration::from_micros(10), &mut now);
         assert!(fast >= (1 << 20) - (1 << 10), "{fast}");
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_given_back_in_any_parts() {
+    fn consumed_bytes_need_not_match_element_boundaries() {
         let (mut channel, now) = (InFlight::new(100), Instant::now());
         channel.sent(1, now);
         channel.taken(1, now);

@@ -1,11 +1,11 @@
 //! Key groups: the unit in which keyed state is assigned to subtasks.
 //!
-//! Invariant: the key group of a key depends on the key's value and the job's max parallelism alone, never on the
-//! process, the build or the parallelism, since checkpoints are written by key group.
+//! Invariant: the key group of a key depends on the key's value and the job's max parallelism alone, never on
+//! the process, the build or the parallelism, since checkpoints are written by key group.
 //!
 //! The hash of one column's value is XXH3-64 with seed 0 over its canonical bytes (below); NULL hashes to 0.
-//! A key of several columns folds them from left to right: `h = h * 0x9E3779B97F4A7C15 + hash(column)` (wrapping),
-//! from `h = 0`. The key group is `(h >> 32) % max_parallelism`.
+//! A key of several columns folds them from left to right: `h = h * 0x9E3779B97F4A7C15 + hash(column)`
+//! (wrapping), from `h = 0`. The key group is `(h >> 32) % max_parallelism`.
 //!
 //! | value | canonical bytes |
 //! |---|---|
@@ -120,7 +120,7 @@ impl KeptKeyGroups {
         Self { groups, max_parallelism }
     }
 
-    /// Which they are.
+    /// The range of retained key groups.
     pub fn groups(&self) -> &Range<u16> {
         &self.groups
     }
@@ -140,7 +140,7 @@ pub trait KeySelector<B>: Send + Sync {
     /// When a key column is missing or of a type that cannot be a key.
     fn hash(&self, batch: &B, hashes: &mut Vec<u64>) -> Result<(), crate::OperatorError>;
 
-    /// The key of a row, for people; `None`: it has no text.
+    /// The human-readable key of a row, or `None` if the key cannot be formatted.
     fn show(&self, _batch: &B, _row: usize) -> Option<String> {
         None
     }

@@ -116,8 +116,8 @@ impl ConfigSnapshot {
         changed.then_some(advanced)
     }
 
-    /// Documents of `newer` that are other ones than those here, but not of a higher revision: they are not taken. This is so in a
-    /// ZooKeeper that began anew, with a job that has come from another.
+    /// The documents of `newer` that are ignored because their revision is not higher, although their content
+    /// differs. This happens when a job moves to a new ZooKeeper ensemble.
     pub fn not_taken<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = (&'a str, u64, u64)> {
         newer.documents.iter().filter_map(|(name, document)| {
             let known = self.documents.get(name)?;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_that_are_not_taken_are_told_of() {
+    fn ignored_documents_are_reported() {
         let known = snapshot(&[("a", 5), ("b", 2)]);
         let newer = snapshot(&[("a", 4), ("b", 2), ("c", 1)]);
         assert_eq!(known.not_taken(&newer).collect::<Vec<_>>(), [("a", 4, 5)]);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_for_a_checkpoint_is_refused() {
+    fn oversized_configuration_is_rejected() {
         assert!(snapshot(&[("a", 1)]).check_size().is_ok());
         let data = json!("x".repeat(MAX_BYTES));
         let large = ConfigSnapshot::from_iter([("a".to_owned(), ConfigDocument { revision: 1, data })]);

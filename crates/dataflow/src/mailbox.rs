@@ -22,21 +22,21 @@ pub(crate) enum Mail {
     Trigger(Barrier),
     /// To a task that reads in order: the barriers of this checkpoint are on their way.
     Announce(CheckpointId),
-    /// To a source: its answer.
+    /// To a source: the response to its split request.
     Assign(Assignment),
-    /// To a source that keeps pace with others: its watermark may go so far.
+    /// To a source with watermark alignment: the maximum allowed watermark.
     LimitWatermark(Timestamp),
     /// The checkpoint is durable.
     CheckpointComplete(CheckpointId),
-    /// This checkpoint and all before it are given up: wait for their barriers no more.
+    /// This checkpoint and all earlier ones are aborted: stop waiting for their barriers.
     Aborted(CheckpointId),
-    /// To a source: read nothing, or go on.
+    /// To a source: pause or resume reading.
     Pause(bool),
-    /// To a task that stands still: go on.
+    /// To a task that is paused for a rescale: resume.
     Resume,
-    /// To a task that stands still: be this one from now on.
+    /// To a task that is paused for a rescale: continue as another subtask.
     Reassign(Box<Reassignment>),
-    /// The job is done: leave.
+    /// The job has ended: exit.
     Exit,
 }
 
@@ -60,7 +60,8 @@ impl Mailbox {
         self.signal.notify();
     }
 
-    /// The next order; none once the task is cancelled: a checkpoint that completes later is another attempt's to commit.
+    /// Takes the next command. A cancelled task gets none, because a checkpoint that completes later must be
+    /// committed by another attempt.
     pub(crate) fn take(&self) -> Option<Mail> {
         let mut mail = lock(&self.mail);
         if self.is_cancelled() { None } else { mail.pop_front() }

@@ -52,7 +52,7 @@ impl Gauge {
 /// The current activity of a task: busy, idle or backpressured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskActivity {
-    /// It works, or waits for somebody outside, such as a database.
+    /// The task is processing, or waiting for an external system such as a database.
     Busy,
     /// It waits for input.
     Idle,
@@ -67,7 +67,7 @@ pub struct TimeSpent(Mutex<ActivityTotals>);
 
 #[derive(Debug, Default, Clone, Copy)]
 struct ActivityTotals {
-    /// By what was done.
+    /// The total time, indexed by activity.
     total: [Duration; 3],
     /// `None`: the task has not begun, or has ended.
     now: Option<(TaskActivity, Instant)>,
@@ -83,20 +83,20 @@ impl ActivityTotals {
 }
 
 impl TimeSpent {
-    /// From now on the task does this; `None`: nothing any more.
+    /// Switches to another activity. `None` stops the accounting.
     pub fn turn_to(&self, doing: Option<TaskActivity>) {
         let now = Instant::now();
         let mut spent = lock(&self.0);
         *spent = ActivityTotals { now: doing.map(|doing| (doing, now)), ..spent.until(now) };
     }
 
-    /// All the time that went to this until now.
+    /// The total time spent in an activity so far.
     pub fn on(&self, doing: TaskActivity) -> Duration {
         let spent = *lock(&self.0);
         spent.until(Instant::now()).total[doing as usize]
     }
 
-    /// The time that went to everything, in milliseconds, and what the task does.
+    /// The milliseconds spent in each activity, and the current activity.
     fn so_far(&self) -> ([i64; 3], Option<TaskActivity>) {
         let spent = *lock(&self.0);
         let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
@@ -117,11 +117,11 @@ pub struct ChainedMetrics {
 /// The row counts and busy time of one operator in a chain, excluding its downstream operators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OperatorStats {
-    /// Rows that it has taken.
+    /// The number of input rows.
     pub rows_in: i64,
-    /// Rows that it has given on.
+    /// The number of output rows.
     pub rows_out: i64,
-    /// Milliseconds.
+    /// The busy time in milliseconds.
     pub busy_ms: i64,
 }
 
@@ -146,13 +146,14 @@ pub struct TaskMetrics {
     pub current_input_watermark: Gauge,
     /// `currentOutputWatermark`, epoch milliseconds.
     pub current_output_watermark: Gauge,
-    /// `busyTimeMsPerSecond`, `idleTimeMsPerSecond` and `backPressuredTimeMsPerSecond` are its rates; `isBackPressured`: it waits for room now.
+    /// `busyTimeMsPerSecond`, `idleTimeMsPerSecond` and `backPressuredTimeMsPerSecond` are its rates;
+    /// `isBackPressured`: it waits for room now.
     pub time: TimeSpent,
-    /// Where it is at a time.
+    /// Tracks which operator the task is executing.
     pub calls: CallTracker,
-    /// The keys that it gets many rows of.
+    /// The most frequent keys in the task's input.
     pub keys: HotKeys,
-    /// What its functions measure themselves.
+    /// The user-defined metrics.
     pub own: UserMetrics,
     chained: Vec<Arc<ChainedMetrics>>,
 }
@@ -196,7 +197,7 @@ pub struct JobMetrics {
 }
 
 impl TaskMetrics {
-    /// Of a subtask whose first operator has these chained to it.
+    /// Creates a subtask's metrics, given the uids of the operators chained after its first one.
     pub fn with_chained<'a>(uids: impl IntoIterator<Item = &'a str>) -> Self {
         let new = |uid: &str| ChainedMetrics {
             uid: uid.to_owned(),
@@ -207,7 +208,7 @@ impl TaskMetrics {
         Self { calls: CallTracker::of(chained.len() + 1), chained, ..Self::default() }
     }
 
-    /// What the task does from now on; `None`: nothing any more.
+    /// Switches to another activity. `None` stops the accounting.
     pub(crate) fn turn_to(&self, doing: Option<TaskActivity>) {
         if doing == Some(TaskActivity::Busy) {
             self.calls.resume()
@@ -217,25 +218,25 @@ impl TaskMetrics {
         self.time.turn_to(doing);
     }
 
-    /// Which operator of the chain this is, counted from 0.
+    /// The index of an operator in the chain, from 0.
     pub fn place_of(&self, uid: &str) -> u16 {
-        let place = self.chained.iter().position(|metrics| metrics.uid == uid);
-        place.and_then(|place| u16::try_from(place + 1).ok()).unwrap_or(0)
+        let index = self.chained.iter().position(|metrics| metrics.uid == uid);
+        index.and_then(|index| u16::try_from(index + 1).ok()).unwrap_or(0)
     }
 
-    /// What the task is doing, if that has lasted for a while: a write to a table that hangs, say.
+    /// The current operator call if it is long-running, such as a hung write.
     pub fn lasting_call(&self) -> Option<LongRunningCall> {
         let (_, doing) = self.time.so_far();
         self.calls.lasting(doing == Some(TaskActivity::Busy), Instant::now())
     }
 
-    /// Those of a chained operator.
+    /// The metrics of a chained operator.
     pub fn of_chained(&self, uid: &str) -> Option<Arc<ChainedMetrics>> {
         self.chained.iter().find(|metrics| metrics.uid == uid).cloned()
     }
 
-    /// The values of [`TaskMetrics::snapshot`]; behind them `numRecordsIn` and `currentInputWatermark` of each chained operator; and behind those the
-    /// milliseconds that each operator has worked, the first included.
+    /// The values of [`TaskMetrics::snapshot`], then `numRecordsIn` and `currentInputWatermark` of each
+    /// chained operator, then the busy milliseconds of every operator, including the first.
     pub fn values(&self) -> Vec<i64> {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
         let of = |chained: &Arc<ChainedMetrics>| {
@@ -245,7 +246,8 @@ impl TaskMetrics {
         own.chain(self.chained.iter().flat_map(of)).chain(self.calls.spent_ms()).collect()
     }
 
-    /// Of each operator of the chain, the first included: what it takes in, the one before it has given out.
+    /// The statistics of every operator in the chain. An operator's output count is the next one's input
+    /// count.
     pub fn operators(&self) -> Vec<OperatorStats> {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
         let rows = [total(&self.num_records_in)].into_iter();
@@ -255,8 +257,8 @@ impl TaskMetrics {
         uses.map(|(rows, busy_ms)| OperatorStats { rows_in: rows[0], rows_out: rows[1], busy_ms }).collect()
     }
 
-    /// Each metric under Flink's name. The times are totals in milliseconds; a reader that keeps the previous totals
-    /// gets Flink's `…TimeMsPerSecond` from the difference.
+    /// Each metric under Flink's name. The times are totals in milliseconds; a reader that keeps the previous
+    /// totals gets Flink's `…TimeMsPerSecond` from the difference.
     pub fn snapshot(&self) -> [(&'static str, i64); 12] {
         let total = |counter: &Counter| i64::try_from(counter.get()).unwrap_or(i64::MAX);
         let ([busy, idle, back_pressured], doing) = self.time.so_far();

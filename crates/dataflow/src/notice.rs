@@ -33,13 +33,14 @@ const OVERFLOW_TEXT: &str = "more warnings occurred than are listed; see the log
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Something that somebody should know.
+    /// A general warning.
     Warning,
     /// Rows that are missing in the output, or were never read.
     RowsLost,
-    /// Rows of a complete checkpoint that could not be committed: the checkpoint before it has them still.
+    /// Rows of a completed checkpoint could not be committed. They can be replayed from the previous
+    /// checkpoint.
     Uncommitted,
-    /// A part of the input that sends nothing, for which the results of all others wait.
+    /// A split without records holds back the watermark.
     HeldBack,
 }
 
@@ -53,15 +54,15 @@ impl Kind {
 /// A warning or a report of lost rows, with its number of occurrences so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// Tells the process, and the start of the job there, from others that count the same.
+    /// Identifies the process and job start that counted this notice.
     pub source: u64,
-    /// What it is about.
+    /// The category.
     pub kind: Kind,
-    /// What was said.
+    /// The message.
     pub text: String,
-    /// How often.
+    /// The number of occurrences.
     pub times: u64,
-    /// How many rows are lost by it.
+    /// The number of lost rows.
     pub rows: u64,
 }
 
@@ -71,10 +72,10 @@ impl fmt::Display for Notice {
     }
 }
 
-/// A notice as people read it.
+/// Writes a notice in human-readable form.
 ///
 /// # Errors
-/// What the formatter says.
+/// When the writer fails.
 pub fn show(f: &mut impl fmt::Write, kind: Kind, text: &str, times: u64, rows: u64) -> fmt::Result {
     match (kind.is_loss(), rows) {
         (false, _) => {}
@@ -86,24 +87,24 @@ pub fn show(f: &mut impl fmt::Write, kind: Kind, text: &str, times: u64, rows: u
     if times > 1 { write!(f, " ({times} times)") } else { Ok(()) }
 }
 
-/// Tells whoever runs the job of this thread something that they should know.
+/// Raises a warning for the current thread's job.
 pub fn warn(text: impl fmt::Display) {
     Notices::current().warn(text);
 }
 
-/// Tells whoever runs the job of this thread that rows are lost, and why; 0: nobody knows how many.
+/// Reports lost rows for the current thread's job. Pass 0 if their number is unknown.
 pub fn lost(rows: u64, text: impl fmt::Display) {
     Notices::current().lost(rows, text);
 }
 
-/// Tells that a split of this source holds back the event time of others.
+/// Warns that a split of this source holds back the watermark.
 pub(crate) fn held_back(source: &str, split: &str) {
     let text = format!(
         "windows wait for {split} of {source}, which is idle while others are active. Set \
          table.exec.source.idle-timeout (such as '1 min'; withIdleness in a program) to let event \
          time advance without it"
     );
-    Notices::current().say(Kind::HeldBack, 0, &text);
+    Notices::current().raise(Kind::HeldBack, 0, &text);
 }
 
 /// Receives notices in order, on the threads that raise them.
@@ -116,53 +117,54 @@ pub struct Notices(Arc<Inner>);
 struct Inner {
     /// The job's id in the log; `None`: the process has one job.
     job: Option<String>,
-    said: Mutex<NoticeCounts>,
+    raised: Mutex<NoticeCounts>,
     tell: Option<NoticeListener>,
 }
 
 thread_local! {
     static CURRENT: RefCell<Option<Notices>> = const { RefCell::new(None) };
-    /// What is lost now is lost by a commit.
-    static COMMITS: Cell<bool> = const { Cell::new(false) };
+    /// Whether this thread is committing, so that lost rows count as `Kind::Uncommitted`.
+    static IS_COMMITTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The handle for notices that belong to no job. They are only logged.
 static LOG_ONLY_NOTICES: LazyLock<Notices> = LazyLock::new(|| Notices::new(None, None));
 
 impl Notices {
-    /// Those of a job with this id in the log. `tell` gets each when it is said first, and its numbers now and then.
+    /// Creates the handle of a job with this log label. The listener receives each notice on its first
+    /// occurrence, and updated counts periodically.
     #[doc(hidden)]
     pub fn new(job: Option<String>, tell: Option<NoticeListener>) -> Self {
-        Self(Arc::new(Inner { job, said: Mutex::new(NoticeCounts::new(crate::job::random())), tell }))
+        Self(Arc::new(Inner { job, raised: Mutex::new(NoticeCounts::new(crate::job::random())), tell }))
     }
 
-    /// Those of this thread's job, for another thread.
+    /// The handle of the current thread's job, to pass to another thread.
     pub fn current() -> Self {
         CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| LOG_ONLY_NOTICES.clone())
     }
 
-    /// What is said on this thread from now on is said of this job.
+    /// Attributes the current thread's further notices to this job.
     pub fn enter(&self) {
         CURRENT.set(Some(self.clone()));
     }
 
     /// As [`warn`].
     pub fn warn(&self, text: impl fmt::Display) {
-        self.say(Kind::Warning, 0, &text.to_string());
+        self.raise(Kind::Warning, 0, &text.to_string());
     }
 
     /// As [`lost`].
     pub fn lost(&self, rows: u64, text: impl fmt::Display) {
-        let kind = if COMMITS.get() { Kind::Uncommitted } else { Kind::RowsLost };
-        self.say(kind, rows, &text.to_string());
+        let kind = if IS_COMMITTING.get() { Kind::Uncommitted } else { Kind::RowsLost };
+        self.raise(kind, rows, &text.to_string());
     }
 
-    fn say(&self, kind: Kind, rows: u64, text: &str) {
-        let due = lock(&self.0.said).add(kind, rows, text, Instant::now());
+    fn raise(&self, kind: Kind, rows: u64, text: &str) {
+        let due = lock(&self.0.raised).add(kind, rows, text, Instant::now());
         if let Some(notice) = due {
             let job = self.0.job.as_deref();
-            // Of what is not listed any more, the log still has the text.
-            let logged = Notice { text: cut(text).to_owned(), ..notice.clone() };
+            // The log gets the original text even beyond `MAX_TEXTS`.
+            let logged = Notice { text: truncate(text).to_owned(), ..notice.clone() };
             match kind.is_loss() {
                 true => tracing::error!(job, "{logged}"),
                 false => tracing::warn!(job, "{logged}"),
@@ -177,33 +179,34 @@ impl Notices {
         }
     }
 
-    /// Tells the numbers that were not told yet: whoever counted goes.
+    /// Reports the counts that have changed since their last report. Called before a thread exits.
     pub(crate) fn flush(&self) {
-        let untold = lock(&self.0.said).untold();
-        untold.into_iter().for_each(|notice| self.tell(notice));
+        let unreported = lock(&self.0.raised).unreported();
+        unreported.into_iter().for_each(|notice| self.tell(notice));
     }
 
     /// How often rows were lost that could not be committed.
     pub(crate) fn uncommitted(&self) -> u64 {
-        let said = lock(&self.0.said);
-        said.counts
+        let raised = lock(&self.0.raised);
+        raised
+            .counts
             .iter()
             .filter(|((kind, _), _)| *kind == Kind::Uncommitted)
             .map(|(_, count)| count.times)
             .sum()
     }
 
-    /// All that was said so far.
+    /// All notices raised so far.
     pub(crate) fn all(&self) -> Vec<Notice> {
-        lock(&self.0.said).all()
+        lock(&self.0.raised).all()
     }
 }
 
-/// What is lost meanwhile on this thread is lost since it could not be committed.
+/// Runs `commit`, classifying the rows that it reports as lost as uncommitted.
 pub(crate) fn committing<T>(commit: impl FnOnce() -> T) -> T {
-    let before = COMMITS.replace(true);
+    let before = IS_COMMITTING.replace(true);
     let result = commit();
-    COMMITS.set(before);
+    IS_COMMITTING.set(before);
     result
 }
 
@@ -216,8 +219,8 @@ struct NoticeCounts {
 struct NoticeCount {
     times: u64,
     rows: u64,
-    /// How often it had been said when it was told last, and when that was.
-    told: (u64, Instant),
+    /// The occurrence count and time of the last report.
+    reported: (u64, Instant),
 }
 
 impl NoticeCounts {
@@ -225,30 +228,31 @@ impl NoticeCounts {
         Self { source, counts: BTreeMap::new() }
     }
 
-    /// Counts what was said. Gives what is to be told of it now.
+    /// Counts an occurrence. Returns the notice if a report is due.
     fn add(&mut self, kind: Kind, rows: u64, text: &str, now: Instant) -> Option<Notice> {
-        let mut key = (kind, cut(text).to_owned());
+        let mut key = (kind, truncate(text).to_owned());
         if !self.counts.contains_key(&key) && self.counts.len() >= MAX_TEXTS {
             OVERFLOW_TEXT.clone_into(&mut key.1);
         }
         let count =
-            self.counts.entry(key.clone()).or_insert(NoticeCount { times: 0, rows: 0, told: (0, now) });
+            self.counts.entry(key.clone()).or_insert(NoticeCount { times: 0, rows: 0, reported: (0, now) });
         count.times += 1;
         count.rows = count.rows.saturating_add(rows);
-        let is_due = count.times >= 2 * count.told.0 || now.duration_since(count.told.1) >= REPEAT_INTERVAL;
+        let is_due =
+            count.times >= 2 * count.reported.0 || now.duration_since(count.reported.1) >= REPEAT_INTERVAL;
         is_due.then(|| {
-            count.told = (count.times, now);
+            count.reported = (count.times, now);
             notice(self.source, &key, count)
         })
     }
 
-    fn untold(&mut self) -> Vec<Notice> {
-        let untold = self.counts.iter_mut().filter(|(_, count)| count.told.0 < count.times);
-        let told = untold.map(|(key, count)| {
-            count.told.0 = count.times;
+    fn unreported(&mut self) -> Vec<Notice> {
+        let unreported = self.counts.iter_mut().filter(|(_, count)| count.reported.0 < count.times);
+        let reported = unreported.map(|(key, count)| {
+            count.reported.0 = count.times;
             notice(self.source, key, count)
         });
-        told.collect()
+        reported.collect()
     }
 
     fn all(&self) -> Vec<Notice> {
@@ -260,8 +264,8 @@ fn notice(source: u64, (kind, text): &(Kind, String), count: &NoticeCount) -> No
     Notice { source, kind: *kind, text: text.clone(), times: count.times, rows: count.rows }
 }
 
-/// A text as it is kept: whole, or its beginning.
-fn cut(text: &str) -> &str {
+/// Truncates a text to [`MAX_TEXT_BYTES`] at a character boundary.
+fn truncate(text: &str) -> &str {
     let end = (0..=text.len().min(MAX_TEXT_BYTES)).rev().find(|at| text.is_char_boundary(*at));
     &text[..end.unwrap_or_default()]
 }
@@ -274,30 +278,30 @@ pub use self::NoticeListener as Tell;
 mod tests {
     use super::*;
 
-    fn said(notices: &[Notice]) -> Vec<(String, u64)> {
+    fn raised(notices: &[Notice]) -> Vec<(String, u64)> {
         notices.iter().map(|notice| (notice.text.clone(), notice.times)).collect()
     }
 
     #[test]
-    fn what_is_said_again_is_counted_and_its_last_numbers_are_told() {
-        let told: Arc<Mutex<Vec<Notice>>> = Arc::default();
-        let tell = told.clone();
+    fn repeated_notice_is_counted_and_its_final_count_is_reported() {
+        let reported: Arc<Mutex<Vec<Notice>>> = Arc::default();
+        let tell = reported.clone();
         let notices = Notices::new(None, Some(Box::new(move |notice| lock(&tell).push(notice))));
         notices.enter();
         for _ in 0..7 {
             lost(2, "the broker is older than the rows");
         }
-        assert_eq!(lock(&told).iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
+        assert_eq!(lock(&reported).iter().map(|notice| notice.times).collect::<Vec<_>>(), [1, 2, 4]);
         notices.flush();
         notices.flush();
-        let told = lock(&told);
-        assert_eq!((told.len(), told[3].times, told[3].rows), (4, 7, 14));
-        assert_eq!(told[3].to_string(), "14 ROWS ARE LOST: the broker is older than the rows (7 times)");
-        assert_eq!(told[3].kind, Kind::RowsLost);
+        let reported = lock(&reported);
+        assert_eq!((reported.len(), reported[3].times, reported[3].rows), (4, 7, 14));
+        assert_eq!(reported[3].to_string(), "14 ROWS ARE LOST: the broker is older than the rows (7 times)");
+        assert_eq!(reported[3].kind, Kind::RowsLost);
     }
 
     #[test]
-    fn another_thread_speaks_for_the_job_if_it_is_given_the_job() {
+    fn another_thread_raises_notices_through_the_job_handle() {
         let notices = Notices::new(Some("ab".into()), None);
         notices.enter();
         let passed = Notices::current();
@@ -309,7 +313,7 @@ mod tests {
         });
         other.join().expect("it ends");
         assert_eq!(
-            said(&notices.all()),
+            raised(&notices.all()),
             [("a watched file has grown".to_owned(), 1), ("timed out".to_owned(), 1)]
         );
         assert_eq!(notices.all()[1].kind, Kind::Uncommitted);

@@ -27,8 +27,8 @@ pub trait Output<O> {
     /// When an operator further down the chain fails, or the task was cancelled.
     fn emit(&mut self, batch: O) -> OperatorResult<()>;
 
-    /// Tells those behind of a watermark between two batches of the same step: for operators that find watermarks in their
-    /// records, whose input may be late by the records before it. All others return theirs from
+    /// Emits a watermark between two batches of the same step. This is for operators that generate watermarks
+    /// from records, where one record can make the next one late. Other operators return their watermark from
     /// [`Operator::on_watermark`].
     ///
     /// # Errors
@@ -50,7 +50,7 @@ impl<O> Output<O> for Vec<O> {
 /// The runtime context that an operator gets when it is opened.
 #[derive(Clone)]
 pub struct OperatorContext {
-    /// Stable id of the operator within the job; state is found by it.
+    /// The stable id of the operator within the job, which identifies its state.
     pub uid: String,
     /// Human-readable name.
     pub name: String,
@@ -62,34 +62,34 @@ pub struct OperatorContext {
     pub max_parallelism: u16,
     /// The key groups that this subtask owns.
     pub key_groups: Range<u16>,
-    /// Those of which the operator has the keyed state already, and keeps it ([`Operator::reassign`]); empty when it is opened.
+    /// The key groups whose state the operator retains in [`Operator::reassign`]. Empty in `open`.
     pub kept: Range<u16>,
-    /// How often this subtask was started before, from 0.
+    /// The attempt number of this subtask, from 0.
     pub attempt: u32,
-    /// Identifies the run and all its restores: fresh when a job starts without a checkpoint, kept in the checkpoint.
+    /// Identifies the run and all its restores: fresh when a job starts without a checkpoint, kept in the
+    /// checkpoint.
     pub lineage: String,
-    /// The configuration in force at the start; later ones come by [`Operator::on_config`].
+    /// The initial configuration. Updates arrive through [`Operator::on_config`].
     pub config: Arc<ConfigSnapshot>,
     /// Processing time.
     pub clock: Arc<dyn Clock>,
-    /// For state that can be on disk as well.
+    /// The memory budget for spillable state.
     pub memory: Arc<StateMemory>,
     /// The subtask's metrics.
     pub metrics: Arc<TaskMetrics>,
-    /// Wakes the subtask's thread: for what arrives from other threads. The task then polls its source, and asks each
-    /// operator for [`Operator::next_processing_time`] again.
+    /// Wakes the subtask from another thread. The task then polls its source, and calls
+    /// [`Operator::next_processing_time`] on each operator again.
     pub waker: Arc<Signal>,
     /// This subtask's share of the operator's state; empty on a fresh start.
     pub restored: RestoredState,
     /// All state of the restored checkpoint, for [`OperatorContext::part`].
     pub segments: Arc<Vec<StateSegment>>,
-    /// Where to emit what does not go to the operator's output.
+    /// The subtask's side outputs.
     pub side_outputs: SideOutputs,
 }
 
 impl OperatorContext {
-    /// What an operator is told outside a job, by a harness: subtask `subtask` of `parallelism`, 128 key groups, a clock
-    /// that stands still at 0, no state.
+    /// Creates a context for a test harness, with 128 key groups, a manual clock at 0 and no state.
     pub fn detached(uid: &str, subtask: usize, parallelism: usize) -> Self {
         Self {
             uid: uid.to_owned(),
@@ -112,19 +112,19 @@ impl OperatorContext {
         }
     }
 
-    /// The same without the restored state: for an operator that keeps what it was told.
+    /// Returns a copy without the restored state, for an operator that stores its context.
     pub fn without_state(&self) -> Self {
         Self { restored: RestoredState::default(), segments: Arc::default(), ..self.clone() }
     }
 
-    /// Which keyed state stays of an operator that had that of `owned` and is reassigned; `None`: all of it, so that there is
-    /// nothing to look for.
+    /// The key groups to retain when an operator that owned `owned` is reassigned. `None` means all of them,
+    /// so the state need not be scanned.
     pub fn keeps_of(&self, owned: &Range<u16>) -> Option<KeptKeyGroups> {
         let all = self.kept.start <= owned.start && owned.end <= self.kept.end;
         (!all).then(|| KeptKeyGroups::new(self.kept.clone(), self.max_parallelism))
     }
 
-    /// What one of several operators that are fused into this one is told: the same but for its id, name and state.
+    /// Returns the context of a fused operator, with its own uid, name and restored state.
     ///
     /// # Errors
     /// When its state is inconsistent.
@@ -141,26 +141,27 @@ impl OperatorContext {
 ///
 /// An operator with several inputs tells them apart by the input's index.
 pub trait Operator<I, O> {
-    /// Prepares for input, from `context.restored` if that is not empty.
+    /// Initializes the operator, and restores its state from `context.restored`.
     ///
     /// # Errors
-    /// When the state cannot be restored, or a resource cannot be had.
+    /// When the state cannot be restored, or a resource is unavailable.
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()>;
 
-    /// Takes a batch from the given input.
+    /// Processes a batch from the given input.
     ///
     /// # Errors
     /// When the batch cannot be processed.
     fn on_batch(&mut self, input: usize, batch: I, out: &mut dyn Output<O>) -> OperatorResult<()>;
 
-    /// Event time has advanced on one of several inputs, on which nothing at or below `watermark` is to come but late records. The
-    /// others may be behind. Told to a task's first operator only, before [`Operator::on_watermark`].
+    /// Called when the watermark of one of several inputs advances; the other inputs may lag. Only a task's
+    /// head operator receives this call, before [`Operator::on_watermark`].
     fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
         let _ = (input, watermark);
     }
 
-    /// Event time has advanced to `watermark` on all inputs together. What is due is emitted *before* the watermark
-    /// that this method returns: the one to forward, `<= watermark` where the operator holds results back.
+    /// Event time has advanced to `watermark` on all inputs together. What is due is emitted *before* the
+    /// watermark that this method returns: the one to forward, `<= watermark` where the operator holds
+    /// results back.
     ///
     /// # Errors
     /// When a result cannot be computed.
@@ -169,21 +170,20 @@ pub trait Operator<I, O> {
         Ok(watermark)
     }
 
-    /// False while it has as much in flight as it may: the task reads no input until a timer or its waker has made
-    /// room. Asked of a task's first operator only.
+    /// Whether the operator has capacity for more input. While it is false, the task waits for a timer or the
+    /// waker. Called only on a task's head operator.
     fn wants_input(&self) -> bool {
         true
     }
 
-    /// False while something that came in is still in flight: the end of the input waits for it. Asked of a task's first
-    /// operator only.
+    /// Whether no record is in flight in the operator. The end of input is delayed until then. Called only on
+    /// a task's head operator.
     fn is_drained(&self) -> bool {
         true
     }
 
-    /// A watermark that the operator makes or held back and now lets go, after what is due before it was emitted. Asked after
-    /// each batch and each processing time.
-    /// Asked of a task's first operator only.
+    /// Returns a watermark that the operator has generated or now releases, after emitting the results that
+    /// precede it. Called after each batch and processing-time timer, only on a task's head operator.
     ///
     /// # Errors
     /// When a result that is due before it cannot be computed.
@@ -192,14 +192,14 @@ pub trait Operator<I, O> {
         Ok(None)
     }
 
-    /// All inputs hold back nobody's watermark (`idle`), or one takes part again. Returns what to tell the operators that
-    /// follow; `None`: nothing has changed for them. Told to a task's first operator only.
+    /// Called when all inputs become idle, or one becomes active again. Returns the status to send
+    /// downstream, or `None` if it is unchanged. Called only on a task's head operator.
     fn on_idle(&mut self, idle: bool) -> Option<bool> {
         Some(idle)
     }
 
-    /// What to tell the operators that follow of an idleness that the operator has found out itself. Asked when
-    /// [`Operator::take_watermark`] is, before it.
+    /// Returns a change of idleness that the operator has detected itself, to send downstream. Called just
+    /// before [`Operator::take_watermark`].
     fn take_idle(&mut self) -> Option<bool> {
         None
     }
@@ -227,16 +227,17 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at each
-    /// barrier after `flush`. A declined checkpoint is aborted without a restart, so the operator must bound
-    /// how long it declines.
+    /// Whether the output so far is incomplete, so that the current checkpoint must not complete. Called at
+    /// each barrier after `flush`. A declined checkpoint is aborted without a restart, so the operator must
+    /// bound how long it declines.
     #[doc(hidden)]
     fn declines_checkpoint(&self) -> bool {
         false
     }
 
-    /// Called after `flush` at the barrier of a stop with a savepoint. If that savepoint completes, the operator
-    /// cannot emit again, so it must now emit the rows that wait for a checkpoint. Otherwise the job continues.
+    /// Called after `flush` at the barrier of a stop with a savepoint. If that savepoint completes, the
+    /// operator cannot emit again, so it must now emit the rows that wait for a checkpoint. Otherwise the job
+    /// continues.
     ///
     /// # Errors
     /// When the rows cannot be emitted.
@@ -245,9 +246,9 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// The next [`Operator::snapshot`] may leave out what has not changed since this checkpoint, which is complete, and say so by
-    /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker); 0: there is none, but later ones may leave out what the next one has. Not called where
-    /// a snapshot has to stand by itself.
+    /// Allows the next [`Operator::snapshot`] to be incremental, relative to this completed checkpoint (see
+    /// [`IncrementTracker`](crate::checkpoint::increment::IncrementTracker)). 0 means that there is no base
+    /// yet, but the next snapshot may become one. Not called if the snapshot must be self-contained.
     fn builds_on(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }
@@ -275,36 +276,38 @@ pub trait Operator<I, O> {
         Ok(())
     }
 
-    /// The rows from here on are computed under `config`: called after `open`, and after `snapshot` at each barrier that
-    /// brings another configuration.
+    /// Applies `config` to all following rows. Called after `open`, and after `snapshot` at each barrier that
+    /// changes the configuration.
     ///
     /// # Errors
-    /// When the operator cannot work under it.
+    /// When the configuration is invalid for this operator.
     fn on_config(&mut self, config: &Arc<ConfigSnapshot>) -> OperatorResult<()> {
         let _ = config;
         Ok(())
     }
 
-    /// The checkpoint, and with it all before it, is durable.
+    /// Notifies the operator that the checkpoint is complete. It subsumes all earlier checkpoints.
     ///
     /// # Errors
-    /// When what was promised for it cannot be done.
+    /// When a commit fails.
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
         let _ = checkpoint;
         Ok(())
     }
 
-    /// Whether the operator can go on as another subtask with the keyed state that it has: see [`Operator::reassign`]. One
-    /// that cannot is replaced by a new one, which is opened with all its state.
+    /// Whether the operator supports [`Operator::reassign`]. If not, a rescale replaces it with a new
+    /// instance that restores all its state.
     fn is_reassignable(&self) -> bool {
         false
     }
 
-    /// Goes on as the subtask that `context` tells of, instead of a new operator that is opened: it keeps the keyed state of
-    /// `context.kept`, drops that of all other key groups, and adopts `context.restored`, which has the keyed state of
-    /// those of `context.key_groups` that are not kept, and this subtask's share of all other state. Everything else is as after
-    /// `open` with the whole state of the checkpoint. Called only when [`Operator::is_reassignable`] says so, and when nothing was done
-    /// since the snapshot for that checkpoint.
+    /// Reuses the operator as the subtask that `context` describes, instead of opening a new instance.
+    ///
+    /// The operator retains the keyed state of `context.kept`, drops all other key groups, and loads
+    /// `context.restored`. That holds the newly assigned key groups and this subtask's share of the non-keyed
+    /// state. The result must equal that of `open` with the full checkpoint.
+    ///
+    /// Called only if [`Operator::is_reassignable`] is true and nothing was processed since the snapshot.
     ///
     /// # Errors
     /// As for [`Operator::open`].
@@ -322,5 +325,5 @@ pub trait Operator<I, O> {
     }
 }
 
-/// Makes the operator of one subtask.
+/// Creates the operator of one subtask.
 pub type OperatorFactory<I, O> = Arc<dyn Fn() -> Box<dyn Operator<I, O>> + Send + Sync>;

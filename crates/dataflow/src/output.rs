@@ -52,10 +52,12 @@ impl<B: Batch> Edges<B> {
         let bytes = batch.num_bytes();
         metrics.num_records_out.add(batch.num_rows() as u64);
         metrics.num_bytes_out.add(bytes as u64);
+
         if self.unflushed + bytes > MAX_BATCH_BYTES {
             self.flush()?;
         }
         self.unflushed += bytes;
+
         if let Some((last, others)) = self.edges.split_last_mut() {
             others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
             last.emit(batch)?;
@@ -92,7 +94,7 @@ impl<B: Batch> Edges<B> {
 
 /// A side output's edges, types erased.
 pub(crate) trait SidePort {
-    /// Puts what was emitted on the channels.
+    /// Sends the emitted batches to the channels.
     fn drain(&mut self, metrics: &TaskMetrics) -> OperatorResult<()>;
     fn flush(&mut self) -> OperatorResult<()>;
     fn flush_deadline(&self) -> Option<Instant>;
@@ -194,6 +196,7 @@ impl<B: Batch> TaskOutput<B> {
             self.broadcast(&Control::Active)?;
         }
         self.flush()?;
+
         self.metrics.turn_to(Some(TaskActivity::BackPressured));
         let describe = || Wait::new(WaitReason::Capacity, self.edges.full_channels());
         let waited = interrupt::block_until(|| self.edges.has_room(), describe);
@@ -247,7 +250,7 @@ impl<B: Batch> Output<B> for TaskOutput<B> {
         Ok(())
     }
 
-    /// It goes to every channel if it is larger than the last.
+    /// Broadcasts the watermark if it has advanced.
     fn watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         if watermark <= self.watermark {
             return Ok(());

@@ -15,13 +15,13 @@ thread_local! {
     static JOB: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Has everything that is printed from now on copied, in the order in which it is printed, with the id of the job that prints it; empty: no
-/// job does. Only the first call counts.
+/// Registers a listener that receives all further output in order, with the id of the printing job (empty if
+/// there is none). Only the first call has an effect.
 pub fn copy_to(copy: impl Fn(&str, &[u8]) + Send + Sync + 'static) {
     let _ = PRINT_LISTENER.set(Box::new(copy));
 }
 
-/// What this thread prints from now on is this job's.
+/// Attributes this thread's further output to a job.
 pub(crate) fn is_of(job: &str) {
     JOB.with_borrow_mut(|known| job.clone_into(known));
 }
@@ -35,7 +35,7 @@ pub fn print(lines: &[u8]) -> io::Result<()> {
     if let Some(copy) = PRINT_LISTENER.get() {
         JOB.with_borrow(|job| copy(job, lines));
     }
-    // A terminal would obey what others have written.
+    // A terminal would interpret control characters in the data.
     let written = if out.is_terminal() { Visible(&mut out).write_all(lines) } else { out.write_all(lines) };
     written.and_then(|()| out.flush())
 }

@@ -39,9 +39,9 @@ impl fmt::Display for TableName {
 /// Identifies a consistent snapshot of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
-    /// Of the subtasks that have the rows.
+    /// The attempt of the subtasks that hold the rows.
     pub attempt: u32,
-    /// 0: the one that they were restored from.
+    /// The checkpoint. 0 stands for the one from which the subtasks were restored.
     pub checkpoint: CheckpointId,
 }
 
@@ -49,9 +49,9 @@ pub struct Version {
 /// read with its old schema.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedSchema {
-    /// Those that it reads.
+    /// The columns to read.
     pub columns: Vec<String>,
-    /// Those that tell rows apart; none: the reader does not care.
+    /// The key columns. Empty if the reader accepts any key.
     pub key: Vec<String>,
 }
 
@@ -60,7 +60,7 @@ pub struct ExpectedSchema {
 pub enum ShardQuery {
     /// Nothing but its [`ShardHeader`].
     Status,
-    /// The rows of these keys, which differ. One that has none comes with a count of 0.
+    /// The rows of these distinct keys. A missing key is returned with a count of 0.
     Keys(RecordBatch),
     /// All rows.
     All,
@@ -71,62 +71,63 @@ pub enum ShardQuery {
 /// A query to a shard, with the reader's expected schema and the latest version that it has seen.
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
-    /// The columns of the answer.
+    /// The schema of the response.
     pub wanted: &'a ExpectedSchema,
-    /// The latest that another shard has shown: its checkpoint is complete, whether this one has heard so or not.
+    /// The latest version that another shard has returned. Its checkpoint is complete, even if this shard has
+    /// not been notified yet.
     pub seen: Option<Version>,
-    /// What is asked.
+    /// The query.
     pub question: ShardQuery,
 }
 
 /// The header of a shard's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardHeader {
-    /// Of its rows.
+    /// The version of the rows.
     pub version: Version,
     /// How many shards there are.
     pub parallelism: usize,
     /// How many key groups they have together.
     pub max_parallelism: u16,
-    /// All that the shard has.
+    /// The shard's total row count.
     pub rows: u64,
-    /// What they take, in memory and on disk.
+    /// The size of the rows, in memory and on disk.
     pub bytes: u64,
-    /// Since the moment that they are of.
+    /// The age of the snapshot.
     pub age_ms: u64,
-    /// All input was read by then.
+    /// The snapshot was taken after the end of input.
     pub is_final: bool,
 }
 
 /// An item of a shard's response after the header.
 #[derive(Debug)]
 pub enum ShardChunk {
-    /// The wanted columns, and behind them how often each row is there: an `Int64`.
+    /// The requested columns, followed by each row's multiplicity as an `Int64` column.
     Rows(RecordBatch),
-    /// All rows have come, and changes follow. It is said again while there are none.
+    /// The snapshot is complete, and changes follow. Repeated as a heartbeat while there are none.
     Whole,
 }
 
 /// Why a table cannot be read, with a human-readable message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
-    /// It may pass by itself.
+    /// A transient error.
     #[error("{0}")]
     Passing(String),
-    /// There is no such table, or its job has ended: somebody has to do something.
+    /// The table does not exist, or its job has ended. Retrying does not help.
     #[error("{0}")]
     Gone(String),
-    /// The table is another one than its reader thinks.
+    /// The table does not match the reader's expectations.
     #[error("{0}")]
     Unfit(String),
 }
 
 /// The rows that one subtask has.
 pub trait Shard: Send + Sync {
-    /// Asks. One that is elsewhere does not wait for the answer, so that several are asked at about the same time.
+    /// Sends a request. A remote shard does not wait for the response, so shards can be queried concurrently.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    /// When the request cannot be sent.
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn ShardResponse>, ShardError>;
 
     /// As [`Shard::ask`], for an earlier version. A shard that does not retain it serves its latest one.
@@ -146,13 +147,13 @@ pub trait Shard: Send + Sync {
 
 /// A shard's streaming response.
 pub trait ShardResponse: Send {
-    /// Waits for its head. It is asked for once, before all else.
+    /// Waits for the header. Must be called once, before any other method.
     ///
     /// # Errors
     /// When there is none.
     fn head(&mut self) -> Result<ShardHeader, ShardError>;
 
-    /// Gives the rest to `each`, until that has had enough: false.
+    /// Passes the remaining chunks to `each`, until it returns false.
     ///
     /// # Errors
     /// When it breaks off.
@@ -180,20 +181,20 @@ pub type OpenShardResponse = (ShardHeader, Box<dyn ShardResponse>);
 
 /// The shards of a table, and metadata that is cached while the table stays at this location.
 pub struct TableLocation {
-    /// By subtask.
+    /// The shards, indexed by subtask.
     pub shards: Vec<Arc<dyn Shard>>,
-    /// How many key groups they have, once one has said so.
+    /// The number of key groups, known after the first response.
     pub max_parallelism: OnceLock<u16>,
     seen: Mutex<Option<Version>>,
 }
 
 impl TableLocation {
-    /// Of these shards.
+    /// Creates a location with no cached metadata.
     pub fn new(shards: Vec<Arc<dyn Shard>>) -> Self {
         Self { shards, max_parallelism: OnceLock::new(), seen: Mutex::default() }
     }
 
-    /// Asks a shard.
+    /// Sends a query to one shard.
     ///
     /// # Errors
     /// As [`Shard::ask`].
@@ -219,7 +220,7 @@ impl TableLocation {
         self.shards[shard].ask_at(&Request { wanted, seen, question }, version)
     }
 
-    /// Waits for the head of an answer.
+    /// Waits for the header of a response.
     ///
     /// # Errors
     /// When there is none, or the table has other shards by now.
@@ -234,7 +235,7 @@ impl TableLocation {
         Ok(head)
     }
 
-    /// Asks all shards the same.
+    /// Sends the same query to all shards.
     ///
     /// # Errors
     /// When one does not answer.
@@ -262,16 +263,17 @@ impl TableLocation {
 
 /// Locates the shards of tables.
 pub trait Directory: Send + Sync {
-    /// Where a table is: the same value for as long as it stays there. `is_doubted`: what was said last has not worked.
+    /// Locates a table, returning the same value until the table moves. Set `is_doubted` if the previous
+    /// location has failed.
     ///
     /// # Errors
-    /// When it is nowhere.
+    /// When the table cannot be located.
     fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<TableLocation>, ShardError>;
 }
 
 static DIRECTORIES: Mutex<Vec<Weak<dyn Directory>>> = Mutex::new(Vec::new());
 
-/// Lets this process find tables by a directory, for as long as somebody has that.
+/// Registers a directory for this process. Only a weak reference is held.
 pub fn look_in(directory: &Arc<dyn Directory>) {
     let mut all = lock(&DIRECTORIES);
     all.retain(|known| known.strong_count() > 0);
@@ -281,7 +283,7 @@ pub fn look_in(directory: &Arc<dyn Directory>) {
 /// The directory of this process.
 ///
 /// # Errors
-/// When it is of no cluster.
+/// When the process is not connected to a cluster.
 pub fn directory() -> Result<Arc<dyn Directory>, ShardError> {
     let none = || {
         ShardError::Unfit(

@@ -15,13 +15,13 @@ pub fn is_large<T>(values: &[T]) -> bool {
     size_of_val(values) > 256 << 10
 }
 
-/// Fetches the values at some places. One behind the end stands for none.
+/// Prefetches the values at these indexes. An index out of bounds is harmless.
 #[inline]
 pub fn read_ahead<T: Copy>(values: &[T], places: impl IntoIterator<Item = usize>) {
     read_ahead_by(values, places, |value| *value);
 }
 
-/// The same of larger values, of which it is enough to read a `part`.
+/// Like [`read_ahead`], for larger values: only a `part` of each is loaded.
 #[inline]
 pub fn read_ahead_by<T, P>(values: &[T], places: impl IntoIterator<Item = usize>, part: impl Fn(&T) -> P) {
     if is_large(values) {
@@ -31,13 +31,13 @@ pub fn read_ahead_by<T, P>(values: &[T], places: impl IntoIterator<Item = usize>
     }
 }
 
-/// Ids as places.
+/// Converts ids to indexes.
 #[inline]
 pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {
     ids.iter().map(|id| *id as usize)
 }
 
-/// For a loop over rows: the ids to fetch for before this row, at every [`PREFETCH_ROWS`]th.
+/// The next ids to prefetch in a loop over rows, once every [`PREFETCH_ROWS`] rows.
 #[inline]
 pub fn from_here(ids: &[u32], row: usize) -> Option<&[u32]> {
     row.is_multiple_of(PREFETCH_ROWS).then(|| &ids[row..ids.len().min(row + PREFETCH_ROWS)])

@@ -7,7 +7,7 @@
 /// Maps the retained ids to their new values.
 #[derive(Debug)]
 pub struct Renumbering {
-    /// By old id; [`REMOVED_ID`] where the id does not stay.
+    /// The new id by old id, or [`REMOVED_ID`].
     new: Vec<u32>,
     len: usize,
 }
@@ -15,7 +15,7 @@ pub struct Renumbering {
 const REMOVED_ID: u32 = u32::MAX;
 
 impl Renumbering {
-    /// Of the ids `0..stays.len()` those for which `stays` is true.
+    /// Creates the mapping from one flag per old id, which is true if the id is retained.
     pub fn new(stays: impl IntoIterator<Item = bool>) -> Self {
         let mut next = 0;
         let number = |stays| {
@@ -43,7 +43,7 @@ impl Renumbering {
         self.len == 0
     }
 
-    /// Keeps the values of ids that stay, in a vector by id that may end before the last id.
+    /// Compacts a vector that is indexed by old id. It may be shorter than the id range.
     pub fn apply<T>(&self, values: &mut Vec<T>) {
         let mut old = 0;
         values.retain(|_| {
@@ -55,7 +55,7 @@ impl Renumbering {
     }
 }
 
-/// Gives memory back if more than half of it holds nothing.
+/// Frees the spare capacity of a vector that is less than half full.
 pub fn shrink<T>(values: &mut Vec<T>) {
     if values.len() < values.capacity() / 2 {
         values.shrink_to_fit();
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stays_moves_together_and_memory_is_given_back() {
+    fn retained_values_are_compacted_and_memory_is_freed() {
         let ids = Renumbering::new((0..1000).map(|id| id % 3 == 1));
         assert_eq!(
             (ids.len(), ids.get(0), ids.get(1), ids.get(4), ids.get(1000)),

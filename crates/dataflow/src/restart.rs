@@ -9,7 +9,7 @@ pub enum RestartStrategy {
     None,
     /// `fixed-delay`.
     FixedDelay {
-        /// `attempts`: restarts at most.
+        /// `attempts`: the maximum number of restarts.
         attempts: u32,
         /// `delay`.
         delay_ms: i64,
@@ -31,7 +31,7 @@ pub enum RestartStrategy {
         max_ms: i64,
         /// `backoff-multiplier`.
         multiplier: f64,
-        /// `reset-backoff-threshold`: after so long without a failure the delay starts anew.
+        /// `reset-backoff-threshold`: the backoff is reset after this long without a failure.
         reset_threshold_ms: i64,
         /// `attempts-before-reset-backoff`: restarts at most within one backoff; `None` for no limit.
         attempts: Option<u32>,
@@ -39,7 +39,8 @@ pub enum RestartStrategy {
 }
 
 impl RestartStrategy {
-    /// Flink's default for a job with checkpoints: exponential delay from 1 s to 1 min by 1.5, reset after 1 h.
+    /// Flink's default for a job with checkpoints: exponential delay from 1 s to 1 min by 1.5, reset after 1
+    /// h.
     pub fn default_with_checkpoints() -> Self {
         Self::ExponentialDelay {
             initial_ms: 1_000,
@@ -61,12 +62,13 @@ pub struct RestartTracker {
 }
 
 impl RestartTracker {
-    /// No failure yet.
+    /// Creates a tracker with no recorded failures.
     pub fn new(strategy: RestartStrategy) -> Self {
         Self { strategy, failures: Vec::new(), count: 0, delay_ms: 0 }
     }
 
-    /// The delay before the restart after a failure at `now_ms`, of a clock that nobody sets; `None` to fail the job.
+    /// Records a failure at the monotonic time `now_ms`. Returns the restart delay, or `None` to fail the
+    /// job.
     pub fn on_failure(&mut self, now_ms: Timestamp) -> Option<i64> {
         match self.strategy {
             RestartStrategy::None => None,

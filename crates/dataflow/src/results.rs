@@ -34,22 +34,23 @@ const MAX_FRAME_BYTES: usize = 8 << 20;
 /// A client's request for result frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The attempt that its earlier rows are of; `None`: it has none.
+    /// The attempt that produced the rows fetched so far, or `None` if there are none.
     pub attempt: Option<u32>,
-    /// The position of the first frame that it has not.
+    /// The position of the first frame to fetch.
     pub from: u64,
-    /// Bytes of frames that it takes at once; 0: none, it only says that it is there. Otherwise it gets one, however large that is.
+    /// The soft size limit of the response. 0 is a heartbeat that fetches nothing. Any other value admits at
+    /// least one frame, however large.
     pub max_bytes: u64,
 }
 
 /// The response to a fetch request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Frames of this attempt, from the position that was asked for; none: there are none yet.
+    /// The attempt, and its frames from the requested position. Empty if none are available yet.
     Frames(u32, Vec<Vec<u8>>),
     /// The sink has not begun.
     NotYet,
-    /// Why there will be none.
+    /// The request is rejected for this reason.
     Refused(String),
 }
 
@@ -77,37 +78,38 @@ impl std::fmt::Debug for Results {
 }
 
 impl Results {
-    /// Gives what there is, at once.
+    /// Returns the available frames without waiting.
     pub fn fetch(&self, request: &Request) -> Reply {
-        let mut kept = lock(&self.0);
-        let Some(attempt) = kept.attempt else { return Reply::NotYet };
+        let mut buffer = lock(&self.0);
+        let Some(attempt) = buffer.attempt else { return Reply::NotYet };
         if request.attempt.is_some_and(|of| of != attempt) {
             return Reply::Refused(
                 "the query was restarted, and its rows would be duplicated; run it again".into(),
             );
         }
-        let next = kept.first + kept.frames.len() as u64;
-        if !(kept.first..=next).contains(&request.from) {
+        let next = buffer.first + buffer.frames.len() as u64;
+        if !(buffer.first..=next).contains(&request.from) {
             return Reply::Refused(format!(
                 "cannot fetch rows from position {}: positions {} to {next} are available; the \
                  results of a query can be fetched only once, by one client",
-                request.from, kept.first
+                request.from, buffer.first
             ));
         }
-        kept.forget(request.from);
+
+        buffer.acknowledge(request.from);
         let mut left = request.max_bytes.min(CAPACITY_BYTES as u64);
         let fits = |frame: &&Vec<u8>| {
-            let goes_on = left > 0;
+            let has_budget = left > 0;
             left = left.saturating_sub(frame.len() as u64);
-            goes_on
+            has_budget
         };
-        Reply::Frames(attempt, kept.frames.iter().take_while(fits).cloned().collect())
+        Reply::Frames(attempt, buffer.frames.iter().take_while(fits).cloned().collect())
     }
 }
 
 impl ResultBuffer {
-    /// The client has what is before this position.
-    fn forget(&mut self, from: u64) {
+    /// Drops the frames before `from`, which the client has received.
+    fn acknowledge(&mut self, from: u64) {
         if from == self.first {
             return;
         }
@@ -152,7 +154,8 @@ impl Results {
 
 impl<B: Batch> Sink<B> for Results {
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<B>>> {
-        let (attempt, waker) = (Some(context.attempt), Some(context.waker.clone()));
+        let attempt = Some(context.attempt);
+        let waker = Some(context.waker.clone());
         *lock(&self.0) = ResultBuffer { attempt, waker, ..ResultBuffer::default() };
         Ok(Box::new(self.clone()))
     }
@@ -177,11 +180,11 @@ impl<B: Batch> SinkWriter<B> for Results {
     }
 
     fn is_drained(&self) -> bool {
-        let mut kept = lock(&self.0);
-        if !std::mem::replace(&mut kept.has_end, true) {
-            kept.add(Vec::new());
+        let mut buffer = lock(&self.0);
+        if !std::mem::replace(&mut buffer.has_end, true) {
+            buffer.add(Vec::new());
         }
-        kept.frames.is_empty()
+        buffer.frames.is_empty()
     }
 }
 
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_job_waits_while_nobody_fetches() {
+    fn job_is_backpressured_while_the_client_does_not_fetch() {
         let (results, mut writer) = sink(0);
         let long = "x".repeat(CAPACITY_BYTES / 4);
         let mut written = 0;

@@ -7,20 +7,20 @@ use crate::graph::JobGraph;
 /// How a vertex's parallelism responds when its job is rescaled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Scaling {
-    /// It was planned for the parallelism that it has: another one needs another plan.
+    /// The plan depends on the parallelism, so rescaling needs a new plan.
     #[default]
     Planned,
-    /// It keeps the parallelism that it has.
+    /// The vertex has an explicit parallelism, which does not change.
     Own,
-    /// It has the job's.
+    /// The vertex follows the job's parallelism.
     WithJob,
 }
 
 impl JobGraph {
-    /// Gives all vertices that have the job's parallelism another one.
+    /// Sets the parallelism of all vertices that follow the job's parallelism.
     ///
     /// # Errors
-    /// When no vertex has, or when one was planned for the parallelism that it has.
+    /// When there is no such vertex, or a vertex was planned for a fixed parallelism.
     pub fn rescale(&mut self, parallelism: usize) -> Result<(), String> {
         let with_job = || self.vertices.iter().filter(|vertex| vertex.scaling == Scaling::WithJob);
         if with_job().all(|vertex| vertex.parallelism == parallelism) && with_job().next().is_some() {

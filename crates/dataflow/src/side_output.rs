@@ -1,6 +1,7 @@
 //! Side outputs: an operator emits batches of other types beside its output, each kind under a tag.
 //!
-//! Invariant: what was emitted to a side output is on its channels before any watermark, barrier or end that follows.
+//! Invariant: what was emitted to a side output is on its channels before any watermark, barrier or end that
+//! follows.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -10,7 +11,7 @@ use std::rc::Rc;
 #[derive(Clone, Default)]
 pub struct SideOutputs {
     queues: Rc<RefCell<Vec<Queue>>>,
-    /// A tag that is asked for is connected.
+    /// Every requested tag counts as connected.
     all: bool,
 }
 
@@ -23,7 +24,7 @@ impl SideOutputs {
         Self { all: true, ..Self::default() }
     }
 
-    /// The side output `tag` for batches `B`; `None` when nobody is connected to it: nothing needs to be emitted then.
+    /// The side output `tag` for batches `B`, or `None` if it has no consumer.
     pub fn get<B: 'static>(&self, tag: &str) -> Option<SideOutput<B>> {
         let found = self.queues.borrow().iter().find(|(name, _)| name == tag).map(|(_, queue)| queue.clone());
         match found {

@@ -1,7 +1,7 @@
 //! Sinks: a writer per subtask, and for exactly-once output a committer.
 //!
-//! Invariant: a committable is committed only when the checkpoint that holds it is durable, and committing it again
-//! changes nothing. Restore of checkpoint n commits all committables up to n and aborts the rest.
+//! Invariant: a committable is committed only when the checkpoint that holds it is durable, and committing it
+//! again changes nothing. Restore of checkpoint n commits all committables up to n and aborts the rest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,39 +25,41 @@ pub trait SinkWriter<B> {
     /// Writes a batch.
     ///
     /// # Errors
-    /// When it cannot be written (a full disk, say), or a row has no text form; nothing of it becomes visible.
+    /// When it cannot be written (a full disk, say), or a row has no text form; nothing of it becomes
+    /// visible.
     fn write(&mut self, batch: B) -> OperatorResult<()>;
 
-    /// Makes all that was written durable, but not visible, and returns what has to be committed for it. For a sink
-    /// that cannot commit: flushes, and returns nothing.
+    /// Makes all that was written durable, but not visible, and returns what has to be committed for it. For
+    /// a sink that cannot commit: flushes, and returns nothing.
     ///
     /// # Errors
     /// When it cannot be made durable.
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>>;
 
-    /// What the writers after a restore have to know besides committables: each item goes to one of them, which finds it by
-    /// [`restored_state`]. Asked behind `prepare_commit`.
+    /// Returns the writer's state other than committables. On restore, each item goes to one writer, which
+    /// reads it with [`restored_state`]. Called after `prepare_commit`.
     fn state(&self) -> Vec<Vec<u8>> {
         Vec::new()
     }
 
-    /// Event time has advanced: only late rows are to come of what is at or below `watermark`.
+    /// Called when the watermark advances. Any further row at or below `watermark` is late.
     fn on_watermark(&mut self, watermark: Timestamp) {
         let _ = watermark;
     }
 
-    /// False while it holds as much as it may: the job waits until the context's waker has told of room. Asked only if nothing stands before
-    /// the sink in its task, as [`Operator::wants_input`].
+    /// Whether the writer has capacity. While it is false, the task waits for the context's waker. Like
+    /// [`Operator::wants_input`], it is called only if the sink is the head of its chain.
     fn wants_input(&self) -> bool {
         true
     }
 
-    /// Asked when all input has come: false while somebody has not yet taken what was written. As [`Operator::is_drained`].
+    /// Whether all written rows have been delivered. Called at the end of input, like
+    /// [`Operator::is_drained`].
     fn is_drained(&self) -> bool {
         true
     }
 
-    /// All input has come: no batch follows, and at most one more `prepare_commit` has something to commit.
+    /// Called at the end of input. At most one more `prepare_commit` has something to commit.
     fn finish(&mut self) {}
 
     /// The earliest processing time at which `on_processing_time` wants to be called, to roll or to flush.
@@ -65,7 +67,7 @@ pub trait SinkWriter<B> {
         None
     }
 
-    /// Processing time has come.
+    /// Called when the time from `next_processing_time` is reached.
     ///
     /// # Errors
     /// As for `write`.
@@ -77,17 +79,18 @@ pub trait SinkWriter<B> {
 
 /// Makes committables visible.
 pub trait Committer: Send + Sync {
-    /// Commits, each at most once however often it is asked: after a restore it is asked again for what was committed before, and has
-    /// been changed or taken away by others since.
+    /// Commits idempotently. A restore repeats earlier commits, even if another system has since changed or
+    /// removed their output.
     ///
     /// # Errors
-    /// When one could not be committed; it will be asked again.
+    /// When a commit fails. It will be retried.
     fn commit(&self, committables: &[Committable]) -> OperatorResult<()>;
 
-    /// Called before the tasks of attempt `attempt` start: commits `committables`, those of the restored checkpoint, and
-    /// removes what else earlier attempts of the same `lineage` left unfinished. Attempts are counted anew when a job is
-    /// started from a checkpoint: then `attempt` is `None`, and all that is unfinished is of earlier ones. A master that was
-    /// replaced without knowing may call this late, while a later attempt runs.
+    /// Commits the restored checkpoint's `committables`, and aborts all other pending output of earlier
+    /// attempts in the same `lineage`. Called before the tasks of `attempt` start.
+    ///
+    /// Attempt numbers restart when a job is started from a checkpoint. Then `attempt` is `None`, and all
+    /// pending output is stale. A deposed master may call this late, while a later attempt runs.
     ///
     /// # Errors
     /// When one could not be committed or removed.
@@ -98,16 +101,19 @@ pub trait Committer: Send + Sync {
         committables: &[Committable],
     ) -> OperatorResult<()>;
 
-    /// Whether somebody outside may give up what is not committed in time, as a broker does with transactions. Then the checkpoint before the
-    /// latest is kept as well: from there such rows can be had again.
+    /// Whether uncommitted output can expire, as a Kafka transaction does. If so, the previous checkpoint is
+    /// retained too, so that the lost rows can be replayed.
     fn expires(&self) -> bool {
         false
     }
 
-    /// Called when the job was canceled, or has failed for good: commits `committables`, those of its last complete checkpoint, and ends all
-    /// else that attempts before `attempt` have begun outside, lest others wait for it: transactions, uploads, hidden files, locks. What is `held`
-    /// is in a savepoint that was taken since, and stays as it is for a job that begins with that. Tasks that hang may still run. Repeated for a
-    /// while when it fails for a reason that may pass.
+    /// Cleans up after the job was canceled or has failed permanently.
+    ///
+    /// Commits `committables`, which belong to the last completed checkpoint. Aborts all other transactions,
+    /// uploads, hidden files and locks of attempts before `attempt`, so that they block no other client. The
+    /// `held` committables belong to a later savepoint, and stay pending for a job that restores it.
+    ///
+    /// Hung tasks may still be running. Transient failures are retried for a limited time.
     ///
     /// # Errors
     /// When something could not be committed or ended.
@@ -133,7 +139,7 @@ pub trait Sink<B>: Send + Sync {
     /// When the target cannot be written to.
     fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<B>>>;
 
-    /// The committer; `None` for a sink that shows rows as it writes them.
+    /// The committer, or `None` if rows become visible as they are written.
     fn committer(&self) -> Option<Arc<dyn Committer>> {
         None
     }
@@ -145,7 +151,7 @@ pub(crate) const COMMITTABLES: (&str, &str) = ("$committables", "committable v1"
 /// Name and fingerprint of the list state that holds the state of the sink writers.
 const WRITERS: (&str, &str) = ("$writers", "writer v1");
 
-/// What [`SinkWriter::state`] has given for the checkpoint from which a writer with this context begins.
+/// Returns this writer's share of the [`SinkWriter::state`] items in the restored checkpoint.
 ///
 /// # Errors
 /// When the state is of another version.
@@ -153,7 +159,8 @@ pub fn restored_state(context: &OperatorContext) -> OperatorResult<Vec<Vec<u8>>>
     Ok(context.restored.list(WRITERS.0, WRITERS.1)?.map(<[u8]>::to_vec).collect())
 }
 
-/// The end of a chain: an operator that writes what it gets to `sink`, and commits when a checkpoint completes.
+/// The end of a chain: an operator that writes what it gets to `sink`, and commits when a checkpoint
+/// completes.
 pub fn node<B: Batch>(
     uid: impl Into<String>,
     name: impl Into<String>,
@@ -169,7 +176,7 @@ pub fn node<B: Batch>(
 struct SinkOperator<B> {
     sink: Arc<dyn Sink<B>>,
     writer: Option<Box<dyn SinkWriter<B>>>,
-    /// Committables by the checkpoint that holds them; those of an aborted one are in the next as well.
+    /// Uncommitted output by checkpoint. That of an aborted checkpoint is included in the next snapshot.
     pending: BTreeMap<CheckpointId, Vec<Committable>>,
     metrics: Option<Arc<TaskMetrics>>,
 }
@@ -230,10 +237,11 @@ impl<B: Batch> Operator<B, B> for SinkOperator<B> {
         if !committables.is_empty() {
             self.pending.insert(checkpoint, committables);
         }
-        let known = self.writer()?.state();
+
+        let writer_state = self.writer()?.state();
         let all: Vec<Committable> = self.pending.values().flatten().cloned().collect();
         Ok(Some(Box::new(move |writer| {
-            known.into_iter().for_each(|item| writer.list(WRITERS.0, WRITERS.1, item));
+            writer_state.into_iter().for_each(|item| writer.list(WRITERS.0, WRITERS.1, item));
             all.into_iter().for_each(|committable| writer.list(COMMITTABLES.0, COMMITTABLES.1, committable));
             Ok(())
         })))

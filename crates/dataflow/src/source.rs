@@ -1,6 +1,7 @@
 //! Sources: an enumerator, one per job, that hands out splits, and readers, one per subtask, that read them.
 //!
-//! Invariant: a split is in the enumerator's snapshot or in exactly one reader's, never in both and never in none.
+//! Invariant: a split is in the enumerator's snapshot or in exactly one reader's, never in both and never in
+//! none.
 
 use std::time::Duration;
 
@@ -21,35 +22,35 @@ pub const ASSIGNED_SPLITS: &str = "numAssignedSplits";
 /// The name and fingerprint of an enumerator's state in a checkpoint.
 pub(crate) const ENUMERATOR: (&str, &str) = ("$enumerator", "enumerator v1");
 
-/// A part of the input: which, and how far it has been read. Its payload is the source's own encoding.
+/// A part of the input, with a read position. The source defines the encoding of its payload.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Split {
     /// Unique within the source.
     pub id: String,
     /// Which part of the input, and the position in it.
     pub payload: Vec<u8>,
-    /// The watermark of what was read of it.
+    /// The watermark of the records read from the split so far.
     pub watermark: Timestamp,
 }
 
 /// The enumerator's response to a reader's split request.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Assignment {
-    /// Read this.
+    /// A split to read.
     Split(Split),
     /// There will never be more for this reader.
     NoMoreSplits,
 }
 
-/// Hands out splits. A pure state machine: it reads nothing while it runs.
+/// Assigns splits to readers. It is a pure state machine that performs no I/O.
 pub trait SplitEnumerator: Send {
     /// The next split for the reader `subtask`.
     fn next_split(&mut self, subtask: usize) -> Assignment;
 
-    /// Takes back splits that a restore found in readers; they go out before new ones.
+    /// Adds the splits restored from the readers' state. They are assigned before new splits.
     fn add_splits_back(&mut self, splits: Vec<Split>);
 
-    /// What [`Source::enumerator`] needs to continue: the splits that were not handed out.
+    /// Serializes the unassigned splits, for [`Source::enumerator`] to restore.
     ///
     /// # Errors
     /// When it cannot be encoded.
@@ -68,7 +69,7 @@ pub enum Poll<B> {
     },
     /// This split has been read to its end.
     SplitEnd(String),
-    /// Nothing before this processing time.
+    /// No records are available before this processing time.
     WaitUntil(Timestamp),
     /// Every split was read to its end.
     NeedSplit,
@@ -79,38 +80,39 @@ pub trait SourceReader<B> {
     /// Opens a split at its position.
     ///
     /// # Errors
-    /// When it is not there, or is not what it was when the position was taken.
+    /// When the split is missing, or has changed since the position was recorded.
     fn add_split(&mut self, split: Split) -> OperatorResult<()>;
 
-    /// A split that the reader has found by itself, such as a new partition. It is asked for before each `poll`, and added as if it had
-    /// been assigned.
+    /// Returns a split that the reader has discovered, such as a new partition. Called before each `poll`.
+    /// The split is then added as if it had been assigned.
     fn found(&mut self) -> Option<Split> {
         None
     }
 
-    /// Reads on.
+    /// Polls for the next batch.
     ///
     /// # Errors
     /// When the input cannot be read or is malformed; the message says where.
     fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<B>>;
 
-    /// Whether records of this split are known to be there that `poll` has not returned. Such a split is not idle, however long it waits
-    /// for others or for whoever sends it: its records would be late. A source that cannot tell says no.
+    /// Whether the split is known to have records that `poll` has not returned. Such a split is never marked
+    /// idle, however long the fetch takes, because its records would become late. False if unknown.
     fn has_unread(&self, split: &str) -> bool {
         let _ = split;
         false
     }
 
-    /// Whether a pending checkpoint must wait for more records, such as the rest of a transaction. The task keeps
-    /// polling and asks again. The wait does not count towards the checkpoint's timeout, so the reader must bound it.
+    /// Whether a pending checkpoint must wait for more records, such as the rest of a transaction. The task
+    /// keeps polling and asks again. The wait does not count towards the checkpoint's timeout, so the reader
+    /// must bound it.
     #[doc(hidden)]
     fn defers_checkpoint(&mut self) -> bool {
         false
     }
 
     /// The reader's backlog: how many records of its splits exist that `poll` has not returned, or `None` if
-    /// the source cannot know. It is Flink's metric `pendingRecords`, from which autoscalers compute the input
-    /// rate and the time to catch up. It is called a few times per second, and must not block.
+    /// the source cannot know. It is Flink's metric `pendingRecords`, from which autoscalers compute the
+    /// input rate and the time to catch up. It is called a few times per second, and must not block.
     fn pending_records(&self) -> Option<u64> {
         None
     }
@@ -122,12 +124,13 @@ pub trait SourceReader<B> {
     /// When a position cannot be encoded.
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>>;
 
-    /// The last snapshot goes into this checkpoint.
+    /// Reports the checkpoint to which the last snapshot belongs.
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }
 
-    /// The checkpoint is complete: others may be told how far was read. Some never are.
+    /// Notifies the reader that the checkpoint is complete, so it may commit its offsets externally. Not
+    /// every checkpoint completes.
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) {
         let _ = checkpoint;
     }
@@ -135,28 +138,28 @@ pub trait SourceReader<B> {
 
 /// A source of batches.
 pub trait Source<B>: Send + Sync {
-    /// The enumerator, from nothing or from its snapshot. May list files: called once, before tasks run.
+    /// Creates or restores the enumerator. It is called once before tasks run, so it may list files.
     ///
     /// # Errors
-    /// When the input is not there, or the snapshot is not of this source.
+    /// When the input is missing, or the snapshot belongs to another source.
     fn enumerator(
         &self,
         parallelism: usize,
         restored: Option<&[u8]>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>>;
 
-    /// The reader of one subtask.
+    /// Creates the reader of one subtask.
     ///
     /// # Errors
-    /// When a resource cannot be had.
+    /// When a resource is unavailable.
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<B>>>;
 
-    /// Whether it ends by itself. A job that does not, shows what its sinks commit only if it takes checkpoints.
+    /// Whether the source is bounded. An unbounded job needs checkpoints for its sinks to commit.
     fn is_bounded(&self) -> bool {
         false
     }
 
-    /// How a Kafka source continues from a savepoint of Flink.
+    /// How a Kafka source resumes from a Flink savepoint.
     #[doc(hidden)]
     fn kafka_successor(&self) -> Option<Box<dyn KafkaSuccessor>> {
         None
@@ -165,24 +168,24 @@ pub trait Source<B>: Send + Sync {
 
 /// Defines a source's watermarks: how they are generated for a split, and when a split counts as idle.
 pub trait WatermarkStrategy<B>: Send + Sync {
-    /// The generator of one split. `restored` is the watermark that operators know already: of what was read of the split
-    /// before, or of the splits that its reader has read before it; [`MIN_WATERMARK`] if there is none.
+    /// Creates the generator of one split. `restored` is the watermark already emitted for this split or for
+    /// the reader's earlier splits, or [`MIN_WATERMARK`] if there is none.
     ///
     /// [`MIN_WATERMARK`]: crate::time::MIN_WATERMARK
     fn generator(&self, restored: Timestamp) -> Box<dyn WatermarkGenerator<B>>;
 
-    /// After this long without a record a split is idle, unless its reader [knows of some](SourceReader::has_unread): it holds back
-    /// nobody's watermark. `None`: never.
+    /// The time without records after which a split is idle and no longer holds back the watermark, unless it
+    /// [has unread records](SourceReader::has_unread). `None` disables idleness.
     fn idle_timeout(&self) -> Option<Duration> {
         None
     }
 
-    /// Whether anybody waits for the watermarks: then it is told which split holds them back.
+    /// Whether any operator depends on the watermarks. If so, a split that holds them back is reported.
     fn is_waited_for(&self) -> bool {
         true
     }
 
-    /// With which sources its readers keep pace. `None`: with none.
+    /// The watermark alignment settings, or `None` if the source is not aligned.
     fn alignment(&self) -> Option<WatermarkAlignment> {
         None
     }
@@ -196,14 +199,14 @@ pub struct WatermarkAlignment {
     pub group: String,
     /// How far ahead a reader may be.
     pub max_drift: Duration,
-    /// How often a reader tells its watermark at most.
+    /// The minimum interval between a reader's watermark reports.
     pub update_interval: Duration,
 }
 
 /// A watermark within a batch. Operators receive it after the records before `row`, and before that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatermarkCut {
-    /// Index of the first record behind it.
+    /// The index of the first record after the watermark.
     pub row: usize,
     /// The watermark.
     pub watermark: Timestamp,
@@ -211,16 +214,15 @@ pub struct WatermarkCut {
 
 /// Generates watermarks from the batches of one split.
 pub trait WatermarkGenerator<B> {
-    /// The watermark after this batch, had it been all there is; `None` when it says nothing about time. May give the
-    /// records their event times.
+    /// Returns the watermark of this batch alone, if it has one. May assign timestamps to the records.
     ///
     /// # Errors
     /// When the watermark cannot be computed from a row.
     fn on_batch(&mut self, batch: &mut B) -> OperatorResult<Option<Timestamp>>;
 
-    /// As [`WatermarkGenerator::on_batch`], for a batch whose records may be late by those before them in it: adds to `cuts`,
-    /// in ascending order, where operators must know a watermark sooner than behind the batch. Where a batch begins and ends
-    /// depends on how fast the input comes, and who is late must not. Few cuts are best: each makes a batch more.
+    /// Like [`WatermarkGenerator::on_batch`], but also appends to `cuts`, in ascending order, the watermarks
+    /// that must be emitted within the batch. Batch boundaries depend on timing, and lateness must not. Each
+    /// cut splits the batch, so use as few as possible.
     ///
     /// # Errors
     /// As for [`WatermarkGenerator::on_batch`].

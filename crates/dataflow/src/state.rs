@@ -29,9 +29,9 @@ pub type SnapshotFn = Box<dyn FnOnce(&mut StateWriter) -> OperatorResult<()> + S
 pub enum StateKind {
     /// By key group.
     Keyed,
-    /// Items, dealt out evenly.
+    /// Items are redistributed round-robin.
     List,
-    /// Items that every subtask gets, all of them (Flink's union list state, and its broadcast state).
+    /// Every subtask receives all items, as with Flink's union list state and broadcast state.
     Union,
 }
 
@@ -42,10 +42,10 @@ pub type Frame = (u16, Bytes);
 /// Frames that stay in checkpoint storage until they are needed.
 #[derive(Clone)]
 pub(crate) struct LazyFrames {
-    /// What can be read by itself: the key groups that each part has, and its bytes.
+    /// The key-group range and size in bytes of each independently readable part.
     pub(crate) parts: Vec<(RangeInclusive<u16>, u64)>,
     pub(crate) read: ReadParts,
-    /// Called for each frame that an operator takes in.
+    /// Called for each frame that an operator restores.
     pub(crate) on_frame: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct LazyFrames {
 pub(crate) type ReadParts = Arc<dyn Fn(&[usize]) -> OperatorResult<Vec<Frame>> + Send + Sync>;
 
 impl LazyFrames {
-    /// The numbers of the parts that have any of some key groups, which are in their order.
+    /// The indexes of the parts that contain any of `key_groups`, which must be sorted.
     fn parts_with(&self, key_groups: &[u16]) -> Vec<usize> {
         let has_any = |part: &RangeInclusive<u16>| {
             let first = key_groups.get(key_groups.partition_point(|group| group < part.start()));
@@ -78,22 +78,23 @@ pub struct StateSegment {
     pub name: String,
     /// Keyed or list.
     pub kind: StateKind,
-    /// Describes the types inside (schema, aggregate functions); restoring under another one is refused.
+    /// Describes the state's types (schema, aggregate functions). A restore with another fingerprint is
+    /// rejected.
     pub fingerprint: String,
     /// `(key group, bytes)` in the order written; the key group of list items is 0.
     pub frames: Vec<Frame>,
-    /// How many rows the frames of a key group hold, for those who look at the checkpoint. Not known of a state that was read back.
+    /// The row count per key group, for inspecting checkpoints. Not set in restored state.
     pub rows: BTreeMap<u16, u64>,
-    /// The checkpoint for which it was written, if it has [only what had changed](crate::checkpoint::increment); else 0.
+    /// The checkpoint that wrote this segment if it is a [delta](crate::checkpoint::increment), otherwise 0.
     pub layer: CheckpointId,
-    /// More frames, of keyed state.
+    /// Further frames of keyed state, which are loaded on demand.
     pub(crate) stored: Option<LazyFrames>,
-    /// Where it was read.
+    /// The checkpoint parts from which the segment was restored.
     pub read_from: Option<CheckpointParts>,
 }
 
-/// The same for the last checkpoint of a job whose input has ended. Where that goes with the process nobody can go on from it, only commit what it
-/// holds: keyed state, which may be larger than the memory, is left out.
+/// Wraps a snapshot for the final checkpoint of a bounded job. An in-memory final checkpoint only serves to
+/// commit, and is never restored. It therefore omits keyed state, which may not fit in memory.
 pub(crate) fn of_last_checkpoint(write: SnapshotFn) -> SnapshotFn {
     Box::new(move |writer| {
         writer.without_keyed = writer.is_in_memory;
@@ -110,7 +111,7 @@ pub struct StateWriter<'a> {
     uid: String,
     segments: Vec<StateSegment>,
     take: Option<SegmentConsumer<'a>>,
-    /// What is written goes with the process.
+    /// The checkpoint is stored in memory, and is lost when the process exits.
     is_in_memory: bool,
     without_keyed: bool,
     history: Option<IncrementHistory>,
@@ -118,23 +119,24 @@ pub struct StateWriter<'a> {
 }
 
 impl<'a> StateWriter<'a> {
-    /// A writer for the operator `uid`, which holds all until it is asked for it.
+    /// Creates a writer for the operator `uid` that buffers all segments.
     pub fn new(uid: impl Into<String>) -> Self {
         Self { uid: uid.into(), ..Self::default() }
     }
 
-    /// A writer that gives to `take` what is [complete](Self::complete), and holds the rest.
+    /// Creates a writer that streams [complete](Self::complete) segments to `take`, and buffers the rest.
     pub(crate) fn giving(uid: String, take: SegmentConsumer<'a>, is_in_memory: bool) -> Self {
         Self { uid, take: Some(take), is_in_memory, ..Self::default() }
     }
 
-    /// Says that nothing more comes for the key groups that the keyed state `name` has now, so that they need not be held until the end.
+    /// Marks the key groups written so far to the keyed state `name` as complete, so that they can be
+    /// flushed.
     ///
     /// # Errors
     /// When they cannot be stored.
     pub fn complete(&mut self, name: &str) -> OperatorResult<()> {
-        let is_it = |segment: &StateSegment| segment.name == name && segment.kind == StateKind::Keyed;
-        match (&mut self.take, self.segments.iter().position(is_it)) {
+        let is_target = |segment: &StateSegment| segment.name == name && segment.kind == StateKind::Keyed;
+        match (&mut self.take, self.segments.iter().position(is_target)) {
             (Some(take), Some(at)) => take(self.segments.remove(at)),
             _ => Ok(()),
         }
@@ -153,28 +155,28 @@ impl<'a> StateWriter<'a> {
             || self.segments.iter().any(|segment| segment.name == name && segment.kind == kind)
     }
 
-    /// Whether keyed state is kept at all.
+    /// Whether the snapshot includes keyed state.
     pub fn takes_keyed(&self) -> bool {
         !self.without_keyed
     }
 
-    /// Says what the state builds on. All of it is keyed then.
+    /// Sets the history that an incremental snapshot builds on. All of its state must be keyed.
     pub fn builds_on(&mut self, history: IncrementHistory) {
         self.history = Some(history);
     }
 
-    /// What the state [builds on](Self::builds_on).
+    /// Takes the history that [`Self::builds_on`] has set.
     pub fn take_history(&mut self) -> Option<IncrementHistory> {
         self.history.take()
     }
 
-    /// Adds a frame of keyed state that holds one row: a key with its value, say. A state may write any number of frames per key group; they
-    /// come back in order.
+    /// Adds a frame of keyed state with one row, such as a key and its value. A key group can have any number
+    /// of frames, which are restored in order.
     pub fn keyed(&mut self, name: &str, fingerprint: &str, key_group: u16, bytes: Vec<u8>) {
         self.keyed_rows(name, fingerprint, key_group, 1, bytes);
     }
 
-    /// Adds a frame of keyed state that holds so many rows; 0 for what is none of the user's data, such as a watermark.
+    /// Adds a frame of keyed state with `rows` rows. Pass 0 for metadata, such as a watermark.
     pub fn keyed_rows(&mut self, name: &str, fingerprint: &str, key_group: u16, rows: usize, bytes: Vec<u8>) {
         self.add(name, fingerprint, StateKind::Keyed, key_group, rows, bytes);
     }
@@ -230,7 +232,7 @@ impl<'a> StateWriter<'a> {
         &self.segments
     }
 
-    /// All that was written.
+    /// Returns the buffered segments.
     pub fn into_segments(self) -> Vec<StateSegment> {
         self.segments
     }
@@ -248,7 +250,7 @@ pub struct RestoredState {
 struct RestoredShare {
     fingerprint: String,
     frames: Vec<Frame>,
-    /// Each with the key groups that are wanted of it.
+    /// Lazily loaded frames, each with the key groups to read from them.
     stored: Vec<(LazyFrames, Vec<u16>)>,
     /// The operator has asked for it. Shared by clones and slices.
     is_claimed: Arc<AtomicBool>,
@@ -262,12 +264,12 @@ impl RestoredShare {
                 Err(error) => (Vec::new(), Some(Err(error))),
             };
             let frames = frames.into_iter().filter(|(group, _)| mine.binary_search(group).is_ok());
-            frames.inspect(|_| stored.on_frame.iter().for_each(|tell| tell())).map(Ok).chain(error)
+            frames.inspect(|_| stored.on_frame.iter().for_each(|notify| notify())).map(Ok).chain(error)
         });
         self.frames.iter().cloned().map(Ok).chain(stored)
     }
 
-    /// Keeps the parts of `stored` that have any of some key groups, which are in their order.
+    /// Adds `stored` if it contains any of `key_groups`, which must be sorted.
     fn store(&mut self, stored: &LazyFrames, key_groups: Vec<u16>) {
         if !stored.parts_with(&key_groups).is_empty() {
             self.stored.push((stored.clone(), key_groups));
@@ -276,7 +278,8 @@ impl RestoredShare {
 
     fn of(&self, key_groups: &Range<u16>) -> Self {
         let frames = self.frames.iter().filter(|(group, _)| key_groups.contains(group)).cloned().collect();
-        let (fingerprint, is_claimed) = (self.fingerprint.clone(), self.is_claimed.clone());
+        let fingerprint = self.fingerprint.clone();
+        let is_claimed = self.is_claimed.clone();
         let mut share = Self { fingerprint, frames, stored: Vec::new(), is_claimed };
         for (stored, mine) in &self.stored {
             share.store(stored, mine.iter().copied().filter(|group| key_groups.contains(group)).collect());
@@ -284,7 +287,7 @@ impl RestoredShare {
         share
     }
 
-    /// What is read or decoded in one piece: the key groups that are wanted of it, and its bytes.
+    /// The owned key-group range and size in bytes of each unit that is read or decoded at once.
     fn pieces(&self) -> impl Iterator<Item = (RangeInclusive<u16>, u64)> + use<'_> {
         let frames = self.frames.iter().map(|(group, bytes)| (*group..=*group, bytes.len() as u64));
         frames.chain(self.stored.iter().flat_map(|(stored, mine)| {
@@ -296,8 +299,8 @@ impl RestoredShare {
     }
 }
 
-/// Adds the parts that a segment was read from, as far as they have key groups that are `mine`. `None`: one has others as well, or belongs to somebody
-/// else, or is of another checkpoint than those before.
+/// Appends the segment's checkpoint parts that contain owned key groups. Returns `None` if such a part also
+/// contains other key groups, belongs to another operator or job, or comes from a different checkpoint.
 fn own_parts_with(
     mut own: Vec<(CheckpointId, StateEntry)>,
     segment: &StateSegment,
@@ -309,9 +312,10 @@ fn own_parts_with(
         if !(first..=last).any(mine) {
             continue;
         }
+
         let is_ours = entry.uid == segment.uid && !is_absolute(Path::new(&entry.object));
-        let is_of_one = own.first().is_none_or(|(first, _)| first == checkpoint);
-        if !is_ours || !is_of_one || !(first..=last).all(mine) {
+        let is_same_checkpoint = own.first().is_none_or(|(first, _)| first == checkpoint);
+        if !is_ours || !is_same_checkpoint || !(first..=last).all(mine) {
             return None;
         }
         own.push((*checkpoint, entry.clone()));
@@ -320,8 +324,8 @@ fn own_parts_with(
 }
 
 impl RestoredState {
-    /// The share of `subtask` (of `parallelism`) in `segments`, which are those of one operator: of keyed state the key groups for which
-    /// `mine` is true.
+    /// Selects the share of `subtask` from one operator's `segments`. For keyed state, that is the key groups
+    /// for which `mine` is true.
     ///
     /// # Errors
     /// When two subtasks wrote a state under different fingerprints.
@@ -332,12 +336,13 @@ impl RestoredState {
         mine: impl Fn(u16) -> bool,
     ) -> OperatorResult<Self> {
         let mut restored = Self::default();
-        let mut dealt: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut list_item_counts: BTreeMap<&str, usize> = BTreeMap::new();
         let mut own_parts = Some(Vec::new());
         for segment in segments {
             if segment.kind == StateKind::Keyed {
                 own_parts = own_parts.and_then(|before| own_parts_with(before, segment, &mine));
             }
+
             let layer = match segment.layer {
                 0 => &mut restored,
                 checkpoint => restored.layers.entry(checkpoint).or_default(),
@@ -353,6 +358,7 @@ impl RestoredState {
                     segment.name, segment.uid, share.fingerprint, segment.fingerprint
                 )));
             }
+
             if let Some(stored) = &segment.stored {
                 let first = stored.parts.iter().map(|(groups, _)| *groups.start()).min().unwrap_or(0);
                 let last = stored.parts.iter().map(|(groups, _)| *groups.end()).max().unwrap_or(0);
@@ -363,7 +369,7 @@ impl RestoredState {
                     StateKind::Keyed => mine(*key_group),
                     StateKind::Union => true,
                     StateKind::List => {
-                        let next = dealt.entry(&segment.name).or_default();
+                        let next = list_item_counts.entry(&segment.name).or_default();
                         *next += 1;
                         (*next - 1) % parallelism == subtask
                     }
@@ -373,18 +379,20 @@ impl RestoredState {
                 }
             }
         }
+
         let checkpoint = own_parts.iter().flatten().map(|(checkpoint, _)| *checkpoint).next();
         let entries = own_parts.into_iter().flatten().map(|(_, entry)| entry).collect();
         restored.read_from = checkpoint.map(|checkpoint| CheckpointParts { checkpoint, entries });
         Ok(restored)
     }
 
-    /// The parts of a checkpoint that have the keyed state, if they have nothing else: the next checkpoint may build on them.
+    /// The checkpoint parts that hold exactly this keyed state, if any. The next checkpoint may use them as
+    /// its base.
     pub fn read_from(&self) -> Option<&CheckpointParts> {
         self.read_from.as_ref()
     }
 
-    /// The keyed state of some key groups, with its layers.
+    /// The keyed state of the given key groups, including its deltas.
     #[must_use]
     pub fn of(&self, key_groups: &Range<u16>) -> Self {
         let keyed = self.states.iter().filter(|((_, kind), _)| *kind == StateKind::Keyed);
@@ -399,7 +407,7 @@ impl RestoredState {
         }
     }
 
-    /// The keyed state in the pieces in which it is read: the first and the last key group of each, and its bytes.
+    /// The key-group range and size in bytes of each unit in which the keyed state is read.
     pub fn pieces(&self) -> Vec<(RangeInclusive<u16>, u64)> {
         let states = std::iter::once(self).chain(self.layers()).flat_map(|layer| &layer.states);
         states
@@ -413,13 +421,13 @@ impl RestoredState {
         self.states.is_empty() && self.layers.is_empty()
     }
 
-    /// What has changed since, in the order in which it has to be taken in: for the keys that a layer has, all that there was before is forgotten. Only a
-    /// store that writes layers is given any.
+    /// The deltas of an incremental checkpoint, in the order to apply them. A delta replaces all earlier
+    /// state of its keys. Only a store that writes deltas receives any.
     pub fn layers(&self) -> impl Iterator<Item = &RestoredState> {
         self.layers.values()
     }
 
-    /// The fingerprint under which a state was written: for an operator that knows several that stand for the same layout.
+    /// The stored fingerprint of a state, for an operator that accepts several equivalent fingerprints.
     pub fn written_as(&self, name: &str, kind: StateKind) -> Option<&str> {
         self.states.get(&(name.to_owned(), kind)).map(|share| share.fingerprint.as_str())
     }
@@ -433,7 +441,8 @@ impl RestoredState {
         unclaimed.map(|((name, kind), share)| (name.as_str(), *kind, share.fingerprint.as_str())).collect()
     }
 
-    /// Frames of a keyed state, each with its key group, in the order written per key group. Large state is read part by part.
+    /// Frames of a keyed state, each with its key group, in the order written per key group. Large state is
+    /// read part by part.
     ///
     /// # Errors
     /// When the state was written under another fingerprint; of a frame: when it cannot be read.
@@ -445,8 +454,8 @@ impl RestoredState {
         Ok(self.get(name, StateKind::Keyed, fingerprint)?.into_iter().flat_map(RestoredShare::frames))
     }
 
-    /// The rows of a keyed state, a batch for each frame. Each is decoded when it is asked for, so that only one need be there beside the state
-    /// that is made of it; one that is damaged is an error.
+    /// The rows of a keyed state, one batch per frame. Frames are decoded lazily to bound memory use. A
+    /// corrupt frame yields an error.
     ///
     /// # Errors
     /// As [`RestoredState::keyed`].

@@ -22,12 +22,12 @@ pub trait Clock: Send + Sync {
     /// Processing time now: the wall clock.
     fn now_ms(&self) -> Timestamp;
 
-    /// Milliseconds since some beginning, of a clock that nobody sets. A clock that has no other takes its wall clock for it.
+    /// Monotonic time in milliseconds since an arbitrary origin. Defaults to the wall clock.
     fn steady_ms(&self) -> i64 {
         self.now_ms()
     }
 
-    /// What the wall clock shows at a time of the steady one, if nobody sets it until then.
+    /// Converts monotonic time to wall-clock time, assuming that the wall clock is not adjusted.
     fn at_steady(&self, steady_ms: i64) -> Timestamp {
         self.now_ms().saturating_add(steady_ms.saturating_sub(self.steady_ms()))
     }

@@ -116,7 +116,7 @@ impl UserMetrics {
         }
     }
 
-    /// `None`: nobody will see it.
+    /// Gets or registers a metric. Returns `None` on a type conflict, or beyond [`MAX_USER_METRICS`].
     fn get(&self, name: &str, make: impl FnOnce() -> UserMetric) -> Option<UserMetric> {
         let mut all = lock(&self.0);
         let new = make();
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_metric_is_there_once_and_those_beyond_the_limit_count_for_nobody() {
+    fn metrics_are_registered_once_and_not_reported_beyond_the_limit() {
         let own = UserMetrics::default();
         own.counter("rows").add(2);
         own.counter("rows").add(3);

@@ -55,7 +55,7 @@ fn watermark<B>(time: Timestamp) -> Element<B> {
 }
 
 #[test]
-fn nobody_is_read_on_before_all_have_begun() {
+fn channels_are_blocked_until_all_deliver_a_first_element() {
     let (sender, scripts) = std::sync::mpsc::channel();
     struct Late(std::sync::mpsc::Receiver<Element<&'static str>>);
     impl Receiver<&'static str> for Late {
@@ -78,7 +78,7 @@ fn nobody_is_read_on_before_all_have_begun() {
 }
 
 #[test]
-fn a_channel_behind_the_barrier_waits_for_the_others() {
+fn channel_is_blocked_after_its_barrier_until_alignment_completes() {
     use Element::Batch;
     let seen = run(vec![
         vec![Batch("a"), barrier(1), Batch("after")],
@@ -88,7 +88,7 @@ fn a_channel_behind_the_barrier_waits_for_the_others() {
 }
 
 #[test]
-fn a_later_barrier_gives_up_the_earlier_one() {
+fn later_barrier_aborts_the_current_alignment() {
     use Element::Batch;
     let seen = run(vec![
         vec![Batch("a"), barrier(1), Batch("b"), barrier(2), Batch("c")],
@@ -98,7 +98,7 @@ fn a_later_barrier_gives_up_the_earlier_one() {
 }
 
 #[test]
-fn nobody_waits_for_the_barrier_of_a_checkpoint_that_was_given_up() {
+fn aborted_checkpoint_blocks_no_channel() {
     use Element::Batch;
     let mut gate = gate(vec![vec![barrier(1), Batch("a")], vec![Batch("b")]], false);
     let taken = |gate: &mut Gate<&'static str>| match gate.next() {
@@ -137,7 +137,7 @@ fn event_time_ends_on_a_channel_that_is_idle() {
 }
 
 #[test]
-fn who_is_ahead_waits_until_the_others_have_come_as_far() {
+fn ordered_gate_blocks_a_channel_whose_watermark_is_ahead() {
     use Element::Batch;
     let end = || Element::Control(Control::End);
     let ahead = vec![Batch("a"), watermark(9), Batch("late by 9"), watermark(20), Batch("c"), end()];
@@ -164,7 +164,7 @@ fn who_is_ahead_waits_until_the_others_have_come_as_far() {
 }
 
 #[test]
-fn who_is_ahead_is_read_up_to_a_barrier_that_others_have_delivered() {
+fn ordered_gate_reads_ahead_during_alignment() {
     use Element::{Batch, Control as Told};
     let ahead = vec![watermark(9), Batch("a"), barrier(1), Batch("b")];
     let behind = vec![watermark(3), barrier(1), Batch("c"), Told(Control::Idle)];

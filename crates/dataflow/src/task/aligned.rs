@@ -14,18 +14,18 @@ pub(super) struct SourceAlignment {
     interval: Duration,
     /// The watermark beyond which the reader waits.
     limit: Timestamp,
-    told: Progress,
-    next: Instant,
+    last_reported: Progress,
+    next_report_at: Instant,
 }
 
 impl SourceAlignment {
-    /// A reader that has just started, as its group knows already.
+    /// Creates the state of a new reader. Its group already assumes the minimum watermark for it.
     pub(super) fn new(alignment: &WatermarkAlignment, now: Instant) -> Self {
         Self {
             interval: alignment.update_interval,
             limit: MIN_WATERMARK,
-            told: Some(MIN_WATERMARK),
-            next: now,
+            last_reported: Some(MIN_WATERMARK),
+            next_report_at: now,
         }
     }
 
@@ -37,19 +37,19 @@ impl SourceAlignment {
         watermark > self.limit
     }
 
-    /// What to tell now.
+    /// Returns the progress to report now, if any.
     pub(super) fn report(&mut self, progress: Progress, now: Instant) -> Option<Progress> {
-        if progress == self.told || now < self.next {
+        if progress == self.last_reported || now < self.next_report_at {
             return None;
         }
-        self.told = progress;
-        self.next = now + self.interval;
+        self.last_reported = progress;
+        self.next_report_at = now + self.interval;
         Some(progress)
     }
 
-    /// When there will be something to tell if nothing comes.
+    /// When the next report is due, if `progress` has not been reported yet.
     pub(super) fn report_at(&self, progress: Progress) -> Option<Instant> {
-        (progress != self.told).then_some(self.next)
+        (progress != self.last_reported).then_some(self.next_report_at)
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_is_told_once_and_not_too_often() {
+    fn progress_is_reported_once_per_change_and_rate_limited() {
         let start = Instant::now();
         let alignment = WatermarkAlignment {
             group: "g".into(),

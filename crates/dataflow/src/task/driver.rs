@@ -1,5 +1,5 @@
-//! The life cycle of a task, one step at a time: it opens its operators, runs, and after a rescale may continue as
-//! another subtask.
+//! The life cycle of a task, one step at a time: it opens its operators, runs, and after a rescale may
+//! continue as another subtask.
 //!
 //! The caller does the waiting between steps: a thread in production, a seeded scheduler in a simulation.
 
@@ -23,7 +23,7 @@ pub(crate) enum Schedule {
 }
 
 enum Phase {
-    /// With the operators of the subtask that it was before, if any.
+    /// Holds the operators to reuse, if the task was reassigned.
     Opening(Box<TaskSetup>, Option<Box<dyn Any>>),
     Running(Box<dyn TaskBody>),
     Exited,
@@ -43,7 +43,8 @@ impl TaskDriver {
     }
 
     fn opening(graph: Arc<JobGraph>, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
-        let (id, mailbox) = (setup.id, setup.mailbox.clone());
+        let id = setup.id;
+        let mailbox = setup.mailbox.clone();
         Self { id, graph, mailbox, phase: Phase::Opening(Box::new(setup), operators) }
     }
 

@@ -1,8 +1,9 @@
-//! A task: one subtask's mail, input and timers, processed one step at a time. [`operator`] reads from channels,
-//! [`source`] from an external system, and [`driver`] takes the steps of either.
+//! A task: one subtask's mail, input and timers, processed one step at a time. [`operator`] reads from
+//! channels, [`source`] from an external system, and [`driver`] takes the steps of either.
 //!
-//! Invariants: input is consumed only while every output has capacity. A step returns its wait (`Shared::wait`) instead
-//! of blocking, unless it has itself emitted far more than its channels hold (`output`).
+//! Invariants: input is consumed only while every output has capacity. A step returns its wait
+//! (`Shared::wait`) instead of blocking, unless it has itself emitted far more than its channels hold
+//! (`output`).
 
 mod aligned;
 mod backlog;
@@ -47,16 +48,16 @@ pub struct TaskId {
     pub vertex: VertexId,
     /// Index within the vertex.
     pub subtask: usize,
-    /// How often it had been started before.
+    /// The attempt number, from 0.
     pub attempt: u32,
 }
 
 /// The alignment and snapshot durations of a task for one barrier, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BarrierTimings {
-    /// From its coming on the first channel to its coming on the last.
+    /// The time between the barrier's arrival on the first channel and on the last.
     pub aligned_ms: u64,
-    /// For what the operators had to emit before it, and to capture of their state.
+    /// The synchronous phase: the time to flush the operators and capture their state.
     pub captured_ms: u64,
 }
 
@@ -68,7 +69,7 @@ pub(crate) enum TaskEvent {
     Restoring,
     /// A source's reader wants another split.
     RequestSplit(TaskId),
-    /// The barrier has passed; here is what to write.
+    /// The task has forwarded the barrier, and captured the state to write.
     Snapshot {
         task: TaskId,
         checkpoint: CheckpointId,
@@ -76,7 +77,7 @@ pub(crate) enum TaskEvent {
         /// The directory of a savepoint.
         savepoint: Option<String>,
         state: Vec<(String, SnapshotFn)>,
-        /// The task stands still behind it; these operators could go on as another subtask with the keyed state that they have.
+        /// Set if the task pauses for a rescale: the uids of the operators that can retain their keyed state.
         stands: Option<BTreeSet<String>>,
         /// The task is a source that has input left to catch up on.
         has_backlog: bool,
@@ -85,9 +86,9 @@ pub(crate) enum TaskEvent {
     },
     /// The task's state has changed for the first time since its last barrier.
     Changed(TaskId),
-    /// How far a source that keeps pace with others is; `None`: it is idle.
+    /// The watermark of a source with watermark alignment, or `None` if it is idle.
     Progress { task: TaskId, watermark: Option<Timestamp> },
-    /// This split of a source sends nothing, and none of its reader's others does: said again and again meanwhile.
+    /// This split produces no records, nor does any other split of its reader. Repeated while that lasts.
     Quiet { task: TaskId, split: String },
     /// Input has ended and all results are emitted.
     Finished(TaskId),
@@ -123,13 +124,13 @@ pub(crate) struct TaskSetup {
     pub(crate) restored: Arc<Vec<StateSegment>>,
     /// The restored checkpoint was taken after this task had finished.
     pub(crate) restored_finished: bool,
-    /// Of a task that goes on with operators of another: the key groups whose state these have, and which operators.
+    /// For a reassigned task: the retained key groups, and the uids of the reused operators.
     pub(crate) kept: (Range<u16>, BTreeSet<String>),
 }
 
 /// The new identity and setup of a paused task that is reused as another subtask.
 pub(crate) struct Reassignment {
-    /// The plan in which it is that.
+    /// The rescaled job graph.
     pub(crate) graph: Arc<JobGraph>,
     pub(crate) setup: TaskSetup,
 }
@@ -141,8 +142,8 @@ impl fmt::Debug for Reassignment {
 }
 
 impl TaskSetup {
-    /// Opens an operator, or goes on with it if it is to be kept.
-    fn begin<I, O>(
+    /// Opens a new operator, or reassigns `kept` if it retains key groups.
+    fn open_or_reassign<I, O>(
         &self,
         node: &OperatorNode<I, O>,
         kept: Option<ChainLink<I, O>>,
@@ -153,7 +154,7 @@ impl TaskSetup {
             return ChainLink::open(node, &context);
         }
         let Some(kept) = kept.filter(|kept| kept.uid == node.uid) else {
-            // The state that it would have is not in the context.
+            // The context lacks the retained key groups, so a new operator would lose state.
             return Err(OperatorError::recoverable(format!(
                 "operator `{}` was expected to be reused, but is missing",
                 node.name
@@ -162,7 +163,7 @@ impl TaskSetup {
         kept.reassign(&context)
     }
 
-    /// What the operator `uid` is told when it is opened.
+    /// Builds the context of the operator `uid`.
     fn context(&self, uid: &str, name: &str, side_outputs: &SideOutputs) -> OperatorResult<OperatorContext> {
         OperatorContext {
             uid: String::new(),
@@ -192,7 +193,7 @@ pub(crate) trait TaskBody {
     /// Handles the pending mail and at most one element of input.
     fn step(&mut self) -> OperatorResult<Step>;
 
-    /// What another body of the same types can go on with.
+    /// Returns the operators, for reuse by another task body of the same types.
     fn into_operators(self: Box<Self>) -> Box<dyn Any>;
 }
 
@@ -203,7 +204,7 @@ pub(crate) enum Step {
     /// There is nothing to do until the task's signal is notified, or until the deadline.
     Wait(Option<Instant>),
     Exit,
-    /// It is another task, with the operators that it has.
+    /// The task continues as another subtask, reusing its operators.
     Become(Box<Reassignment>),
 }
 

@@ -21,14 +21,14 @@ struct OperatorTask<I, O> {
     gate: Gate<I>,
     /// The producer of each of the gate's channels.
     producers: Vec<Subtask>,
-    /// Consumers know that the inputs have begun.
+    /// The task has sent its first element to its consumers.
     began: bool,
-    /// All channels have ended; what is in flight has not.
+    /// All channels have ended, but the head operator may still have records in flight.
     draining: bool,
-    /// The barrier with which the job ends, drained; what is in flight here comes before it.
-    last: Option<Barrier>,
-    /// It has passed the barrier of a rescale, and does nothing until it is told what it is from then on.
-    standing: bool,
+    /// The barrier of a stop with drain. It is held until the records in flight have been emitted.
+    drain_barrier: Option<Barrier>,
+    /// The task has forwarded a rescale barrier, and waits to be resumed or reassigned.
+    is_paused_for_rescale: bool,
 }
 
 pub(crate) fn operator_body<I: Rows, O: Batch>(
@@ -46,13 +46,14 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
             producers.push((input.from.0, producer));
         }
     }
+
     let side_outputs = SideOutputs::default();
     let kept = kept.map(|kept| kept.downcast::<ReusedOperators<I, O>>()).transpose();
-    // From the checkpoint it can begin anew.
+    // Recoverable, because a restart restores the operators from the checkpoint.
     let kept = kept.map_err(|_| {
         OperatorError::recoverable("cannot reuse the task's operators: they belong to a different plan")
     })?;
-    let open = |setup: &TaskSetup, kept| setup.begin(head, kept, &side_outputs);
+    let open = |setup: &TaskSetup, kept| setup.open_or_reassign(head, kept, &side_outputs);
     let shared = TaskCore::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
     let gate = Gate::new(receivers, setup.reads_in_order);
     Ok(Box::new(OperatorTask {
@@ -61,8 +62,8 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
         producers,
         began: false,
         draining: false,
-        last: None,
-        standing: false,
+        drain_barrier: None,
+        is_paused_for_rescale: false,
     }))
 }
 
@@ -71,24 +72,24 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
         if std::mem::replace(&mut self.began, true) { Ok(()) } else { self.shared.begin() }
     }
 
-    /// Waits for something other than input. The task begins first: until then its consumers read no channel further,
-    /// so they would never make room.
+    /// Waits for something other than input. The task begins first: until then its consumers read no channel
+    /// further, so they would never make room.
     fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
         self.begin()?;
         self.shared.wait(reason, None)
     }
 
-    /// Handles all mail, or until it says that the task has to leave.
+    /// Handles pending mail. Returns early with a step if the task must exit or is reassigned.
     fn handle_mail(&mut self) -> OperatorResult<Option<Step>> {
         while let Some(mail) = self.shared.mailbox.take() {
             match mail {
                 Mail::CheckpointComplete(checkpoint) => self.shared.on_checkpoint_complete(checkpoint)?,
                 Mail::Aborted(checkpoint) => {
                     self.gate.abort(checkpoint);
-                    self.last.take_if(|barrier| barrier.checkpoint <= checkpoint);
+                    self.drain_barrier.take_if(|barrier| barrier.checkpoint <= checkpoint);
                 }
                 Mail::Announce(checkpoint) => self.gate.announce(checkpoint),
-                Mail::Resume => self.standing = false,
+                Mail::Resume => self.is_paused_for_rescale = false,
                 Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
                 Mail::Exit => return Ok(Some(Step::Exit)),
                 Mail::Trigger(_) | Mail::Assign(_) | Mail::LimitWatermark(_) | Mail::Pause(_) => {
@@ -100,17 +101,18 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
     }
 
     fn on_barrier(&mut self, barrier: Barrier) -> OperatorResult<()> {
-        self.standing = barrier.kind == BarrierKind::Rescale;
-        let keeps = if self.standing { self.shared.keeps() } else { Default::default() };
-        self.shared.on_barrier(barrier, self.gate.aligned_within(), Vec::new(), keeps)
+        self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
+        let reusable_uids =
+            if self.is_paused_for_rescale { self.shared.reusable_uids() } else { Default::default() };
+        self.shared.on_barrier(barrier, self.gate.alignment_duration(), Vec::new(), reusable_uids)
     }
 
     /// Processes the gate's next element.
     fn read(&mut self) -> OperatorResult<Step> {
-        self.shared.reads();
+        self.shared.note_reading();
         let event = self.gate.next()?;
-        // A first watermark is forwarded before the task begins. Otherwise consumers would read on without it, and
-        // accept rows that are late.
+        // A first watermark is forwarded before the task begins. Otherwise consumers would read on without
+        // it, and accept rows that are late.
         if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
             self.begin()?;
         }
@@ -119,6 +121,7 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                 self.shared.on_input_watermark(input, watermark);
             }
         }
+
         match event {
             GateEvent::Batch { input, batch } => self.shared.on_batch(input, batch)?,
             GateEvent::Watermark(watermark) => {
@@ -127,7 +130,7 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
             }
             GateEvent::Idle(idle) => self.shared.on_idle(idle)?,
             GateEvent::Aligned(barrier) if barrier.kind == (BarrierKind::Stop { drain: true }) => {
-                self.last = Some(barrier);
+                self.drain_barrier = Some(barrier);
             }
             GateEvent::Aligned(barrier) => self.on_barrier(barrier)?,
             GateEvent::End => self.draining = true,
@@ -157,21 +160,23 @@ impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
         if let Some(step) = self.handle_mail()? {
             return Ok(step);
         }
-        if self.standing {
+        if self.is_paused_for_rescale {
             return self.shared.wait(WaitFor::Mail, None);
         }
         if !self.shared.has_room() {
             return self.pause(WaitFor::Room);
         }
+
         self.shared.before_input()?;
         if self.draining && self.shared.is_drained() {
             self.draining = false;
             self.shared.on_end()?;
         }
-        if let Some(barrier) = self.last.take_if(|_| self.shared.is_drained()) {
+        if let Some(barrier) = self.drain_barrier.take_if(|_| self.shared.is_drained()) {
             self.on_barrier(barrier)?;
         }
-        if self.last.is_some() || !self.shared.wants_input() {
+
+        if self.drain_barrier.is_some() || !self.shared.wants_input() {
             return self.pause(WaitFor::Answer);
         }
         self.read()

@@ -34,9 +34,9 @@ pub(super) enum WaitFor {
     Room,
     /// The slowest source of its watermark alignment group.
     Alignment,
-    /// An answer from outside, or a client: the first operator takes no more before.
+    /// An external system or a client, without whose response the head operator accepts no more input.
     Answer,
-    /// Nothing else: the task stands still.
+    /// Mail only: the task is paused for a rescale.
     Mail,
 }
 
@@ -85,13 +85,13 @@ pub(super) struct TaskCore<I, O> {
     chain: Chain<O>,
     /// The restored checkpoint was taken after this task had finished.
     restored_finished: bool,
-    _spending: ActivityGuard,
+    _activity_guard: ActivityGuard,
     /// The configuration in force.
     config: Arc<ConfigSnapshot>,
 }
 
 impl<I: Rows, O: Batch> TaskCore<I, O> {
-    /// Opens the operators, or goes on with those of `kept` that are to be; `head` makes the first.
+    /// Opens the operators, reusing those in `kept` that retain state. `head` creates the first operator.
     pub(super) fn open(
         setup: &mut TaskSetup,
         side_outputs: &SideOutputs,
@@ -104,11 +104,12 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         let sides = setup.ports.iter().skip(1).zip(outputs);
         let sides = sides.filter_map(|(side, edges)| Some(side.as_ref()?(side_outputs, edges)));
         let out = TaskOutput::new(edges, sides.collect::<OperatorResult<_>>()?, setup.metrics.clone())?;
+
         let (kept_head, kept_chain) = kept.map(|kept| (kept.head, kept.chain)).unzip();
         let mut kept_chain = kept_chain.unwrap_or_default();
         let open = |node: &OperatorNode<O, O>| {
             let found = kept_chain.iter().position(|link| link.uid == node.uid);
-            setup.begin(node, found.map(|found| kept_chain.remove(found)), side_outputs)
+            setup.open_or_reassign(node, found.map(|found| kept_chain.remove(found)), side_outputs)
         };
         let head = head(setup, kept_head)?;
         let chain = Chain(rest.iter().map(open).collect::<OperatorResult<_>>()?);
@@ -130,29 +131,29 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             head,
             chain,
             restored_finished: setup.restored_finished,
-            _spending: ActivityGuard::begin(&setup.metrics),
+            _activity_guard: ActivityGuard::begin(&setup.metrics),
             config: setup.config.clone(),
         })
     }
 
-    /// Tells the executor.
-    pub(super) fn tell(&self, event: TaskEvent) {
+    /// Reports an event to the executor.
+    pub(super) fn report(&self, event: TaskEvent) {
         (self.events)(event);
     }
 
     /// Notes that the task's state may differ from its last snapshot.
     pub(super) fn note_change(&mut self) {
         if std::mem::take(&mut self.is_unchanged) {
-            self.tell(TaskEvent::Changed(self.id));
+            self.report(TaskEvent::Changed(self.id));
         }
     }
 
-    /// The ids whose keyed state its operators can keep as another subtask.
-    pub(super) fn keeps(&self) -> BTreeSet<String> {
-        let mut keeps = BTreeSet::new();
-        self.head.keeps(&mut keeps);
-        self.chain.0.iter().for_each(|link| link.keeps(&mut keeps));
-        keeps
+    /// The uids of the operators that can retain their keyed state when the task is reassigned.
+    pub(super) fn reusable_uids(&self) -> BTreeSet<String> {
+        let mut reusable_uids = BTreeSet::new();
+        self.head.collect_reusable_uids(&mut reusable_uids);
+        self.chain.0.iter().for_each(|link| link.collect_reusable_uids(&mut reusable_uids));
+        reusable_uids
     }
 
     pub(super) fn into_operators(self) -> ReusedOperators<I, O> {
@@ -206,17 +207,19 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
 
     fn sleep(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
         if self.finished {
-            // No later send would notice, and a consumer that was deployed after the loss waits on a new connection.
+            // No later send would notice, and a consumer that was deployed after the loss waits on a new
+            // connection.
             self.out.check_connections()?;
         }
         let now = monotonic::now();
         // Partial batches are flushed under backpressure too, since other channels may have capacity.
-        let flush_at = self.out.flush_deadline().filter(|_| reason != WaitFor::Mail);
+        let flush_at = if reason == WaitFor::Mail { None } else { self.out.flush_deadline() };
         if flush_at.is_some_and(|at| at <= now) {
             self.out.flush()?;
             return Ok(Step::Continue);
         }
-        let until = until.filter(|_| reason != WaitFor::Mail);
+
+        let until = if reason == WaitFor::Mail { None } else { until };
         let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
         // Timers emit rows, so they fire only where the task could take input.
         let timers = match reason {
@@ -227,6 +230,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         };
         let left_ms = timers.into_iter().flatten().chain(until).min();
         let timer = left_ms.map(|left_ms| now + Duration::from_millis(left_ms.clamp(0, MAX_WAIT_MS) as u64));
+
         self.metrics.turn_to(Some(match reason {
             WaitFor::Input | WaitFor::Alignment | WaitFor::Mail => TaskActivity::Idle,
             WaitFor::Room => TaskActivity::BackPressured,
@@ -248,17 +252,17 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
     }
 
     /// Notes that the task reads its input, which is the work of its first operator.
-    pub(super) fn reads(&self) {
+    pub(super) fn note_reading(&self) {
         self.metrics.calls.stay(self.head.task.1, CallPurpose::Rows);
     }
 
-    /// What has to happen between two inputs: timers, small batches that have waited long enough, side outputs.
+    /// Runs between input elements: fires timers, drains side outputs, and flushes at the buffer timeout.
     pub(super) fn before_input(&mut self) -> OperatorResult<()> {
         if !self.finished {
             self.on_timers()?;
         }
         self.out.drain_sides()?;
-        // Small batches are sent in time also by a task that never waits.
+        // A task that never waits must also respect the buffer timeout.
         if self.out.flush_deadline().is_some_and(|at| at <= monotonic::now()) {
             self.out.flush()?;
         }
@@ -308,7 +312,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         self.forward_watermark(forward)
     }
 
-    /// Passes a watermark of the first operator on.
+    /// Forwards the head operator's watermark through the chain.
     fn forward_watermark(&mut self, watermark: Timestamp) -> OperatorResult<()> {
         let watermark = self.chain.on_watermark(watermark, &mut self.out)?;
         self.out.watermark(watermark)
@@ -331,18 +335,19 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         self.out.broadcast(if idle { &Control::Idle } else { &Control::Active })
     }
 
-    /// Snapshots the operators, after what they buffer has left (and, when the job ends drained, all that they held back), and passes
-    /// the barrier on; then the configuration that it
-    /// brings is in force. `aligned`: how long the barrier took to come on every channel. `state` is what the task itself has to keep, `keeps` what it
-    /// could keep if it is to stand still.
+    /// Flushes and snapshots the operators, forwards the barrier, and then applies the barrier's
+    /// configuration. A stop with drain finishes the operators first.
+    ///
+    /// `state` is the task's own state, such as its splits. `reusable_uids` is reported only for a rescale
+    /// barrier.
     pub(super) fn on_barrier(
         &mut self,
         barrier: Barrier,
-        aligned: Duration,
+        alignment_duration: Duration,
         mut state: Vec<(String, SnapshotFn)>,
-        keeps: BTreeSet<String>,
+        reusable_uids: BTreeSet<String>,
     ) -> OperatorResult<()> {
-        let came = Instant::now();
+        let started_at = Instant::now();
         self.head.enter(CallPurpose::Checkpoint);
         if barrier.kind == (BarrierKind::Stop { drain: true }) && !self.finished && !self.restored_finished {
             self.head.operator.finish(&mut self.chain.tail(&mut self.out))?;
@@ -356,6 +361,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             self.head.operator.before_stop(&mut self.chain.tail(&mut self.out))?;
             self.chain.before_stop(&mut self.out)?;
         }
+
         if let Some(latest) = barrier.builds_on {
             self.head.operator.builds_on(latest);
             self.chain.builds_on(latest);
@@ -366,14 +372,20 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
         if barrier.kind == BarrierKind::Final {
             state = state.into_iter().map(|(uid, write)| (uid, of_last_checkpoint(write))).collect();
         }
+
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let passage = BarrierTimings { aligned_ms: ms(aligned), captured_ms: ms(came.elapsed()) };
-        let (checkpoint, config, savepoint) =
-            (barrier.checkpoint, barrier.config.clone(), barrier.savepoint.clone());
-        let stands = (barrier.kind == BarrierKind::Rescale).then_some(keeps);
+        let passage =
+            BarrierTimings { aligned_ms: ms(alignment_duration), captured_ms: ms(started_at.elapsed()) };
+
+        let checkpoint = barrier.checkpoint;
+        let config = barrier.config.clone();
+        let savepoint = barrier.savepoint.clone();
+        let stands = (barrier.kind == BarrierKind::Rescale).then_some(reusable_uids);
         self.out.broadcast(&Control::Barrier(barrier))?;
-        let (task, has_backlog) = (self.id, self.has_backlog);
-        self.tell(TaskEvent::Snapshot {
+
+        let task = self.id;
+        let has_backlog = self.has_backlog;
+        self.report(TaskEvent::Snapshot {
             task,
             checkpoint,
             passage,
@@ -384,6 +396,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             is_declined,
         });
         self.is_unchanged = self.tracks_activity;
+
         if !Arc::ptr_eq(&config, &self.config) && config != self.config {
             self.head.operator.on_config(&config)?;
             self.chain.on_config(&config)?;
@@ -406,7 +419,7 @@ impl<I: Rows, O: Batch> TaskCore<I, O> {
             self.chain.finish(&mut self.out)?;
         }
         self.out.broadcast(&Control::End)?;
-        self.tell(TaskEvent::Finished(self.id));
+        self.report(TaskEvent::Finished(self.id));
         self.finished = true;
         Ok(())
     }

@@ -37,34 +37,35 @@ struct SourceTask<S, B> {
     name: String,
     reader: Box<dyn SourceReader<S>>,
     watermarks: Option<Arc<dyn WatermarkStrategy<S>>>,
-    /// Those of the splits that have not ended.
+    /// The watermark generator of each unfinished split.
     generators: Vec<(String, Box<dyn WatermarkGenerator<S>>)>,
     splits: SplitWatermarks,
     backlog: BacklogGauges,
-    /// Kept from batch to batch.
+    /// A buffer that is reused across batches.
     cuts: Vec<WatermarkCut>,
-    /// When it is looked next whether a quiet split holds others back; `None`: nobody waits for that.
-    look_at: Option<Instant>,
+    /// When to check next whether a quiet split holds back the watermark. `None` disables the check.
+    quiet_check_at: Option<Instant>,
     aligned: Option<SourceAlignment>,
-    /// Consumers know how far the splits are that the reader began with, or that there are none. They read nobody on before: else it
-    /// would depend on who starts first which records are late.
+    /// The consumers have received the watermark of the reader's initial splits, or know that it has none.
+    /// They block their channels until then, so that lateness does not depend on the start order.
     began: bool,
-    /// Barriers that came before, and wait for it.
-    early: Vec<Barrier>,
+    /// Barriers that were triggered before the task began.
+    early_barriers: Vec<Barrier>,
     /// Barriers that the reader [defers](SourceReader::defers_checkpoint), and when to report that next.
     deferred: Vec<Barrier>,
     report_deferral_at: Option<Instant>,
-    requested: bool,
+    is_split_requested: bool,
     no_more_splits: bool,
-    /// Told to read nothing.
+    /// The master has paused the source.
     paused: bool,
-    /// The barrier with which the job ends: nothing is read after it, unless it is given up.
-    last: Option<Barrier>,
-    /// It has passed the barrier of a rescale, and does nothing until it is told to go on.
-    standing: bool,
+    /// The barrier of a stop with savepoint. Nothing is read after it, unless it is aborted.
+    stop_barrier: Option<Barrier>,
+    /// The task has forwarded a rescale barrier, and waits to be resumed.
+    is_paused_for_rescale: bool,
     /// When the current [pause](Self::pause) began.
     paused_at: Option<Instant>,
-    /// Present for an unbounded source of a job that tracks its activity. Others have a backlog until they end.
+    /// Present for an unbounded source of a job that tracks its activity. Others have a backlog until they
+    /// end.
     catch_up: Option<CatchUpTracker>,
 }
 
@@ -83,6 +84,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         None => pass_through(),
     };
     let shared = TaskCore::open(&mut setup, &side_outputs, None, open, rest)?;
+
     let watermarks = source.watermarks.clone();
     let is_waited_for = watermarks.as_ref().is_some_and(|strategy| strategy.is_waited_for());
     let idle_timeout = watermarks.as_ref().and_then(|strategy| strategy.idle_timeout());
@@ -98,25 +100,25 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         splits: SplitWatermarks::new(idle_timeout, monotonic::now()),
         backlog: BacklogGauges::default(),
         cuts: Vec::new(),
-        // Of bounded input the splits are read one after the other.
-        look_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
+        // Bounded splits are read sequentially, so quiet splits are normal.
+        quiet_check_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
             .then(|| monotonic::now() + QUIET_SPLIT_TIMEOUT),
         began: false,
-        early: Vec::new(),
+        early_barriers: Vec::new(),
         deferred: Vec::new(),
         report_deferral_at: None,
-        requested: false,
+        is_split_requested: false,
         no_more_splits: false,
         paused: false,
-        last: None,
-        standing: false,
+        stop_barrier: None,
+        is_paused_for_rescale: false,
         paused_at: None,
         catch_up: (setup.tracks_activity && !source.source.is_bounded())
             .then(|| CatchUpTracker::new(monotonic::now())),
     }))
 }
 
-/// The first operator of a source without one.
+/// The head operator of a source that needs no conversion.
 struct PassThrough;
 
 impl<B> Operator<B, B> for PassThrough {
@@ -148,19 +150,20 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         while let Some(mail) = self.shared.mailbox.take() {
             match mail {
                 Mail::Assign(Assignment::Split(split)) => {
-                    self.requested = false;
-                    // The enumerator gave it out after these barriers: it is not in their checkpoints.
-                    if !self.early.is_empty() {
+                    self.is_split_requested = false;
+                    // The split was assigned after these barriers, so it must not be in the reader's
+                    // snapshots for them.
+                    if !self.early_barriers.is_empty() {
                         self.begin()?;
                     }
                     self.pass_deferred()?;
                     self.add_split(split)?;
                 }
                 Mail::Assign(Assignment::NoMoreSplits) => {
-                    self.requested = false;
+                    self.is_split_requested = false;
                     self.no_more_splits = true;
                 }
-                Mail::Trigger(barrier) if !self.began => self.early.push(barrier),
+                Mail::Trigger(barrier) if !self.began => self.early_barriers.push(barrier),
                 Mail::Trigger(barrier) => {
                     self.deferred.push(barrier);
                     self.check_deferred()?;
@@ -178,7 +181,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 Mail::Pause(pause) => self.paused = pause,
                 // A source has no input to order.
                 Mail::Announce(_) => {}
-                Mail::Resume => self.standing = false,
+                Mail::Resume => self.is_paused_for_rescale = false,
                 Mail::Reassign(_) => {
                     return Err(OperatorError::fatal(
                         "a source task cannot be reassigned to another subtask: it must be restarted",
@@ -190,11 +193,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         Ok(false)
     }
 
-    /// Lets consumers read on, and passes on the barriers that have waited for it.
+    /// Unblocks the consumers, and forwards the barriers that were triggered before.
     fn begin(&mut self) -> OperatorResult<()> {
         self.began = true;
         self.shared.begin()?;
-        self.deferred.append(&mut self.early);
+        self.deferred.append(&mut self.early_barriers);
         self.check_deferred()
     }
 
@@ -208,7 +211,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         if *self.report_deferral_at.get_or_insert(now + DEFERRAL_REPORT_INTERVAL) <= now {
             self.report_deferral_at = Some(now + DEFERRAL_REPORT_INTERVAL);
             // As during a restore, the checkpoint is late but not stuck.
-            self.shared.tell(TaskEvent::Restoring);
+            self.shared.report(TaskEvent::Restoring);
         }
         Ok(())
     }
@@ -218,11 +221,12 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         std::mem::take(&mut self.deferred).into_iter().try_for_each(|barrier| self.on_trigger(barrier))
     }
 
-    /// Once it has begun a source waits for no barrier, but for whether the job ends with one.
+    /// Drops the pending barriers of aborted checkpoints. After an aborted stop, reading resumes unless the
+    /// job was drained.
     fn on_aborted(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
-        self.early.retain(|barrier| barrier.checkpoint > checkpoint);
+        self.early_barriers.retain(|barrier| barrier.checkpoint > checkpoint);
         self.deferred.retain(|barrier| barrier.checkpoint > checkpoint);
-        match self.last.take_if(|barrier| barrier.checkpoint <= checkpoint) {
+        match self.stop_barrier.take_if(|barrier| barrier.checkpoint <= checkpoint) {
             Some(Barrier { kind: BarrierKind::Stop { drain: true }, .. }) if !self.shared.finished => {
                 Err(OperatorError::recoverable(
                     "the savepoint was aborted while the job was being drained: event time cannot go \
@@ -245,16 +249,17 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             }
             Ok(())
         });
+
         if let BarrierKind::Stop { drain } = barrier.kind {
-            self.last = Some(barrier.clone());
+            self.stop_barrier = Some(barrier.clone());
             if drain && let Some(last) = self.splits.finish() {
                 self.shared.on_watermark(last)?;
             }
         }
-        self.standing = barrier.kind == BarrierKind::Rescale;
+        self.is_paused_for_rescale = barrier.kind == BarrierKind::Rescale;
         let has_backlog = self.catch_up.as_mut().is_none_or(|tracker| tracker.on_barrier(monotonic::now()));
         self.shared.has_backlog = has_backlog && !self.paused && !self.shared.finished;
-        // Readers are made anew from their splits.
+        // Nothing is reusable: readers are recreated from their splits.
         self.shared.on_barrier(barrier, Duration::ZERO, vec![(self.uid.clone(), write)], BTreeSet::new())
     }
 
@@ -278,18 +283,21 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             let now = monotonic::now();
             self.splits.records(split, now);
             self.check_idle(now)?;
-        } else if self.look_at.is_some() {
+        } else if self.quiet_check_at.is_some() {
             let now = monotonic::now();
             self.splits.records(split, now);
-            self.look_for_quiet(now);
+            self.check_quiet_splits(now);
         }
+
         let generator = self.generators.iter_mut().find(|(id, _)| id == split);
         let mut cuts = std::mem::take(&mut self.cuts);
         let seen = match generator {
             Some((_, generator)) => generator.on_records(&mut batch, &mut cuts)?,
             None => None,
         };
-        let (mut begin, rows) = (0, batch.num_rows());
+
+        let mut begin = 0;
+        let rows = batch.num_rows();
         for WatermarkCut { row, watermark } in cuts.drain(..) {
             self.splits.seen(split, watermark);
             // Where another split holds the reader's watermark back, the batch stays whole.
@@ -301,6 +309,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             self.shared.on_watermark(watermark)?;
         }
         self.cuts = cuts;
+
         if begin > 0 {
             batch = batch.slice(begin, rows - begin);
         }
@@ -327,15 +336,16 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         }
     }
 
-    /// Tells of a split that sends nothing and so keeps results back: here, if others of this reader go on, else whoever knows the other readers.
-    fn look_for_quiet(&mut self, now: Instant) {
-        let Some(due) = self.look_at.filter(|due| *due <= now) else { return };
-        self.look_at = Some(due.max(now) + QUIET_SPLIT_TIMEOUT);
+    /// Reports a quiet split that holds back the watermark. If other splits of this reader are active, the
+    /// user is warned directly. Otherwise the master decides, since it knows the other readers.
+    fn check_quiet_splits(&mut self, now: Instant) {
+        let Some(due) = self.quiet_check_at.filter(|due| *due <= now) else { return };
+        self.quiet_check_at = Some(due.max(now) + QUIET_SPLIT_TIMEOUT);
         match self.splits.held_by(now, |split| self.reader.has_unread(split)) {
             Some((split, true)) => notice::held_back(&self.name, split),
             Some((split, false)) => {
                 let quiet = TaskEvent::Quiet { task: self.shared.id, split: split.to_owned() };
-                self.shared.tell(quiet);
+                self.shared.report(quiet);
             }
             None => {}
         }
@@ -345,29 +355,29 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         (!self.splits.is_idle()).then(|| self.splits.watermark())
     }
 
-    /// Tells the sources to keep pace with how far this one is. Returns whether it is too far itself.
+    /// Reports progress for watermark alignment. Returns whether this reader is too far ahead.
     fn align(&mut self) -> bool {
         let progress = self.progress();
         let Some(aligned) = &mut self.aligned else { return false };
         if let Some(watermark) = aligned.report(progress, monotonic::now()) {
-            self.shared.tell(TaskEvent::Progress { task: self.shared.id, watermark });
+            self.shared.report(TaskEvent::Progress { task: self.shared.id, watermark });
         }
         aligned.is_ahead(self.splits.watermark())
     }
 
-    /// When there is something to tell if nothing comes.
+    /// When the next progress or deferral report is due.
     fn report_at(&self) -> Option<Instant> {
         let progress_at = self.aligned.as_ref().and_then(|aligned| aligned.report_at(self.progress()));
         progress_at.into_iter().chain(self.report_deferral_at).min()
     }
 
-    /// Waits until there may be something to read, a split is idle, or there is something to tell.
+    /// Waits until input may be available, a split becomes idle, or a report is due.
     fn wait(&mut self, until: Option<Timestamp>) -> OperatorResult<Step> {
         if self.splits.has_timeout() {
             self.check_idle(monotonic::now())?;
         }
-        if self.look_at.is_some() {
-            self.look_for_quiet(monotonic::now());
+        if self.quiet_check_at.is_some() {
+            self.check_quiet_splits(monotonic::now());
         }
         // A reader that asks for a split may get one that is behind.
         if until.is_some() {
@@ -376,13 +386,18 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 return self.begin().map(|()| Step::Continue);
             }
         }
+
         let idle_at = self.splits.idle_at();
-        let own =
-            idle_at.into_iter().chain(self.look_at).chain(self.report_at()).min().map(|at| self.clock_at(at));
-        self.shared.wait(WaitFor::Input, until.into_iter().chain(own).min())
+        let own_deadline = idle_at
+            .into_iter()
+            .chain(self.quiet_check_at)
+            .chain(self.report_at())
+            .min()
+            .map(|at| self.clock_at(at));
+        self.shared.wait(WaitFor::Input, until.into_iter().chain(own_deadline).min())
     }
 
-    /// The clock's time at an instant to come.
+    /// Converts a future instant to processing time, rounding up.
     fn clock_at(&self, instant: Instant) -> Timestamp {
         let left = instant.saturating_duration_since(monotonic::now());
         self.shared.clock.now_ms() + left.as_millis() as i64 + 1
@@ -414,12 +429,13 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         self.shared.metrics.calls.enter(0, CallPurpose::Read);
         let polled = self.reader.poll(self.shared.clock.now_ms())?;
         self.measure_backlog(matches!(polled, Poll::Batch { .. }));
+
         match polled {
             Poll::Batch { split, batch } => {
                 // An empty batch also counts: the reader's position has changed.
                 self.shared.note_change();
-                // Operators learn a restored watermark before the first record that follows it, but no sooner: the reader
-                // may still have been waiting for a split that is behind.
+                // Operators learn a restored watermark before the first record that follows it, but no
+                // sooner: the reader may still have been waiting for a split that is behind.
                 self.advance()?;
                 self.on_batch(&split, batch)?;
                 if !self.began {
@@ -428,7 +444,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
             }
             Poll::SplitEnd(split) => {
                 self.end_split(&split);
-                // Its last rows need not wait for the next split, and the ends of other tables do not overtake them.
+                // Its last rows need not wait for the next split, and the ends of other tables do not
+                // overtake them.
                 self.shared.flush()?;
             }
             Poll::WaitUntil(due) => {
@@ -454,11 +471,11 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 }
             }
             Poll::NeedSplit => {
-                if !self.requested {
-                    self.requested = true;
-                    self.shared.tell(TaskEvent::RequestSplit(self.shared.id));
+                if !self.is_split_requested {
+                    self.is_split_requested = true;
+                    self.shared.report(TaskEvent::RequestSplit(self.shared.id));
                 }
-                if self.early.is_empty() {
+                if self.early_barriers.is_empty() {
                     return self.wait(None);
                 }
                 // A checkpoint does not wait for the enumerator's response.
@@ -483,19 +500,21 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return Ok(Step::Exit);
         }
         self.check_deferred()?;
-        if self.standing {
+        if self.is_paused_for_rescale {
             return self.pause(WaitFor::Mail);
         }
         if self.shared.finished {
             return self.shared.wait(WaitFor::Input, None);
         }
-        // Progress is reported under backpressure too: the consumer may be waiting for a source that waits for this report.
+
+        // Progress is reported under backpressure too: the consumer may be waiting for a source that waits
+        // for this report.
         let ahead = self.align();
         if !self.shared.has_room() {
             return self.pause(WaitFor::Room);
         }
         self.shared.before_input()?;
-        if self.paused || self.last.is_some() {
+        if self.paused || self.stop_barrier.is_some() {
             return self.pause(WaitFor::Input);
         }
         // The sources that are behind may be blocked by the checkpoint that this one defers.
@@ -513,7 +532,7 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
     }
 
     fn into_operators(self: Box<Self>) -> Box<dyn Any> {
-        // None is kept: see `on_trigger`.
+        // A source task reuses no operators: see `on_trigger`.
         Box::new(())
     }
 }

@@ -33,13 +33,13 @@ pub(super) struct SplitWatermarks {
 }
 
 impl SplitWatermarks {
-    /// No splits. A split is idle after `timeout` without a record; `None`: never.
+    /// Creates an empty tracker. A split is idle after `timeout` without a record; `None` disables idleness.
     pub(super) fn new(timeout: Option<Duration>, now: Instant) -> Self {
         Self { splits: Vec::new(), timeout, watermark: MIN_WATERMARK, active_at: now, idle: false }
     }
 
-    /// Returns the watermark from which it goes on. If no other split is being read, that is the reader's at least, and is kept
-    /// as the split's own: so the same records are late in it after a restore.
+    /// Adds a split, and returns its initial watermark. If it is the only split, it inherits the reader's
+    /// watermark as a lower bound, so that the same records are late after a restore.
     pub(super) fn add(&mut self, id: &str, watermark: Timestamp, now: Instant) -> Timestamp {
         let watermark = if self.splits.is_empty() { watermark.max(self.watermark) } else { watermark };
         self.active_at = now;
@@ -57,7 +57,7 @@ impl SplitWatermarks {
         self.splits.iter().map(|split| split.id.as_str())
     }
 
-    /// The split has records.
+    /// Marks the split as active, because it has returned records.
     pub(super) fn records(&mut self, id: &str, now: Instant) {
         self.active_at = now;
         if let Some(split) = self.splits.iter_mut().find(|split| split.id == id) {
@@ -66,27 +66,27 @@ impl SplitWatermarks {
         }
     }
 
-    /// The watermark of what was read of the split.
+    /// Advances the split's watermark.
     pub(super) fn seen(&mut self, id: &str, watermark: Timestamp) {
         if let Some(split) = self.splits.iter_mut().find(|split| split.id == id) {
             split.watermark = split.watermark.max(watermark);
         }
     }
 
-    /// The task could not read for so long: no split is to blame for it.
+    /// Excludes a pause of the task from the splits' idle timeouts.
     pub(super) fn paused(&mut self, duration: Duration) {
         self.active_at += duration;
         self.splits.iter_mut().for_each(|split| split.active_at += duration);
     }
 
-    /// Finds out which splits are idle: those without a record for so long, but for those that `has_unread` says to have some. Returns
-    /// whether the reader is, if that has changed.
+    /// Marks the splits as idle that have timed out and have no unread records. Returns the reader's idleness
+    /// if it has changed.
     pub(super) fn check_idle(&mut self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<bool> {
         let timeout = self.timeout?;
         for split in self.splits.iter_mut().filter(|split| split.active_at + timeout <= now) {
             split.idle = !has_unread(&split.id);
             if !split.idle {
-                // It may be only for a moment that nobody knows.
+                // Check again soon: the reader may be only briefly unsure whether there are records.
                 split.active_at =
                     now.checked_sub(timeout.saturating_sub(IDLE_RECHECK_INTERVAL)).unwrap_or(now);
             }
@@ -101,7 +101,7 @@ impl SplitWatermarks {
         })
     }
 
-    /// When [`SplitWatermarks::check_idle`] will find something if nothing comes.
+    /// When the next idle timeout expires, unless a record arrives.
     pub(super) fn idle_at(&self) -> Option<Instant> {
         let timeout = self.timeout?;
         if self.splits.is_empty() {
@@ -138,22 +138,23 @@ impl SplitWatermarks {
         })
     }
 
-    /// There is no more input: the watermark to send for that, once.
+    /// Ends event time. Returns the final watermark unless it was already reached.
     pub(super) fn finish(&mut self) -> Option<Timestamp> {
         (std::mem::replace(&mut self.watermark, MAX_WATERMARK) < MAX_WATERMARK).then_some(MAX_WATERMARK)
     }
 
-    /// The split that alone decides the reader's watermark, if it is quiet, though `has_unread` knows of no records that wait; and whether
-    /// others of the reader go on meanwhile.
+    /// Returns the split with the lowest watermark if it is quiet and has no unread records, and whether
+    /// another split of this reader is active and ahead.
     pub(super) fn held_by(&self, now: Instant, has_unread: impl Fn(&str) -> bool) -> Option<(&str, bool)> {
         let is_quiet = |split: &SplitWatermark| split.active_at + QUIET_SPLIT_TIMEOUT <= now;
-        let last = self.splits.iter().min_by_key(|split| split.watermark)?;
-        let goes_on = |split: &SplitWatermark| split.watermark > last.watermark && !is_quiet(split);
-        (is_quiet(last) && !last.idle && !has_unread(&last.id))
-            .then(|| (last.id.as_str(), self.splits.iter().any(goes_on)))
+        let slowest = self.splits.iter().min_by_key(|split| split.watermark)?;
+        let is_active_and_ahead =
+            |split: &SplitWatermark| split.watermark > slowest.watermark && !is_quiet(split);
+        (is_quiet(slowest) && !slowest.idle && !has_unread(&slowest.id))
+            .then(|| (slowest.id.as_str(), self.splits.iter().any(is_active_and_ahead)))
     }
 
-    /// The watermark of a split: what a checkpoint keeps of it.
+    /// The watermark of a split, as stored in checkpoints.
     pub(super) fn of(&self, id: &str) -> Option<Timestamp> {
         self.splits.iter().find(|split| split.id == id).map(|split| split.watermark)
     }
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_without_records_is_idle_by_itself_and_time_of_the_tasks_own_does_not_count() {
+    fn idle_timeout_applies_per_split_and_excludes_task_pauses() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut splits = SplitWatermarks::new(Some(Duration::from_secs(5)), start);
