@@ -16,24 +16,26 @@ pub(super) struct ChunkedUpload<'a> {
     store: &'a dyn ObjectStore,
     path: Path,
     is_remote: bool,
-    /// What waits until there is enough for parts.
-    held: Vec<Bytes>,
+    /// The chunks that are buffered until the object needs a multipart upload.
+    buffered: Vec<Bytes>,
     bytes: usize,
     upload: Option<WriteMultipart>,
 }
 
 impl<'a> ChunkedUpload<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, path: Path) -> Self {
-        let (store, is_remote) = (&*storage.store, storage.is_remote);
-        Self { store, path, is_remote, held: Vec::new(), bytes: 0, upload: None }
+        let store = &*storage.store;
+        let is_remote = storage.is_remote;
+        Self { store, path, is_remote, buffered: Vec::new(), bytes: 0, upload: None }
     }
 
-    pub(super) async fn put(&mut self, piece: Bytes) -> Result<()> {
-        self.bytes += piece.len();
-        self.held.push(piece);
+    pub(super) async fn put(&mut self, chunk: Bytes) -> Result<()> {
+        self.bytes += chunk.len();
+        self.buffered.push(chunk);
         if self.is_remote && self.bytes <= MAX_SINGLE_PUT_BYTES {
             return Ok(());
         }
+
         let upload = match &mut self.upload {
             Some(upload) => upload,
             none => {
@@ -44,12 +46,13 @@ impl<'a> ChunkedUpload<'a> {
                 })
             }
         };
-        self.held.drain(..).for_each(|piece| upload.put(piece));
+
+        self.buffered.drain(..).for_each(|chunk| upload.put(chunk));
         let waited = upload.wait_for_capacity(if self.is_remote { MAX_CONCURRENT_PARTS } else { 1 }).await;
         if waited.is_err()
             && let Some(upload) = self.upload.take()
         {
-            // What cannot be given up either stays as garbage.
+            // If the abort fails too, the uploaded parts remain as garbage.
             let _ = upload.abort().await;
         }
         waited
@@ -59,7 +62,7 @@ impl<'a> ChunkedUpload<'a> {
         match self.upload {
             Some(upload) => upload.finish().await.map(drop),
             None => {
-                let payload: PutPayload = self.held.into_iter().collect();
+                let payload: PutPayload = self.buffered.into_iter().collect();
                 self.store.put(&self.path, payload).await.map(drop)
             }
         }

@@ -1,6 +1,23 @@
 //! The checkpoint coordinator, a pure state machine that decides when to trigger, complete and abort
 //! checkpoints.
 //!
+//! The job master passes each [`Event`] to [`CheckpointCoordinator::step`] and executes the returned
+//! [`Effect`]s. For example, with tasks A and B, an interval of 100 ms, a timeout of 50 ms, no minimum pause
+//! and one tolerable failure:
+//!
+//! ```text
+//!  ms  event               effect
+//! 100  Tick                Trigger(1)     the sources emit barrier 1
+//! 110  Acknowledged(1, A)
+//! 120  Acknowledged(1, B)  Write(1)       the master writes the manifest, then the pointer
+//! 130  Written(1)          Completed(1)   the tasks are notified, and sinks commit
+//! 200  Tick                Trigger(2)     one interval after the start of checkpoint 1
+//! 210  Acknowledged(2, A)
+//! 250  Tick                Aborted(2)     timeout; a restart would restore checkpoint 1
+//! 260  Acknowledged(2, B)                 too late, ignored
+//! 300  Tick                Trigger(3)     if this one fails too, TooManyFailed follows
+//! ```
+//!
 //! Invariants:
 //!
 //! - At most one checkpoint is in flight, and ids increase monotonically.
@@ -30,11 +47,11 @@ pub type Subtask = (VertexId, usize);
 pub struct CoordinatorConfig {
     /// `interval`; `None` takes only the final one.
     pub interval_ms: Option<i64>,
-    /// `timeout`: an attempt that takes longer is given up.
+    /// `timeout`: a checkpoint that takes longer is aborted.
     pub timeout_ms: i64,
-    /// `min-pause`: between the end of one and the start of the next.
+    /// `min-pause`: the minimum time between the end of one checkpoint and the start of the next.
     pub min_pause_ms: i64,
-    /// `tolerable-failed-checkpoints`: after more failures in a row than this all tasks start anew.
+    /// `tolerable-failed-checkpoints`: more consecutive failures than this restart all tasks.
     pub tolerable_failures: u32,
 }
 
@@ -43,19 +60,20 @@ pub struct CoordinatorConfig {
 pub enum Event {
     /// Time has passed.
     Tick,
-    /// A task has passed the barrier.
+    /// A task has acknowledged the checkpoint.
     Acknowledged(CheckpointId, Subtask),
     /// State, manifest and pointer are durable.
     Written(CheckpointId),
-    /// They could not be written.
+    /// The state, manifest or pointer could not be written.
     WriteFailed(CheckpointId, String),
     /// A task failed; its region will restart.
     Suspended,
     /// All regions run again.
     Resumed,
-    /// A task is getting on with large state that it restores. No barrier gets past it until it has all.
+    /// A task is making progress restoring large state. It forwards no barrier until the restore is complete.
     Restoring,
-    /// All regions run on under a new master: it takes a checkpoint soon, if it takes any.
+    /// A new master has adopted all running regions. If checkpointing is enabled, a checkpoint is due at
+    /// once.
     Adopted,
     /// Every task has finished.
     AllFinished,
@@ -70,16 +88,17 @@ pub enum Event {
 pub enum Effect {
     /// Snapshot the enumerators, then send the barrier to all sources.
     Trigger(Barrier),
-    /// Write what the tasks handed in.
+    /// Persist the checkpoint, which all tasks have acknowledged.
     Write(CheckpointId),
-    /// Tell all tasks.
+    /// Notify all tasks that the checkpoint is complete.
     Completed(Barrier),
-    /// Forget what the tasks handed in.
+    /// Discard the acknowledged state of the checkpoint.
     Aborted(CheckpointId, String),
-    /// Too many failed in a row: all tasks are to start anew, if the restart strategy allows it. Nothing is triggered until then.
+    /// Too many consecutive checkpoints failed: restart all tasks, if the restart strategy allows it. Nothing
+    /// is triggered until then.
     TooManyFailed(String),
-    /// The checkpoint that was asked for is complete, or why there is none. Whoever is answered may end this coordinator: tasks have
-    /// been told by then.
+    /// Respond to a request with the completed checkpoint or the reason for the failure. Tasks are notified
+    /// first, because the requester may then shut down this coordinator.
     Answered(RequestId, Result<CheckpointId, String>),
 }
 
@@ -88,14 +107,14 @@ struct InFlightCheckpoint {
     barrier: Barrier,
     missing: BTreeSet<Subtask>,
     started: Timestamp,
-    /// Its timeout counts from here: from its start, or from when a task was last heard to restore.
+    /// The start of the timeout: the trigger time, or the latest report of restore progress.
     waits_from: Timestamp,
     writing: bool,
     request: Option<RequestId>,
 }
 
 impl InFlightCheckpoint {
-    /// The job does not restart from it.
+    /// Whether this is a savepoint that the job does not restart from.
     fn is_savepoint(&self) -> bool {
         self.barrier.kind == BarrierKind::Savepoint
     }
@@ -140,9 +159,10 @@ pub struct CheckpointCoordinator {
     suspended: bool,
     all_finished: bool,
     done: bool,
-    /// The job goes on when all tasks have finished.
+    /// The job keeps running after all tasks have finished.
     stays: bool,
-    /// They have: this checkpoint and all later ones have the same state, so that none is due behind one of them.
+    /// The first checkpoint after all tasks have finished. The state no longer changes, so periodic
+    /// checkpoints stop once this one or a later one completes.
     rests_from: Option<CheckpointId>,
     /// No task has changed since the latest completed checkpoint.
     is_idle: bool,
@@ -156,8 +176,8 @@ pub struct CheckpointCoordinator {
 }
 
 impl CheckpointCoordinator {
-    /// A coordinator of `tasks`, which begin under `snapshot`; the first checkpoint gets the id `next_id` one interval
-    /// after `now_ms`.
+    /// Creates a coordinator for `tasks`, whose initial configuration is `snapshot`. The first checkpoint has
+    /// the id `next_id`, and is due one interval after `now_ms`.
     pub fn new(
         config: CoordinatorConfig,
         tasks: BTreeSet<Subtask>,
@@ -186,7 +206,7 @@ impl CheckpointCoordinator {
         }
     }
 
-    /// The same for a job that does not end with its input, if it `stays`.
+    /// Sets whether the job keeps running after its input has ended.
     #[must_use]
     pub fn staying(self, stays: bool) -> Self {
         Self { stays, ..self }
@@ -195,7 +215,7 @@ impl CheckpointCoordinator {
     /// When `Tick` is due.
     pub fn next_tick(&self) -> Option<Timestamp> {
         match &self.in_flight {
-            Some(flight) if !flight.writing => Some(flight.waits_from + self.config.timeout_ms),
+            Some(pending) if !pending.writing => Some(pending.waits_from + self.config.timeout_ms),
             Some(_) => None,
             None if self.suspended || self.done => None,
             None => self.periodic_due().into_iter().chain(self.change_due()).min(),
@@ -222,39 +242,39 @@ impl CheckpointCoordinator {
         self.changed.then_some(self.change_not_before)
     }
 
-    /// Takes an event at `now_ms` of a clock that nobody sets.
+    /// Handles an event, and returns the effects to execute in order. `now_ms` is monotonic time.
     pub fn step(&mut self, event: Event, now_ms: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
         match event {
             Event::Tick => {}
             Event::Acknowledged(checkpoint, subtask) => {
-                if let Some(flight) = &mut self.in_flight
-                    && flight.barrier.checkpoint == checkpoint
-                    && flight.missing.remove(&subtask)
-                    && flight.missing.is_empty()
+                if let Some(pending) = &mut self.in_flight
+                    && pending.barrier.checkpoint == checkpoint
+                    && pending.missing.remove(&subtask)
+                    && pending.missing.is_empty()
                 {
-                    flight.writing = true;
+                    pending.writing = true;
                     effects.push(Effect::Write(checkpoint));
                 }
             }
             Event::Written(checkpoint) => {
-                if let Some(flight) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint) {
-                    debug_assert!(flight.writing, "checkpoint {checkpoint} lacks {:?}", flight.missing);
-                    self.pause(&flight, now_ms);
-                    if !flight.is_savepoint() {
+                if let Some(pending) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint) {
+                    debug_assert!(pending.writing, "checkpoint {checkpoint} lacks {:?}", pending.missing);
+                    self.schedule_next(&pending, now_ms);
+                    if !pending.is_savepoint() {
                         self.failures_in_a_row = 0;
                         if self.rests_from.is_some_and(|first| checkpoint >= first) {
                             self.next_trigger = None;
                         }
-                        self.done = flight.barrier.kind.ends_job();
-                        self.suspended |= flight.barrier.kind == BarrierKind::Rescale;
+                        self.done = pending.barrier.kind.ends_job();
+                        self.suspended |= pending.barrier.kind == BarrierKind::Rescale;
                         self.change_not_before = self
                             .change_not_before
                             .max(now_ms + self.config.min_pause_ms.min(RECONFIGURE_DEBOUNCE_MS));
-                        self.changed = self.changed && flight.barrier.config != self.snapshot;
+                        self.changed = self.changed && pending.barrier.config != self.snapshot;
                     }
-                    effects.push(Effect::Completed(flight.barrier));
-                    effects.extend(flight.request.map(|request| Effect::Answered(request, Ok(checkpoint))));
+                    effects.push(Effect::Completed(pending.barrier));
+                    effects.extend(pending.request.map(|request| Effect::Answered(request, Ok(checkpoint))));
                 }
             }
             Event::WriteFailed(checkpoint, reason) => {
@@ -265,9 +285,9 @@ impl CheckpointCoordinator {
             Event::Suspended => {
                 (self.suspended, self.is_idle) = (true, false);
                 (self.all_finished, self.rests_from) = (false, None);
-                // What is being written is complete: it becomes the checkpoint to restart from.
-                if let Some(flight) = self.in_flight.take_if(|f| !f.writing) {
-                    give_up(&flight, "a task failed", &mut effects);
+                // A checkpoint that is being written is fully acknowledged, so the restart can use it.
+                if let Some(pending) = self.in_flight.take_if(|f| !f.writing) {
+                    push_abort_effects(&pending, "a task failed", &mut effects);
                 }
             }
             Event::Resumed => {
@@ -276,8 +296,8 @@ impl CheckpointCoordinator {
                 self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval.min(latest));
             }
             Event::Restoring => {
-                // A restore that outlasts the timeout would otherwise begin anew for ever.
-                self.in_flight.iter_mut().for_each(|flight| flight.waits_from = now_ms);
+                // A restore that outlasts the timeout would otherwise restart forever.
+                self.in_flight.iter_mut().for_each(|pending| pending.waits_from = now_ms);
                 self.next_trigger =
                     self.next_trigger.map(|due| due.max(now_ms + RESTORE_CHECKPOINT_DELAY_MS));
             }
@@ -298,12 +318,14 @@ impl CheckpointCoordinator {
             }
             Event::Requested(request) => effects.extend(self.requests.add(request)),
         }
+
         let timed_out = |f: &InFlightCheckpoint| {
             !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms
         };
         if self.in_flight.as_ref().is_some_and(timed_out) {
             self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
+
         if self.in_flight.is_none() && !self.suspended && !self.done {
             if self.all_finished {
                 effects.push(self.trigger(BarrierKind::Final, None, now_ms));
@@ -315,27 +337,29 @@ impl CheckpointCoordinator {
                 effects.push(self.trigger(BarrierKind::Reconfigure, None, now_ms));
             }
         }
+
         if self.done || self.all_finished {
             self.requests.refuse("the job has finished", &mut effects);
         }
         effects
     }
 
-    /// Aborts a checkpoint that could not be written, and takes another one at once, for the same request if there was one.
-    /// It does not count as a failure, since too many failures restart the job from an earlier checkpoint.
+    /// Aborts a checkpoint that could not be written, and takes another one at once, for the same request if
+    /// there was one. It does not count as a failure, since too many failures restart the job from an earlier
+    /// checkpoint.
     pub(crate) fn retry(
         &mut self,
         checkpoint: CheckpointId,
         reason: String,
         now_ms: Timestamp,
     ) -> Vec<Effect> {
-        let Some(flight) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint) else {
+        let Some(pending) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint) else {
             return Vec::new();
         };
         self.is_idle = false;
         let mut effects = vec![Effect::Aborted(checkpoint, reason)];
-        let Barrier { kind, savepoint, .. } = flight.barrier;
-        match flight.request {
+        let Barrier { kind, savepoint, .. } = pending.barrier;
+        match pending.request {
             Some(id) => effects.extend(self.requests.add(Request { id, kind, savepoint })),
             None => self.next_trigger = Some(now_ms),
         }
@@ -346,10 +370,10 @@ impl CheckpointCoordinator {
     /// Aborts a checkpoint that a task has declined. It does not count as a failure.
     pub(crate) fn decline(&mut self, checkpoint: CheckpointId, now_ms: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
-        if let Some(flight) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint && !f.writing) {
+        if let Some(pending) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint && !f.writing) {
             self.is_idle = false;
-            self.pause(&flight, now_ms);
-            give_up(&flight, DECLINED, &mut effects);
+            self.schedule_next(&pending, now_ms);
+            push_abort_effects(&pending, DECLINED, &mut effects);
             effects.extend(self.step(Event::Tick, now_ms));
         }
         effects
@@ -358,8 +382,10 @@ impl CheckpointCoordinator {
     fn trigger(&mut self, kind: BarrierKind, request: Option<Request>, now_ms: Timestamp) -> Effect {
         debug_assert!(self.in_flight.is_none() && !self.suspended && !self.done);
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();
-        let (config, savepoint) = (self.snapshot.clone(), savepoint.flatten());
+        let config = self.snapshot.clone();
+        let savepoint = savepoint.flatten();
         let barrier = Barrier { checkpoint: self.next_id, kind, config, savepoint, builds_on: None };
+
         self.next_id += 1;
         self.change_not_before = now_ms + RECONFIGURE_DEBOUNCE_MS;
         self.in_flight = Some(InFlightCheckpoint {
@@ -374,10 +400,10 @@ impl CheckpointCoordinator {
     }
 
     fn abort(&mut self, reason: String, now_ms: Timestamp, effects: &mut Vec<Effect>) {
-        let Some(flight) = self.in_flight.take() else { return };
-        self.pause(&flight, now_ms);
-        give_up(&flight, &reason, effects);
-        if flight.barrier.savepoint.is_some() {
+        let Some(pending) = self.in_flight.take() else { return };
+        self.schedule_next(&pending, now_ms);
+        push_abort_effects(&pending, &reason, effects);
+        if pending.barrier.savepoint.is_some() {
             return;
         }
         self.is_idle = false;
@@ -388,13 +414,13 @@ impl CheckpointCoordinator {
             (self.suspended, self.all_finished, self.rests_from) = (true, false, None);
             effects.push(Effect::TooManyFailed(format!(
                 "checkpoint {} failed: {reason} ({failures} in a row; execution.checkpointing.tolerable-failed-checkpoints is {})",
-                flight.barrier.checkpoint, self.config.tolerable_failures
+                pending.barrier.checkpoint, self.config.tolerable_failures
             )));
         }
     }
 
-    /// Says when the next one is due. A savepoint does not put it off.
-    fn pause(&mut self, ended: &InFlightCheckpoint, now_ms: Timestamp) {
+    /// Schedules the next periodic checkpoint. A savepoint does not restart the interval.
+    fn schedule_next(&mut self, ended: &InFlightCheckpoint, now_ms: Timestamp) {
         let after = now_ms + self.config.min_pause_ms;
         self.next_trigger = match (self.next_trigger, self.config.interval_ms) {
             (Some(due), _) if ended.barrier.savepoint.is_some() => Some(due.max(after)),
@@ -403,9 +429,9 @@ impl CheckpointCoordinator {
     }
 }
 
-fn give_up(flight: &InFlightCheckpoint, reason: &str, effects: &mut Vec<Effect>) {
-    effects.push(Effect::Aborted(flight.barrier.checkpoint, reason.to_owned()));
-    effects.extend(flight.request.map(|request| Effect::Answered(request, Err(reason.to_owned()))));
+fn push_abort_effects(pending: &InFlightCheckpoint, reason: &str, effects: &mut Vec<Effect>) {
+    effects.push(Effect::Aborted(pending.barrier.checkpoint, reason.to_owned()));
+    effects.extend(pending.request.map(|request| Effect::Answered(request, Err(reason.to_owned()))));
 }
 
 #[deprecated(note = "renamed to `RECONFIGURE_DEBOUNCE_MS`")]
@@ -435,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_stays_takes_one_checkpoint_behind_its_input_and_then_those_that_are_asked_for() {
+    fn serving_job_checkpoints_once_after_end_of_input_and_then_only_on_request() {
         let mut c = coordinator(0).staying(true);
         let complete = |c: &mut CheckpointCoordinator, checkpoint, now| {
             c.step(Event::Acknowledged(checkpoint, (0, 0)), now);
@@ -512,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_that_gets_on_puts_a_checkpoint_off_and_outlasts_its_timeout() {
+    fn restore_progress_postpones_checkpoints_and_resets_their_timeout() {
         let mut c = coordinator(0);
         assert_eq!(c.step(Event::Restoring, 90), []);
         assert_eq!(c.next_tick(), Some(90 + RESTORE_CHECKPOINT_DELAY_MS));
@@ -586,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_whose_checkpoint_failed_is_taken_up_again() {
+    fn config_change_is_retried_after_its_checkpoint_fails() {
         let mut c = coordinator(9);
         c.config.interval_ms = None;
         c.next_trigger = None;
@@ -602,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn a_periodic_checkpoint_takes_a_change_along() {
+    fn periodic_checkpoint_includes_a_pending_config_change() {
         let mut c = coordinator(0);
         c.step(Event::Tick, 100);
         c.step(Event::Reconfigured(snapshot(1)), 101);

@@ -14,8 +14,8 @@ use crate::element::CheckpointId;
 use crate::error::Error;
 
 impl CheckpointStorage {
-    /// Deletes `checkpoints`, except the files that `others` refer to. With `with_claimed`, it also deletes the
-    /// savepoints that they have claimed.
+    /// Deletes `checkpoints`, except the files that `others` refer to. With `with_claimed`, it also deletes
+    /// the savepoints that they have claimed.
     pub fn delete_but_for(
         &self,
         checkpoints: &[CheckpointId],
@@ -37,7 +37,7 @@ impl CheckpointStorage {
                 }
             }
         }
-        checkpoints.iter().for_each(|checkpoint| self.delete_but(*checkpoint, &needed, with_claimed));
+        checkpoints.iter().for_each(|checkpoint| self.delete_except(*checkpoint, &needed, with_claimed));
     }
 
     /// Deletes a checkpoint and the savepoint that it has claimed. Files that other checkpoints share remain.
@@ -72,11 +72,11 @@ impl CheckpointStorage {
         Ok(found.common_prefixes.iter().filter_map(id).collect())
     }
 
-    /// Removes a checkpoint of a job that has ended, but for what the job's others have of it.
+    /// Deletes a checkpoint of a terminated job, except the files that its other checkpoints reference.
     pub(super) fn delete_one(&self, checkpoint: CheckpointId) -> Result<(), Error> {
         let mut others = Vec::new();
         for other in self.checkpoint_ids()?.into_iter().filter(|id| *id != checkpoint) {
-            // Files that others have left are no checkpoint.
+            // A directory without a manifest holds only shared files, and is not a checkpoint.
             others.extend(self.size(&self.object(other, MANIFEST))?.map(|_| other));
         }
         self.delete_but_for(&[checkpoint], others.iter().copied(), false);
@@ -86,30 +86,34 @@ impl CheckpointStorage {
         Ok(())
     }
 
-    fn delete_but(&self, checkpoint: CheckpointId, needed: &BTreeSet<String>, with_claimed: bool) {
-        let (mut origin, mut elsewhere) = (None, BTreeSet::new());
+    fn delete_except(&self, checkpoint: CheckpointId, needed: &BTreeSet<String>, with_claimed: bool) {
+        let mut origin = None;
+        let mut inherited_files = BTreeSet::new();
         if let Ok(manifest) = self.manifest(checkpoint) {
-            // Of what is named by its path others decide.
+            // Files with absolute paths have another owner, and are not deleted here.
             let own = self.object(checkpoint, "");
             let objects = manifest.states.into_iter().map(|state| state.object);
-            elsewhere = objects
+            inherited_files = objects
                 .filter(|name| name.starts_with("chk-") && !name.starts_with(&own) && !needed.contains(name))
                 .collect();
             origin = manifest.origin;
         }
-        // What is in the directory of a checkpoint that is still there goes with that.
-        elsewhere.retain(|name| {
+
+        // Files in the directory of an existing checkpoint are deleted with that checkpoint.
+        inherited_files.retain(|name| {
             let directory = name.split_once('/').map_or(name.as_str(), |(directory, _)| directory);
             matches!(self.size(&format!("{directory}/{MANIFEST}")), Ok(None))
         });
+
         if let Some(origin) = origin.filter(|origin| with_claimed && origin.claimed)
             && let Err(error) = super::import::dispose(&origin)
         {
             tracing::warn!("cannot delete {}, which was claimed: {error}", origin.path.display());
         }
+
         let needed: BTreeSet<Path> = needed.iter().map(|name| self.path(name)).collect();
         self.delete_where(checkpoint, |path| !needed.contains(path));
-        elsewhere.iter().for_each(|name| self.delete_object(&self.path(name)));
+        inherited_files.iter().for_each(|name| self.delete_object(&self.path(name)));
     }
 
     fn delete_where(&self, checkpoint: CheckpointId, is_selected: impl Fn(&Path) -> bool) {
@@ -126,7 +130,7 @@ impl CheckpointStorage {
         }
     }
 
-    /// Removes what `writer` has written of a checkpoint that was given up.
+    /// Deletes the state that `writer` wrote for an aborted checkpoint.
     pub(crate) fn delete_state(&self, checkpoint: CheckpointId, writer: &str) {
         let name = self.state_object(checkpoint, writer);
         if let Some(local) = &self.local {

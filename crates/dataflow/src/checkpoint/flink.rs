@@ -1,7 +1,8 @@
-//! Starts a job from a savepoint or retained checkpoint of Apache Flink, of which only Kafka offsets are restored.
+//! Starts a job from a savepoint or retained checkpoint of Apache Flink, of which only Kafka offsets are
+//! restored.
 //!
-//! The job copies the offsets into a first checkpoint of its own lineage, as its sources' enumerator state. Every
-//! restart before the next checkpoint restores that one.
+//! The job copies the offsets into a first checkpoint of its own lineage, as its sources' enumerator state.
+//! Every restart before the next checkpoint restores that one.
 //!
 //! Invariant: Flink's files are only read, even in claim mode, and are not needed once the job has started.
 
@@ -44,14 +45,14 @@ pub trait KafkaSuccessor {
     fn enumerator_state(&self, offsets: &[PartitionOffset]) -> OperatorResult<Vec<u8>>;
 }
 
-/// A savepoint of Flink, and its directory.
+/// A Flink savepoint and its directory.
 pub struct FlinkRestore {
     directory: PathBuf,
-    /// Its contents.
+    /// The parsed savepoint.
     pub savepoint: FlinkSavepoint,
 }
 
-/// What a job would restore from a savepoint of Flink.
+/// The state that a job would restore from a Flink savepoint.
 struct RestorePlan<'a> {
     /// The sources that continue, with their enumerator state.
     continued: Vec<(&'a Vertex, Vec<u8>)>,
@@ -134,7 +135,7 @@ impl FlinkRestore {
         self.checked_plan(graph, allow).map(drop)
     }
 
-    /// What would become of its state if a job started from it.
+    /// Reports which state a job would restore or lose.
     pub(crate) fn compatibility(&self, graph: &JobGraph) -> Result<StateCompatibility, Error> {
         let RestorePlan { continued, fresh, lost } = self.plan(graph)?;
         let kept =
@@ -142,7 +143,7 @@ impl FlinkRestore {
         Ok(StateCompatibility { kept: kept.collect(), lost, fresh, ..StateCompatibility::default() })
     }
 
-    /// Writes the first checkpoint of the job's lineage, and returns its id. Repeating this does no harm.
+    /// Writes the first checkpoint of the job's lineage, and returns its id. Idempotent.
     ///
     /// # Errors
     /// If the job would lose state and does not allow that, or the checkpoint cannot be written.
@@ -224,8 +225,8 @@ fn read_state_file(directory: &Path, file: &StateFile) -> Result<Vec<u8>, String
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Where a state file may be. Flink records the absolute paths of some, which are outdated in a copy: those are
-/// in the directory of `_metadata`, or in `shared` or `taskowned` beside it. Their names are UUIDs.
+/// Where a state file may be. Flink records the absolute paths of some, which are outdated in a copy: those
+/// are in the directory of `_metadata`, or in `shared` or `taskowned` beside it. Their names are UUIDs.
 fn state_file_locations(directory: &Path, recorded: &str) -> Vec<PathBuf> {
     let path = Path::new(without_scheme(recorded));
     if path.components().any(|component| component == Component::ParentDir) {

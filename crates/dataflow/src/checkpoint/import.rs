@@ -27,8 +27,8 @@ use crate::error::Error;
 /// Chunk size for copying state.
 const COPY_BYTES: u64 = 8 << 20;
 
-/// Lets the lineage of `storage` begin with the savepoint or checkpoint that `path` names (see [`find`]). Doing it again does no harm. When
-/// it is `claim`ed it is the job's, and is deleted when the job does not need it any more.
+/// Imports the savepoint or checkpoint at `path` (see [`find`]) as the first checkpoint of the lineage.
+/// Idempotent. With `claim`, the job owns the source, and deletes it once it is no longer needed.
 ///
 /// # Errors
 /// When there is none, or the checkpoint of the new lineage cannot be written.
@@ -38,8 +38,8 @@ pub fn import(
     path: &FilePath,
     claim: bool,
 ) -> Result<CheckpointId, Error> {
-    if let Some(begun) = begun(storage, lineage, path) {
-        return Ok(begun);
+    if let Some(already_imported) = already_imported(storage, lineage, path) {
+        return Ok(already_imported);
     }
     match find(path)? {
         RestoreSource::Savepoint(path) => from_savepoint(storage, lineage, &path, claim),
@@ -47,8 +47,8 @@ pub fn import(
     }
 }
 
-/// The checkpoint with which the lineage has begun already, when that was a checkpoint: it may be gone by now.
-fn begun(storage: &CheckpointStorage, lineage: &str, path: &FilePath) -> Option<CheckpointId> {
+/// The id of the checkpoint at `path` if it was already imported. The source may have been deleted since.
+fn already_imported(storage: &CheckpointStorage, lineage: &str, path: &FilePath) -> Option<CheckpointId> {
     let path = if path.ends_with(MANIFEST) { path.parent()? } else { path };
     let checkpoint = path.file_name()?.to_str()?.strip_prefix("chk-")?.parse().ok()?;
     let manifest = storage.manifest(checkpoint).ok()?;
@@ -66,7 +66,7 @@ fn from_savepoint(
         .map_err(|e| Error::CheckpointRead { location: path.display().to_string(), reason: e.to_string() })?;
     let mut manifest = savepoint::read(&path)?;
     savepoint::name_absolutely(&mut manifest, &path);
-    begin(storage, lineage, manifest, StateOrigin { path, claimed })
+    write_first_manifest(storage, lineage, manifest, StateOrigin { path, claimed })
 }
 
 fn from_checkpoint(
@@ -77,6 +77,7 @@ fn from_checkpoint(
 ) -> Result<CheckpointId, Error> {
     let mut manifest = CheckpointStorage::directory(&at.directory, &at.lineage)?.manifest(at.checkpoint)?;
     savepoint::name_absolutely(&mut manifest, &at.directory.join(&at.lineage));
+
     let mut names: BTreeMap<String, String> = BTreeMap::new();
     for state in &mut manifest.states {
         let name = match names.get(&state.object) {
@@ -90,16 +91,17 @@ fn from_checkpoint(
         };
         state.object = name;
     }
-    begin(storage, lineage, manifest, StateOrigin { path: at.path(), claimed })
+    write_first_manifest(storage, lineage, manifest, StateOrigin { path: at.path(), claimed })
 }
 
-fn begin(
+fn write_first_manifest(
     storage: &CheckpointStorage,
     lineage: &str,
     manifest: Manifest,
     origin: StateOrigin,
 ) -> Result<CheckpointId, Error> {
-    let (lineage, kind) = (lineage.to_owned(), BarrierKind::Checkpoint);
+    let lineage = lineage.to_owned();
+    let kind = BarrierKind::Checkpoint;
     let manifest = Manifest { lineage, kind, origin: Some(origin), ..manifest };
     storage.write_manifest(&manifest)?;
     Ok(manifest.checkpoint)
@@ -110,8 +112,8 @@ const STATE_FILE_DELETED: &str = "the file no longer exists; a running job delet
      one or take a savepoint";
 
 impl CheckpointStorage {
-    /// Gives the file `from` a name here as well, so that it stays when its other name is deleted: state is never changed once it is
-    /// written. Where the file system cannot do that, the file is copied; so is an object, by S3 itself within a bucket.
+    /// Hard-links `from` into this storage, so that it survives deletion of the original. That is safe
+    /// because state files are immutable. Falls back to a copy, which is server-side within an S3 bucket.
     fn link_or_copy(&self, from: &str, name: &str) -> Result<(), Error> {
         let fail = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => self.read_error(from, STATE_FILE_DELETED),
@@ -125,6 +127,7 @@ impl CheckpointStorage {
                 Err(error) => tracing::debug!("cannot hard-link {from}, copying it instead: {error}"),
             }
         }
+
         if is_same_bucket(&source, FilePath::new(&self.location))
             && let Ok((store, key)) = streamkeeper_files::store(&source)
         {
@@ -133,28 +136,29 @@ impl CheckpointStorage {
                 Err(error) => tracing::debug!("S3 server-side copy of {from} failed: {}", explain(&error)),
             }
         }
-        let refused = |error: object_store::Error| self.read_error(from, explain(&error));
+
+        let upload_error = |error: object_store::Error| self.read_error(from, explain(&error));
         self.runtime.block_on(async {
-            let mut pieces = ChunkedUpload::new(self, self.path(name));
+            let mut upload = ChunkedUpload::new(self, self.path(name));
             loop {
                 let mut part = Vec::new();
                 if (&mut file).take(COPY_BYTES).read_to_end(&mut part).map_err(fail)? == 0 {
                     break;
                 }
-                pieces.put(part.into()).await.map_err(refused)?;
+                upload.put(part.into()).await.map_err(upload_error)?;
             }
-            pieces.finish().await.map_err(refused)
+            upload.finish().await.map_err(upload_error)
         })
     }
 }
 
-/// Gives a file another name, durably.
+/// Creates a hard link, and syncs its directories.
 fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
-    // The checkpoint's own directory, its lineage's, and the one of all: any of them may be new.
+    // The checkpoint, lineage and root directories may all be new.
     let directories = || to.ancestors().skip(1).take(3);
     directories().next().map_or(Ok(()), private::create_dir_all)?;
     match std::fs::hard_link(from, to) {
-        // An earlier attempt has come as far as this.
+        // An earlier attempt created the link.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             std::fs::remove_file(to)?;
             std::fs::hard_link(from, to)?;
@@ -164,7 +168,7 @@ fn link(from: &FilePath, to: &FilePath) -> io::Result<()> {
     directories().try_for_each(|directory| File::open(directory)?.sync_all())
 }
 
-/// Deletes what a job has begun with and claimed. What that in turn had begun with is left alone.
+/// Deletes a claimed savepoint or checkpoint, but not the origin of that one.
 pub(super) fn dispose(origin: &StateOrigin) -> Result<(), Error> {
     match find(&origin.path)? {
         RestoreSource::Savepoint(path) => savepoint::dispose(&path),

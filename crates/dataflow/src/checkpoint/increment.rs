@@ -4,6 +4,14 @@
 //! complete state of the keys that changed since the previous one, and tombstones for deleted keys. A restore
 //! applies the deltas in order, and a later delta replaces all earlier state of its keys.
 //!
+//! ```text
+//! checkpoint   changes before it   writes                     a restore reads
+//! 1            a=1, b=1, c=1       base:  a=1, b=1, c=1       1
+//! 2            a=2                 delta: a=2                 1, 2
+//! 3 (aborted)  delete b            delta: tombstone b         -
+//! 4            c=2                 delta: tombstone b, c=2    1, 2, 4, which yields a=2, c=2
+//! ```
+//!
 //! Invariant: a checkpoint builds on the latest completed one, whose files are retained until the next one
 //! completes. Changes captured for a checkpoint that did not complete are captured again. After a restart, a
 //! checkpoint builds on the restored one if that stores this subtask's state separately.
@@ -28,12 +36,13 @@ const TOMBSTONES: &str = "gone-keys";
 #[doc(hidden)]
 pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
 
-/// Whether the checkpoint after `manifest` must be a full one, to bound the retained bytes. `stored_bytes` is the size of the
-/// files that `manifest` refers to. They hold superseded state too, because all operators of a process share one file.
+/// Whether the checkpoint after `manifest` must be a full one, to bound the retained bytes. `stored_bytes` is
+/// the size of the files that `manifest` refers to. They hold superseded state too, because all operators of
+/// a process share one file.
 ///
-/// The next checkpoint is expected to write as much as this one, and writes at most the live state. So the files stay within
-/// twice the live state as a rule, and three times at most. A full checkpoint follows writes or deletions of about half its size,
-/// which amortizes its cost.
+/// The next checkpoint is expected to write as much as this one, and writes at most the live state. So the
+/// files stay within twice the live state as a rule, and three times at most. A full checkpoint follows
+/// writes or deletions of about half its size, which amortizes its cost.
 pub(crate) fn needs_full_checkpoint(manifest: &Manifest, stored_bytes: u64) -> bool {
     let is_own = |entry: &&StateEntry| entry.is_written_for(manifest.checkpoint);
     let written: u64 = manifest.states.iter().filter(is_own).map(|entry| entry.length).sum();
@@ -41,7 +50,8 @@ pub(crate) fn needs_full_checkpoint(manifest: &Manifest, stored_bytes: u64) -> b
     is_incremental && stored_bytes + written > 2 * live_bytes(&manifest.states)
 }
 
-/// Estimates the size of a full checkpoint: each operator's base, less the share of its rows that was deleted and not replaced.
+/// Estimates the size of a full checkpoint: each operator's base, less the share of its rows that was deleted
+/// and not replaced.
 fn live_bytes(entries: &[StateEntry]) -> u64 {
     #[derive(Default)]
     struct Totals {
@@ -52,7 +62,8 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
     }
     let mut operators: BTreeMap<&str, Totals> = BTreeMap::new();
     for entry in entries {
-        let (totals, rows) = (operators.entry(&entry.uid).or_default(), entry.rows.unwrap_or(0));
+        let totals = operators.entry(&entry.uid).or_default();
+        let rows = entry.rows.unwrap_or(0);
         if entry.layer == 0 {
             totals.base_bytes += entry.length;
             totals.base_rows += rows;
@@ -62,6 +73,7 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
             totals.delta_rows += rows;
         }
     }
+
     let live = |totals: &Totals| {
         let deleted = totals.tombstones.saturating_sub(totals.delta_rows).min(totals.base_rows);
         totals.base_bytes - totals.base_bytes / totals.base_rows.max(1) * deleted
@@ -74,7 +86,7 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
 pub struct CheckpointParts {
     /// The checkpoint.
     pub checkpoint: CheckpointId,
-    /// Where they are.
+    /// The locations of the checkpoint's state.
     pub entries: Vec<StateEntry>,
 }
 
@@ -87,7 +99,7 @@ struct WrittenEntries(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
 #[derive(Debug, Default)]
 pub struct IncrementTracker {
     written: WrittenEntries,
-    /// The last turn that each checkpoint has.
+    /// The last turn that each checkpoint includes.
     ends: BTreeMap<CheckpointId, u32>,
     turn: u32,
 }
@@ -95,45 +107,47 @@ pub struct IncrementTracker {
 /// The range of changes that a checkpoint must contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeltaScope {
-    /// All changes behind this turn; `None`: all state.
+    /// Include the changes after this turn. `None` requires a full snapshot.
     pub since: Option<u32>,
-    /// No later checkpoint has to know what has changed up to this turn.
+    /// Change tracking up to this turn can be discarded, because no later checkpoint needs it.
     pub done: u32,
 }
 
 impl IncrementTracker {
-    /// The turn in which something changes now.
+    /// The turn number with which to stamp changes now.
     pub fn turn(&self) -> u32 {
         self.turn
     }
 
-    /// A checkpoint is captured, and a new turn begins. `builds_on`: the latest that is complete, or 0.
+    /// Starts a snapshot and a new turn. `builds_on` is the latest completed checkpoint, or 0.
     pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> DeltaScope {
         let end = self.ends.get(&builds_on).copied();
-        let since = end.filter(|_| self.written.bears_more(builds_on));
+        let since = end.filter(|_| self.written.is_delta_cheaper(builds_on));
+
         // Without a base all changes so far are `done`, so no later checkpoint can build on an earlier one.
         let oldest = if end.is_some() { builds_on } else { checkpoint };
         self.ends.retain(|earlier, _| *earlier >= oldest);
         lock(&self.written.0).retain(|earlier, _| *earlier >= oldest);
+
         self.ends.insert(checkpoint, self.turn);
         self.turn += 1;
         DeltaScope { since, done: end.unwrap_or(self.turn - 1) }
     }
 
-    /// The state is that of a checkpoint, which consists of these parts.
+    /// Registers the restored checkpoint as a base for later deltas.
     pub fn restored(&mut self, from: CheckpointParts) {
         lock(&self.written.0).insert(from.checkpoint, from.entries);
         self.ends.insert(from.checkpoint, self.turn);
         self.turn += 1;
     }
 
-    /// The next checkpoint has all again.
+    /// Discards the history, so that the next checkpoint is a full one.
     pub fn end(&mut self) {
         *self = Self { turn: self.turn + 1, ..Self::default() };
     }
 
-    /// For the [`StateWriter`](crate::state::StateWriter) of a checkpoint that was begun. `base`: what it builds on. `keys`: the columns that are the key
-    /// in each state.
+    /// Returns the history for the [`StateWriter`](crate::state::StateWriter) of a started checkpoint. `base`
+    /// is the checkpoint that it builds on, and `keys` lists the key columns of each state.
     pub fn history(
         &self,
         checkpoint: CheckpointId,
@@ -145,8 +159,8 @@ impl IncrementTracker {
 }
 
 impl WrittenEntries {
-    /// Whether another layer on top of a checkpoint costs less than to write all again.
-    fn bears_more(&self, checkpoint: CheckpointId) -> bool {
+    /// Whether another delta on top of `checkpoint` is cheaper than a full snapshot.
+    fn is_delta_cheaper(&self, checkpoint: CheckpointId) -> bool {
         let written = lock(&self.0);
         let Some(entries) = written.get(&checkpoint) else { return false };
         let bytes = |layers: bool| -> u64 {
@@ -168,7 +182,8 @@ pub struct IncrementHistory {
 }
 
 impl IncrementHistory {
-    /// All that the checkpoint consists of, of which `own` was written for it. They are durable.
+    /// Records the durable entries `own` that this checkpoint wrote. Returns the base's entries followed by
+    /// them.
     pub fn complete(&self, mut own: Vec<StateEntry>) -> Vec<StateEntry> {
         let mut written = lock(&self.written.0);
         for entry in &mut own {
@@ -176,6 +191,7 @@ impl IncrementHistory {
             entry.keys = keys.map(|(_, keys)| keys.clone()).unwrap_or_default();
             entry.layer = if self.base.is_some() { self.checkpoint } else { 0 };
         }
+
         let base = self.base.and_then(|base| written.get(&base));
         let mut all = base.cloned().unwrap_or_default();
         all.extend(own);
@@ -219,7 +235,8 @@ mod tests {
         }
     }
 
-    /// Takes a checkpoint of which so much is written, and tells since which turn, and of how many parts it consists.
+    /// Takes a checkpoint of the given size. Returns the turn that its delta starts after, and its entry
+    /// count.
     fn take(
         increments: &mut IncrementTracker,
         checkpoint: CheckpointId,
@@ -232,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_builds_on_the_latest_that_is_complete_until_all_costs_no_more() {
+    fn deltas_build_on_the_latest_completed_checkpoint_until_a_full_one_is_cheaper() {
         let mut increments = IncrementTracker::default();
         let half = 2 * MIN_INCREMENTAL_BYTES;
         assert_eq!(take(&mut increments, 1, 0, 2 * half), (None, 1));
@@ -267,8 +284,8 @@ mod tests {
         assert_eq!(take(&mut increments, 3, 1, MIN_INCREMENTAL_BYTES), (None, 1));
     }
 
-    /// Runs an operator that writes deltas beside one that is always written in full, in the same files. Returns the highest
-    /// ratio of stored to live bytes, and the number of full checkpoints.
+    /// Runs an operator that writes deltas beside one that is always written in full, in the same files.
+    /// Returns the highest ratio of stored to live bytes, and the number of full checkpoints.
     fn simulate(neighbour_rows: u64, updated_rows: u64, deleted_rows: u64) -> (f64, usize) {
         const ROW_BYTES: u64 = 1 << 10;
         let mut manifest = crate::checkpoint::manifest::tests::manifest();
@@ -319,12 +336,12 @@ mod tests {
     }
 
     #[test]
-    fn there_are_only_so_many_layers() {
+    fn delta_count_is_bounded() {
         let mut increments = IncrementTracker::default();
         take(&mut increments, 1, 0, MIN_INCREMENTAL_BYTES);
         let whole: Vec<u64> =
             (2..200).filter(|id| take(&mut increments, *id, id - 1, 1).0.is_none()).collect();
-        // What follows on one that was small is whole as well.
+        // The checkpoint after a small one is also full.
         assert_eq!(whole[0], MAX_DELTAS as u64 + 2);
     }
 }

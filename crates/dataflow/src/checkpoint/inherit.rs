@@ -1,9 +1,9 @@
 //! Maps the state in a checkpoint to the operators of a changed version of the job.
 //!
 //! Invariant: state belongs to the operator with the same uid. Remaining state belongs to the one operator
-//! with the same [`StateSemantics`]. If several operators match, none gets it, and unassigned state is reported as
-//! lost. State is therefore never misinterpreted. The mapping depends only on the graph and the manifest, so
-//! every process computes the same one.
+//! with the same [`StateSemantics`]. If several operators match, none gets it, and unassigned state is
+//! reported as lost. State is therefore never misinterpreted. The mapping depends only on the graph and the
+//! manifest, so every process computes the same one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -20,33 +20,34 @@ use crate::graph::JobGraph;
 /// Describes the semantics of an operator's state, independently of the job's sources and sinks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StateSemantics {
-    /// From the most exact to the most general. Operators that have one of them in common, at the same place, write and read the same
-    /// state.
+    /// Ids from the most specific to the most general. Operators with the same id at the same index have
+    /// compatible state.
     pub ids: Vec<String>,
-    /// What the operator does, for people.
+    /// A human-readable description of the operator.
     pub what: String,
-    /// Functions that have a state of their own in the operator's, by an id that stands for each; and what they are, for people. One that
-    /// the state does not have begins empty.
+    /// Human-readable descriptions of the operator's stateful functions, by id. A function that is missing
+    /// from the restored state starts empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub functions: BTreeMap<String, String>,
 }
 
-/// By uid in the manifest, the uid in the graph of the operator that goes on with the state, where that is another one.
+/// Maps uids in the manifest to the uids in the graph that inherit their state. Unchanged uids are omitted.
 pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, String> {
     let operators = || graph.vertices.iter().flat_map(|vertex| &vertex.operators);
-    let (ours, theirs): (BTreeSet<&String>, BTreeSet<&String>) =
+    let (graph_uids, manifest_uids): (BTreeSet<&String>, BTreeSet<&String>) =
         (operators().collect(), manifest.operators.iter().collect());
-    let left = |uid: &&String, others: &BTreeSet<&String>| !others.contains(*uid);
+    let is_unmatched = |uid: &&String, others: &BTreeSet<&String>| !others.contains(*uid);
     let mut old: Vec<(&String, &StateSemantics)> = manifest
         .operators
         .iter()
-        .filter(|uid| left(uid, &ours))
+        .filter(|uid| is_unmatched(uid, &graph_uids))
         .filter_map(|uid| manifest.meanings.get_key_value(uid))
         .collect();
     let mut new: Vec<(&String, &StateSemantics)> = operators()
-        .filter(|uid| left(uid, &theirs))
+        .filter(|uid| is_unmatched(uid, &manifest_uids))
         .filter_map(|uid| graph.meanings.get_key_value(uid))
         .collect();
+
     let mut heirs = BTreeMap::new();
     let levels = new.iter().map(|(_, meaning)| meaning.ids.len()).max().unwrap_or(0);
     for level in 0..levels {
@@ -59,11 +60,12 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
         }
         same.remove("");
         for (from, to) in same.into_values() {
-            // Those that differ in nothing but what they read from or write to are told apart by their order in the query.
+            // Operators that differ only in their sources or sinks are matched by their order in the query.
             if from.len() == to.len() && (from.len() == 1 || level == 0) {
                 heirs.extend(from.into_iter().cloned().zip(to.into_iter().cloned()));
             }
         }
+
         let taken: BTreeSet<&String> = heirs.values().collect();
         old.retain(|(uid, _)| !heirs.contains_key(*uid));
         new.retain(|(uid, _)| !taken.contains(uid));
@@ -71,7 +73,7 @@ pub(crate) fn heirs(graph: &JobGraph, manifest: &Manifest) -> BTreeMap<String, S
     heirs
 }
 
-/// Names the state of a manifest by the operators of `graph` that go on with it.
+/// Replaces the uids in a manifest with those of the operators that inherit the state.
 fn rename(manifest: &mut Manifest, heirs: &BTreeMap<String, String>) {
     let rename = |uid: &mut String| {
         if let Some(heir) = heirs.get(uid) {
@@ -81,14 +83,15 @@ fn rename(manifest: &mut Manifest, heirs: &BTreeMap<String, String>) {
     manifest.operators.iter_mut().chain(&mut manifest.finished).for_each(rename);
     manifest.states.iter_mut().for_each(|state| rename(&mut state.uid));
     for (uid, heir) in heirs {
-        let (name, meaning) = (manifest.names.remove(uid), manifest.meanings.remove(uid));
+        let name = manifest.names.remove(uid);
+        let meaning = manifest.meanings.remove(uid);
         manifest.names.extend(name.map(|name| (heir.clone(), name)));
         manifest.meanings.extend(meaning.map(|meaning| (heir.clone(), meaning)));
     }
 }
 
 impl CheckpointStorage {
-    /// As [`CheckpointStorage::read_where`], for the operators of `graph`: all uids are theirs, also those that `wanted` sees.
+    /// Like [`CheckpointStorage::read_where`], but maps all uids to those of `graph` before filtering.
     pub(crate) fn read_for(
         &self,
         graph: &JobGraph,
@@ -98,7 +101,7 @@ impl CheckpointStorage {
         self.read_parts_for(graph, checkpoint, wanted, None)
     }
 
-    /// The same for who takes the state in: large parts are read then.
+    /// Like [`Self::read_for`], but large parts are read lazily, when an operator restores them.
     pub(crate) fn open_for(
         self: &Arc<Self>,
         graph: &JobGraph,
@@ -113,17 +116,18 @@ impl CheckpointStorage {
         graph: &JobGraph,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
-        later: Option<&Arc<Self>>,
+        lazy_storage: Option<&Arc<Self>>,
     ) -> Result<RestoredCheckpoint, Error> {
         let heirs = heirs(graph, &self.manifest(checkpoint)?);
         if heirs.is_empty() {
-            return self.read_parts(checkpoint, wanted, later);
+            return self.read_parts(checkpoint, wanted, lazy_storage);
         }
         let wanted = |entry: &StateEntry| match heirs.get(&entry.uid) {
             Some(heir) => wanted(&StateEntry { uid: heir.clone(), ..entry.clone() }),
             None => wanted(entry),
         };
-        let RestoredCheckpoint { mut manifest, segments } = self.read_parts(checkpoint, wanted, later)?;
+        let RestoredCheckpoint { mut manifest, segments } =
+            self.read_parts(checkpoint, wanted, lazy_storage)?;
         rename(&mut manifest, &heirs);
         let mut segments = Arc::unwrap_or_clone(segments);
         for segment in &mut segments {
@@ -138,31 +142,33 @@ impl CheckpointStorage {
 /// The result of matching a checkpoint's state against a job: which state is restored, lost or starts empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StateCompatibility {
-    /// Operators that go on with their state, and its names.
+    /// The operators whose state is restored, with the state names.
     pub kept: Vec<String>,
     /// Operators that the job does not have, and the names of their state.
     pub lost: Vec<String>,
     /// Functions that begin empty in an operator that keeps the rest of its state.
     pub partial: Vec<String>,
-    /// Operators that begin without state, as far as they say what theirs means.
+    /// The operators that start without state, among those that declare state semantics.
     pub fresh: Vec<String>,
-    /// The checkpoint does not say what its state means: only an unchanged operator finds its own.
+    /// The checkpoint records no state semantics, so only unchanged operators can be matched.
     pub unexplained: bool,
 }
 
 impl StateCompatibility {
-    /// What would become of the state that `manifest` names.
+    /// Matches the state in `manifest` against the operators of `graph`.
     pub fn of(graph: &JobGraph, manifest: &Manifest) -> Self {
         let heirs = heirs(graph, manifest);
-        let ours: BTreeSet<&String> = graph.vertices.iter().flat_map(|vertex| &vertex.operators).collect();
+        let graph_uids: BTreeSet<&String> =
+            graph.vertices.iter().flat_map(|vertex| &vertex.operators).collect();
         let mut states: BTreeMap<&String, BTreeSet<&str>> = BTreeMap::new();
         for state in &manifest.states {
             states.entry(&state.uid).or_default().insert(&state.name);
         }
         // In the order of the query.
-        let place = |uid: &String| manifest.operators.iter().position(|operator| operator == uid);
+        let position_of = |uid: &String| manifest.operators.iter().position(|operator| operator == uid);
         let mut states: Vec<_> = states.into_iter().collect();
-        states.sort_by_key(|(uid, _)| place(uid));
+        states.sort_by_key(|(uid, _)| position_of(uid));
+
         // Operators of compiled programs are found by their uids alone.
         let unexplained = manifest.meanings.is_empty() && !graph.meanings.is_empty();
         let mut fit = Self { unexplained, ..Self::default() };
@@ -175,7 +181,7 @@ impl StateCompatibility {
             let known = manifest.meanings.get(uid).or_else(|| graph.meanings.get(heir));
             let what = known.map_or_else(|| format!("{uid}{task}"), |meaning| meaning.what.clone());
             let piece = format!("{what} ({})", names.join(", "));
-            if ours.contains(heir) {
+            if graph_uids.contains(heir) {
                 taken.insert(heir);
                 if let (Some(old), Some(new)) = (manifest.meanings.get(uid), graph.meanings.get(heir)) {
                     let gained = new.functions.iter().filter(|(id, _)| !old.functions.contains_key(*id));
@@ -186,6 +192,7 @@ impl StateCompatibility {
                 fit.lost.push(piece);
             }
         }
+
         let known: BTreeSet<&String> = manifest.operators.iter().collect();
         let operators = graph.vertices.iter().flat_map(|vertex| &vertex.operators);
         let is_fresh = |uid: &&String| !taken.contains(*uid) && !known.contains(*uid);
@@ -229,7 +236,7 @@ mod tests {
     /// Operators by uid, with the ids of their meaning.
     type Operators<'a> = &'a [(&'a str, &'a [&'a str])];
 
-    /// What is changed, the operators before and after, and who goes on with whose state.
+    /// A test case: the change, the operators before and after it, and the expected state mapping.
     type Case<'a> = (&'a str, Operators<'a>, Operators<'a>, &'a [(&'a str, &'a str)]);
 
     fn meaning((uid, ids): &(&str, &[&str])) -> (String, StateSemantics) {
@@ -272,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn state_goes_to_the_one_operator_that_means_the_same() {
+    fn state_is_mapped_to_the_only_operator_with_equal_semantics() {
         let cases: &[Case<'_>] = &[
             ("the uid comes first", &[("a", &["x"]), ("b", &["y"])], &[("a", &["y"]), ("c", &["x"])], &[]),
             ("another option", &[("a", &["x", "X"])], &[("b", &["x", "X"])], &[("a", "b")]),
@@ -308,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_and_lost_is_told() {
+    fn compatibility_report_lists_restored_and_lost_state() {
         let old: Operators<'_> = &[("a", &["x"]), ("b", &["y"]), ("c", &["z"])];
         let new: Operators<'_> = &[("a", &["x"]), ("d", &["y"]), ("e", &["w"])];
         let fit = StateCompatibility::of(&graph(new), &taken(old)).to_string();

@@ -22,7 +22,8 @@ pub enum RestoreSource {
     Savepoint(std::path::PathBuf),
 }
 
-/// Finds the checkpoint or savepoint that `path` names: the directory of a savepoint, its `_metadata`, or what [`locate`] finds.
+/// Finds the checkpoint or savepoint that `path` names: the directory of a savepoint, its `_metadata`, or
+/// what [`locate`] finds.
 ///
 /// # Errors
 /// When there is none, or more than one could be meant.
@@ -51,25 +52,25 @@ pub struct CheckpointLocation {
 }
 
 impl CheckpointLocation {
-    /// Its own directory.
+    /// The checkpoint's `chk-<n>` directory.
     pub fn path(&self) -> std::path::PathBuf {
         self.directory.join(&self.lineage).join(format!("chk-{}", self.checkpoint))
     }
 
-    /// Whether it is there as a whole.
+    /// Whether the checkpoint's manifest exists.
     pub fn is_complete(&self) -> bool {
         disk::is_file(&self.path().join(MANIFEST))
     }
 
-    /// Whether it is of a run that keeps its pointer beside its checkpoints, and so can go on in the same lineage. The pointers of a
-    /// cluster's jobs are elsewhere.
+    /// Whether the checkpoint belongs to a run without a cluster, whose lineage can be resumed. Such a run
+    /// stores its pointer beside its checkpoints, while a cluster stores it elsewhere.
     pub fn is_of_a_run(&self) -> bool {
         disk::is_file(&self.directory.join(&self.lineage).join(POINTER))
     }
 }
 
-/// Finds the checkpoint that `path` names: a `chk-<n>` directory, its `_metadata`, the directory of a lineage (its
-/// latest), or a checkpoint directory with one lineage in it.
+/// Finds the checkpoint that `path` names: a `chk-<n>` directory, its `_metadata`, the directory of a lineage
+/// (its latest), or a checkpoint directory with one lineage in it.
 ///
 /// # Errors
 /// When there is none, or more than one could be meant.
@@ -87,6 +88,7 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         }
         _ => return Err(fail("the directory does not exist".into())),
     }
+
     let path = disk::canonical(path).map_err(|e| fail(e.to_string()))?;
     let name =
         |p: &std::path::Path| p.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
@@ -96,6 +98,7 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
         let lineage = parent(&path);
         return Ok(CheckpointLocation { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
     }
+
     let lineage_directory = if disk::is_file(&path.join(POINTER)) {
         path
     } else {
@@ -115,7 +118,9 @@ pub fn locate(path: &std::path::Path) -> Result<CheckpointLocation, Error> {
             }
         }
     };
-    let (directory, lineage) = (parent(&lineage_directory), name(&lineage_directory));
+
+    let directory = parent(&lineage_directory);
+    let lineage = name(&lineage_directory);
     let pointer = CheckpointStorage::directory(&directory, &lineage)?.load().map_err(fail)?;
     let checkpoint = pointer
         .and_then(|p| p.retained.last().copied())

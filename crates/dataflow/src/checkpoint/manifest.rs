@@ -1,7 +1,7 @@
 //! The manifest of a checkpoint: one line of JSON and the CRC-32 of that line.
 //!
-//! Invariant: a manifest that parses and matches its checksum describes a checkpoint whose state objects were durable
-//! before it was written. Each piece of state has a checksum of its own, checked when it is read.
+//! Invariant: a manifest that parses and matches its checksum describes a checkpoint whose state objects were
+//! durable before it was written. Each piece of state has a checksum of its own, checked when it is read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,7 +23,8 @@ const INCREMENTAL_VERSION: u32 = 2;
 /// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`VERSION`], or 2 where state is in layers, which builds that know only the first would take for one.
+    /// The format version: [`VERSION`], or 2 if there are deltas, which older builds would misread as full
+    /// state.
     pub v: u32,
     /// Identifies the run that the checkpoint belongs to, across restores.
     pub lineage: String,
@@ -37,10 +38,10 @@ pub struct Manifest {
     pub timestamp_ms: Timestamp,
     /// Number of key groups.
     pub max_parallelism: u16,
-    /// The configuration that its barrier brought: what a restore begins with.
+    /// The configuration that the barrier carried. A restored job starts with it.
     #[serde(default, skip_serializing_if = "ConfigSnapshot::is_empty")]
     pub config: ConfigSnapshot,
-    /// What the job began with; it is only in the checkpoint that stands for that.
+    /// The source of the job's initial state. Set only in the imported checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<StateOrigin>,
     /// Uids of all operators of the job.
@@ -48,7 +49,7 @@ pub struct Manifest {
     /// By uid, the name of the task that the operator is in. The key `$plan` holds the plan of a SQL job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names: BTreeMap<String, String>,
-    /// By uid, what an operator's state means: for another version of the job, whose operators have other uids.
+    /// The state semantics by uid, used to map state to a changed job whose operators have other uids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub meanings: BTreeMap<String, StateSemantics>,
     /// Uids of vertices all of whose subtasks had finished.
@@ -63,7 +64,7 @@ pub struct StateOrigin {
     /// The directory of a savepoint, or `chk-<n>` of another lineage.
     #[serde(rename = "savepoint")]
     pub path: PathBuf,
-    /// It is the job's, and is deleted when the job does not need it any more.
+    /// The job owns the origin, and deletes it once it is no longer needed.
     pub claimed: bool,
 }
 
@@ -76,11 +77,12 @@ pub struct StateEntry {
     pub name: String,
     /// Keyed or list.
     pub kind: StateKind,
-    /// The types inside.
+    /// Describes the types of the state.
     pub fingerprint: String,
     /// First and last key group inside.
     pub key_groups: (u16, u16),
-    /// The object, relative to the checkpoint directory of the lineage, or to the savepoint; absolute, when it is in another one.
+    /// The object, relative to the checkpoint directory of the lineage, or to the savepoint; absolute, when
+    /// it is in another one.
     pub object: String,
     /// Position in the object, bytes.
     pub offset: u64,
@@ -88,19 +90,20 @@ pub struct StateEntry {
     pub length: u64,
     /// CRC-32 (IEEE) of the bytes.
     pub crc32: u32,
-    /// How many rows are inside: keys with their values, timers, or items of a list. Missing in older checkpoints.
+    /// How many rows are inside: keys with their values, timers, or items of a list. Missing in older
+    /// checkpoints.
     #[serde(default)]
     pub rows: Option<u64>,
-    /// The checkpoint for which it was written, if it has [only what had changed](super::increment); 0: it has all of its key groups.
+    /// The checkpoint that wrote this entry if it is a [delta](super::increment), or 0 for full state.
     #[serde(default)]
     pub layer: CheckpointId,
-    /// The columns that are the key, of state that can be in layers.
+    /// The key columns, for state that supports deltas.
     #[serde(default)]
     pub keys: Vec<usize>,
 }
 
 impl StateEntry {
-    /// Whether a checkpoint has written it, and not an earlier one.
+    /// Whether `checkpoint` wrote this entry, rather than inheriting it from an earlier checkpoint.
     pub fn is_written_for(&self, checkpoint: CheckpointId) -> bool {
         let of = self.object.strip_prefix("chk-").and_then(|rest| rest.split_once('/'));
         of.is_none_or(|(of, _)| of.parse() == Ok(checkpoint))
@@ -111,7 +114,7 @@ impl StateEntry {
 const FLINK_METADATA_MAGIC: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 
 impl Manifest {
-    /// The version with which everybody who reads it understands it.
+    /// The lowest format version that can represent this manifest.
     pub(crate) fn least_version(&self) -> u32 {
         if self.states.iter().any(|state| state.layer > 0) { INCREMENTAL_VERSION } else { VERSION }
     }
@@ -144,10 +147,12 @@ impl Manifest {
             (Some(json), Some(crc)) => (json, crc),
             _ => return Err("the manifest is truncated: its checksum line is missing".into()),
         };
+
         let actual = crc32fast::hash(json.as_bytes());
         if u32::from_str_radix(crc, 16) != Ok(actual) {
             return Err(format!("the manifest is corrupt: its checksum is {actual:08x}, expected {crc}"));
         }
+
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
         match version.get("v").and_then(serde_json::Value::as_u64) {
             Some(v) if (u64::from(VERSION)..=u64::from(INCREMENTAL_VERSION)).contains(&v) => {}
@@ -184,7 +189,8 @@ pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
 /// # Errors
 /// When the bytes end within a frame.
 pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, String> {
-    let (mut frames, mut bytes) = (Vec::new(), state.as_ref());
+    let mut frames = Vec::new();
+    let mut bytes = state.as_ref();
     while !bytes.is_empty() {
         let truncated = || "the state is truncated in the middle of a frame".to_owned();
         let (key_group, rest) = bytes.split_first_chunk::<2>().ok_or_else(truncated)?;
@@ -225,7 +231,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_damaged_manifest_is_never_read() {
+    fn corrupt_manifest_is_rejected() {
         let text = manifest().encode().expect("plain data");
         assert_eq!(Manifest::decode(&text), Ok(manifest()));
         for cut in 0..text.len() - 1 {
@@ -237,7 +243,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn frames_come_back_and_truncated_ones_do_not() {
+    fn frames_round_trip_and_truncation_is_rejected() {
         let segment = StateSegment {
             uid: String::new(),
             name: "s".into(),

@@ -8,17 +8,20 @@ use crate::state::{StateKind, StateSegment};
 /// Keyed state larger than this is written in parts that can be read individually.
 pub(crate) const PART_BYTES: usize = 4 << 20;
 
-/// A state by runs of key groups of about [`PART_BYTES`], so that who needs only some of them reads little else. Frames of a key group stay
-/// together, in their order.
+/// Splits keyed state into key-group ranges of about [`PART_BYTES`]. The frames of a key group stay together
+/// and in order.
 pub(super) fn split(mut segment: StateSegment) -> Vec<StateSegment> {
     let bytes: usize = segment.frames.iter().map(|(_, bytes)| bytes.len()).sum();
     if segment.kind != StateKind::Keyed || bytes <= PART_BYTES {
         return vec![segment];
     }
+
     let mut frames = std::mem::take(&mut segment.frames);
     let rows = std::mem::take(&mut segment.rows);
     frames.sort_by_key(|(key_group, _)| *key_group);
-    let (mut parts, mut bytes) = (Vec::new(), 0);
+
+    let mut parts = Vec::new();
+    let mut bytes = 0;
     let mut part = segment.clone();
     for (key_group, frame) in frames {
         if bytes >= PART_BYTES && part.frames.last().is_some_and(|(last, _)| *last != key_group) {

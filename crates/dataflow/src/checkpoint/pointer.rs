@@ -31,7 +31,8 @@ pub struct Pointer {
     pub v: u32,
     /// Complete and retained, in ascending order.
     pub retained: Vec<CheckpointId>,
-    /// Complete, and kept however many come after them: rows that were lost since can be had again from these.
+    /// Completed checkpoints that are exempt from the retention limit, so that lost rows can be replayed from
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<CheckpointId>,
 }
@@ -120,7 +121,7 @@ impl Ownership {
 
 const FENCED: &str = "another process has resumed this run and owns its checkpoints; this process is fenced";
 
-/// Why something cannot be read, without what it would have been read for.
+/// Extracts the cause of a read error, without its checkpoint context.
 fn reason(error: Error) -> String {
     match error {
         Error::CheckpointRead { reason, .. } => reason,
@@ -164,8 +165,8 @@ impl CheckpointStorage {
         self.write_pointer(&pointer)
     }
 
-    /// Fails if this storage was the owner and another process has taken over. A fenced owner must not restart either: it
-    /// would take its successor's unfinished output for its own.
+    /// Fails if this storage was the owner and another process has taken over. A fenced owner must not
+    /// restart either: it would take its successor's unfinished output for its own.
     pub(super) fn check_fence(&self) -> Result<(), String> {
         if !self.is_owner() {
             return Ok(());
@@ -218,9 +219,11 @@ impl CheckpointStorage {
             let tenure = self.ownership.tenure();
             (tenure.version.clone(), tenure.last_id)
         };
-        let (writer, process) = (self.ownership.writer.clone(), lease::this_process());
+        let writer = self.ownership.writer.clone();
+        let process = lease::this_process();
         let file = PointerFile { pointer: pointer.clone(), writer, process, last_id, version: None };
-        let (path, text) = (self.path(POINTER), serde_json::to_vec(&file).map_err(|e| e.to_string())?);
+        let path = self.path(POINTER);
+        let text = serde_json::to_vec(&file).map_err(|e| e.to_string())?;
         let version = match self.is_remote {
             true => self.compare_and_swap(&path, POINTER, text, version)?,
             false => self.put(&path, text)?,
@@ -244,7 +247,7 @@ impl CheckpointStorage {
         put.map(UpdateVersion::from).map_err(|error| explain(&error))
     }
 
-    /// Replaces this version of an object and no other; `None`: there must be none.
+    /// Writes an object only if it has this version. With `None`, the object must not exist.
     fn compare_and_swap(
         &self,
         path: &Path,

@@ -17,7 +17,7 @@ pub type RequestId = u64;
 /// A user's request for a checkpoint, a savepoint, or a stop with a savepoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Comes back with the answer.
+    /// Correlates the response with this request.
     pub id: RequestId,
     /// What kind of checkpoint.
     pub kind: BarrierKind,
@@ -30,7 +30,7 @@ pub struct Request {
 pub(super) struct RequestQueue(VecDeque<Request>);
 
 impl RequestQueue {
-    /// Takes a request; the effect refuses it.
+    /// Enqueues a request. Returns a rejection if the queue is full.
     pub(super) fn add(&mut self, request: Request) -> Option<Effect> {
         if self.0.len() >= MAX_REQUESTS {
             let reason =
@@ -41,12 +41,11 @@ impl RequestQueue {
         None
     }
 
-    /// The next one.
     pub(super) fn next(&mut self) -> Option<Request> {
         self.0.pop_front()
     }
 
-    /// Refuses all.
+    /// Rejects all queued requests.
     pub(super) fn refuse(&mut self, reason: &str, effects: &mut Vec<Effect>) {
         effects.extend(self.0.drain(..).map(|request| Effect::Answered(request.id, Err(reason.into()))));
     }

@@ -20,10 +20,10 @@ pub fn is_savepoint(path: &Path) -> bool {
     !of_checkpoint && disk::is_file(&path.join(MANIFEST))
 }
 
-/// Reads what a savepoint consists of.
+/// Reads the manifest of a savepoint.
 ///
 /// # Errors
-/// When there is none, or its manifest is damaged.
+/// When there is none, or its manifest is corrupt.
 pub fn read(path: &Path) -> Result<Manifest, Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     match disk::read(&path.join(MANIFEST)) {
@@ -38,15 +38,17 @@ pub fn read(path: &Path) -> Result<Manifest, Error> {
 /// Reads a savepoint, checking every checksum.
 ///
 /// # Errors
-/// When any part of it is missing or damaged.
+/// When any part of it is missing or corrupt.
 pub fn read_state(path: &Path) -> Result<RestoredCheckpoint, Error> {
     let checkpoint = read(path)?.checkpoint;
     CheckpointStorage::savepoint(path)?.read(checkpoint)
 }
 
-/// Writes the manifest of a savepoint whose state is durable, and with it makes it complete. Returns the size of both in bytes. When the
-/// job ends with it, what it holds is committed before anybody gets to know of it, so it does not ask for that again; the manifest that
-/// comes back does, and is the job's last checkpoint.
+/// Completes a savepoint whose state is durable by writing its manifest. Returns the total size in bytes, and
+/// a manifest with absolute paths.
+///
+/// A stop commits its output before the user gets the savepoint, so the written manifest omits the
+/// committables. The returned manifest retains them, and becomes the job's last checkpoint.
 pub(crate) fn write_manifest(savepoint: &str, manifest: &Manifest) -> Result<(u64, Manifest), Error> {
     let storage = CheckpointStorage::savepoint(Path::new(savepoint))?;
     let mut portable = manifest.clone();
@@ -59,7 +61,7 @@ pub(crate) fn write_manifest(savepoint: &str, manifest: &Manifest) -> Result<(u6
     Ok((bytes, last))
 }
 
-/// Names state by its path instead of relative to `directory`.
+/// Resolves relative state paths against `directory`.
 pub(super) fn name_absolutely(manifest: &mut Manifest, directory: &Path) {
     for state in manifest.states.iter_mut().filter(|state| !is_absolute(Path::new(&state.object))) {
         state.object = directory.join(&state.object).display().to_string();
@@ -85,7 +87,7 @@ pub fn dispose(path: &Path) -> Result<(), Error> {
     remove_state(path).map_err(|e| fail(e.to_string()))
 }
 
-/// Removes what was written of a savepoint that was given up.
+/// Deletes the files of an aborted savepoint.
 pub(crate) fn abandon(path: &str) {
     let path = PathBuf::from(path);
     let removed = match disk::remove_file(&path.join(MANIFEST)) {
@@ -97,14 +99,14 @@ pub(crate) fn abandon(path: &str) {
     }
 }
 
-/// Removes what one writer has written of a savepoint that was given up.
+/// Deletes one writer's state file of an aborted savepoint.
 pub(crate) fn abandon_state(path: &str, writer: &str) {
     let path = Path::new(path);
     match disk::remove_file(&path.join(state_name(writer))) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
         }
-        // Others may have written as well.
+        // This fails while the directory holds files of other writers.
         _ => drop(disk::remove_directory(path)),
     }
 }
@@ -118,7 +120,7 @@ fn remove_state(path: &Path) -> std::io::Result<()> {
     for (name, _) in entries.into_iter().filter(|(name, _)| name.starts_with("state-")) {
         disk::remove_file(&path.join(name))?;
     }
-    // What else is in it is not ours.
+    // The directory remains if it holds unrelated files.
     let _ = disk::remove_directory(path);
     Ok(())
 }

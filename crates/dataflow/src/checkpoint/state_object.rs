@@ -27,7 +27,7 @@ const MEMORY_HEADROOM_BYTES: usize = 96 << 20;
 pub(super) struct StateObject<'a> {
     storage: &'a CheckpointStorage,
     name: String,
-    pieces: ChunkedUpload<'a>,
+    upload: ChunkedUpload<'a>,
     local_copy: Option<CopyWriter<'a>>,
     bytes: u64,
     states: Vec<StateEntry>,
@@ -35,17 +35,19 @@ pub(super) struct StateObject<'a> {
 
 impl<'a> StateObject<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, name: String) -> Self {
-        let pieces = ChunkedUpload::new(storage, storage.path(&name));
+        let upload = ChunkedUpload::new(storage, storage.path(&name));
         let local_copy = storage.local.as_ref().and_then(|local| local.writer(&name));
-        Self { storage, name, pieces, local_copy, bytes: 0, states: Vec::new() }
+        Self { storage, name, upload, local_copy, bytes: 0, states: Vec::new() }
     }
 
     pub(super) fn add(&mut self, state: StateSegment) -> Result<(), String> {
         for part in split(state) {
             let bytes = encode_frames(&part)?;
-            let (length, crc32) = (bytes.len() as u64, crc32fast::hash(&bytes));
+            let length = bytes.len() as u64;
+            let crc32 = crc32fast::hash(&bytes);
             let groups = part.frames.iter().map(|(key_group, _)| *key_group);
             let key_groups = (groups.clone().min().unwrap_or(0), groups.max().unwrap_or(0));
+
             self.check_memory(length)?;
             self.local_copy = self.local_copy.take().and_then(|copy| copy.append(&bytes));
             let (object, offset) = self.put(bytes.into()).map_err(|error| explain(&error))?;
@@ -84,11 +86,12 @@ impl<'a> StateObject<'a> {
             .into())
     }
 
-    /// Puts a part, and tells the object that has it, and from where on.
+    /// Writes a part, and returns its object name and offset.
     fn put(&mut self, part: Bytes) -> object_store::Result<(String, u64)> {
-        let (storage, offset) = (self.storage, self.bytes);
+        let storage = self.storage;
+        let offset = self.bytes;
         if storage.is_durable() {
-            storage.runtime.block_on(self.pieces.put(part))?;
+            storage.runtime.block_on(self.upload.put(part))?;
             return Ok((self.name.clone(), offset));
         }
         let object = format!("{}-{}", self.name, self.states.len());
@@ -96,15 +99,15 @@ impl<'a> StateObject<'a> {
         Ok((object, 0))
     }
 
-    /// How many parts it has.
+    /// The number of parts written so far.
     pub(super) fn len(&self) -> usize {
         self.states.len()
     }
 
-    /// What was written, when it is durable.
+    /// Finishes the upload, and returns the entries of the written parts.
     pub(super) fn finish(self) -> Result<Vec<StateEntry>, String> {
         if self.storage.is_durable() {
-            self.storage.runtime.block_on(self.pieces.finish()).map_err(|error| explain(&error))?;
+            self.storage.runtime.block_on(self.upload.finish()).map_err(|error| explain(&error))?;
         }
         Ok(self.states)
     }

@@ -1,4 +1,5 @@
-//! Checkpoints in an object store: `<lineage>/chk-<id>/{state-<writer>,_metadata}`, and the pointer `<lineage>/_latest`.
+//! Checkpoints in an object store: `<lineage>/chk-<id>/{state-<writer>,_metadata}`, and the pointer
+//! `<lineage>/_latest`.
 
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
@@ -45,9 +46,9 @@ const READ_BYTES: u64 = 16 << 20;
 /// The state to restore a job from.
 #[derive(Debug, Clone)]
 pub struct RestoredCheckpoint {
-    /// What the checkpoint consists of.
+    /// The checkpoint's manifest.
     pub manifest: Manifest,
-    /// Its state.
+    /// The checkpoint's state.
     pub segments: Arc<Vec<StateSegment>>,
 }
 
@@ -55,9 +56,9 @@ pub struct RestoredCheckpoint {
 pub struct CheckpointStorage {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) runtime: tokio::runtime::Runtime,
-    /// For messages; of checkpoints in a directory, where that is.
+    /// The lineage's directory, or a label for in-memory storage. Appears in messages.
     pub(super) location: String,
-    /// What all keys begin with; only of a directory in S3, whose bucket is the store.
+    /// The key prefix within an S3 bucket. Empty for other stores.
     root: Path,
     /// Whether it is in S3.
     pub(super) is_remote: bool,
@@ -76,7 +77,7 @@ pub struct CheckpointStorage {
 }
 
 impl CheckpointStorage {
-    /// Checkpoints in a directory. A local one is created, one in S3 must be in a bucket that is there.
+    /// Opens checkpoint storage in a directory. A local directory is created, but an S3 bucket must exist.
     ///
     /// # Errors
     /// When the directory cannot be created or reached, or is not writable.
@@ -101,10 +102,10 @@ impl CheckpointStorage {
         Self::new(Arc::new(InMemory::new()), "memory".into(), lineage, false)
     }
 
-    /// One savepoint, in a directory of its own, which is created when something is written.
+    /// Opens the storage of one savepoint. Its directory is created on the first write.
     ///
     /// # Errors
-    /// When the directory cannot be had, or the I/O runtime cannot be started.
+    /// When the directory is inaccessible, or the I/O runtime cannot be started.
     pub(super) fn savepoint(directory: &FilePath) -> Result<Self, Error> {
         if is_remote(directory) {
             let location = directory.display().to_string();
@@ -128,7 +129,8 @@ impl CheckpointStorage {
             .enable_time()
             .build()
             .map_err(|e| Error::InvalidJob(format!("cannot start the checkpoint writer: {e}")))?;
-        let (root, lineage) = (Path::ROOT, lineage.to_owned());
+        let root = Path::ROOT;
+        let lineage = lineage.to_owned();
         let ownership = Ownership::default();
         Ok(Self {
             store,
@@ -146,7 +148,8 @@ impl CheckpointStorage {
         })
     }
 
-    /// Also copies the state that is written to `directory`, and restores from there where the copy is intact.
+    /// Also copies the state that is written to `directory`, and restores from there where the copy is
+    /// intact.
     #[doc(hidden)]
     #[must_use]
     pub fn with_local_copies(self, directory: PathBuf) -> Self {
@@ -193,7 +196,7 @@ impl CheckpointStorage {
         if self.root.is_root() { path } else { self.root.parts().chain(path.parts()).collect() }
     }
 
-    /// What belongs to a checkpoint, below [`CheckpointStorage::path`].
+    /// The object name of a checkpoint's file, to pass to [`CheckpointStorage::path`].
     pub(super) fn object(&self, checkpoint: CheckpointId, name: &str) -> String {
         if self.savepoint { name.to_owned() } else { format!("chk-{checkpoint}/{name}") }
     }
@@ -208,7 +211,7 @@ impl CheckpointStorage {
     }
 
     pub(super) fn read_error(&self, object: &str, reason: impl std::fmt::Display) -> Error {
-        // State of a savepoint that a job has begun with is named by its path.
+        // The state of an imported savepoint has absolute paths.
         let location = match is_absolute(FilePath::new(object)) {
             true => object.to_owned(),
             false => format!("{}/{object}", self.location),
@@ -216,7 +219,7 @@ impl CheckpointStorage {
         Error::CheckpointRead { location, reason: reason.to_string() }
     }
 
-    /// Writes the state that `writer` has of a checkpoint, as one object; none when there is no state.
+    /// Writes `writer`'s share of a checkpoint as one object. Writes nothing if there is no state.
     pub(crate) fn write_state(
         &self,
         checkpoint: CheckpointId,
@@ -228,9 +231,10 @@ impl CheckpointStorage {
         if snapshots.is_empty() {
             return Ok(Vec::new());
         }
+
         self.check_fence().map_err(fail)?;
         let mut object = StateObject::new(self, self.state_object(checkpoint, writer));
-        // Where the parts of each operator end, and what they build on.
+        // For each operator: the end index of its parts, and its incremental history.
         let mut operators = Vec::with_capacity(snapshots.len());
         for (uid, snapshot) in snapshots {
             let mut take = |state| object.add(state).map_err(OperatorError::recoverable);
@@ -240,10 +244,13 @@ impl CheckpointStorage {
             writer.into_segments().into_iter().try_for_each(|state| object.add(state)).map_err(fail)?;
             operators.push((object.len(), history));
         }
-        let (mut rest, mut states, mut begun) = (object.finish().map_err(fail)?, Vec::new(), 0);
+
+        let mut rest = object.finish().map_err(fail)?;
+        let mut states = Vec::new();
+        let mut start = 0;
         for (end, history) in operators {
-            let own: Vec<StateEntry> = rest.drain(..end - begun).collect();
-            begun = end;
+            let own: Vec<StateEntry> = rest.drain(..end - start).collect();
+            start = end;
             states.extend(match history {
                 Some(history) => history.complete(own),
                 None => own,
@@ -256,7 +263,8 @@ impl CheckpointStorage {
         Ok(states)
     }
 
-    /// Writes the manifest; the state that it names is durable. Returns the size of what was written for it in bytes.
+    /// Writes the manifest, whose state must already be durable. Returns the bytes written for this
+    /// checkpoint.
     pub(crate) fn write_manifest(&self, manifest: &Manifest) -> Result<u64, Error> {
         let checkpoint = manifest.checkpoint;
         let fail =
@@ -272,15 +280,15 @@ impl CheckpointStorage {
     /// Reads a checkpoint back, checking every checksum.
     ///
     /// # Errors
-    /// When any part of it is missing or damaged.
+    /// When any part of it is missing or corrupt.
     pub fn read(&self, checkpoint: CheckpointId) -> Result<RestoredCheckpoint, Error> {
         self.read_where(checkpoint, |_| true)
     }
 
-    /// As [`CheckpointStorage::read`], of the state only what `wanted` says.
+    /// Like [`CheckpointStorage::read`], but reads only the entries that `wanted` selects.
     ///
     /// # Errors
-    /// When any part of that is missing or damaged.
+    /// When any part of that is missing or corrupt.
     pub fn read_where(
         &self,
         checkpoint: CheckpointId,
@@ -289,46 +297,54 @@ impl CheckpointStorage {
         self.read_parts(checkpoint, wanted, None)
     }
 
-    /// The same; `later` reads what need not be read now.
+    /// Reads the selected entries. With `lazy_storage`, large keyed parts are read on demand instead.
     pub(super) fn read_parts(
         &self,
         checkpoint: CheckpointId,
         wanted: impl Fn(&StateEntry) -> bool,
-        later: Option<&Arc<Self>>,
+        lazy_storage: Option<&Arc<Self>>,
     ) -> Result<RestoredCheckpoint, Error> {
         let manifest = self.manifest(checkpoint)?;
         let mut objects: BTreeMap<&str, Vec<&StateEntry>> = BTreeMap::new();
         for entry in manifest.states.iter().filter(|entry| wanted(entry)) {
             objects.entry(&entry.object).or_default().push(entry);
         }
+
         let mut segments = Vec::new();
         for (object, entries) in objects {
-            let waits = |entry: &&StateEntry| {
-                later.is_some() && entry.kind == StateKind::Keyed && entry.length >= MIN_LAZY_READ_BYTES
+            let is_lazy = |entry: &&StateEntry| {
+                lazy_storage.is_some()
+                    && entry.kind == StateKind::Keyed
+                    && entry.length >= MIN_LAZY_READ_BYTES
             };
-            let (stored, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(waits);
+            let (stored, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_lazy);
             let Some(parts) = self.get_parts(object, &entries)? else {
                 return Err(self.read_error(object, "the file is missing, but the manifest refers to it"));
             };
             let from = |entries| Some(CheckpointParts { checkpoint, entries });
             for (entry, bytes) in entries.into_iter().zip(parts) {
-                let segment = self.segment(entry, decode_frames(&self.checked(entry, bytes)?))?;
+                let segment = self.segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))?;
                 segments.push(StateSegment { read_from: from(vec![entry.clone()]), ..segment });
             }
-            let Some(later) = later else { continue };
-            for entries in together(&stored) {
+
+            let Some(lazy_storage) = lazy_storage else { continue };
+            for entries in group_reads(&stored) {
                 let part = |entry: &StateEntry| (entry.key_groups.0..=entry.key_groups.1, entry.length);
                 let parts = entries.iter().map(part).collect();
                 let segment = self.segment(&entries[0], Ok(Vec::new()))?;
                 let read_from = from(entries.clone());
-                let stored = Some(LazyFrames { parts, read: later.clone().reading(entries), on_frame: None });
+                let stored = Some(LazyFrames {
+                    parts,
+                    read: lazy_storage.clone().lazy_reader(entries),
+                    on_frame: None,
+                });
                 segments.push(StateSegment { stored, read_from, ..segment });
             }
         }
         Ok(RestoredCheckpoint { manifest, segments: Arc::new(segments) })
     }
 
-    /// The state that a manifest names, as far as it is `wanted`. Each part is read, and its checksum checked, when it is asked for.
+    /// Iterates over the selected state of a manifest, reading and verifying one part at a time.
     pub fn parts<'a, F: Fn(&StateEntry) -> bool>(
         &'a self,
         manifest: &'a Manifest,
@@ -340,15 +356,15 @@ impl CheckpointStorage {
             let bytes = self.get_parts(&entry.object, &[entry])?.and_then(|mut parts| parts.pop());
             let missing = "the file is missing, but the manifest refers to it";
             let bytes = bytes.ok_or_else(|| self.read_error(&entry.object, missing))?;
-            self.segment(entry, decode_frames(&self.checked(entry, bytes)?))
+            self.segment(entry, decode_frames(&self.verify_checksum(entry, bytes)?))
         })
     }
 
-    /// Whether the state that a manifest names is all there. Of up to [`MAX_VERIFIED_BYTES`] every checksum is checked, of more that the files
-    /// are long enough: whoever restores it checks the rest.
+    /// Verifies the state of a manifest. Up to [`MAX_VERIFIED_BYTES`], every checksum is verified. For larger
+    /// state only the file lengths are, and the restore verifies the checksums.
     ///
     /// # Errors
-    /// When any part of it is missing or damaged.
+    /// When any part of it is missing or corrupt.
     pub fn verify(&self, manifest: &Manifest) -> Result<(), Error> {
         if manifest.states.iter().map(|entry| entry.length).sum::<u64>() <= MAX_VERIFIED_BYTES {
             return self.parts(manifest, |_| true).try_for_each(|part| part.map(drop));
@@ -359,7 +375,7 @@ impl CheckpointStorage {
     /// Reads the manifest of a checkpoint.
     ///
     /// # Errors
-    /// When it is missing or damaged.
+    /// When it is missing or corrupt.
     pub fn manifest(&self, checkpoint: CheckpointId) -> Result<Manifest, Error> {
         let name = self.object(checkpoint, MANIFEST);
         self.check_fence().map_err(|reason| self.read_error(&name, reason))?;
@@ -372,7 +388,7 @@ impl CheckpointStorage {
         Manifest::decode(text).map_err(|reason| self.read_error(&name, reason))
     }
 
-    /// The bytes of some states of an object, and nothing else of it; `None`: there is no such object.
+    /// Reads only the byte ranges of `entries` from an object. Returns `None` if the object does not exist.
     fn get_parts(&self, object: &str, entries: &[&StateEntry]) -> Result<Option<Vec<Bytes>>, Error> {
         if let Some(parts) = self.local.as_ref().and_then(|local| local.read(object, entries)) {
             return Ok(Some(parts));
@@ -396,7 +412,7 @@ impl CheckpointStorage {
         parts.map(Some).map_err(|e| self.read_error(object, explain(&e)))
     }
 
-    /// How many bytes an object has.
+    /// The size of an object in bytes, or `None` if it does not exist.
     pub(super) fn size(&self, object: &str) -> Result<Option<u64>, Error> {
         let (store, path) = self.find(object)?;
         match self.runtime.block_on(store.head(&path)) {
@@ -406,21 +422,23 @@ impl CheckpointStorage {
         }
     }
 
-    /// Where an object is, by its name here; state of a savepoint is named by its absolute path.
+    /// Resolves an object name to its store and path. Savepoint state has absolute names.
     fn find(&self, name: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
         if is_remote(name) {
             return streamkeeper_files::store(FilePath::new(name)).map_err(|e| self.read_error(name, e));
         }
         let file = match name.starts_with('/') {
             true => Some(FilePath::new(name).to_path_buf()),
-            // Only what is missing may be elsewhere.
+            // Try other locations only if the file is missing.
             false => self.absolute(name).filter(|file| !file.exists()),
         };
         let Some(file) = file.map(|file| state_file(&file)) else {
             return Ok((self.store.clone(), self.path(name)));
         };
-        // The directory is no part of the object's path, which could not hold all names of directories.
-        let (directory, name) = (file.parent(), file.file_name().and_then(|name| name.to_str()));
+        // The directory becomes the store's prefix, because an object path cannot represent every directory
+        // name.
+        let directory = file.parent();
+        let name = file.file_name().and_then(|name| name.to_str());
         let store = directory.and_then(|directory| LocalFileSystem::new_with_prefix(directory).ok());
         Ok(match (store, name.and_then(|name| Path::parse(name).ok())) {
             (Some(store), Some(name)) => (Arc::new(store), name),
@@ -436,8 +454,8 @@ impl CheckpointStorage {
         self.read_error(&entry.object, format!("{what}: {reason}; {advice}"))
     }
 
-    /// Reads parts of one object when it is asked to.
-    fn reading(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
+    /// Returns a function that reads parts of one object on demand.
+    fn lazy_reader(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
         Arc::new(move |wanted: &[usize]| {
             let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
             let gone = || self.state_error(&entries[0], "the file no longer exists".into());
@@ -445,15 +463,17 @@ impl CheckpointStorage {
             let mut frames = Vec::new();
             for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
                 let decode = |bytes| decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason));
-                // A restart would find the same damage.
-                frames.extend(self.checked(entry, bytes).and_then(decode).map_err(OperatorError::fatal)?);
+                // Fatal, because a restart would read the same corrupt data.
+                frames.extend(
+                    self.verify_checksum(entry, bytes).and_then(decode).map_err(OperatorError::fatal)?,
+                );
             }
             Ok(frames)
         })
     }
 
-    /// The bytes of a part, if they are those that were written.
-    fn checked(&self, entry: &StateEntry, bytes: Bytes) -> Result<Bytes, Error> {
+    /// Returns the bytes of a part if its checksum matches.
+    fn verify_checksum(&self, entry: &StateEntry, bytes: Bytes) -> Result<Bytes, Error> {
         let crc = crc32fast::hash(&bytes);
         if crc == entry.crc32 {
             return Ok(bytes);
@@ -476,7 +496,7 @@ impl CheckpointStorage {
         })
     }
 
-    /// An object, by its name here.
+    /// Reads a whole object. Returns `None` if it does not exist.
     pub(super) fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         self.runtime.block_on(async {
             match self.store.get(&self.path(name)).await {
@@ -491,8 +511,8 @@ impl CheckpointStorage {
     }
 }
 
-/// Neighbouring parts of one state, as many as are read at once.
-fn together(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
+/// Groups adjacent parts of the same state into reads of up to [`READ_BYTES`].
+fn group_reads(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
     let mut all: Vec<Vec<StateEntry>> = Vec::new();
     for entry in entries {
         let fits = |before: &Vec<StateEntry>| {
@@ -510,19 +530,20 @@ fn together(entries: &[&StateEntry]) -> Vec<Vec<StateEntry>> {
     all
 }
 
-/// What the state of a writer is called. A TaskManager is called whatever its user likes; it ends with what no other has.
+/// The file name of a writer's state. User-chosen TaskManager names are sanitized, and their unique suffix
+/// prevents collisions.
 pub(super) fn state_name(writer: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     format!("state-{}", writer.chars().map(plain).collect::<String>())
 }
 
-/// What an object that a manifest names is called in the file system: older manifests have a writer's name as it is, which is
-/// percent-encoded there.
+/// The file name of an object in a manifest. Older manifests contain unsanitized writer names, which are
+/// percent-encoded on disk.
 pub fn name_on_disk(object: &str) -> String {
     Path::from(object).to_string()
 }
 
-/// The file of a state that is named by its path. What older releases have imported may be below its percent-encoded path.
+/// Resolves an absolute state path. State that older releases imported may be under the percent-encoded path.
 pub(super) fn state_file(path: &FilePath) -> PathBuf {
     if is_remote(path) {
         return path.to_path_buf();

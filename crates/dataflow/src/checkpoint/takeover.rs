@@ -1,7 +1,8 @@
 //! Decides whether a run without a cluster resumes a lineage or forks it, and takes the lineage over.
 //!
-//! Invariants: a lineage is resumed only from its newest checkpoint, and only when its owner's [lease](super::lease) is gone.
-//! The pointer names the new owner before that owner writes or deletes anything else.
+//! Invariants: a lineage is resumed only from its newest checkpoint, and only when its owner's
+//! [lease](super::lease) is gone. The pointer names the new owner before that owner writes or deletes
+//! anything else.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,8 @@ pub(crate) enum Takeover {
 }
 
 impl CheckpointStorage {
-    /// Becomes the owner of a run's lineage, unless the run has to fork. The former owner completes no further checkpoint.
+    /// Becomes the owner of a run's lineage, unless the run has to fork. The former owner completes no
+    /// further checkpoint.
     ///
     /// # Errors
     /// When the checkpoint is missing or corrupt, or the pointer cannot be read or replaced.
@@ -58,6 +60,7 @@ impl CheckpointStorage {
             let latest = file.latest().filter(|latest| named.is_some_and(|named| named < *latest))?;
             Some(Takeover::Fork(format!("its run has a newer checkpoint, {latest}")))
         };
+
         let seen = match self.read_pointer() {
             Ok(seen) => seen.ok_or_else(|| failed("the file is missing".into()))?,
             // A fork needs no pointer.
@@ -67,6 +70,7 @@ impl CheckpointStorage {
         if let Some(fork) = superseded(&seen) {
             return Ok(fork);
         }
+
         // A live owner may delete a named checkpoint at any moment, so its fork must not wait.
         let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
         let alive = || Takeover::Fork("its run is still alive".into());
@@ -81,6 +85,7 @@ impl CheckpointStorage {
         if let Some(fork) = superseded(&file) {
             return Ok(fork);
         }
+
         let checkpoint = named.or(file.latest()).ok_or_else(|| failed("it lists no checkpoint".into()))?;
         let manifest = self.manifest(checkpoint)?;
         self.verify(&manifest)?;
@@ -93,6 +98,7 @@ impl CheckpointStorage {
         {
             file.pointer.kept.push(checkpoint);
         }
+
         let needed: Vec<_> = file.pointer.retained.iter().chain(&file.pointer.kept).copied().collect();
         let is_needed = |id: &CheckpointId| {
             let directory = format!("chk-{id}/");
@@ -100,6 +106,7 @@ impl CheckpointStorage {
         };
         let garbage: Vec<_> = self.checkpoint_ids()?.into_iter().filter(|id| !is_needed(id)).collect();
         file.last_id = garbage.iter().copied().fold(file.last_id, CheckpointId::max);
+
         self.become_owner(lease, file).map_err(failed)?;
         self.delete_garbage(&garbage, &needed);
         Ok(Takeover::Owned(Box::new(manifest)))
@@ -141,7 +148,8 @@ impl CheckpointStorage {
         }
     }
 
-    /// Probes an owner in S3. A new checkpoint counts as a response too, since earlier releases ignore probes.
+    /// Probes an owner in S3. A new checkpoint counts as a response too, since earlier releases ignore
+    /// probes.
     fn responds(&self, seen: &PointerFile) -> Result<bool, String> {
         let probe = self.path(&lease::probe_name(&seen.writer));
         self.runtime.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
@@ -158,7 +166,8 @@ impl CheckpointStorage {
         Ok(responded)
     }
 
-    /// Deletes what the former owner was writing or deleting when it died, except for files of the `needed` checkpoints.
+    /// Deletes what the former owner was writing or deleting when it died, except for files of the `needed`
+    /// checkpoints.
     fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
         for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
             // The store does not list partially written files.

@@ -9,7 +9,7 @@ use crate::state::{RestoredState, of_last_checkpoint};
 use crate::store::captured;
 
 #[test]
-fn only_what_is_wanted_is_read() {
+fn only_selected_state_is_read() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
     let frames: Vec<u16> = (0..8).collect();
@@ -24,7 +24,7 @@ fn only_what_is_wanted_is_read() {
     let manifest = Manifest { checkpoint: 1, states, ..manifest() };
     storage.write_manifest(&manifest).expect("written");
     let object = directory.path().join("l/chk-1/state-w");
-    // What nobody asks for may be damaged.
+    // Corruption in state that is not requested goes unnoticed.
     let mut bytes = std::fs::read(&object).expect("written");
     bytes[0] ^= 1;
     std::fs::write(&object, &bytes).expect("written");
@@ -41,7 +41,7 @@ fn only_what_is_wanted_is_read() {
 }
 
 #[test]
-fn damage_of_what_is_read_later_fails_the_job_and_a_file_that_is_gone_may_come_back() {
+fn lazy_read_is_fatal_on_corruption_and_recoverable_on_a_missing_file() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = Arc::new(CheckpointStorage::directory(directory.path(), "l").expect("a directory"));
     let write: SnapshotFn = Box::new(|writer| {
@@ -105,7 +105,7 @@ fn large_state_is_stored_while_it_is_written_and_its_key_groups_stay_whole() {
 }
 
 #[test]
-fn the_last_checkpoint_has_keyed_state_only_where_somebody_can_go_on_from_it() {
+fn final_checkpoint_has_keyed_state_only_in_durable_storage() {
     let directory = tempfile::tempdir().expect("temp dir");
     let kinds = |storage: CheckpointStorage| {
         let write: SnapshotFn = Box::new(|writer| {
@@ -182,7 +182,7 @@ fn state_is_found_whatever_its_writer_and_its_directory_are_called() {
 }
 
 #[test]
-fn files_of_earlier_checkpoints_stay_while_others_name_them() {
+fn files_of_earlier_checkpoints_are_retained_while_referenced() {
     let directory = tempfile::tempdir().expect("temp dir");
     let storage = CheckpointStorage::directory(directory.path(), "l").expect("a directory");
     let mut increments = IncrementTracker::default();
