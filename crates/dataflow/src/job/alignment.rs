@@ -39,7 +39,7 @@ impl AlignmentGroups {
         self.limits(&alignment.group)
     }
 
-    /// How far a member is; `None`: it is idle. Returns the limits that have changed.
+    /// Records a member's watermark, or `None` if it is idle. Returns the limits that have changed.
     pub(super) fn report(&mut self, subtask: Subtask, watermark: Option<Timestamp>) -> WatermarkLimits {
         let Some(group) = self.members.get(&subtask).map(|member| member.group.clone()) else {
             return Vec::new();

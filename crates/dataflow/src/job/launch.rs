@@ -26,10 +26,11 @@ const MAX_FORK_ATTEMPTS: usize = 5;
 /// A job's storage, its lineage, and the checkpoint that it restores.
 type StartingPoint = (CheckpointStorage, String, Option<RestoredCheckpoint>);
 
-/// Starts a job: afresh, or from what `from` names (see [`find`]). The newest checkpoint of a run that has ended or crashed is
-/// resumed in that run's lineage. Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job or of a live
-/// run, or an older checkpoint. A new lineage is in `settings.checkpoint_directory`, or in memory. `config` is what its rows
-/// are computed under, [`JobHandle::reconfigure`] changes it.
+/// Starts a job: afresh, or from what `from` names (see [`find`]). The newest checkpoint of a run that has
+/// ended or crashed is resumed in that run's lineage. Anything else begins a new lineage: a savepoint, a
+/// checkpoint of a cluster's job or of a live run, or an older checkpoint. A new lineage is in
+/// `settings.checkpoint_directory`, or in memory. `config` is what its rows are computed under,
+/// [`JobHandle::reconfigure`] changes it.
 ///
 /// # Errors
 /// When the graph is invalid, or there is no such checkpoint, or it does not fit; nothing was started then.
@@ -41,7 +42,7 @@ pub fn launch(
     config: Arc<ConfigSnapshot>,
 ) -> Result<JobHandle, Error> {
     if let Some(flink) = from.map(FlinkRestore::open).transpose()?.flatten() {
-        let (storage, lineage) = fresh(settings)?;
+        let (storage, lineage) = create_lineage(settings)?;
         let job = job_config(name, lineage, settings, config);
         let manifest = storage.manifest(flink.import(&storage, &graph, &job)?)?;
         return start(graph, job, storage, Some(RestoredCheckpoint { manifest, segments: Arc::default() }));
@@ -59,16 +60,17 @@ pub fn launch(
                 )));
             }
             _ => {
-                let begun = begin_with(path, settings)?;
-                tracing::info!(path = %path.display(), lineage = begun.1, "starting from a savepoint or a cluster job's checkpoint");
-                begun
+                let imported = import_into_new_lineage(path, settings)?;
+                tracing::info!(path = %path.display(), lineage = imported.1, "starting from a savepoint or a cluster job's checkpoint");
+                imported
             }
         },
         None => {
-            let (storage, lineage) = fresh(settings)?;
+            let (storage, lineage) = create_lineage(settings)?;
             (storage, lineage, None)
         }
     };
+
     let directory = settings.checkpoint_directory.as_ref().filter(|_| from.is_none() && storage.is_durable());
     let checkpoints = directory.map(|directory| directory.join(&lineage));
     let mut job = start(graph, job_config(name, lineage, settings, config), storage, restore)?;
@@ -96,7 +98,8 @@ fn resume_or_fork(
     };
     let reason = match storage.take_over(resume)? {
         Takeover::Owned(manifest) => {
-            let (checkpoint, lineage) = (manifest.checkpoint, location.lineage);
+            let checkpoint = manifest.checkpoint;
+            let lineage = location.lineage;
             tracing::info!(checkpoint, lineage, "resuming from a checkpoint");
             return Ok((
                 storage,
@@ -112,12 +115,13 @@ fn resume_or_fork(
             location.path().display()
         )));
     }
-    let mut fork = begin_with(path, settings);
+
+    let mut fork = import_into_new_lineage(path, settings);
     if matches!(resume, ResumePoint::Latest) {
         // The live run may replace its latest checkpoint during the import.
         for _ in 1..MAX_FORK_ATTEMPTS {
             if matches!(fork, Err(Error::CheckpointRead { .. })) {
-                fork = begin_with(&location.directory.join(&location.lineage), settings);
+                fork = import_into_new_lineage(&location.directory.join(&location.lineage), settings);
             }
         }
     }
@@ -132,15 +136,15 @@ fn resume_or_fork(
 }
 
 /// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.
-fn begin_with(path: &Path, settings: &JobSettings) -> Result<StartingPoint, Error> {
-    let (storage, lineage) = fresh(settings)?;
+fn import_into_new_lineage(path: &Path, settings: &JobSettings) -> Result<StartingPoint, Error> {
+    let (storage, lineage) = create_lineage(settings)?;
     let manifest = storage.manifest(import(&storage, &lineage, path, settings.claim)?)?;
     storage.verify(&manifest)?;
     Ok((storage, lineage, Some(RestoredCheckpoint { manifest, segments: Arc::default() })))
 }
 
-/// A lineage of its own, and where its checkpoints are.
-fn fresh(settings: &JobSettings) -> Result<(CheckpointStorage, String), Error> {
+/// Creates a new lineage and its checkpoint storage.
+fn create_lineage(settings: &JobSettings) -> Result<(CheckpointStorage, String), Error> {
     let lineage = new_lineage();
     let storage = match &settings.checkpoint_directory {
         Some(directory) => CheckpointStorage::directory(directory, &lineage)?,
@@ -149,7 +153,7 @@ fn fresh(settings: &JobSettings) -> Result<(CheckpointStorage, String), Error> {
     Ok((storage, lineage))
 }
 
-/// How a job with these settings is run.
+/// Builds a job's execution configuration from its settings.
 pub fn job_config(
     name: &str,
     lineage: String,

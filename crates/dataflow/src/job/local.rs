@@ -33,7 +33,7 @@ impl Workers for LocalWorkers {
         _: &[Option<Worker>],
         _: &BTreeMap<VertexId, u32>,
     ) -> Result<Option<Vec<Worker>>, LeadershipLost> {
-        Ok(Some(vec![this(); slots]))
+        Ok(Some(vec![local_worker(); slots]))
     }
 
     fn send(&mut self, _: &WorkerId, order: Order) {
@@ -41,12 +41,12 @@ impl Workers for LocalWorkers {
     }
 }
 
-fn this() -> Worker {
+fn local_worker() -> Worker {
     Worker { id: LOCAL_WORKER_ID.into(), exchange_address: String::new() }
 }
 
 /// Takes over a lineage that another run has written, unless the caller has done so.
-fn own(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
+fn take_over_lineage(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
     if !storage.is_durable() || storage.is_owner() || storage.load() == Ok(None) {
         return Ok(());
     }
@@ -62,8 +62,8 @@ fn own(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Erro
 /// Starts a job in this process, from `restore` if given. The storage must be that of `config.lineage`.
 ///
 /// # Errors
-/// When the graph is invalid, the checkpoint does not fit it, or the lineage has a live owner or a newer checkpoint; nothing was
-/// started then.
+/// When the graph is invalid, the checkpoint does not fit it, or the lineage has a live owner or a newer
+/// checkpoint; nothing was started then.
 pub fn start(
     graph: JobGraph,
     mut config: JobConfig,
@@ -72,14 +72,16 @@ pub fn start(
 ) -> Result<JobHandle, Error> {
     graph.validate()?;
     if let Some(restored) = &restore {
-        own(&storage, restored.manifest.checkpoint)?;
+        take_over_lineage(&storage, restored.manifest.checkpoint)?;
     }
     running::prepare();
     config.cancellation = config.cancellation.at_most(MAX_LOCAL_CANCELLATION_TIMEOUT);
     let begin = restore.map_or(StartMode::Fresh, |restored| StartMode::Restore(restored.manifest.checkpoint));
-    let (graph, storage) = (Arc::new(graph), Arc::new(storage));
+    let graph = Arc::new(graph);
+    let storage = Arc::new(storage);
     let (events, inbox) = mpsc::channel();
     let metrics = metrics_of(&graph);
+
     let reports = events.clone();
     let opened_tasks = Arc::new(AtomicUsize::new(0));
     let opened = opened_tasks.clone();
@@ -87,7 +89,7 @@ pub fn start(
         graph: graph.clone(),
         job: [0; 16],
         lineage: config.lineage.clone(),
-        worker: this(),
+        worker: local_worker(),
         storage: storage.clone(),
         network: None,
         channel_capacity_bytes: config.channel_capacity_bytes,
@@ -108,6 +110,7 @@ pub fn start(
     // As with reports.
     executor
         .on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(LOCAL_WORKER_ID.into(), blocked))));
+
     let setup = MasterSetup {
         graph,
         config,
@@ -118,9 +121,9 @@ pub fn start(
         on_status: Box::new(|_| {}),
         metrics,
     };
-    let told = events.clone();
+    let registry_events = events.clone();
     let mut job = start_on_thread(setup, events, inbox)?;
     job.hooks.opened_tasks = opened_tasks;
-    running::started(Arc::downgrade(&job.observed), told);
+    running::started(Arc::downgrade(&job.observed), registry_events);
     Ok(job)
 }

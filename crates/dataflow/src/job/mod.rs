@@ -117,8 +117,8 @@ pub struct VertexProgress {
 
 struct ObservedJobState {
     status: JobStatus,
-    /// Its master was told to end.
-    leaves: bool,
+    /// The job was cancelled or abandoned.
+    is_stopping: bool,
     vertices: Vec<VertexProgress>,
 }
 
@@ -135,7 +135,7 @@ pub struct JobHandle {
 }
 
 impl JobHandle {
-    /// Keeps what works for the job from outside: it is dropped when the job has been waited for, or the handle is dropped.
+    /// Holds a resource of the job until the handle is dropped or [`JobHandle::wait`] returns.
     #[doc(hidden)]
     pub fn keep(&mut self, guard: Box<dyn Send + Sync>) {
         self.kept.push(guard);
@@ -171,52 +171,53 @@ impl JobHandle {
         self.canceller()();
     }
 
-    /// Asks for a checkpoint, a savepoint, or the job's end with one. The answer comes on another thread, later.
+    /// Requests a checkpoint, a savepoint, or a stop with savepoint. `reply` is called later, on another
+    /// thread.
     #[doc(hidden)]
     pub fn trigger(&self, trigger: Trigger, reply: Reply) {
-        self.tell(MasterEvent::Trigger(trigger, reply));
+        self.send(MasterEvent::Trigger(trigger, reply));
     }
 
-    fn tell(&self, event: MasterEvent) {
-        // A job that has ended needs to know nothing.
+    fn send(&self, event: MasterEvent) {
+        // The send fails only if the job has ended.
         let _ = self.events.send(event);
     }
 
-    /// A worker tells something.
+    /// Forwards a worker's report to the master.
     #[doc(hidden)]
     pub fn report(&self, worker: &WorkerId, report: Report) {
-        self.tell(MasterEvent::Report(worker.clone(), report));
+        self.send(MasterEvent::Report(worker.clone(), report));
     }
 
     /// Passes on a worker's blocked tasks, for stall detection.
     #[doc(hidden)]
     pub fn report_blocked(&self, worker: &WorkerId, blocked: BlockedTasks) {
-        self.tell(MasterEvent::Blocked(worker.clone(), blocked));
+        self.send(MasterEvent::Blocked(worker.clone(), blocked));
     }
 
     /// Passes on the checkpoint since which a worker's tasks are idle, or `None` when they are active again.
     #[doc(hidden)]
     pub fn report_idle(&self, worker: &WorkerId, since: Option<CheckpointId>) {
-        self.tell(MasterEvent::Idle(worker.clone(), since));
+        self.send(MasterEvent::Idle(worker.clone(), since));
     }
 
-    /// A worker is gone, and all the tasks that it had.
+    /// Notifies the master that a worker and all its tasks are lost.
     #[doc(hidden)]
     pub fn worker_lost(&self, worker: &WorkerId) {
-        self.tell(MasterEvent::WorkerLost(worker.clone()));
+        self.send(MasterEvent::WorkerLost(worker.clone()));
     }
 
-    /// There may be enough slots now.
+    /// Notifies the master that more slots may be available.
     #[doc(hidden)]
     pub fn resources_changed(&self) {
-        self.tell(MasterEvent::ResourcesChanged);
+        self.send(MasterEvent::ResourcesChanged);
     }
 
-    /// Ends the master and nothing else: another one adopts the job's tasks.
+    /// Stops the master but not the tasks, so that another master can adopt them.
     #[doc(hidden)]
     pub fn abandon(&self) {
-        lock(&self.observed).leaves = true;
-        self.tell(MasterEvent::Abandon);
+        lock(&self.observed).is_stopping = true;
+        self.send(MasterEvent::Abandon);
     }
 
     /// Applies a newer live configuration at the next checkpoint barrier, and triggers that checkpoint.
@@ -235,9 +236,10 @@ impl JobHandle {
 
     /// Returns a function that cancels the job, for use while another thread waits for it.
     pub fn canceller(&self) -> impl Fn() + Send + Sync + use<> {
-        let (observed, events) = (self.observed.clone(), self.events.clone());
+        let observed = self.observed.clone();
+        let events = self.events.clone();
         move || {
-            lock(&observed).leaves = true;
+            lock(&observed).is_stopping = true;
             // A job that has ended needs no cancelling.
             let _ = events.send(MasterEvent::Cancel);
         }
@@ -287,15 +289,15 @@ pub(crate) fn random() -> u64 {
 /// How a master starts: without state, from a checkpoint, or by adopting running tasks.
 #[derive(Debug, Clone)]
 pub enum StartMode {
-    /// From nothing.
+    /// Start without state.
     Fresh,
-    /// From a checkpoint.
+    /// Restore a checkpoint.
     Restore(CheckpointId),
-    /// With the tasks of a master that is gone, and from its latest checkpoint.
+    /// Adopt the tasks and the latest checkpoint of a previous master.
     Adopt {
-        /// The complete checkpoints that are kept, the latest last: that is the one it goes on from.
+        /// The retained checkpoints in ascending order. The master continues from the last one.
         retained: Vec<CheckpointId>,
-        /// The tasks.
+        /// The tasks to adopt.
         adoption: Adoption,
     },
 }
@@ -313,7 +315,7 @@ impl StartMode {
         self.retained().last().copied()
     }
 
-    /// The highest number that a checkpoint had; 0: there was none.
+    /// The highest known checkpoint id, or 0 if there is none.
     fn highest_checkpoint(&self) -> CheckpointId {
         let adopted = match self {
             Self::Adopt { adoption, .. } => adoption.highest_checkpoint(),
@@ -331,15 +333,15 @@ pub struct MasterSetup {
     pub config: JobConfig,
     /// Where checkpoints are; it must be that of `config.lineage`.
     pub storage: Arc<CheckpointStorage>,
-    /// Where it is said which checkpoints are complete.
+    /// Stores the list of completed checkpoints.
     pub pointer: Arc<dyn CheckpointStore>,
-    /// How it begins.
+    /// How the master starts.
     pub begin: StartMode,
     /// The processes that run its tasks.
     pub workers: Box<dyn Workers>,
-    /// Told of each change of the status, on the master's thread.
+    /// Called on the master's thread for each status change.
     pub on_status: Box<dyn FnMut(JobStatus) + Send>,
-    /// Where its tasks count, as far as this process knows.
+    /// The task metrics that are known to this process.
     pub metrics: GraphMetrics,
 }
 
@@ -352,16 +354,16 @@ pub fn start_master(setup: MasterSetup) -> Result<JobHandle, Error> {
     start_on_thread(setup, events, inbox)
 }
 
-/// As [`start_master`], with an inbox to which somebody else sends as well.
+/// Like [`start_master`], but with an inbox that the caller has created.
 fn start_on_thread(
     setup: MasterSetup,
     events: mpsc::Sender<MasterEvent>,
     inbox: mpsc::Receiver<MasterEvent>,
 ) -> Result<JobHandle, Error> {
     let begin = setup.begin.clone();
-    let surroundings =
+    let environment =
         MasterEnvironment { clock: Arc::new(SystemClock), spawn: Box::new(on_thread), has_threads: true };
-    let (master, mut handle) = start_with(setup, events, surroundings)?;
+    let (master, mut handle) = start_with(setup, events, environment)?;
     let thread = std::thread::Builder::new()
         .name("job-master".into())
         .spawn(move || master.run(begin, &inbox))
@@ -370,11 +372,11 @@ fn start_on_thread(
     Ok(handle)
 }
 
-/// A master that has not begun, and its handle.
+/// Validates the setup, and creates a master and its handle without running it.
 fn start_with(
     setup: MasterSetup,
     events: mpsc::Sender<MasterEvent>,
-    surroundings: MasterEnvironment,
+    environment: MasterEnvironment,
 ) -> Result<(Master, JobHandle), Error> {
     setup.graph.validate()?;
     setup.config.config.check_size().map_err(Error::InvalidJob)?;
@@ -384,6 +386,7 @@ fn start_with(
         check_restorable(&setup.graph, &manifest, &setup.config)?;
         config = manifest.config.into();
     }
+
     let vertices = setup.graph.vertices.iter().zip(&setup.metrics);
     let vertices = vertices
         .map(|(vertex, subtasks)| VertexProgress {
@@ -395,11 +398,13 @@ fn start_with(
         })
         .collect();
     let observed =
-        Arc::new(Mutex::new(ObservedJobState { status: JobStatus::Created, leaves: false, vertices }));
+        Arc::new(Mutex::new(ObservedJobState { status: JobStatus::Created, is_stopping: false, vertices }));
     let metrics = Arc::new(JobMetrics::default());
     let begin = setup.begin.clone();
-    let (told, seen) = (events.clone(), observed.clone());
-    let master = Master::new(setup, &begin, config, told, seen, metrics.clone(), surroundings)?;
+    let master_events = events.clone();
+    let master_observed = observed.clone();
+    let master =
+        Master::new(setup, &begin, config, master_events, master_observed, metrics.clone(), environment)?;
     let (kept, hooks) = Default::default();
     Ok((master, JobHandle { master: None, events, observed, metrics, kept, checkpoints: None, hooks }))
 }
@@ -413,8 +418,8 @@ fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -
     check_fits(graph, manifest, location, config.allow_non_restored_state)
 }
 
-/// Whether a job can begin with the checkpoint or savepoint that `path` names: it fits, and is all there. State that no operator takes is fine
-/// when `allow`ed.
+/// Checks that the checkpoint or savepoint at `path` is intact and compatible with the job. `allow` permits
+/// non-restored state.
 ///
 /// # Errors
 /// When there is none, or why it does not fit.
@@ -427,7 +432,7 @@ pub fn check_restorable_from(graph: &JobGraph, path: &Path, allow: bool) -> Resu
     storage.verify(&manifest)
 }
 
-/// What would become of the state in the checkpoint or savepoint that `path` names, if a job began with it.
+/// Reports which state a job would restore or lose from the checkpoint or savepoint at `path`.
 ///
 /// # Errors
 /// When there is none.
@@ -438,8 +443,8 @@ pub fn fit(graph: &JobGraph, path: &Path) -> Result<StateCompatibility, Error> {
     }
 }
 
-/// The plan with which a job restores the checkpoint or savepoint at `path`: see [`plan::choose`]. Returns `None` if
-/// that cannot be read, which the restore itself reports.
+/// The plan with which a job restores the checkpoint or savepoint at `path`: see [`plan::choose`]. Returns
+/// `None` if that cannot be read, which the restore itself reports.
 #[doc(hidden)]
 pub fn choose_plan(
     path: &Path,
@@ -457,7 +462,7 @@ pub fn choose_plan(
 /// The manifest of the checkpoint or savepoint that `path` names, and where its state is.
 ///
 /// # Errors
-/// When there is none, or its manifest is damaged.
+/// When there is none, or its manifest is corrupt.
 pub fn open(path: &Path) -> Result<(CheckpointStorage, Manifest), Error> {
     Ok(match find(path)? {
         RestoreSource::Savepoint(path) => {
@@ -471,11 +476,11 @@ pub fn open(path: &Path) -> Result<(CheckpointStorage, Manifest), Error> {
     })
 }
 
-/// Whether a master can begin with a checkpoint of its job: what it would read of it is there, and fits. A master that finds out itself stops
-/// the tasks that it has adopted.
+/// Checks that a checkpoint is compatible, and that the parts that a master reads are intact. Call it before
+/// adoption, because a master that hits such an error cancels the adopted tasks.
 ///
 /// # Errors
-/// What is missing or damaged, or why it does not fit.
+/// When the checkpoint is missing, corrupt or incompatible.
 pub fn check_adoptable_from(
     graph: &JobGraph,
     storage: &CheckpointStorage,
@@ -508,6 +513,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
             manifest.max_parallelism, graph.max_parallelism
         ));
     }
+
     let fit = StateCompatibility::of(graph, manifest);
     let mut reasons = Vec::new();
     if !fit.lost.is_empty() {
@@ -529,6 +535,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
             empty.harmful.join("; ")
         ));
     }
+
     let reasons = reasons.join("; ");
     if !empty.tolerated.is_empty() && (reasons.is_empty() || allow) {
         tracing::warn!(
@@ -545,6 +552,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
         );
         return Ok(());
     }
+
     let fresh = match fit.fresh.as_slice() {
         [] => String::new(),
         fresh => format!("; these operators would start without state: {}", fresh.join("; ")),

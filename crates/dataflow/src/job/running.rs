@@ -23,9 +23,9 @@ static JOBS: Mutex<Vec<RegisteredJob>> = Mutex::new(Vec::new());
 
 static FIRST_JOB_HOOK: OnceLock<fn()> = OnceLock::new();
 
-/// Has this called before a job starts in this process: once at least, and it may be called again.
+/// Registers a hook that runs before a job starts in this process. It may run more than once.
 pub fn before_jobs(prepare: fn()) {
-    // The first who wants that is as good as the next.
+    // The first registered hook wins.
     let _ = FIRST_JOB_HOOK.set(prepare);
 }
 
@@ -41,14 +41,14 @@ pub(super) fn started(observed: Weak<Mutex<ObservedJobState>>, events: mpsc::Sen
     jobs.push(RegisteredJob { observed, events });
 }
 
-/// Cancels the jobs that run in this process alone: they end what they have begun outside. Returns how many have not ended yet; to be asked
-/// again until that is none.
+/// Cancels all local jobs, which then abort their pending output. Returns how many have not ended yet; poll
+/// until it returns 0.
 pub fn cancel_all() -> usize {
     let mut jobs = lock(&JOBS);
     jobs.retain(|job| !job.is_over());
     for job in jobs.iter() {
         if let Some(observed) = job.observed.upgrade() {
-            lock(&observed).leaves = true;
+            lock(&observed).is_stopping = true;
         }
         // One that has just ended needs no cancelling.
         let _ = job.events.send(MasterEvent::Cancel);

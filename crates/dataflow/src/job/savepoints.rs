@@ -8,19 +8,20 @@ use super::{JobHandle, random};
 use crate::error::Error;
 
 impl JobHandle {
-    /// Takes a savepoint into a new directory below `directory`, and gives its path once it is complete. The job goes on.
+    /// Takes a savepoint in a new subdirectory of `directory`, and returns its path. The job keeps running.
     ///
     /// # Errors
-    /// Why there is none; the job has ended, for instance.
+    /// When the savepoint fails, for example because the job has ended.
     pub fn savepoint(&self, directory: impl AsRef<Path>) -> Result<PathBuf, Error> {
         self.trigger_and_wait(directory.as_ref(), Trigger::Savepoint)
     }
 
-    /// Ends the job with a savepoint in a new directory below `directory`, and gives its path once all that was written is committed. Another job can go on from
-    /// there without a row missing, or twice. Records that were sent to a channel source before the call are processed first.
+    /// Stops the job with a savepoint in a new subdirectory of `directory`, and returns its path once all
+    /// output is committed. Another job can resume from it without lost or duplicate rows. Records that were
+    /// sent to a channel source before the call are processed first.
     ///
     /// # Errors
-    /// As [`JobHandle::savepoint`]; the job goes on then, unless it had ended.
+    /// As for [`JobHandle::savepoint`]. A running job then keeps running.
     pub fn stop(&self, directory: impl AsRef<Path>) -> Result<PathBuf, Error> {
         let stop = |savepoint| Trigger::Stop { savepoint, drain: false };
         self.with_stop_hooks(|| self.trigger_and_wait(directory.as_ref(), stop))
@@ -36,13 +37,13 @@ impl JobHandle {
         };
         let directory = streamkeeper_files::path::absolute(directory).map_err(|e| failed(e.to_string()))?;
         let savepoint = directory.join(format!("savepoint-{:016x}", random()));
-        let (answer, answered) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let reply = Reply::new(move |outcome| {
-            // Whoever has asked waits below.
-            let _ = answer.send(outcome);
+            // The receiver waits below, so the send cannot fail.
+            let _ = sender.send(outcome);
         });
         self.trigger(trigger(savepoint.clone()), reply);
-        match answered.recv() {
+        match receiver.recv() {
             Ok(Ok(_)) => Ok(savepoint),
             Ok(Err(reason)) => Err(failed(reason)),
             Err(_) => Err(failed("the job has ended".into())),

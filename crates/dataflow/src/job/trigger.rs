@@ -9,18 +9,18 @@ use crate::element::{BarrierKind, CheckpointId};
 pub enum Trigger {
     /// A checkpoint, now.
     Checkpoint,
-    /// A checkpoint behind which all tasks stand still: for a master that takes them over and gives them other key groups, or another
-    /// worker. One that changes nothing lets them go on.
+    /// A checkpoint after which all tasks pause, so that a new master can reassign their key groups or
+    /// workers. If it changes nothing, the tasks resume.
     Rescale,
-    /// A savepoint in this directory, which is to be new. Nothing is committed for it: what it holds back is committed by the job's next
-    /// checkpoint, and by a job that is started from it.
+    /// A savepoint in this new directory. It commits nothing: its pending output is committed by the job's
+    /// next checkpoint, and by a job that restores it.
     Savepoint(PathBuf),
-    /// The job's end with a savepoint in this directory: sources read nothing more, what was written is committed, and the job has finished.
+    /// Stop with savepoint: sources stop reading, all output is committed, and the job finishes.
     Stop {
         /// The savepoint's directory, which is to be new.
         savepoint: PathBuf,
-        /// Let event time come to its end first, so that operators emit all that they hold back. A job that goes on from such a savepoint
-        /// takes what comes later for late.
+        /// Advance event time to its end first, so that operators emit all pending results. A job that
+        /// resumes from such a savepoint treats further records as late.
         drain: bool,
     },
 }
@@ -52,12 +52,12 @@ pub struct Reply(Option<ReplyCallback>);
 type ReplyCallback = Box<dyn FnOnce(Result<CheckpointId, String>) + Send>;
 
 impl Reply {
-    /// One that does this.
+    /// Creates a reply that passes the outcome to a callback.
     pub fn new(tell: impl FnOnce(Result<CheckpointId, String>) + Send + 'static) -> Self {
         Self(Some(Box::new(tell)))
     }
 
-    pub(super) fn tell(mut self, answer: Result<CheckpointId, String>) {
+    pub(super) fn send(mut self, answer: Result<CheckpointId, String>) {
         if let Some(tell) = self.0.take() {
             tell(answer);
         }

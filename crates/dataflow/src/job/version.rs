@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::graph::JobGraph;
 use crate::sink::COMMITTABLES;
 
-/// Whether another version of a job can go on from a checkpoint in `directory`, once that holds nothing back ([`commit_checkpoint`]); other state
-/// that no operator takes is fine when `allow`ed.
+/// Checks that a new version of a job can restore a checkpoint in `directory` after [`commit_checkpoint`].
+/// `allow` permits non-restored state.
 ///
 /// # Errors
 /// When there is no such checkpoint, or why it does not fit.
@@ -33,7 +33,7 @@ pub fn check_next_version(
     check_fits(graph, &manifest, location.display().to_string(), allow)
 }
 
-/// What would become of the state of a checkpoint in `directory` if another version of its job went on from it.
+/// Reports which state a new version of a job would restore or lose from a checkpoint in `directory`.
 ///
 /// # Errors
 /// When there is no such checkpoint.
@@ -46,7 +46,7 @@ pub fn fit_next_version(
     Ok(StateCompatibility::of(graph, &without_committables(directory, lineage, checkpoint)?))
 }
 
-/// A checkpoint as it is once what it holds back is committed.
+/// The manifest as it will be after [`commit_checkpoint`].
 fn without_committables(
     directory: &Path,
     lineage: &str,
@@ -57,8 +57,8 @@ fn without_committables(
     Ok(manifest)
 }
 
-/// Commits what a checkpoint holds of the job that took it, and lets it hold nothing back any more. The checkpoint has to be the one that the
-/// job would go back to. Doing it again does no harm.
+/// Commits a checkpoint's pending output, and removes the committables from its manifest. It must be the
+/// checkpoint that the job would restart from. Idempotent.
 ///
 /// # Errors
 /// When something cannot be read, committed or written.

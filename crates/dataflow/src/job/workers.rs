@@ -13,9 +13,11 @@ pub struct LeadershipLost;
 
 /// The processes that run a job's tasks, as its master sees them.
 pub trait Workers: Send {
-    /// Says who runs slot 0, 1, … of the job, `slots` of them; `current` is who does now, `None` where nobody can any more.
-    /// `attempts` is of all vertices once the slots are in use. Both are durable when this returns. `None`: there are not
-    /// enough slots; the master is told when that may have changed ([`JobHandle::resources_changed`]).
+    /// Assigns a worker to each of the job's `slots`. `current` is the existing assignment, with `None` for a
+    /// slot without a worker. `attempts` holds every vertex's attempt after the deployment. The assignment
+    /// and the attempts are durable when this returns.
+    ///
+    /// Returns `None` if there are too few slots. The master then waits for [`JobHandle::resources_changed`].
     ///
     /// # Errors
     /// When this process leads no more.
@@ -28,20 +30,22 @@ pub trait Workers: Send {
         attempts: &BTreeMap<VertexId, u32>,
     ) -> Result<Option<Vec<Worker>>, LeadershipLost>;
 
-    /// Sends an order. One to a worker that is lost goes nowhere: the master is told of the loss.
+    /// Sends an order. An order to a lost worker is dropped, and the master is notified of the loss
+    /// separately.
     fn send(&mut self, worker: &WorkerId, order: Order);
 
-    /// The job starts anew for a reason that no worker has reported: only to be seen from outside.
+    /// Reports the cause of a restart that no worker has reported. For monitoring only.
     fn restarts(&mut self, reason: &str) {
         let _ = reason;
     }
 
-    /// What has failed is started again in so many milliseconds: only to be seen from outside.
+    /// Reports the delay until the next restart. For monitoring only.
     fn next_try(&mut self, in_ms: i64) {
         let _ = in_ms;
     }
 
-    /// Takes what the job's master says of it, beside the [reports](crate::executor::order::Report::Notice) of tasks; `None`: the log is enough.
+    /// The listener for the master's own notices; tasks send
+    /// [reports](crate::executor::order::Report::Notice) instead. With `None`, notices are only logged.
     fn notices(&self) -> Option<NoticeListener> {
         None
     }
@@ -56,16 +60,16 @@ pub trait Workers: Send {
 /// The assignment and running tasks that a master takes over from its predecessor.
 #[derive(Debug, Clone, Default)]
 pub struct Adoption {
-    /// Who ran which slot, or had better run it now; `None`: nobody in particular. Empty when nothing was ever placed.
+    /// The previous or preferred worker of each slot, if any. Empty if the job was never deployed.
     pub slots: Vec<Option<Worker>>,
     /// The attempts of the vertices.
     pub attempts: BTreeMap<VertexId, u32>,
-    /// What the workers have that have reported.
+    /// The inventory of each worker that has reported.
     pub inventories: BTreeMap<WorkerId, Inventory>,
 }
 
 impl Adoption {
-    /// The highest number of a checkpoint that a worker has heard of; 0: of none.
+    /// The highest checkpoint id that any worker knows, or 0 if there is none.
     pub fn highest_checkpoint(&self) -> CheckpointId {
         self.inventories.values().map(|inventory| inventory.highest_checkpoint).max().unwrap_or(0)
     }

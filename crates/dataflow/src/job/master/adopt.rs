@@ -32,6 +32,7 @@ impl Master {
                 }
             }
         };
+
         self.take_over(&adoption);
         if let Some(checkpoint) = self.latest {
             self.broadcast(&Order::Completed(checkpoint));
@@ -39,37 +40,40 @@ impl Master {
         if latest.as_ref().is_some_and(|latest| latest.manifest.kind.ends_job()) {
             return Some(match self.commit_last() {
                 Err(error) if !error.is_recoverable() => StopReason::Failed(error),
-                // No region has been adopted: so it is committed again before the end.
+                // No region was adopted, so `end` repeats the commit.
                 Ok(()) | Err(_) => StopReason::Finished,
             });
         }
+
         self.broadcast(&Order::Aborted(highest.max(self.latest.unwrap_or(0))));
         let regions: BTreeSet<VertexId> = self.regions.iter().copied().collect();
         for region in regions {
             let vertices = self.vertices_of(region);
-            let goes_on = self.runs_as_assigned(&vertices, &adoption);
-            if !goes_on && self.stands(&vertices, &adoption) {
-                self.leave_standing(&vertices);
+            let keeps_running = self.runs_as_assigned(&vertices, &adoption);
+            if !keeps_running && self.is_paused_at_latest(&vertices, &adoption) {
+                self.release_paused_tasks(&vertices);
                 continue;
             }
-            self.stop_strays(&vertices, goes_on, &adoption);
-            if !goes_on {
+            self.cancel_stale_tasks(&vertices, keeps_running, &adoption);
+            if !keeps_running {
                 continue;
             }
             self.broadcast(&Order::Resume(vertices.iter().copied().collect()));
             for v in vertices {
                 if let Err(error) = self.adopt_vertex(v, latest.as_ref(), &adoption) {
                     // The event that ends this master is already in its inbox.
-                    if self.is_to_leave() {
+                    if self.is_stopping() {
                         return None;
                     }
                     self.workers.restarts(&error.to_string());
-                    let (all, is_recoverable) = (self.regions.iter().copied(), error.is_recoverable());
-                    return self.start_anew(all.collect(), error, is_recoverable);
+                    let all = self.regions.iter().copied();
+                    let is_recoverable = error.is_recoverable();
+                    return self.restart_regions(all.collect(), error, is_recoverable);
                 }
             }
             self.restarting.remove(&region);
         }
+
         tracing::info!(
             tasks = self.tasks.values().filter(|task| !task.exited).count(),
             restarting = self.restarting.len(),
@@ -82,7 +86,7 @@ impl Master {
         self.coordinate(Event::Adopted).or_else(|| self.check_all_finished())
     }
 
-    /// Knows of all tasks that run somewhere.
+    /// Registers the tasks that the workers have reported.
     fn take_over(&mut self, adoption: &Adoption) {
         self.attempts.clone_from(&adoption.attempts);
         self.begun.extend(adoption.attempts.keys());
@@ -91,7 +95,8 @@ impl Master {
         }
         for (worker, inventory) in &adoption.inventories {
             for reported in &inventory.tasks {
-                let (v, s) = (reported.task.vertex, reported.task.subtask);
+                let v = reported.task.vertex;
+                let s = reported.task.subtask;
                 if self.graph.vertices.get(v).is_none_or(|vertex| s >= vertex.parallelism) {
                     continue;
                 }
@@ -112,9 +117,10 @@ impl Master {
         }
     }
 
-    /// Stops all tasks of a region, or, when it goes on, those of earlier attempts: also those of subtasks that run elsewhere.
-    fn stop_strays(&mut self, vertices: &[VertexId], goes_on: bool, adoption: &Adoption) {
-        let last = |v: &VertexId| self.attempts.get(v)?.checked_sub(u32::from(goes_on));
+    /// Cancels a region's tasks, or only those of earlier attempts if the region keeps running. This includes
+    /// stale tasks whose subtask now runs on another worker.
+    fn cancel_stale_tasks(&mut self, vertices: &[VertexId], keeps_running: bool, adoption: &Adoption) {
+        let last = |v: &VertexId| self.attempts.get(v)?.checked_sub(u32::from(keeps_running));
         let attempts: BTreeMap<VertexId, u32> =
             vertices.iter().filter_map(|v| Some((*v, last(v)?))).collect();
         for (worker, inventory) in &adoption.inventories {
@@ -129,9 +135,9 @@ impl Master {
         }
     }
 
-    /// Whether all tasks of a region that run stand still behind the barrier of the latest checkpoint: they are not in the way of
-    /// those that are started from it, and some of them become these.
-    fn stands(&self, vertices: &[VertexId], adoption: &Adoption) -> bool {
+    /// Whether all live tasks of a region are paused after the barrier of the latest checkpoint. They do not
+    /// conflict with a deployment from that checkpoint, which reuses some of them.
+    fn is_paused_at_latest(&self, vertices: &[VertexId], adoption: &Adoption) -> bool {
         let tasks = adoption.inventories.values().flat_map(|inventory| &inventory.tasks);
         let running = |task: &&TaskInventory| {
             vertices.contains(&task.task.vertex) && !matches!(task.state, TaskState::Exited(_))
@@ -139,7 +145,7 @@ impl Master {
         self.latest.is_some() && tasks.filter(running).all(|task| task.standing == self.latest)
     }
 
-    fn leave_standing(&mut self, vertices: &[VertexId]) {
+    fn release_paused_tasks(&mut self, vertices: &[VertexId]) {
         for ((v, _), task) in &mut self.tasks {
             task.exited |= vertices.contains(v);
         }
@@ -162,8 +168,8 @@ impl Master {
         vertices.iter().all(|v| (0..self.graph.vertices[*v].parallelism).all(|s| runs(*v, s)))
     }
 
-    /// Goes on where the former master was: the enumerator without what readers have got since the checkpoint, what sources
-    /// have told and asked.
+    /// Rebuilds the previous master's state for a vertex: watermark alignment, pending split requests, and
+    /// the enumerator without the splits assigned since the checkpoint.
     fn adopt_vertex(
         &mut self,
         v: VertexId,
@@ -189,6 +195,7 @@ impl Master {
                 }
             }
         }
+
         let Some(make) = &vertex.enumerator else { return Ok(()) };
         let none = Vec::new();
         let segments: &[StateSegment] = latest.map_or(&none, |latest| &latest.segments);
@@ -200,35 +207,40 @@ impl Master {
             attempt: self.attempts.get(&v).copied().unwrap_or(0),
             source,
         })?;
-        let given = reported.iter().flat_map(|(_, task)| task.splits.iter().map(String::as_str)).collect();
-        take_away(&mut *enumerator, vertex.parallelism, &given);
+
+        let assigned = reported.iter().flat_map(|(_, task)| task.splits.iter().map(String::as_str)).collect();
+        remove_assigned_splits(&mut *enumerator, vertex.parallelism, &assigned);
         self.enumerators.insert(v, enumerator);
         for (_, task) in reported.iter().filter(|(_, task)| task.wants_split) {
-            self.give_split(task.task);
+            self.assign_split(task.task);
         }
         Ok(())
     }
 }
 
-/// What is told of the tasks of a vertex.
+/// The reported tasks of a vertex's current attempt.
 fn reports_of(adoption: &Adoption, v: VertexId) -> Vec<(&WorkerId, &TaskInventory)> {
     let tasks = adoption.inventories.iter().flat_map(|(worker, i)| i.tasks.iter().map(move |t| (worker, t)));
     let attempt = adoption.attempts.get(&v).copied();
     tasks.filter(|(_, t)| t.task.vertex == v && Some(t.task.attempt) == attempt).collect()
 }
 
-/// Takes the splits with these ids out of an enumerator: what is left goes out again in the same order.
-fn take_away(enumerator: &mut dyn SplitEnumerator, parallelism: usize, given: &BTreeSet<&str>) {
-    if given.is_empty() {
+/// Removes the assigned splits from an enumerator, preserving the order of the others.
+fn remove_assigned_splits(
+    enumerator: &mut dyn SplitEnumerator,
+    parallelism: usize,
+    assigned: &BTreeSet<&str>,
+) {
+    if assigned.is_empty() {
         return;
     }
-    let mut left = Vec::new();
+    let mut unassigned = Vec::new();
     for subtask in 0..parallelism {
         while let Assignment::Split(split) = enumerator.next_split(subtask) {
-            if !given.contains(split.id.as_str()) {
-                left.push(split);
+            if !assigned.contains(split.id.as_str()) {
+                unassigned.push(split);
             }
         }
     }
-    enumerator.add_splits_back(left);
+    enumerator.add_splits_back(unassigned);
 }

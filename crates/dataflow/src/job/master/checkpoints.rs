@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::lost_commits::least_retained;
+use super::lost_commits::min_retained;
 use super::{ENUMERATOR, Master, MasterEvent, PendingCheckpoint, StopReason};
 use crate::checkpoint::coordinator::{Effect, Event};
 use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
@@ -38,7 +38,8 @@ pub(in crate::job) enum WriteOutcome {
 /// The writer name of the state object that holds the enumerators' state.
 const MASTER: &str = "master";
 
-/// How often in a row a checkpoint that refers to lost files is retried. Whatever deletes them may not have finished.
+/// How often in a row a checkpoint that refers to lost files is retried. Whatever deletes them may not have
+/// finished.
 const MAX_LOSS_RETRIES: u32 = 3;
 
 impl Master {
@@ -57,7 +58,8 @@ impl Master {
                 Effect::Aborted(checkpoint, reason) => {
                     tracing::warn!(checkpoint, "checkpoint aborted: {reason}");
                     self.metrics.number_of_failed_checkpoints.add(1);
-                    if let Some(savepoint) = self.flight.take().and_then(|flight| flight.barrier.savepoint) {
+                    if let Some(savepoint) = self.pending.take().and_then(|pending| pending.barrier.savepoint)
+                    {
                         savepoint::abandon(&savepoint);
                     }
                     self.broadcast(&Order::Aborted(checkpoint));
@@ -78,7 +80,7 @@ impl Master {
                 Effect::TooManyFailed(reason) => {
                     self.workers.restarts(&reason);
                     let regions = self.regions.iter().copied().collect();
-                    return self.start_anew(regions, Error::InvalidJob(reason), true);
+                    return self.restart_regions(regions, Error::InvalidJob(reason), true);
                 }
             }
         }
@@ -89,6 +91,7 @@ impl Master {
         let is_checkpoint = !barrier.kind.ends_job() && barrier.savepoint.is_none();
         let base = self.latest.filter(|_| !self.needs_full).unwrap_or(0);
         barrier.builds_on = (is_checkpoint && self.config.incremental).then_some(base);
+
         let mut snapshots: Vec<(String, SnapshotFn)> = Vec::new();
         for (v, enumerator) in &self.enumerators {
             let captured = enumerator.snapshot();
@@ -98,7 +101,8 @@ impl Master {
             });
             snapshots.push((self.graph.vertices[*v].uid.clone(), write));
         }
-        self.flight = Some(PendingCheckpoint {
+
+        self.pending = Some(PendingCheckpoint {
             barrier: barrier.clone(),
             started: now,
             snapshots,
@@ -119,7 +123,7 @@ impl Master {
             .collect()
     }
 
-    /// The tasks of a worker have passed the barrier.
+    /// Handles a worker's acknowledgement. An empty `tasks` declines the checkpoint.
     pub(super) fn on_snapshot(
         &mut self,
         checkpoint: CheckpointId,
@@ -134,8 +138,8 @@ impl Master {
         if !tasks.iter().all(|task| self.is_current(*task)) {
             return None;
         }
-        let flight = self.flight.as_mut().filter(|flight| flight.barrier.checkpoint == checkpoint)?;
-        flight.states.extend(states);
+        let pending = self.pending.as_mut().filter(|pending| pending.barrier.checkpoint == checkpoint)?;
+        pending.states.extend(states);
         for task in tasks {
             let acknowledged = Event::Acknowledged(checkpoint, (task.vertex, task.subtask));
             if let Some(stop) = self.coordinate(acknowledged) {
@@ -146,39 +150,44 @@ impl Master {
     }
 
     fn write(&mut self) {
-        let Some(flight) = self.flight.as_mut() else { return };
-        let checkpoint = flight.barrier.checkpoint;
+        let Some(pending) = self.pending.as_mut() else { return };
+        let checkpoint = pending.barrier.checkpoint;
         let mut manifest = Manifest {
             v: VERSION,
             lineage: self.config.lineage.clone(),
             job: self.config.name.clone(),
             checkpoint,
-            kind: flight.barrier.kind,
-            timestamp_ms: self.clock.at_steady(flight.started),
+            kind: pending.barrier.kind,
+            timestamp_ms: self.clock.at_steady(pending.started),
             max_parallelism: self.graph.max_parallelism,
-            config: (*flight.barrier.config).clone(),
+            config: (*pending.barrier.config).clone(),
             origin: None,
             operators: self.graph.vertices.iter().flat_map(|v| v.operators.clone()).collect(),
             names: names(&self.graph),
             meanings: self.graph.meanings.clone(),
-            finished: std::mem::take(&mut flight.finished),
-            states: std::mem::take(&mut flight.states),
+            finished: std::mem::take(&mut pending.finished),
+            states: std::mem::take(&mut pending.states),
         };
-        let snapshots = std::mem::take(&mut flight.snapshots);
-        let savepoint = flight.barrier.savepoint.clone();
-        let (retained, kept) = (self.retained.clone(), self.kept.clone());
-        let num_retained = self.config.num_retained.max(least_retained(&self.graph));
-        let (storage, pointer, events) = (self.storage.clone(), self.pointer.clone(), self.events.clone());
+
+        let snapshots = std::mem::take(&mut pending.snapshots);
+        let savepoint = pending.barrier.savepoint.clone();
+        let retained = self.retained.clone();
+        let kept = self.kept.clone();
+        let num_retained = self.config.num_retained.max(min_retained(&self.graph));
+        let storage = self.storage.clone();
+        let pointer = self.pointer.clone();
+        let events = self.events.clone();
         let write = move || {
             let write_all = || {
-                let of_savepoint = savepoint.as_deref().map(savepoint::storage).transpose()?;
-                let target = of_savepoint.as_ref().unwrap_or(&*storage);
+                let savepoint_storage = savepoint.as_deref().map(savepoint::storage).transpose()?;
+                let target = savepoint_storage.as_ref().unwrap_or(&*storage);
                 let mut stored_bytes = match target.references(&manifest.states)? {
                     ReferenceCheck::Broken(error) if savepoint.is_none() => {
                         return Ok(WriteOutcome::FilesLost(error));
                     }
                     references => references.intact()?,
                 };
+
                 let own = target.write_state(checkpoint, MASTER, snapshots)?;
                 stored_bytes += own.iter().map(|entry| entry.length).sum::<u64>();
                 manifest.states.extend(own);
@@ -194,14 +203,16 @@ impl Master {
                         bytes
                     }
                 };
+
                 let retained = publish(&storage, &*pointer, (retained, kept), checkpoint, num_retained)?;
                 let needs_full = needs_full_checkpoint(&manifest, stored_bytes);
                 Ok(WriteOutcome::Checkpoint { bytes, retained, needs_full })
             };
             let written = write_all();
-            // A master that is gone does not need to know.
+            // The send fails only if the master has exited.
             let _ = events.send(MasterEvent::Written(checkpoint, written));
         };
+
         match (self.spawn)(Box::new(write)) {
             Ok(writing) => self.writing = Some(writing),
             Err(e) => {
@@ -226,7 +237,7 @@ impl Master {
             Err(error) => Event::WriteFailed(checkpoint, error.to_string()),
             Ok(WriteOutcome::FilesLost(error)) => return self.on_files_lost(checkpoint, &error),
             Ok(WriteOutcome::Checkpoint { bytes, .. } | WriteOutcome::Savepoint { bytes }) => {
-                let started = self.flight.take().map_or(0, |f| f.started);
+                let started = self.pending.take().map_or(0, |f| f.started);
                 self.metrics.last_checkpoint_duration.set(self.clock.steady_ms() - started);
                 self.metrics.last_checkpoint_size.set(bytes as i64);
                 self.metrics.last_checkpoint_id.set(checkpoint as i64);
@@ -237,8 +248,8 @@ impl Master {
         self.coordinate(event)
     }
 
-    /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a restart would need
-    /// that file; so only repeated losses count as failed checkpoints.
+    /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a
+    /// restart would need that file; so only repeated losses count as failed checkpoints.
     fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<StopReason> {
         self.needs_full = true;
         // The text is the same each time, because a job has a limited number of different notices.
@@ -256,7 +267,7 @@ impl Master {
         self.apply(effects, now)
     }
 
-    /// Knows what a restart begins with now.
+    /// Updates the checkpoint from which a restart restores.
     pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<WriteOutcome, Error>) {
         match result {
             Err(_) | Ok(WriteOutcome::FilesLost(_)) => {}
@@ -267,14 +278,15 @@ impl Master {
                 self.savepoint = None;
             }
             Ok(WriteOutcome::Savepoint { .. }) => {
-                let path = self.flight.as_ref().and_then(|flight| flight.barrier.savepoint.clone());
+                let path = self.pending.as_ref().and_then(|pending| pending.barrier.savepoint.clone());
                 self.savepoint = path.map(|path| (checkpoint, path));
             }
         }
     }
 }
 
-/// Makes a checkpoint count, and deletes those that are too many then, but for those that are kept and what others name of theirs. Returns those that count.
+/// Adds a checkpoint to the pointer, and returns the retained checkpoints. Deletes those beyond the retention
+/// limit, except the `kept` ones and files that are still referenced.
 fn publish(
     storage: &CheckpointStorage,
     pointer: &dyn CheckpointStore,
@@ -289,6 +301,7 @@ fn publish(
     );
     let expired = retained.len().saturating_sub(num_retained);
     let deleted: Vec<CheckpointId> = retained.drain(..expired).collect();
+
     let latest = Pointer { v: VERSION, retained: retained.clone(), kept: kept.clone() };
     pointer.publish(&latest).map_err(|reason| Error::CheckpointWrite {
         checkpoint,

@@ -25,41 +25,43 @@ use crate::state::StateSegment;
 use crate::task::{SPLITS, decode_split};
 
 impl Master {
-    /// Starts the regions whose time has come, if they can be.
+    /// Deploys the regions whose restart delay has expired and whose previous tasks have exited.
     pub(super) fn start_due_regions(&mut self) -> Option<StopReason> {
         let now = self.clock.steady_ms();
-        self.looked = now;
+        self.restarts_checked_at = now;
         let due: Vec<VertexId> =
             self.restarting.iter().filter(|(_, r)| r.due <= now && !r.starved).map(|(v, _)| *v).collect();
-        if self.writing.is_some() || self.is_to_leave() {
-            // What is being written may become the checkpoint to restart from.
+        if self.writing.is_some() || self.is_stopping() {
+            // The checkpoint that is being written may become the one to restart from.
             return None;
         }
+
         let mut vertices: Vec<VertexId> = Vec::new();
         for region in due {
             let of_region = self.vertices_of(region);
-            let lives = |((v, _), task): (&Subtask, &Task)| of_region.contains(v) && !task.exited;
-            if !self.tasks.iter().any(lives) {
+            let is_alive = |((v, _), task): (&Subtask, &Task)| of_region.contains(v) && !task.exited;
+            if !self.tasks.iter().any(is_alive) {
                 vertices.extend(of_region);
             }
         }
         if vertices.is_empty() {
             return None;
         }
+
         vertices.sort_unstable();
         match self.deploy(&vertices) {
-            // Whoever has started this master tries again, and shows why it waits.
+            // The owner of this master retries, and reports why the job waits.
             Err(DeployFailure::Error(error @ Error::CheckpointRead { .. })) => {
                 return Some(StopReason::Failed(error));
             }
-            Err(DeployFailure::Error(_)) if self.is_to_leave() => return None,
+            Err(DeployFailure::Error(_)) if self.is_stopping() => return None,
             Err(DeployFailure::Error(error)) => {
-                // Whoever is due now has been looked at, and is so again.
-                self.looked = now - 1;
+                // Ensures that a restart without delay still gets a tick.
+                self.restarts_checked_at = now - 1;
                 self.workers.restarts(&error.to_string());
-                let (regions, is_recoverable) =
-                    (vertices.iter().map(|v| self.regions[*v]), error.is_recoverable());
-                return self.start_anew(regions.collect(), error, is_recoverable);
+                let regions = vertices.iter().map(|v| self.regions[*v]);
+                let is_recoverable = error.is_recoverable();
+                return self.restart_regions(regions.collect(), error, is_recoverable);
             }
             Err(DeployFailure::Deposed) => return Some(StopReason::Abandoned),
             Ok(false) => {
@@ -77,7 +79,8 @@ impl Master {
         None
     }
 
-    /// Starts all subtasks of `vertices`, which are whole regions, from the latest checkpoint. False: there are not enough slots.
+    /// Deploys `vertices`, which must be whole regions, from the latest checkpoint. Returns false if there
+    /// are too few slots.
     fn deploy(&mut self, vertices: &[VertexId]) -> Result<bool, DeployFailure> {
         let next = |attempt: Option<&u32>| attempt.map_or(0, |attempt| attempt + 1);
         let starting: BTreeMap<VertexId, u32> =
@@ -88,9 +91,10 @@ impl Master {
         let Some(slots) = placed.map_err(|_| DeployFailure::Deposed)? else { return Ok(false) };
         self.attempts = attempts;
         self.slots = slots.iter().cloned().map(Some).collect();
+
         let latest = match self.latest {
             None => None,
-            // Tasks read the rest where they are.
+            // The tasks read the remaining state on their workers.
             Some(checkpoint) => {
                 Some(self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))?)
             }
@@ -101,7 +105,8 @@ impl Master {
             let stored_bytes = self.storage.references(states)?.intact()?;
             self.needs_full |= needs_full_checkpoint(manifest, stored_bytes);
         }
-        let splits = self.watching_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
+        let splits = self.track_lost_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
+
         let mut limits = BTreeMap::new();
         for &v in vertices {
             let Some(alignment) = &self.graph.vertices[v].alignment else { continue };
@@ -111,6 +116,7 @@ impl Master {
         }
         let (inside, outside): (Vec<_>, Vec<_>) =
             limits.into_iter().partition(|((v, _), _)| vertices.contains(v));
+
         let deployment = Deployment {
             vertices: starting.clone(),
             slots: slots.clone(),
@@ -124,13 +130,15 @@ impl Master {
         };
         let workers =
             workers_of(&slots, deployment.vertices.keys().map(|v| self.graph.vertices[*v].parallelism));
+
         let before = self.tasks.iter().filter(|((v, _), _)| starting.contains_key(v));
-        let mut left: Vec<WorkerId> = before.map(|(_, task)| task.worker.clone()).collect();
-        left.sort();
-        left.dedup();
-        left.retain(|worker| !workers.contains(worker));
+        let mut vacated_workers: Vec<WorkerId> = before.map(|(_, task)| task.worker.clone()).collect();
+        vacated_workers.sort();
+        vacated_workers.dedup();
+        vacated_workers.retain(|worker| !workers.contains(worker));
         let earlier =
             starting.iter().filter_map(|(v, attempt)| Some((*v, attempt.checked_sub(1)?))).collect();
+
         for (v, attempt) in starting {
             self.begun.insert(v);
             lock(&self.observed).vertices[v].finished = 0;
@@ -142,17 +150,19 @@ impl Master {
                 }
             }
         }
+
         for worker in workers {
             self.workers.send(&worker, Order::Deploy(deployment.clone()));
         }
-        let over = Order::Cancel(earlier);
-        left.iter().for_each(|worker| self.workers.send(worker, over.clone()));
+        let cancel_earlier = Order::Cancel(earlier);
+        vacated_workers.iter().for_each(|worker| self.workers.send(worker, cancel_earlier.clone()));
         self.limit(outside);
         Ok(true)
     }
 
-    /// Prepares all vertices. Returns who begins with which splits: those that had been begun, and then one for each reader that has
-    /// none. So it does not depend on who starts first which reader has which, as long as there are no more of them.
+    /// Prepares all vertices, and returns the initial split assignments: the restored splits, then one for
+    /// each reader without a split. The initial assignment therefore does not depend on the readers' start
+    /// order.
     fn prepare_all(
         &mut self,
         vertices: &[VertexId],
@@ -173,8 +183,8 @@ impl Master {
         Ok(splits)
     }
 
-    /// What comes before the tasks of a vertex: its enumerator, and its sinks' commits. Returns how many splits came back
-    /// from readers: the enumerator gives them out first.
+    /// Restores a vertex's enumerator and recovers its sinks, before its tasks start. Returns the number of
+    /// splits restored from readers, which the enumerator assigns first.
     fn prepare(
         &mut self,
         v: VertexId,
@@ -190,6 +200,7 @@ impl Master {
             attempt,
             source,
         };
+
         let mut begun = 0;
         if let Some(make) = &vertex.enumerator {
             let restored = items(segments, &vertex.uid, ENUMERATOR.0);
@@ -201,27 +212,33 @@ impl Master {
             enumerator.add_splits_back(splits);
             self.enumerators.insert(v, enumerator);
         }
+
         // The first attempt after a start from a checkpoint follows any number of others.
         let before = (attempt > 0).then_some(attempt);
         if restored.is_some() || attempt > 0 {
             for (uid, committer) in &vertex.committers {
                 let mut committables = items(segments, uid, COMMITTABLES.0);
                 if restored.is_some_and(|manifest| manifest.origin.is_some()) {
-                    self.commit_held_back(committer, std::mem::take(&mut committables)).map_err(fail)?;
+                    self.commit_savepoint_output(committer, std::mem::take(&mut committables))
+                        .map_err(fail)?;
                 }
-                let (committer, lineage) = (committer.clone(), self.config.lineage.clone());
+                let committer = committer.clone();
+                let lineage = self.config.lineage.clone();
                 let recover = move || committer.recover(&lineage, before, &committables);
                 self.commit_outside(recover).map_err(|error| {
-                    fail(advised(&error, "the job is restoring from a checkpoint that contains these rows"))
+                    fail(with_remedy(
+                        &error,
+                        "the job is restoring from a checkpoint that contains these rows",
+                    ))
                 })?;
             }
         }
         Ok(begun)
     }
 
-    /// Commits what a savepoint holds back. It may be gone: the run of which the savepoint was taken may have failed after it, and
-    /// written the same rows anew; or it is on another machine.
-    fn commit_held_back(
+    /// Commits a savepoint's pending output. That output may be missing: the original run may have failed
+    /// later and rewritten the rows, or the files may be on another machine.
+    fn commit_savepoint_output(
         &self,
         committer: &Arc<dyn Committer>,
         committables: Vec<Committable>,
@@ -230,12 +247,15 @@ impl Master {
             let committer = committer.clone();
             match self.commit_outside(move || committer.commit(&[committable])) {
                 Ok(()) => {}
-                Err(error) if self.is_to_leave() => return Err(error),
+                Err(error) if self.is_stopping() => return Err(error),
                 Err(error) if self.config.allow_non_restored_state => {
                     notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
                 }
                 Err(error) => {
-                    return Err(advised(&error, "the savepoint was taken before these rows were committed"));
+                    return Err(with_remedy(
+                        &error,
+                        "the savepoint was taken before these rows were committed",
+                    ));
                 }
             }
         }
@@ -243,13 +263,13 @@ impl Master {
     }
 }
 
-/// The failure of a commit that comes before the tasks, and what to do about it. What passes is tried again.
-fn advised(error: &OperatorError, why: &str) -> OperatorError {
-    let told = format!(
+/// Adds the remedy to a commit error during a restore. A transient error stays recoverable.
+fn with_remedy(error: &OperatorError, why: &str) -> OperatorError {
+    let message = format!(
         "{error}; {why}. To continue without them, restore with --allow-non-restored-state \
          (execution.state-recovery.ignore-unclaimed-state)"
     );
-    if error.is_recoverable() { OperatorError::recoverable(told) } else { OperatorError::fatal(told) }
+    if error.is_recoverable() { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
 }
 
 /// Why a region could not be started.

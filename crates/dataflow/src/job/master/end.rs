@@ -2,8 +2,8 @@
 //!
 //! Invariants: a job is finished when all its tasks have exited and all output of its last checkpoint is
 //! committed. A job that ends in any other way leaves no external transactions open
-//! ([`sink_cleanup`](super::sink_cleanup)). A master that was replaced sends no more orders. Stuck tasks do not block
-//! termination indefinitely, because their workers abandon them
+//! ([`sink_cleanup`](super::sink_cleanup)). A master that was replaced sends no more orders. Stuck tasks do
+//! not block termination indefinitely, because their workers abandon them
 //! ([`cancellation`](crate::executor::cancellation)).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ impl Master {
                     ExitOutcome::Abandoned => Ok(JobStatus::Suspended),
                     ExitOutcome::Canceled => self.cancel_tasks(inbox),
                     ExitOutcome::All { lost: false } if self.restarting.is_empty() => Ok(JobStatus::Finished),
-                    // What a region that failed meanwhile had to commit, nobody else does.
+                    // A region that failed meanwhile cannot commit its output, so the master must.
                     ExitOutcome::Failed(_) | ExitOutcome::All { .. } => self.commit_until_done(inbox),
                 }
             }
@@ -49,19 +49,21 @@ impl Master {
         if let Some(writing) = self.writing.take() {
             writing.join();
         }
-        let ends_otherwise = match &result {
+
+        let needs_sink_cleanup = match &result {
             Ok(status) => *status == JobStatus::Canceled,
             // Another master may be able to read it.
             Err(error) => !matches!(error, Error::CheckpointRead { .. }),
         };
         let is_replaced = matches!(result, Ok(JobStatus::Suspended)) || self.storage.fenced().is_some();
-        let leads = !is_replaced && self.hear_last_words(inbox);
-        if leads && ends_otherwise {
-            self.watching_commits(|master| master.conclude());
+        let is_leader = !is_replaced && self.drain_inbox(inbox);
+        if is_leader && needs_sink_cleanup {
+            self.track_lost_commits(|master| master.conclude());
         }
-        if leads && !self.kept.is_empty() {
+        if is_leader && !self.kept.is_empty() {
             self.publish_kept();
         }
+
         self.answer_all(&result);
         self.set_status(result.as_ref().map_or(JobStatus::Failed, |status| *status));
         result
@@ -71,44 +73,48 @@ impl Master {
         self.stop_tasks(inbox).map_or(Ok(JobStatus::Suspended), |()| Ok(JobStatus::Canceled))
     }
 
-    /// Cancels all tasks, and leaves those alone of which nobody says that they have stopped. `None`: somebody else leads meanwhile.
+    /// Cancels all tasks, and waits for them up to the cancellation timeout. Returns `None` if leadership is
+    /// lost.
     fn stop_tasks(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Option<()> {
         let attempts: BTreeMap<_, _> = self.attempts.clone();
         self.broadcast(&Order::Cancel(attempts));
-        let longest = self.config.cancellation.timeout.map(|timeout| timeout + ABANDON_REPORT_TIMEOUT);
-        match self.wait_for_exits(inbox, Some(longest)) {
+        let max_wait = self.config.cancellation.timeout.map(|timeout| timeout + ABANDON_REPORT_TIMEOUT);
+        match self.wait_for_exits(inbox, Some(max_wait)) {
             ExitOutcome::Abandoned => None,
             ExitOutcome::All { .. } | ExitOutcome::Failed(_) | ExitOutcome::Canceled => {
-                self.give_up_flight();
+                self.abort_pending_checkpoint();
                 Some(())
             }
         }
     }
 
-    /// What tasks have written of a checkpoint that will never complete is removed; one that is being written may.
-    fn give_up_flight(&mut self) {
+    /// Aborts the pending checkpoint and deletes its state, unless it is being written and may still
+    /// complete.
+    fn abort_pending_checkpoint(&mut self) {
         if self.writing.is_some() {
             return;
         }
-        let Some(flight) = self.flight.take() else { return };
-        self.broadcast(&Order::Aborted(flight.barrier.checkpoint));
-        if let Some(savepoint) = flight.barrier.savepoint {
+        let Some(pending) = self.pending.take() else { return };
+        self.broadcast(&Order::Aborted(pending.barrier.checkpoint));
+        if let Some(savepoint) = pending.barrier.savepoint {
             savepoint::abandon(&savepoint);
         }
     }
 
-    /// Waits until no task runs any more: of tasks that were cancelled for so long, or for ever; of others (`None`) until somebody cancels them.
+    /// Waits until all tasks have exited. For cancelled tasks, `cancelled` holds the optional timeout. With
+    /// `None`, the wait also ends when the job is cancelled.
     fn wait_for_exits(
         &mut self,
         inbox: &mpsc::Receiver<MasterEvent>,
         cancelled: Option<Option<Duration>>,
     ) -> ExitOutcome {
-        let until = cancelled.flatten().map(|longest| Instant::now() + longest);
-        let (mut failure, mut lost) = (None, false);
+        let deadline = cancelled.flatten().map(|max_wait| Instant::now() + max_wait);
+        let mut failure = None;
+        let mut lost = false;
         while self.tasks.values().any(|task| !task.exited) {
-            let event = match until {
+            let event = match deadline {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(until) => inbox.recv_timeout(until.saturating_duration_since(Instant::now())),
+                Some(deadline) => inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())),
             };
             match event {
                 Ok(MasterEvent::Report(_, Report::Exited(id, reason))) => {
@@ -153,12 +159,14 @@ impl Master {
         ));
     }
 
-    /// Commits what the last checkpoint holds; again, as the restart strategy says, when that fails for a reason that may pass.
+    /// Commits the last checkpoint's output, retrying transient failures according to the restart strategy.
     fn commit_until_done(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> Result<JobStatus, Error> {
         loop {
-            let Err(error) = self.watching_commits(Self::commit_last) else { return Ok(JobStatus::Finished) };
-            let delay = match self.is_to_leave() {
-                // Who said so is heard below.
+            let Err(error) = self.track_lost_commits(Self::commit_last) else {
+                return Ok(JobStatus::Finished);
+            };
+            let delay = match self.is_stopping() {
+                // The loop below receives the pending `Cancel` or `Abandon` event.
                 true => Some(1_000),
                 false => {
                     error.is_recoverable().then(|| self.restarts.on_failure(self.clock.steady_ms())).flatten()
@@ -167,10 +175,11 @@ impl Master {
             let Some(delay_ms) = delay else { return Err(error) };
             tracing::warn!("{error}; retrying the commit in {delay_ms} ms");
             self.set_status(JobStatus::Restarting);
+
             let pause = Duration::from_millis(delay_ms.max(0) as u64);
-            let until = Instant::now() + pause;
+            let deadline = Instant::now() + pause;
             loop {
-                match inbox.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                     Ok(MasterEvent::Cancel) => return Ok(JobStatus::Canceled),
                     Ok(MasterEvent::Abandon) | Err(RecvTimeoutError::Disconnected) => {
                         return Ok(JobStatus::Suspended);
@@ -182,14 +191,15 @@ impl Master {
         }
     }
 
-    /// Commits what the last checkpoint holds, for tasks that may not have come to it.
+    /// Commits the last checkpoint's output on behalf of tasks that may not have done so.
     pub(super) fn commit_last(&mut self) -> Result<(), Error> {
         let Some(checkpoint) = self.latest else { return Ok(()) };
         let last = self.storage.read_for(&self.graph, checkpoint, |entry| entry.name == COMMITTABLES.0)?;
         for vertex in &self.graph.vertices {
             for (uid, committer) in &vertex.committers {
                 let committables = items(&last.segments, uid, COMMITTABLES.0);
-                let (committer, lineage) = (committer.clone(), self.config.lineage.clone());
+                let committer = committer.clone();
+                let lineage = self.config.lineage.clone();
                 let recover = move || committer.recover(&lineage, Some(0), &committables);
                 self.commit_outside(recover).map_err(|source| Error::Task {
                     operator: vertex.name.clone(),
@@ -205,12 +215,12 @@ impl Master {
 
 /// The outcome of waiting for a job's tasks to exit.
 enum ExitOutcome {
-    /// All of them; some perhaps with their worker.
+    /// All tasks have exited. `lost` is set if some were on a lost worker.
     All { lost: bool },
-    /// One with an error.
+    /// A task exited with an error.
     Failed(Error),
-    /// Not all of them: somebody has cancelled the job.
+    /// The job was cancelled before all tasks had exited.
     Canceled,
-    /// Nobody knows: somebody else leads.
+    /// Leadership was lost, so the outcome is unknown.
     Abandoned,
 }

@@ -1,6 +1,6 @@
-//! Runs the master's calls to external systems: split discovery, and commits before tasks start and after they
-//! exit. Such a call can hang on an unreachable broker, database or file system, so the master keeps handling
-//! cancellation while it waits.
+//! Runs the master's calls to external systems: split discovery, and commits before tasks start and after
+//! they exit. Such a call can hang on an unreachable broker, database or file system, so the master keeps
+//! handling cancellation while it waits.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -16,9 +16,10 @@ use crate::source::SplitEnumerator;
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Master {
-    /// Whether the job was cancelled, or is another master's: the event that says so is on its way.
-    pub(super) fn is_to_leave(&self) -> bool {
-        lock(&self.observed).leaves
+    /// Whether the job was cancelled or leadership was lost. The corresponding event may still be in the
+    /// inbox.
+    pub(super) fn is_stopping(&self) -> bool {
+        lock(&self.observed).is_stopping
     }
 
     /// Commits or aborts a sink's output. Fails if the job is cancelled first.
@@ -29,7 +30,8 @@ impl Master {
         self.call_outside("commit", "the sink's committer", move || committing(work))
     }
 
-    /// Creates a source's enumerator, which may list partitions or files. Fails if the job is cancelled first.
+    /// Creates a source's enumerator, which may list partitions or files. Fails if the job is cancelled
+    /// first.
     pub(super) fn create_enumerator(
         &self,
         make: &EnumeratorFactory,
@@ -52,18 +54,21 @@ impl Master {
         if !self.has_threads {
             return work();
         }
-        let ((done, ended), notices, span) = (mpsc::channel(), Notices::current(), tracing::Span::current());
+
+        let (result_sender, result_receiver) = mpsc::channel();
+        let notices = Notices::current();
+        let span = tracing::Span::current();
         let run = move || {
             notices.enter();
             // The receiver is gone if the job was cancelled.
-            let _ = done.send(span.in_scope(work));
+            let _ = result_sender.send(span.in_scope(work));
         };
         let thread = std::thread::Builder::new().name(thread.into()).spawn(run);
         thread.map_err(|error| OperatorError::recoverable(format!("cannot start a thread: {error}")))?;
         loop {
-            match ended.recv_timeout(CANCEL_POLL_INTERVAL) {
+            match result_receiver.recv_timeout(CANCEL_POLL_INTERVAL) {
                 Ok(result) => return result,
-                Err(RecvTimeoutError::Timeout) if !self.is_to_leave() => {}
+                Err(RecvTimeoutError::Timeout) if !self.is_stopping() => {}
                 Err(RecvTimeoutError::Timeout) => {
                     let message = format!("the job was cancelled while it waited for {callee}");
                     return Err(OperatorError::recoverable(message));

@@ -15,19 +15,19 @@ use crate::notice::{self, Notice};
 /// Maximum number of checkpoints that are retained because rows were lost after them.
 const MAX_RETAINED_FOR_LOST_ROWS: usize = 3;
 
-/// How many complete checkpoints a job needs to have, however few its user wants.
-pub(super) fn least_retained(graph: &JobGraph) -> usize {
+/// The minimum number of retained checkpoints, regardless of the user's setting.
+pub(super) fn min_retained(graph: &JobGraph) -> usize {
     let expires = graph.vertices.iter().flat_map(|vertex| &vertex.committers).any(|(_, sink)| sink.expires());
     if expires { 2 } else { 1 }
 }
 
-/// What is there of a job's checkpoints when a master begins: those that count, and those that are kept.
+/// The retained and the permanently kept checkpoints with which a master starts.
 pub(super) fn known(begin: &StartMode, pointer: Option<Pointer>) -> (Vec<CheckpointId>, Vec<CheckpointId>) {
     let Some(Pointer { retained, kept, .. }) = pointer else {
         return (begin.retained().to_vec(), Vec::new());
     };
     let retained = match begin {
-        // What came before it is still there.
+        // The earlier checkpoints still exist.
         StartMode::Restore(from) if retained.contains(from) => {
             retained.into_iter().filter(|checkpoint| checkpoint <= from).collect()
         }
@@ -37,8 +37,8 @@ pub(super) fn known(begin: &StartMode, pointer: Option<Pointer>) -> (Vec<Checkpo
 }
 
 impl Master {
-    /// Does something that commits. If rows are lost by it, the checkpoint that has them stays.
-    pub(super) fn watching_commits<T>(&mut self, commit: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `commit`. If it loses rows, retains the checkpoint from which they can be replayed.
+    pub(super) fn track_lost_commits<T>(&mut self, commit: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.notices.uncommitted();
         let result = commit(self);
         if self.notices.uncommitted() > before {
@@ -47,14 +47,14 @@ impl Master {
         result
     }
 
-    /// A task tells something; perhaps that rows are lost by a commit.
+    /// Retains the previous checkpoint if a task's notice reports rows lost in a commit.
     pub(super) fn note_lost(&mut self, notice: &Notice) {
         if notice.kind == notice::Kind::Uncommitted {
             self.keep_before_latest();
         }
     }
 
-    /// Rows of the latest checkpoint are lost.
+    /// Retains the previous checkpoint, because rows of the latest one were lost.
     fn keep_before_latest(&mut self) {
         if !self.storage.is_durable() {
             return;
@@ -76,9 +76,10 @@ impl Master {
         ));
     }
 
-    /// Nobody writes a pointer after this master: those that are kept are named now.
+    /// Records the kept checkpoints in the pointer when the job ends, since no later checkpoint will.
     pub(super) fn publish_kept(&self) {
-        let (retained, kept) = (self.retained.clone(), self.kept.clone());
+        let retained = self.retained.clone();
+        let kept = self.kept.clone();
         let pointer = Pointer { v: crate::checkpoint::manifest::VERSION, retained, kept };
         if let Err(reason) = self.pointer.publish(&pointer) {
             tracing::warn!("the checkpoints retained to recover lost rows may be deleted: {reason}");

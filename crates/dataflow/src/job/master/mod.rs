@@ -70,7 +70,7 @@ pub(super) enum MasterEvent {
     Trigger(Trigger, Reply),
     /// The user wants the job to stop.
     Cancel,
-    /// Somebody else leads.
+    /// This master has lost leadership.
     Abandon,
 }
 
@@ -86,7 +86,7 @@ struct Task {
 /// A region between failure and restart, or before its first start.
 struct PendingRestart {
     due: Timestamp,
-    /// There were not enough slots; something has to change first.
+    /// There were too few slots. The region waits for `ResourcesChanged`.
     starved: bool,
 }
 
@@ -94,9 +94,9 @@ struct PendingRestart {
 struct PendingCheckpoint {
     barrier: Barrier,
     started: Timestamp,
-    /// Of the enumerators.
+    /// The enumerators' snapshots.
     snapshots: Vec<(String, SnapshotFn)>,
-    /// Of the tasks.
+    /// The state that the tasks have written.
     states: Vec<StateEntry>,
     finished: Vec<String>,
 }
@@ -107,40 +107,41 @@ pub(super) struct Master {
     storage: Arc<CheckpointStorage>,
     pointer: Arc<dyn CheckpointStore>,
     workers: Box<dyn Workers>,
-    /// What a restart starts from; its state is read back only then.
+    /// The latest completed checkpoint. Its state is read only on a restart.
     latest: Option<CheckpointId>,
     retained: Vec<CheckpointId>,
-    /// Those that stay since rows were lost after them.
+    /// The checkpoints that are exempt from retention because rows were lost after them.
     kept: Vec<CheckpointId>,
-    /// One that has completed since `latest`: what it holds is not committed.
+    /// A savepoint that completed after `latest`. Its output is not committed yet.
     savepoint: Option<(CheckpointId, String)>,
-    /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded state.
+    /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded
+    /// state.
     needs_full: bool,
     /// Checkpoints since the last completed one that referred to lost files.
     losses: u32,
     /// Subtasks that were deployed with state, and have not reported that they run.
     restoring: BTreeSet<Subtask>,
     regions: Vec<VertexId>,
-    /// Who runs which slot; `None`: nobody yet, or the worker is lost.
+    /// The worker of each slot. `None` if the slot is unassigned or its worker is lost.
     slots: Vec<Option<Worker>>,
     tasks: HashMap<Subtask, Task>,
     attempts: BTreeMap<VertexId, u32>,
-    /// Vertices of which tasks were started, by this master or those before it.
+    /// The vertices that this master or a predecessor has deployed.
     begun: BTreeSet<VertexId>,
     enumerators: BTreeMap<VertexId, Box<dyn SplitEnumerator>>,
     alignment: AlignmentGroups,
     stalls: StallDetector,
     /// The workers whose tasks have not changed since a completed checkpoint.
     idle_workers: BTreeSet<WorkerId>,
-    /// Readers to which nothing comes, and when they said so last.
+    /// When each reader last reported that it receives no records.
     quiet: BTreeMap<Subtask, Timestamp>,
     restarting: BTreeMap<VertexId, PendingRestart>,
-    /// When it was last looked whether regions can start. This and all that the master waits for goes by the steady clock.
-    looked: Timestamp,
+    /// When pending restarts were last checked. Like all of the master's deadlines, it is monotonic time.
+    restarts_checked_at: Timestamp,
     restarts: RestartTracker,
     coordinator: CheckpointCoordinator,
-    flight: Option<PendingCheckpoint>,
-    asked: PendingRequests,
+    pending: Option<PendingCheckpoint>,
+    requests: PendingRequests,
     /// A checkpoint being written on its thread.
     writing: Option<WriteHandle>,
     spawn: WriteSpawner,
@@ -165,21 +166,24 @@ pub(super) struct WriteHandle(Option<JoinHandle<()>>);
 impl WriteHandle {
     fn join(self) {
         if let Some(thread) = self.0 {
-            // It has reported, or does so to an inbox that nobody reads any more.
+            // The thread reports its result through the inbox.
             let _ = thread.join();
         }
     }
 }
 
-pub(super) fn on_thread(chore: WriteJob) -> std::io::Result<WriteHandle> {
-    std::thread::Builder::new().name("checkpoint".into()).spawn(chore).map(|thread| WriteHandle(Some(thread)))
+pub(super) fn on_thread(write_job: WriteJob) -> std::io::Result<WriteHandle> {
+    std::thread::Builder::new()
+        .name("checkpoint".into())
+        .spawn(write_job)
+        .map(|thread| WriteHandle(Some(thread)))
 }
 
 /// The clock and the thread spawner of a master, real or simulated.
 pub(super) struct MasterEnvironment {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) spawn: WriteSpawner,
-    /// Whether what may hang is done on threads of its own.
+    /// Whether calls that can hang run on separate threads.
     pub(super) has_threads: bool,
 }
 
@@ -205,23 +209,25 @@ impl Master {
         events: mpsc::Sender<MasterEvent>,
         observed: Arc<Mutex<ObservedJobState>>,
         metrics: Arc<JobMetrics>,
-        surroundings: MasterEnvironment,
+        environment: MasterEnvironment,
     ) -> Result<Self, Error> {
         let MasterSetup { graph, config: job, storage, pointer, workers, on_status, .. } = setup;
-        let MasterEnvironment { clock, spawn, has_threads } = surroundings;
+        let MasterEnvironment { clock, spawn, has_threads } = environment;
         let subtasks = graph.vertices.iter().enumerate();
         let subtasks =
             subtasks.flat_map(|(v, vertex)| (0..vertex.parallelism).map(move |s| (v, s))).collect();
         let latest = begin.checkpoint();
-        // Without it nothing more is deleted than what this master completes.
+
+        // Without the pointer, older checkpoints are unknown and are never deleted.
         let known = pointer.load().unwrap_or_else(|reason| {
             tracing::warn!("cannot determine which checkpoints are retained: {reason}");
             None
         });
         let (retained, kept) = lost_commits::known(begin, known);
         // A job that is alone in its process needs no label.
-        let tell = workers.notices();
-        let notices = Notices::new(tell.is_some().then(|| label(&*workers, &job)), tell);
+        let listener = workers.notices();
+        let notices = Notices::new(listener.is_some().then(|| label(&*workers, &job)), listener);
+
         // A predecessor may have begun checkpoints that neither the pointer nor a worker knows of.
         let stored = if matches!(begin, StartMode::Fresh) { 0 } else { storage.last_checkpoint_id()? };
         let first = begin.highest_checkpoint().max(stored) + 1;
@@ -239,7 +245,7 @@ impl Master {
             needs_full: false,
             losses: 0,
             restoring: BTreeSet::new(),
-            looked: Timestamp::MIN,
+            restarts_checked_at: Timestamp::MIN,
             restarting: regions.iter().map(|region| (*region, PendingRestart { ..start })).collect(),
             slots: vec![None; slots],
             regions,
@@ -257,8 +263,8 @@ impl Master {
             stalls: StallDetector::default(),
             idle_workers: BTreeSet::new(),
             quiet: BTreeMap::new(),
-            flight: None,
-            asked: PendingRequests::default(),
+            pending: None,
+            requests: PendingRequests::default(),
             writing: None,
             spawn,
             has_threads,
@@ -276,7 +282,7 @@ impl Master {
         begin: StartMode,
         inbox: &mpsc::Receiver<MasterEvent>,
     ) -> Result<JobStatus, Error> {
-        // What is logged from here on is the job's.
+        // Labels all further log lines with the job.
         let _span = tracing::info_span!("master", job = label(&*self.workers, &self.config)).entered();
         let notices = self.notices.clone();
         notices.enter();
@@ -289,9 +295,9 @@ impl Master {
     }
 
     fn begin(&mut self, begin: StartMode) -> Option<StopReason> {
-        // What has not begun yet is not checkpointed.
+        // Checkpoints are suspended until the tasks are deployed.
         let newer = self.config.config.clone();
-        self.warn_of_documents_not_taken(&newer);
+        self.warn_of_stale_revisions(&newer);
         let stop = self.coordinate(Event::Suspended);
         let stop = stop.or_else(|| self.coordinate(Event::Reconfigured(newer)));
         let stop = stop.or_else(|| match begin {
@@ -314,15 +320,15 @@ impl Master {
         }
     }
 
-    /// When something is due.
+    /// The next deadline of the coordinator or of a pending restart.
     fn next_tick(&self) -> Option<Timestamp> {
-        // Those that were due already wait for something else than time.
-        let later = |r: &&PendingRestart| !r.starved && r.due > self.looked;
+        // A restart that was already due is waiting for an event, not for a deadline.
+        let later = |r: &&PendingRestart| !r.starved && r.due > self.restarts_checked_at;
         let starts = self.restarting.values().filter(later).map(|r| r.due);
         self.coordinator.next_tick().into_iter().chain(starts).min()
     }
 
-    /// Takes an event, or that time has passed.
+    /// Handles an event, or a tick if there is none.
     fn turn(&mut self, event: Option<MasterEvent>) -> Option<StopReason> {
         let stop = match event {
             Some(event) => self.on_event(event),
@@ -343,7 +349,7 @@ impl Master {
             }
             MasterEvent::Written(checkpoint, result) => self.on_written(checkpoint, result),
             MasterEvent::Reconfigure(config) => {
-                self.warn_of_documents_not_taken(&config);
+                self.warn_of_stale_revisions(&config);
                 self.coordinate(Event::Reconfigured(config))
             }
             MasterEvent::Trigger(trigger, reply) => self.on_trigger(trigger, reply),
@@ -352,7 +358,7 @@ impl Master {
         }
     }
 
-    fn warn_of_documents_not_taken(&self, newer: &ConfigSnapshot) {
+    fn warn_of_stale_revisions(&self, newer: &ConfigSnapshot) {
         for (document, revision, known) in self.coordinator.snapshot().not_taken(newer) {
             tracing::warn!(
                 document,
@@ -366,7 +372,7 @@ impl Master {
     fn on_report(&mut self, worker: &WorkerId, report: Report) -> Option<StopReason> {
         match report {
             Report::RequestSplit(task) if self.is_current(task) => {
-                self.give_split(task);
+                self.assign_split(task);
                 None
             }
             Report::Progress(task, watermark) if self.is_current(task) => {
@@ -380,7 +386,8 @@ impl Master {
                 let current = self.is_current(task);
                 let known = self.tasks.get_mut(&subtask).filter(|known| known.attempt == task.attempt)?;
                 known.exited = true;
-                // A current task that ends as ordered was told so by a master before this one, who had it adopted just then.
+                // A current task that exits without an error was cancelled by the previous master, just as it
+                // was adopted.
                 let ordered = || OperatorError::recoverable("the task was cancelled by a previous leader");
                 if current { self.on_failure(task, failure.unwrap_or_else(ordered)) } else { None }
             }
@@ -402,34 +409,37 @@ impl Master {
                 }
                 None
             }
-            // Of an attempt that was replaced.
+            // Stale reports from an earlier attempt.
             Report::RequestSplit(_) | Report::Progress(..) | Report::Finished(_) | Report::Quiet(..) => None,
             Report::Notice(notice) => {
                 self.note_lost(&notice);
                 None
             }
             Report::Restoring => self.coordinate(Event::Restoring),
-            // For those who look on.
+            // These reports serve monitoring only.
             Report::Running(_) | Report::Passed(..) => None,
         }
     }
 
-    /// Nothing comes to a reader. When it says so again, all others had time to say the same of themselves; if one has not, it is held back.
+    /// Handles a reader's report that it receives no records. By its second report, every other quiet reader
+    /// has reported too. A reader that has not is active and is being held back, so the user is warned.
     fn on_quiet(&mut self, task: TaskId, split: &str) {
         let now = self.clock.steady_ms();
-        let is_of_late = |at: &Timestamp| now - at < QUIET_REPORT_TTL_MS;
+        let is_recent = |at: &Timestamp| now - at < QUIET_REPORT_TTL_MS;
         let before = self.quiet.insert((task.vertex, task.subtask), now);
         let others = self.tasks.iter().filter(|((v, s), other)| {
             *v == task.vertex && *s != task.subtask && !other.finished && !other.exited
         });
         let mut others = others.map(|(subtask, _)| self.quiet.get(subtask));
-        if before.as_ref().is_some_and(is_of_late) && others.any(|said| !said.is_some_and(is_of_late)) {
+        if before.as_ref().is_some_and(is_recent)
+            && others.any(|reported_at| !reported_at.is_some_and(is_recent))
+        {
             let name = self.graph.vertices[task.vertex].name.split(" -> ").next().unwrap_or_default();
             notice::held_back(name, split);
         }
     }
 
-    fn give_split(&mut self, task: TaskId) {
+    fn assign_split(&mut self, task: TaskId) {
         if let Some(enumerator) = self.enumerators.get_mut(&task.vertex) {
             let assignment = enumerator.next_split(task.subtask);
             self.send((task.vertex, task.subtask), Order::Assign(task, assignment));
@@ -456,7 +466,7 @@ impl Master {
         None
     }
 
-    /// Tells sources how far they may go.
+    /// Sends sources their maximum allowed watermarks.
     fn limit(&mut self, limits: WatermarkLimits) {
         for (subtask, limit) in limits {
             if let Some(task) = self.tasks.get(&subtask) {
@@ -473,8 +483,8 @@ impl Master {
         }
     }
 
-    /// Sends an order to all workers that have tasks, or had them: what is complete they must know before they hear that
-    /// something later was given up.
+    /// Sends an order to all workers that have or had tasks. A worker must learn that a checkpoint has
+    /// completed before it learns that a later one was aborted.
     fn broadcast(&mut self, order: &Order) {
         let mut workers: Vec<&WorkerId> = self.tasks.values().map(|task| &task.worker).collect();
         workers.sort();
@@ -484,7 +494,8 @@ impl Master {
         }
     }
 
-    /// Whether what a task says counts. It may be of another plan, with vertices that this one does not have.
+    /// Whether a task belongs to the current attempt of a running region. Its vertex may not exist in this
+    /// plan.
     fn is_current(&self, task: TaskId) -> bool {
         self.regions.get(task.vertex).is_some_and(|region| !self.restarting.contains_key(region))
             && self.tasks.get(&(task.vertex, task.subtask)).is_some_and(|t| t.attempt == task.attempt)
@@ -498,11 +509,12 @@ impl Master {
     fn on_failure(&mut self, task: TaskId, failure: OperatorError) -> Option<StopReason> {
         let is_recoverable = failure.is_recoverable();
         let error = self.task_error(task, failure);
-        self.start_anew(BTreeSet::from([self.regions[task.vertex]]), error, is_recoverable)
+        self.restart_regions(BTreeSet::from([self.regions[task.vertex]]), error, is_recoverable)
     }
 
-    /// Has regions start anew, if the error can be recovered from and the restart strategy says so; else the job fails.
-    fn start_anew(
+    /// Schedules a restart of `regions` if the error is recoverable and the restart strategy allows it.
+    /// Otherwise the job fails.
+    fn restart_regions(
         &mut self,
         regions: BTreeSet<VertexId>,
         error: Error,
@@ -510,10 +522,12 @@ impl Master {
     ) -> Option<StopReason> {
         let delay = is_recoverable.then(|| self.restarts.on_failure(self.clock.steady_ms())).flatten();
         let Some(delay_ms) = delay else { return Some(StopReason::Failed(error)) };
+
         let what = if regions.len() == 1 { "its region restarts" } else { "all regions restart" };
         tracing::warn!("{error}; {what} in {delay_ms} ms");
         self.metrics.num_restarts.add(1);
         self.workers.next_try(delay_ms);
+
         let due = self.clock.steady_ms() + delay_ms;
         let mut attempts = BTreeMap::new();
         for region in regions {
@@ -537,6 +551,7 @@ impl Master {
                 *slot = None;
             }
         }
+
         let mut lost: Vec<TaskId> = Vec::new();
         for ((vertex, subtask), task) in &mut self.tasks {
             if task.worker == *worker && !std::mem::replace(&mut task.exited, true) {
@@ -545,7 +560,7 @@ impl Master {
         }
         lost.sort();
         for task in lost {
-            // One failure a region: the first makes the others' region restart.
+            // Counts one failure per region: after the first, the region's other tasks are no longer current.
             if self.is_current(task) {
                 let failure = OperatorError::recoverable(format!("TaskManager {worker} is lost"));
                 if let Some(stop) = self.on_failure(task, failure) {
@@ -577,7 +592,7 @@ fn label(workers: &dyn Workers, job: &JobConfig) -> String {
 }
 
 impl Drop for Master {
-    /// A panic of this thread must not leave a job that seems to run: whoever waits for it is told the reason.
+    /// Marks the job as failed if this thread panics, so that it does not appear to be running.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.set_status(JobStatus::Failed);

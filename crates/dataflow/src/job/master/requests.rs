@@ -16,38 +16,39 @@ use crate::job::trigger::{Reply, Trigger};
 /// The user requests that are waiting for a response.
 #[derive(Default)]
 pub(super) struct PendingRequests {
-    last: RequestId,
+    last_id: RequestId,
     waiting: BTreeMap<RequestId, (Trigger, Reply)>,
-    /// The savepoint with which the job ends is complete.
-    ends: Option<(CheckpointId, Reply)>,
+    /// A stop request whose savepoint is complete, and which waits for the job to end.
+    completed_stop: Option<(CheckpointId, Reply)>,
 }
 
 impl Master {
     pub(super) fn on_trigger(&mut self, trigger: Trigger, reply: Reply) -> Option<StopReason> {
-        self.asked.last += 1;
-        let id = self.asked.last;
+        self.requests.last_id += 1;
+        let id = self.requests.last_id;
         let savepoint = trigger.savepoint().map(|path| path.display().to_string());
         let request = Request { id, kind: trigger.kind(), savepoint };
-        self.asked.waiting.insert(id, (trigger, reply));
+        self.requests.waiting.insert(id, (trigger, reply));
         self.coordinate(Event::Requested(request))
     }
 
     pub(super) fn answer(&mut self, request: RequestId, answer: Result<CheckpointId, String>) {
-        match (self.asked.waiting.remove(&request), answer) {
+        match (self.requests.waiting.remove(&request), answer) {
             (Some((Trigger::Stop { .. }, reply)), Ok(checkpoint)) => {
-                self.asked.ends = Some((checkpoint, reply));
+                self.requests.completed_stop = Some((checkpoint, reply));
             }
-            (Some((_, reply)), answer) => reply.tell(answer),
+            (Some((_, reply)), answer) => reply.send(answer),
             (None, _) => {}
         }
     }
 
-    /// The job has ended, or its master has; whoever still waits is told by dropping the reply.
+    /// Responds to a pending stop request when the master ends. Other requests fail when their replies are
+    /// dropped.
     pub(super) fn answer_all(&mut self, result: &Result<JobStatus, Error>) {
-        if let Some((checkpoint, reply)) = self.asked.ends.take() {
+        if let Some((checkpoint, reply)) = self.requests.completed_stop.take() {
             match result {
-                Ok(JobStatus::Finished) => reply.tell(Ok(checkpoint)),
-                Err(error) => reply.tell(Err(error.to_string())),
+                Ok(JobStatus::Finished) => reply.send(Ok(checkpoint)),
+                Err(error) => reply.send(Err(error.to_string())),
                 Ok(_) => drop(reply),
             }
         }

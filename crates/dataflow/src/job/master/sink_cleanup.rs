@@ -34,11 +34,11 @@ struct SinkCleanup {
 }
 
 impl SinkCleanup {
-    fn run(&self, until: Instant) -> Result<(), OperatorError> {
+    fn run(&self, deadline: Instant) -> Result<(), OperatorError> {
         loop {
             let Self { committer, lineage, attempt, committables, held } = self;
             match committing(|| committer.conclude(lineage, *attempt, committables, held)) {
-                Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < until => {
+                Err(error) if error.is_recoverable() && Instant::now() + CLEANUP_RETRY_DELAY < deadline => {
                     std::thread::sleep(CLEANUP_RETRY_DELAY);
                 }
                 result => return result,
@@ -48,8 +48,9 @@ impl SinkCleanup {
 }
 
 impl Master {
-    /// Takes note of a checkpoint that completed while tasks were told to end. False: somebody else leads.
-    pub(super) fn hear_last_words(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> bool {
+    /// Handles the checkpoint results and notices that arrived during shutdown. Returns false if leadership
+    /// was lost.
+    pub(super) fn drain_inbox(&mut self, inbox: &mpsc::Receiver<MasterEvent>) -> bool {
         while let Ok(event) = inbox.try_recv() {
             match event {
                 MasterEvent::Written(checkpoint, result) => self.note_written(checkpoint, &result),
@@ -61,10 +62,10 @@ impl Master {
         true
     }
 
-    /// Has the sinks commit what the last complete checkpoint holds, and end all else that they have begun.
+    /// Commits the output of the last completed checkpoint, and aborts the sinks' other pending output.
     pub(super) fn conclude(&self) {
-        let endings = match self.endings() {
-            Ok(endings) => endings,
+        let cleanups = match self.cleanups() {
+            Ok(cleanups) => cleanups,
             Err(error) => {
                 let what =
                     "the job's pending output (transactions, uploads, hidden files) was not cleaned up";
@@ -73,45 +74,51 @@ impl Master {
                 ));
             }
         };
+
         let (done, ended) = mpsc::channel();
-        let until = Instant::now() + SINK_CLEANUP_TIMEOUT;
+        let deadline = Instant::now() + SINK_CLEANUP_TIMEOUT;
         let mut waiting: Vec<String> = Vec::new();
-        for (name, ending) in endings {
-            let (done, notices, of) = (done.clone(), Notices::current(), name.clone());
+        for (name, cleanup) in cleanups {
+            let done = done.clone();
+            let notices = Notices::current();
+            let sink_name = name.clone();
             let run = move || {
                 notices.enter();
-                // Nobody listens any more when it took too long.
-                let _ = done.send((of, ending.run(until)));
+                // The receiver is gone after a timeout.
+                let _ = done.send((sink_name, cleanup.run(deadline)));
             };
             match std::thread::Builder::new().name("conclude".into()).spawn(run) {
                 Ok(_) => waiting.push(name),
-                Err(error) => left_open(&name, &error),
+                Err(error) => warn_cleanup_failed(&name, &error),
             }
         }
         drop(done);
+
         while !waiting.is_empty() {
-            match ended.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            match ended.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok((name, result)) => {
                     if let Some(at) = waiting.iter().position(|other| *other == name) {
                         waiting.swap_remove(at);
                     }
                     if let Err(error) = result {
-                        left_open(&name, &error);
+                        warn_cleanup_failed(&name, &error);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     let late = format!("the cleanup timed out after {} s", SINK_CLEANUP_TIMEOUT.as_secs());
-                    return waiting.iter().for_each(|name| left_open(name, &late));
+                    return waiting.iter().for_each(|name| warn_cleanup_failed(name, &late));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return waiting.iter().for_each(|name| left_open(name, &"its committer panicked"));
+                    return waiting
+                        .iter()
+                        .for_each(|name| warn_cleanup_failed(name, &"its committer panicked"));
                 }
             }
         }
     }
 
-    /// What there is to do, with the names of the sinks' tasks.
-    fn endings(&self) -> Result<Vec<(String, SinkCleanup)>, Error> {
+    /// The cleanup work of each sink, with the name of its task.
+    fn cleanups(&self) -> Result<Vec<(String, SinkCleanup)>, Error> {
         let sinks =
             || self.graph.vertices.iter().enumerate().filter(|(_, vertex)| !vertex.committers.is_empty());
         if sinks().next().is_none() {
@@ -123,7 +130,7 @@ impl Master {
             Some(checkpoint) => {
                 let last =
                     self.storage.read_for(&self.graph, checkpoint, |entry| committables(&entry.name))?;
-                // What another job had held back was committed when this one began.
+                // The output of an imported checkpoint was committed when this job started.
                 last.manifest.origin.is_none().then_some(last)
             }
         };
@@ -137,28 +144,30 @@ impl Master {
         let none = Vec::new();
         let last: &[StateSegment] = last.as_ref().map_or(&none, |last| &last.segments);
         let since: &[StateSegment] = since.as_ref().map_or(&none, |since| &since.segments);
-        let mut endings = Vec::new();
+
+        let mut cleanups = Vec::new();
         for (v, vertex) in sinks() {
-            // Where nothing was ever started, nothing was begun. Tasks may be gone with a worker, and with the master that knew them.
+            // A vertex that was never deployed has no output. `tasks` cannot show that, since tasks may be
+            // lost together with their worker and master.
             let Some(attempt) = self.attempts.get(&v).copied().filter(|_| self.begun.contains(&v)) else {
                 continue;
             };
             for (uid, committer) in &vertex.committers {
-                let ending = SinkCleanup {
+                let cleanup = SinkCleanup {
                     committer: committer.clone(),
                     lineage: self.config.lineage.clone(),
                     attempt: attempt + 1,
                     committables: items(last, uid, COMMITTABLES.0),
                     held: items(since, uid, COMMITTABLES.0),
                 };
-                endings.push((vertex.name.clone(), ending));
+                cleanups.push((vertex.name.clone(), cleanup));
             }
         }
-        Ok(endings)
+        Ok(cleanups)
     }
 }
 
-fn left_open(sink: &str, why: &dyn std::fmt::Display) {
+fn warn_cleanup_failed(sink: &str, why: &dyn std::fmt::Display) {
     notice::warn(format_args!(
         "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
          block readers until it times out: {why}"

@@ -26,6 +26,6 @@ impl Master {
         });
         self.workers.restarts(&reason);
         let regions = cycle.0.iter().map(|((vertex, _), _)| self.regions[*vertex]).collect();
-        self.start_anew(regions, Error::InvalidJob(reason), true)
+        self.restart_regions(regions, Error::InvalidJob(reason), true)
     }
 }

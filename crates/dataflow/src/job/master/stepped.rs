@@ -19,13 +19,13 @@ use crate::time::{Clock, Timestamp};
 /// The state of a subtask in a simulation that runs no real tasks.
 #[derive(Debug, Clone)]
 pub enum ModelState {
-    /// What a reader has begun.
+    /// A split that a reader holds.
     Split(Split),
-    /// What a sink has to commit.
+    /// A sink's uncommitted output.
     Committable(Vec<u8>),
 }
 
-/// Writes what the models on a worker have of a checkpoint, each under its operator's uid.
+/// Writes a simulated worker's state for a checkpoint, each item under its operator's uid.
 ///
 /// # Errors
 /// When the storage fails.
@@ -61,31 +61,31 @@ pub fn committables(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Re
 pub struct SteppedMaster {
     master: Master,
     inbox: mpsc::Receiver<MasterEvent>,
-    chores: Arc<Mutex<Vec<WriteJob>>>,
+    pending_writes: Arc<Mutex<Vec<WriteJob>>>,
     stop: Option<StopReason>,
 }
 
 impl SteppedMaster {
-    /// A master that is to be stepped, and the handle that tells it things.
+    /// Creates a stepped master, and the handle that sends it events.
     ///
     /// # Errors
     /// As [`start_master`](super::super::start_master).
     pub fn start(setup: MasterSetup, clock: Arc<dyn Clock>) -> Result<(JobHandle, Self), Error> {
         let (events, inbox) = mpsc::channel();
-        let chores: Arc<Mutex<Vec<WriteJob>>> = Arc::default();
+        let pending_writes: Arc<Mutex<Vec<WriteJob>>> = Arc::default();
         let begin = setup.begin.clone();
-        let queue = chores.clone();
-        let spawn = Box::new(move |chore| {
-            lock(&queue).push(chore);
+        let queue = pending_writes.clone();
+        let spawn = Box::new(move |write_job| {
+            lock(&queue).push(write_job);
             Ok(WriteHandle(None))
         });
-        let surroundings = MasterEnvironment { clock, spawn, has_threads: false };
-        let (mut master, handle) = start_with(setup, events, surroundings)?;
+        let environment = MasterEnvironment { clock, spawn, has_threads: false };
+        let (mut master, handle) = start_with(setup, events, environment)?;
         let stop = master.begin(begin);
-        Ok((handle, Self { master, inbox, chores, stop }))
+        Ok((handle, Self { master, inbox, pending_writes, stop }))
     }
 
-    /// Takes the next event; false: there is none.
+    /// Handles the next event. Returns false if there is none.
     pub fn step(&mut self) -> bool {
         let Ok(event) = self.inbox.try_recv() else { return false };
         self.turn(Some(event));
@@ -103,25 +103,25 @@ impl SteppedMaster {
         }
     }
 
-    /// When something is due, by its steady clock.
+    /// The master's next deadline, in monotonic time.
     pub fn next_tick(&self) -> Option<Timestamp> {
         self.master.next_tick().filter(|_| self.stop.is_none())
     }
 
     /// Whether a checkpoint is to be written.
     pub fn has_chore(&self) -> bool {
-        !lock(&self.chores).is_empty()
+        !lock(&self.pending_writes).is_empty()
     }
 
-    /// Writes it; without this it is as if the process had died before.
+    /// Runs the pending checkpoint write. Omitting the call simulates a crash before the write.
     pub fn do_chore(&self) {
-        let chore = lock(&self.chores).pop();
-        if let Some(chore) = chore {
-            chore();
+        let write_job = lock(&self.pending_writes).pop();
+        if let Some(write_job) = write_job {
+            write_job();
         }
     }
 
-    /// Whether it has been told to end, or has found out.
+    /// Whether the master has stopped because it lost leadership.
     pub fn is_abandoned(&self) -> bool {
         matches!(self.stop, Some(StopReason::Abandoned))
     }
