@@ -20,9 +20,9 @@ const EXIT_POLL_INTERVALS: [Duration; 2] = [Duration::from_micros(50), Duration:
 /// Timeout settings for task cancellation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CancellationConfig {
-    /// `task.cancellation.timeout`; `None`: as long as they like.
+    /// `task.cancellation.timeout`. `None` waits indefinitely.
     pub timeout: Option<Duration>,
-    /// `task.cancellation.interval`: how often it is said of those that have not stopped.
+    /// `task.cancellation.interval`: how often a warning is logged for a task that has not stopped.
     pub interval: Duration,
 }
 
@@ -33,7 +33,7 @@ impl Default for CancellationConfig {
 }
 
 impl CancellationConfig {
-    /// As this one, and nobody waits for longer than `most`.
+    /// Returns these settings with the timeout capped at `most`.
     pub fn at_most(self, most: Duration) -> Self {
         Self { timeout: Some(self.timeout.map_or(most, |timeout| timeout.min(most))), ..self }
     }
@@ -42,26 +42,26 @@ impl CancellationConfig {
 /// A stuck task whose thread was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AbandonedTask {
-    /// Its job's id; empty: the process has one job.
+    /// The job's id. Empty if the process has only one job.
     pub job: String,
     /// Its name, with the subtask.
     pub task: String,
-    /// When it was told to stop.
+    /// When the task was cancelled.
     pub since: SystemTime,
 }
 
 /// The abandoned tasks of this process, oldest first.
 static ABANDONED_TASKS: Mutex<Vec<(AbandonedTask, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
-/// The tasks of this process that were left behind and have not ended since.
+/// The abandoned tasks of this process whose threads are still running.
 pub fn left_behind() -> Vec<AbandonedTask> {
     let mut all = lock(&ABANDONED_TASKS);
     all.retain(|(_, thread)| !thread.is_finished());
     all.iter().map(|(task, _)| task.clone()).collect()
 }
 
-/// Leaves a thread behind; gives it back if there are too many.
-pub(super) fn leave_behind(task: AbandonedTask, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
+/// Abandons a thread. Returns it as the error if [`MAX_ABANDONED_TASKS`] is reached.
+pub(super) fn abandon(task: AbandonedTask, thread: JoinHandle<()>) -> Result<(), JoinHandle<()>> {
     let mut all = lock(&ABANDONED_TASKS);
     all.retain(|(_, thread)| !thread.is_finished());
     if all.len() >= MAX_ABANDONED_TASKS {
@@ -71,7 +71,7 @@ pub(super) fn leave_behind(task: AbandonedTask, thread: JoinHandle<()>) -> Resul
     Ok(())
 }
 
-/// Waits for a thread, but not beyond `until`; whether it has ended.
+/// Waits for a thread until the deadline. Returns whether it has ended.
 pub(super) fn has_ended(thread: &JoinHandle<()>, until: Option<Instant>) -> bool {
     let [mut pause, longest] = EXIT_POLL_INTERVALS;
     while !thread.is_finished() {

@@ -31,33 +31,34 @@ use crate::task::{Reassignment, TaskEvent, TaskId, TaskSetup};
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
 struct ChannelEnds {
-    /// Of each port, its edges.
+    /// The outgoing edges of each port.
     outputs: Vec<Vec<Box<dyn Any + Send>>>,
-    /// By gate.
+    /// The incoming edges by gate index.
     inputs: BTreeMap<usize, Box<dyn Any + Send>>,
 }
 
 impl ExecutorLoop {
     pub(super) fn deploy(&mut self, deployment: Deployment) {
         self.end_idle();
-        let here: Vec<TaskId> = self.local(&deployment);
+        let local_tasks: Vec<TaskId> = self.local(&deployment);
         if let Some(complete) = deployment.restore {
             self.complete(complete);
         }
-        // Earlier attempts are over, those of subtasks that run elsewhere now as well: the master does not order it otherwise.
+        // A deployment ends all earlier attempts, even of subtasks that now run elsewhere. The master sends
+        // no separate order for them.
         let is_earlier = |task: &HostedTask| {
             deployment.vertices.get(&task.id.vertex).is_some_and(|attempt| task.id.attempt < *attempt)
         };
         let earlier = self.tasks.extract_if(|_, task| is_earlier(task)).map(|(_, task)| task);
         let mut earlier: Vec<HostedTask> = earlier.chain(self.parked.drain(..)).collect();
         earlier.sort_by_key(|task| task.id);
-        let kept = self.choose_kept(earlier, &here, deployment.restore);
-        if let Err(error) = self.try_deploy(&deployment, &here, kept) {
+        let kept = self.choose_reused_tasks(earlier, &local_tasks, deployment.restore);
+        if let Err(error) = self.try_deploy(&deployment, &local_tasks, kept) {
             let failure = match error.is_recoverable() {
                 true => OperatorError::recoverable(error),
                 false => OperatorError::fatal(error),
             };
-            for task in here {
+            for task in local_tasks {
                 if let Some(started) = self.tasks.remove(&(task.vertex, task.subtask)) {
                     self.stop(vec![started]);
                 }
@@ -72,17 +73,17 @@ impl ExecutorLoop {
         let mut tasks = Vec::new();
         for (&vertex, &attempt) in &deployment.vertices {
             let slots = deployment.slots.iter().take(self.setup.graph.vertices[vertex].parallelism);
-            let here = slots.enumerate().filter(|(_, slot)| slot.id == *worker);
-            tasks.extend(here.map(|(subtask, _)| TaskId { vertex, subtask, attempt }));
+            let local_tasks = slots.enumerate().filter(|(_, slot)| slot.id == *worker);
+            tasks.extend(local_tasks.map(|(subtask, _)| TaskId { vertex, subtask, attempt }));
         }
         tasks
     }
 
-    /// Those of `earlier` that become one of `here`, since they have part of its state; all others are stopped.
-    fn choose_kept(
+    /// Selects the `earlier` tasks to reuse because they hold state of a new local task. Stops all others.
+    fn choose_reused_tasks(
         &self,
         earlier: Vec<HostedTask>,
-        here: &[TaskId],
+        local_tasks: &[TaskId],
         restore: Option<CheckpointId>,
     ) -> HashMap<Subtask, HostedTask> {
         let keeps_state = |task: &HostedTask| {
@@ -92,11 +93,12 @@ impl ExecutorLoop {
         let (standing, others): (Vec<HostedTask>, Vec<HostedTask>) =
             earlier.into_iter().partition(keeps_state);
         self.stop(others);
+
         let from: Vec<MatchCandidate<'_>> = standing
             .iter()
             .map(|task| MatchCandidate { operators: &task.operators, key_groups: task.key_groups.clone() })
             .collect();
-        let to: Vec<MatchCandidate<'_>> = here
+        let to: Vec<MatchCandidate<'_>> = local_tasks
             .iter()
             .map(|task| {
                 let operators = &self.setup.graph.vertices[task.vertex].operators;
@@ -104,9 +106,10 @@ impl ExecutorLoop {
             })
             .collect();
         let chosen = choose(&from, &to);
+
         let mut standing: Vec<Option<HostedTask>> = standing.into_iter().map(Some).collect();
         let mut kept = HashMap::new();
-        for (task, from) in here.iter().zip(chosen) {
+        for (task, from) in local_tasks.iter().zip(chosen) {
             let from = from.and_then(|from| standing[from].take());
             kept.extend(from.map(|from| ((task.vertex, task.subtask), from)));
         }
@@ -122,10 +125,10 @@ impl ExecutorLoop {
     fn try_deploy(
         &mut self,
         deployment: &Deployment,
-        here: &[TaskId],
+        local_tasks: &[TaskId],
         mut kept: HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
-        let result = self.deploy_all(deployment, here, &mut kept);
+        let result = self.deploy_all(deployment, local_tasks, &mut kept);
         self.stop(kept.into_values().collect());
         result
     }
@@ -133,16 +136,17 @@ impl ExecutorLoop {
     fn deploy_all(
         &mut self,
         deployment: &Deployment,
-        here: &[TaskId],
+        local_tasks: &[TaskId],
         kept: &mut HashMap<Subtask, HostedTask>,
     ) -> Result<(), Error> {
         let graph = self.setup.graph.clone();
-        let (segments, finished) = self.restored(deployment, here, kept)?;
+        let (segments, finished) = self.restored(deployment, local_tasks, kept)?;
         let segments = Arc::new(segments);
         let mailboxes: HashMap<Subtask, Arc<Mailbox>> =
-            here.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
+            local_tasks.iter().map(|task| ((task.vertex, task.subtask), Arc::default())).collect();
         let mut ends = self.connect(deployment, &mailboxes)?;
-        for &id in here {
+
+        for &id in local_tasks {
             let vertex = &graph.vertices[id.vertex];
             let subtask = (id.vertex, id.subtask);
             let mailbox = mailboxes[&subtask].clone();
@@ -168,19 +172,21 @@ impl ExecutorLoop {
                 restored_finished: finished.contains(&vertex.uid),
                 kept: from.as_ref().map(|from| from.kept(&key_groups)).unwrap_or_default(),
             };
+
             let restored = deployment.restore.unwrap_or(0);
             let mut hosted = HostedTask::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
             if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }
-            // Readers have all splits that had been begun before they ask for more: their watermark holds for each of them,
-            // so that no row of one that waits its turn is late.
+            // A reader gets all restored splits up front. Each then holds back its watermark, so the rows of
+            // a split that is read later are not late.
             for (_, assignment) in deployment.splits.iter().filter(|(to, _)| *to == subtask) {
                 hosted.assign(assignment.clone());
             }
             for (_, limit) in deployment.limits.iter().filter(|(to, _)| *to == subtask) {
                 hosted.send(Mail::LimitWatermark(*limit));
             }
+
             match (from, &mut self.stepped) {
                 (Some(from), _) => hosted.takes_over(from, Reassignment { graph: graph.clone(), setup }),
                 (None, Some(deployed)) => deployed.push((graph.clone(), setup)),
@@ -191,18 +197,19 @@ impl ExecutorLoop {
         Ok(())
     }
 
-    /// The state of the tasks that run here but for what is kept, and the uids of the vertices that had finished.
+    /// Opens the state of the local tasks, except what reused tasks retain. Also returns the uids of the
+    /// finished vertices.
     fn restored(
         &self,
         deployment: &Deployment,
-        here: &[TaskId],
+        local_tasks: &[TaskId],
         kept: &HashMap<Subtask, HostedTask>,
     ) -> Result<(Vec<StateSegment>, Vec<String>), Error> {
         let Some(checkpoint) = deployment.restore else { return Ok((Vec::new(), Vec::new())) };
         let graph = &self.setup.graph;
         let restored = self.setup.storage.open_for(graph, checkpoint, |entry| {
             let with_state = |task: &&TaskId| graph.vertices[task.vertex].operators.contains(&entry.uid);
-            here.iter().filter(with_state).any(|task| {
+            local_tasks.iter().filter(with_state).any(|task| {
                 let vertex = &graph.vertices[task.vertex];
                 if vertex.uid == entry.uid && vertex.shared_state.as_ref().is_some_and(|filter| filter(entry))
                 {
@@ -210,22 +217,25 @@ impl ExecutorLoop {
                 }
                 let groups = self.key_groups(*task);
                 let from = kept.get(&(task.vertex, task.subtask));
-                let (have, keeps) = from.map(|from| from.kept(&groups)).unwrap_or_default();
+                let (retained_groups, keeps) = from.map(|from| from.kept(&groups)).unwrap_or_default();
                 let (first, last) = entry.key_groups;
-                let is_missing =
-                    |group| groups.contains(&group) && !(keeps.contains(&entry.uid) && have.contains(&group));
+                let is_missing = |group| {
+                    groups.contains(&group)
+                        && !(keeps.contains(&entry.uid) && retained_groups.contains(&group))
+                };
                 entry.kind != StateKind::Keyed || (first..=last).any(is_missing)
             })
         })?;
+
         let mut segments = Arc::unwrap_or_clone(restored.segments);
         for stored in segments.iter_mut().filter_map(|segment| segment.stored.as_mut()) {
-            let tell = self.task_events();
-            stored.on_frame = Some(Arc::new(move || tell(TaskEvent::Restoring)));
+            let send_event = self.task_events();
+            stored.on_frame = Some(Arc::new(move || send_event(TaskEvent::Restoring)));
         }
         Ok((segments, restored.manifest.finished))
     }
 
-    /// Makes the channels of all edges of the deployment's vertices, as far as one of their ends is here.
+    /// Creates the deployment's channels that have at least one local end.
     fn connect(
         &self,
         deployment: &Deployment,
@@ -241,6 +251,7 @@ impl ExecutorLoop {
                 })
                 .collect()
         };
+
         let mut ends: HashMap<Subtask, ChannelEnds> = HashMap::new();
         for (v, vertex) in graph.vertices.iter().enumerate() {
             let attempt = deployment.vertices.get(&v);
@@ -286,7 +297,9 @@ impl ExecutorLoop {
     }
 
     fn spawn(&self, setup: TaskSetup) -> Result<JoinHandle<()>, Error> {
-        let (graph, tell, task) = (self.setup.graph.clone(), self.task_events(), setup.id);
+        let graph = self.setup.graph.clone();
+        let send_event = self.task_events();
+        let task = setup.id;
         let name = graph.vertices[task.vertex].name.clone();
         // Linux shows the first 15 bytes.
         let thread_name = format!("{}/{}", name.replace('\0', " "), task.subtask);
@@ -317,6 +330,7 @@ impl ExecutorLoop {
                     }
                 }
             }));
+
             let failure = match outcome {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => (!interrupt::was_interrupted()).then_some(error),
@@ -329,8 +343,9 @@ impl ExecutorLoop {
                 Some(error) => tracing::warn!("task failed: {error}"),
             });
             notices.flush();
-            tell(TaskEvent::Exited { task, failure });
+            send_event(TaskEvent::Exited { task, failure });
         };
+
         std::thread::Builder::new()
             .name(thread_name)
             .spawn(run)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::cancellation::{AbandonedTask, CancellationConfig, has_ended, leave_behind};
+use super::cancellation::{AbandonedTask, CancellationConfig, abandon, has_ended};
 use super::order::{TaskInventory, TaskState};
 use super::reassign::common;
 use crate::element::{Barrier, CheckpointId};
@@ -22,7 +22,7 @@ use crate::time::Timestamp;
 /// Records that a task is paused after the barrier of a checkpoint.
 pub(super) struct BarrierPause {
     pub(super) checkpoint: CheckpointId,
-    /// Operators that can go on as another subtask with the state that they have.
+    /// The uids of the operators that can retain their state when the task is reassigned.
     pub(super) keeps: BTreeSet<String>,
 }
 
@@ -35,21 +35,21 @@ pub(super) struct HostedTask {
     pub(super) operators: Vec<String>,
     pub(super) key_groups: Range<u16>,
     pub(super) standing: Option<BarrierPause>,
-    /// The task that its thread was before, until it says that it runs.
-    pub(super) was: Option<TaskId>,
+    /// The previous id of a reassigned task, until it reports that it is running.
+    pub(super) previous_id: Option<TaskId>,
     /// The first barrier after its latest change.
     pub(super) unchanged_since: Option<CheckpointId>,
     /// At its latest barrier, it had input left to catch up on.
     pub(super) has_backlog: bool,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
-    /// Ids of splits by the checkpoint whose barrier came before them: the latest triggered one.
+    /// The ids of assigned splits, keyed by the latest checkpoint triggered before the assignment.
     splits: BTreeMap<CheckpointId, Vec<String>>,
     triggered: CheckpointId,
-    /// When it was told to stop.
+    /// When the task was cancelled.
     cancelled: Option<Instant>,
-    /// When it was looked last whether it has.
-    looked: Option<Instant>,
+    /// When the cancellation was last checked.
+    checked_at: Option<Instant>,
 }
 
 /// The outcome for a cancelled task's thread when its cancellation timeout expires.
@@ -57,12 +57,11 @@ pub(super) struct HostedTask {
 pub(super) enum CancellationOutcome {
     Ended,
     LeftBehind,
-    /// There are too many that were left behind.
+    /// The thread cannot be abandoned, because too many already are.
     Stays,
 }
 
 impl HostedTask {
-    /// Of operators with these uids, and these key groups.
     pub(super) fn new(
         id: TaskId,
         operators: Vec<String>,
@@ -75,7 +74,7 @@ impl HostedTask {
             operators,
             key_groups,
             standing: None,
-            was: None,
+            previous_id: None,
             unchanged_since: None,
             has_backlog: true,
             state: TaskState::Running,
@@ -86,7 +85,7 @@ impl HostedTask {
             splits: BTreeMap::new(),
             triggered: restored,
             cancelled: None,
-            looked: None,
+            checked_at: None,
         }
     }
 
@@ -94,20 +93,21 @@ impl HostedTask {
         self.thread = Some(thread);
     }
 
-    /// The thread of a task that stands still becomes this task.
+    /// Reuses the thread of the paused task `other` for this task.
     pub(super) fn takes_over(&mut self, mut other: Self, reassignment: Reassignment) {
-        self.was = Some(other.id);
+        self.previous_id = Some(other.id);
         self.thread = other.thread.take();
         other.send(Mail::Reassign(Box::new(reassignment)));
     }
 
-    /// If it becomes a task with these key groups: those of which it keeps the state, and the operators that do.
+    /// The key groups that the task retains if it is reassigned to `key_groups`, and the operators that
+    /// retain them.
     pub(super) fn kept(&self, key_groups: &Range<u16>) -> (Range<u16>, BTreeSet<String>) {
         let keeps = self.standing.as_ref().map(|standing| standing.keeps.clone()).unwrap_or_default();
         (common(&self.key_groups, key_groups), keeps)
     }
 
-    /// Goes on if it stands still.
+    /// Resumes the task if it is paused.
     pub(super) fn resume(&mut self) {
         if self.standing.take().is_some() {
             self.send(Mail::Resume);
@@ -128,19 +128,20 @@ impl HostedTask {
         self.mailbox.cancel();
     }
 
-    /// When it is to be said again that it was told to stop and has not, or to be left behind.
+    /// When a cancelled task is next due for a warning, or to be abandoned.
     pub(super) fn next_due(&self, limits: &CancellationConfig) -> Option<Instant> {
         let at = self.cancelled.filter(|_| self.thread.is_some())?;
-        let looked = self.looked.unwrap_or(at);
-        let again = looked + limits.interval;
-        let over = limits.timeout.map(|timeout| at + timeout).filter(|over| *over > looked);
-        Some(over.map_or(again, |over| over.min(again)))
+        let checked_at = self.checked_at.unwrap_or(at);
+        let warn_at = checked_at + limits.interval;
+        let abandon_at =
+            limits.timeout.map(|timeout| at + timeout).filter(|abandon_at| *abandon_at > checked_at);
+        Some(abandon_at.map_or(warn_at, |abandon_at| abandon_at.min(warn_at)))
     }
 
-    /// How long it has not stopped by now, if that is due to be said.
+    /// The time since the cancellation, if a check is due.
     pub(super) fn overdue(&mut self, limits: &CancellationConfig, now: Instant) -> Option<Duration> {
         self.next_due(limits).filter(|due| *due <= now)?;
-        self.looked = Some(now);
+        self.checked_at = Some(now);
         self.cancelled.map(|at| now.duration_since(at))
     }
 
@@ -172,20 +173,21 @@ impl HostedTask {
         }
     }
 
-    /// Waits for its thread, which was cancelled, as long as it may take. `called` are the job and the task, should it be left behind.
-    pub(super) fn part(
+    /// Waits for the cancelled thread, and abandons it after the timeout. `describe` returns the job and task
+    /// names.
+    pub(super) fn join_or_abandon(
         &mut self,
         limits: &CancellationConfig,
-        called: impl FnOnce() -> (String, String),
+        describe: impl FnOnce() -> (String, String),
     ) -> CancellationOutcome {
         let Some(thread) = self.thread.take() else { return CancellationOutcome::Ended };
         let began = self.cancelled.unwrap_or_else(Instant::now);
         if has_ended(&thread, limits.timeout.map(|timeout| began + timeout)) {
             return CancellationOutcome::Ended;
         }
-        let (job, task) = called();
+        let (job, task) = describe();
         let since = SystemTime::now().checked_sub(began.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
-        match leave_behind(AbandonedTask { job, task, since }, thread) {
+        match abandon(AbandonedTask { job, task, since }, thread) {
             Ok(()) => CancellationOutcome::LeftBehind,
             Err(back) => {
                 self.thread = Some(back);

@@ -66,7 +66,7 @@ use crate::time::Clock;
 /// Metrics of each subtask of each vertex.
 pub type GraphMetrics = Vec<Vec<Arc<TaskMetrics>>>;
 
-/// Metrics for all subtasks of `graph`, at their beginning.
+/// Creates fresh metrics for all subtasks of `graph`.
 pub fn metrics_of(graph: &JobGraph) -> GraphMetrics {
     let subtask = |vertex: &Vertex| {
         let chained = vertex.chain.iter().skip(1).map(|link| link.uid.as_str());
@@ -95,25 +95,25 @@ pub struct ExecutorSetup {
     pub buffer_timeout: Duration,
     /// How long tasks may take to stop.
     pub cancellation: CancellationConfig,
-    /// Where tasks count.
+    /// The metrics that the tasks update.
     pub metrics: GraphMetrics,
     /// The clock of processing time.
     pub clock: Arc<dyn Clock>,
-    /// In whose epoch tasks are started, for what they log; it may change meanwhile.
+    /// The current leader epoch, which labels the tasks' log messages.
     pub epoch: Option<Arc<AtomicU64>>,
-    /// Takes what the master is to be told, in order.
+    /// Receives the reports for the master, in order.
     pub reports: Box<dyn FnMut(Report) + Send>,
 }
 
 /// A job graph with its runtime parameters.
 pub struct ExecutionPlan {
-    /// As in [`ExecutorSetup`].
+    /// The job's graph.
     pub graph: Arc<JobGraph>,
-    /// As in [`ExecutorSetup`].
+    /// The capacity of a channel between two subtasks, in bytes.
     pub channel_capacity_bytes: usize,
-    /// As in [`ExecutorSetup`].
+    /// How long a small batch may be buffered before it is sent.
     pub buffer_timeout: Duration,
-    /// As in [`ExecutorSetup`].
+    /// The metrics that the tasks update.
     pub metrics: GraphMetrics,
 }
 
@@ -129,7 +129,7 @@ enum Event {
     Notice(Notice),
     ReportStalls(StallReports),
     ReportIdle(IdleListener),
-    /// Nobody waits longer for its tasks than this.
+    /// Shut down, with an optional cap on the cancellation timeout.
     Close(Option<Duration>),
 }
 
@@ -160,72 +160,73 @@ impl TaskExecutor {
         Ok(Self { events, thread: Some(thread) })
     }
 
-    fn tell(&self, event: Event) {
-        // It ends only when this handle goes.
+    fn send(&self, event: Event) {
+        // The event loop runs until this handle is closed or dropped.
         let _ = self.events.send(event);
     }
 
     /// Carries out an order.
     pub fn order(&self, order: Order) {
-        self.tell(Event::Order(order));
+        self.send(Event::Order(order));
     }
 
-    /// Hands over what is here, on the executor's thread, after all orders so far: reports before that are contained in it,
-    /// those after it are not.
+    /// Calls `take` with the inventory on the executor's thread, after all earlier orders. The inventory
+    /// reflects exactly the reports sent before it.
     pub fn with_inventory(&self, take: impl FnOnce(Inventory) + Send + 'static) {
-        self.tell(Event::Inventory(Box::new(take)));
+        self.send(Event::Inventory(Box::new(take)));
     }
 
     /// Calls `listener` at intervals with the tasks that are blocked, for the master's stall detection.
     #[doc(hidden)]
     pub fn on_blocked(&self, listener: impl FnMut(BlockedTasks) + Send + 'static) {
-        self.tell(Event::ReportStalls(StallReports::new(Box::new(listener))));
+        self.send(Event::ReportStalls(StallReports::new(Box::new(listener))));
     }
 
     /// Calls `listener` with a completed checkpoint since which no task here has changed, and with `None` at
     /// the next change. Only the job of a materialized table reports that.
     #[doc(hidden)]
     pub fn on_idle(&self, listener: impl FnMut(Option<CheckpointId>) + Send + 'static) {
-        self.tell(Event::ReportIdle(Box::new(listener)));
+        self.send(Event::ReportIdle(Box::new(listener)));
     }
 
-    /// The master is gone, and with it what it had in flight: no task waits for a barrier that may never come.
+    /// Reports the loss of the master, so that no task waits for a barrier that may never arrive.
     pub fn leader_lost(&self) {
-        self.tell(Event::LeaderLost);
+        self.send(Event::LeaderLost);
     }
 
-    /// The same job is planned otherwise. Tasks that stand still wait for the next deployment, all others are stopped.
+    /// Switches to a new plan of the same job. Paused tasks wait for the next deployment, and all others are
+    /// stopped.
     pub fn replan(&self, plan: ExecutionPlan) {
-        self.tell(Event::Replan(plan));
+        self.send(Event::Replan(plan));
     }
 
-    /// Stops reading from the outside, or goes on. Rows that are on their way go on.
+    /// Pauses or resumes the sources. Rows in flight are still processed.
     pub fn pause_sources(&self, pause: bool) {
-        self.tell(Event::Pause(pause));
+        self.send(Event::Pause(pause));
     }
 
-    /// Stops all tasks, and waits for them: as long as each may take.
+    /// Stops all tasks, and waits for them up to the cancellation timeout.
     pub fn close(mut self) {
         self.stop(None);
     }
 
-    fn stop(&mut self, most: Option<Duration>) {
-        self.tell(Event::Close(most));
+    fn stop(&mut self, max_wait: Option<Duration>) {
+        self.send(Event::Close(max_wait));
         if let Some(thread) = self.thread.take() {
-            // It has nothing to say at its end.
+            // The thread has no result.
             let _ = thread.join();
         }
     }
 }
 
-/// As [`TaskExecutor::close`], and with little patience: its process ends.
+/// Like [`TaskExecutor::close`], but with a short timeout, because the process is exiting.
 impl Drop for TaskExecutor {
     fn drop(&mut self) {
         self.stop(Some(SHUTDOWN_TIMEOUT));
     }
 }
 
-/// What a job is called in the log; a process that has one job calls it nothing.
+/// The job's label in the log. `None` in a process with a single job.
 fn label(job: [u8; 16]) -> Option<String> {
     (job != [0; 16]).then(|| job.iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -235,34 +236,35 @@ struct ExecutorLoop {
     notices: Notices,
     events: mpsc::Sender<Event>,
     tasks: HashMap<Subtask, HostedTask>,
-    /// Of the plan before this one, standing still.
+    /// The paused tasks of the previous plan.
     parked: Vec<HostedTask>,
     snapshots: Snapshots,
     highest_checkpoint: CheckpointId,
-    /// When the master was last told [`Report::Restoring`].
-    told_restoring: Option<Instant>,
+    /// When [`Report::Restoring`] was last sent.
+    restore_reported_at: Option<Instant>,
     completed_checkpoint: CheckpointId,
     paused: bool,
     stall_reports: Option<StallReports>,
     activity: Activity,
-    /// In a [simulation](stepped), which starts no threads: the deployed tasks that its scheduler has yet to take.
+    /// In a [simulation](stepped), which starts no threads: the deployed tasks that its scheduler has yet to
+    /// take.
     stepped: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
 }
 
 impl ExecutorLoop {
     fn new(setup: ExecutorSetup, events: mpsc::Sender<Event>) -> Self {
-        let told = events.clone();
+        let notice_events = events.clone();
         // An executor that is gone has no master either.
-        let tell = Box::new(move |notice| drop(told.send(Event::Notice(notice))));
+        let send = Box::new(move |notice| drop(notice_events.send(Event::Notice(notice))));
         Self {
-            notices: Notices::new(label(setup.job), Some(tell)),
+            notices: Notices::new(label(setup.job), Some(send)),
             setup,
             events,
             tasks: HashMap::new(),
             parked: Vec::new(),
             snapshots: Snapshots::default(),
             highest_checkpoint: 0,
-            told_restoring: None,
+            restore_reported_at: None,
             completed_checkpoint: 0,
             paused: false,
             stall_reports: None,
@@ -280,10 +282,11 @@ impl ExecutorLoop {
             };
             match event.map(|event| self.on_event(event)) {
                 Ok(ControlFlow::Continue(())) => {}
-                Err(RecvTimeoutError::Timeout) => self.look_at_cancelled(),
+                Err(RecvTimeoutError::Timeout) => self.check_cancelled_tasks(),
                 Ok(ControlFlow::Break(())) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
+
         let tasks = self.tasks.drain().map(|(_, task)| task).chain(self.parked.drain(..)).collect();
         self.stop(tasks);
         for checkpoint in self.snapshots.join() {
@@ -311,9 +314,9 @@ impl ExecutorLoop {
             Event::Notice(notice) => self.report(Report::Notice(notice)),
             Event::ReportStalls(reports) => self.stall_reports = Some(reports),
             Event::ReportIdle(listener) => self.activity.listener = Some(listener),
-            Event::Close(most) => {
+            Event::Close(max_wait) => {
                 let cancellation = &mut self.setup.cancellation;
-                *cancellation = most.map_or(*cancellation, |most| cancellation.at_most(most));
+                *cancellation = max_wait.map_or(*cancellation, |max_wait| cancellation.at_most(max_wait));
                 return ControlFlow::Break(());
             }
         }
@@ -347,8 +350,8 @@ impl ExecutorLoop {
             }
             Order::Completed(checkpoint) => {
                 self.check_idle(checkpoint);
-                // One of an attempt that was replaced without anybody here knowing may have taken no part in it: what it holds back
-                // for an earlier checkpoint, which was given up, is not in this one.
+                // A task of an attempt that was replaced unnoticed may not be in this checkpoint. It must not
+                // commit the output that it prepared for an earlier, aborted one.
                 for task in self.tasks.values_mut() {
                     task.completed(checkpoint, self.snapshots.has(checkpoint, task.id));
                 }
@@ -376,18 +379,18 @@ impl ExecutorLoop {
         }
     }
 
-    /// Knows that `checkpoint` is complete: what is written of it stays.
+    /// Records that `checkpoint` is complete, so a later abort does not delete its state.
     fn complete(&mut self, checkpoint: CheckpointId) {
         self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
         self.completed_checkpoint = self.completed_checkpoint.max(checkpoint);
         self.snapshots.forget(checkpoint);
     }
 
-    /// Gives up `checkpoint`, and all before it that have not completed.
+    /// Aborts `checkpoint` and all earlier incomplete checkpoints.
     fn abort(&mut self, checkpoint: CheckpointId) {
         self.highest_checkpoint = self.highest_checkpoint.max(checkpoint);
-        for given_up in self.snapshots.abort(checkpoint) {
-            self.setup.storage.delete_state(given_up, &self.setup.worker.id);
+        for aborted in self.snapshots.abort(checkpoint) {
+            self.setup.storage.delete_state(aborted, &self.setup.worker.id);
         }
         for task in self.tasks.values_mut() {
             task.send(Mail::Aborted(checkpoint));
@@ -398,10 +401,12 @@ impl ExecutorLoop {
         }
     }
 
-    /// Waits for no barrier any more, and lets tasks that stand still go on. What is written stays: the checkpoint may be complete without anybody here knowing. Sources
-    /// wait for none; those that have stopped with a savepoint stay so until somebody knows whether the job has.
+    /// Handles the loss of the master: aborts barrier alignment, and resumes paused tasks. Written state is
+    /// retained, since the checkpoint may have completed unnoticed.
+    ///
+    /// Sources get no abort. One that has stopped with a savepoint stays stopped until the outcome is known.
     fn interrupt(&mut self) {
-        // The leader may have triggered one more, of which only others have heard: its barrier can still come from them.
+        // The leader may have triggered one more checkpoint on other workers, whose barrier can still arrive.
         self.highest_checkpoint += 1;
         self.snapshots.interrupt(self.highest_checkpoint);
         for ((v, _), task) in &self.tasks {
@@ -426,6 +431,7 @@ impl ExecutorLoop {
         for task in unreported {
             self.report(Report::Exited(task, None));
         }
+
         let ExecutionPlan { graph, channel_capacity_bytes, buffer_timeout, metrics } = plan;
         self.setup.graph = graph;
         self.setup.channel_capacity_bytes = channel_capacity_bytes;
@@ -454,13 +460,13 @@ impl ExecutorLoop {
         match event {
             TaskEvent::Running(task) => {
                 if let Some(hosted) = self.current(task) {
-                    hosted.was = None;
+                    hosted.previous_id = None;
                     self.report(Report::Running(task));
                 }
             }
             TaskEvent::Restoring => {
-                if self.told_restoring.is_none_or(|told| told.elapsed() >= RESTORE_REPORT_INTERVAL) {
-                    self.told_restoring = Some(Instant::now());
+                if self.restore_reported_at.is_none_or(|at| at.elapsed() >= RESTORE_REPORT_INTERVAL) {
+                    self.restore_reported_at = Some(Instant::now());
                     self.report(Report::Restoring);
                 }
             }
@@ -505,7 +511,7 @@ impl ExecutorLoop {
                 if let Some(keeps) = stands {
                     hosted.standing = Some(BarrierPause { checkpoint, keeps });
                     if checkpoint <= closed {
-                        // It was given up meanwhile.
+                        // The checkpoint was aborted meanwhile.
                         hosted.resume();
                     }
                 }
@@ -517,6 +523,7 @@ impl ExecutorLoop {
                         states: Vec::new(),
                     });
                 }
+
                 self.snapshots.add(checkpoint, task, state, savepoint);
                 let missing = |hosted: &HostedTask| {
                     !matches!(hosted.state, TaskState::Exited(_))
@@ -528,11 +535,12 @@ impl ExecutorLoop {
             }
             TaskEvent::Exited { task, failure } => {
                 self.parked.retain(|parked| parked.id != task);
-                let is_of_thread = |hosted: &&mut HostedTask| hosted.id == task || hosted.was == Some(task);
+                let is_of_thread =
+                    |hosted: &&mut HostedTask| hosted.id == task || hosted.previous_id == Some(task);
                 let Some(hosted) = self.tasks.values_mut().find(is_of_thread) else { return };
                 hosted.join();
                 if matches!(hosted.state, TaskState::Exited(_)) {
-                    // It was left behind, and said to have ended then.
+                    // The task was reported as exited when it was abandoned.
                     return;
                 }
                 hosted.state = TaskState::Exited(failure.clone());
@@ -548,28 +556,28 @@ impl ExecutorLoop {
         tasks.iter_mut().for_each(HostedTask::cancel);
         for task in &mut tasks {
             let id = task.id;
-            match task.part(&self.setup.cancellation, || self.called(id)) {
+            match task.join_or_abandon(&self.setup.cancellation, || self.describe_task(id)) {
                 CancellationOutcome::Ended => {}
-                CancellationOutcome::LeftBehind => drop(self.left_behind(id)),
+                CancellationOutcome::LeftBehind => drop(self.warn_abandoned(id)),
                 CancellationOutcome::Stays => task.join(),
             }
         }
     }
 
-    /// What a task is called: its job, and its name with the subtask.
-    fn called(&self, task: TaskId) -> (String, String) {
+    /// The job's label, and the task's name with its subtask index.
+    fn describe_task(&self, task: TaskId) -> (String, String) {
         let name = self.setup.graph.vertices.get(task.vertex).map_or("a task", |vertex| vertex.name.as_str());
         (label(self.setup.job).unwrap_or_default(), format!("{name} (subtask {})", task.subtask))
     }
 
-    /// Tells that a task was left behind, and why that is its end.
-    fn left_behind(&self, task: TaskId) -> OperatorError {
+    /// Warns that a task was abandoned, and returns the error to report as its exit.
+    fn warn_abandoned(&self, task: TaskId) -> OperatorError {
         let seconds = self.setup.cancellation.timeout.unwrap_or_default().as_secs();
         let why = format!(
             "the task did not stop within {seconds} s of its cancellation \
              (task.cancellation.timeout): it is stuck in a call, and was abandoned"
         );
-        let (_, name) = self.called(task);
+        let (_, name) = self.describe_task(task);
         self.notices.warn(format_args!(
             "{name} on {}: {why}. Its memory is freed when the call returns, or when the process is \
              restarted",
@@ -578,22 +586,27 @@ impl ExecutorLoop {
         OperatorError::recoverable(why)
     }
 
-    /// Says of tasks that they have not stopped, and leaves those behind whose time is over.
-    fn look_at_cancelled(&mut self) {
-        let (now, limits) = (Instant::now(), self.setup.cancellation);
+    /// Warns about cancelled tasks that are still running, and abandons those that have timed out.
+    fn check_cancelled_tasks(&mut self) {
+        let now = Instant::now();
+        let limits = self.setup.cancellation;
         let late =
             |task: &mut HostedTask| Some(((task.id.vertex, task.id.subtask), task.overdue(&limits, now)?));
         let late: Vec<(Subtask, Duration)> = self.tasks.values_mut().filter_map(late).collect();
+
         for (subtask, since) in late {
             let Some(mut task) = self.tasks.remove(&subtask) else { continue };
-            let (id, is_over) = (task.id, limits.timeout.is_some_and(|timeout| since >= timeout));
-            if is_over && task.part(&limits, || self.called(id)) == CancellationOutcome::LeftBehind {
-                let error = self.left_behind(id);
+            let id = task.id;
+            let has_timed_out = limits.timeout.is_some_and(|timeout| since >= timeout);
+            if has_timed_out
+                && task.join_or_abandon(&limits, || self.describe_task(id)) == CancellationOutcome::LeftBehind
+            {
+                let error = self.warn_abandoned(id);
                 task.state = TaskState::Exited(Some(error.clone()));
                 task.standing = None;
                 self.report(Report::Exited(id, Some(error)));
             } else {
-                let (_, name) = self.called(id);
+                let (_, name) = self.describe_task(id);
                 tracing::warn!("{name} was cancelled {} s ago and has not stopped yet", since.as_secs());
             }
             self.tasks.insert(subtask, task);

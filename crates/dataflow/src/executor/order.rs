@@ -40,16 +40,17 @@ pub struct Worker {
 pub struct Deployment {
     /// The regions' vertices, each with its attempt.
     pub vertices: BTreeMap<VertexId, u32>,
-    /// Who runs which subtask: subtask `s` of every vertex runs at `slots[s]`. As long as the highest parallelism.
+    /// The worker of each slot: subtask `s` of every vertex runs on `slots[s]`. The length is the highest
+    /// parallelism.
     pub slots: Vec<Worker>,
     /// The checkpoint to restore.
     pub restore: Option<CheckpointId>,
-    /// What rows are computed under.
+    /// The initial live configuration.
     #[serde(with = "crate::live_config::as_text")]
     pub config: Arc<ConfigSnapshot>,
-    /// The splits that readers begin with.
+    /// The readers' initial split assignments.
     pub splits: Vec<(Subtask, Assignment)>,
-    /// How far sources that keep pace with others may go.
+    /// The maximum allowed watermarks of aligned sources.
     pub limits: Vec<(Subtask, Timestamp)>,
 }
 
@@ -58,46 +59,48 @@ pub struct Deployment {
 pub enum Order {
     /// Start tasks.
     Deploy(Deployment),
-    /// Stop the tasks of these vertices, if they are of these attempts or earlier ones. Each is reported as `Exited`.
+    /// Stop the tasks of these vertices, if they are of these attempts or earlier ones. Each is reported as
+    /// `Exited`.
     Cancel(BTreeMap<VertexId, u32>),
     /// Send this barrier from all sources that run here.
     Trigger(Barrier),
-    /// An answer to a source.
+    /// The response to a source's split request.
     Assign(TaskId, Assignment),
-    /// How far a source that keeps pace with others may go.
+    /// The maximum allowed watermark of an aligned source.
     LimitWatermark(TaskId, Timestamp),
     /// The checkpoint is durable: commit.
     Completed(CheckpointId),
-    /// The savepoint of this number is complete: it stays. Nothing is committed for it.
+    /// This savepoint is complete: retain its state, but commit nothing.
     Kept(CheckpointId),
-    /// This checkpoint, and all before it that have not completed, never will.
+    /// This checkpoint and all earlier incomplete ones are aborted.
     Aborted(CheckpointId),
-    /// Tasks of these vertices that stand still behind a rescale's barrier go on as they are.
+    /// Resume the tasks of these vertices that are paused after a rescale barrier.
     Resume(BTreeSet<VertexId>),
-    /// The job is done: tasks leave.
+    /// The job has finished: all tasks exit.
     Exit,
 }
 
 /// A report from a worker to the job master.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
-    /// Its operators are open, with their state, and it takes input.
+    /// The task has opened its operators and restored their state.
     Running(TaskId),
     /// A source's reader wants another split.
     RequestSplit(TaskId),
-    /// How far a source that keeps pace with others is; `None`: it is idle.
+    /// The watermark of an aligned source, or `None` if it is idle.
     Progress(TaskId, Option<Timestamp>),
     /// Input has ended and all results are emitted.
     Finished(TaskId),
-    /// The thread has ended, of itself or as ordered.
+    /// The task's thread has exited, with the error if it failed.
     Exited(TaskId, Option<OperatorError>),
-    /// It has passed the barrier of this checkpoint. Its state is written once all tasks here have.
+    /// The task has forwarded this checkpoint's barrier. Its state is written once all local tasks have.
     Passed(TaskId, CheckpointId, BarrierTimings),
     /// All tasks here have passed the barrier, and their state is written.
     Snapshot {
         /// The checkpoint.
         checkpoint: CheckpointId,
-        /// The tasks. Empty if a task declines the checkpoint; a master of an earlier release lets it time out.
+        /// The tasks. Empty if a task declines the checkpoint; a master of an earlier release lets it time
+        /// out.
         tasks: Vec<TaskId>,
         /// Where their state is.
         states: Vec<StateEntry>,
@@ -106,14 +109,14 @@ pub enum Report {
     SnapshotFailed {
         /// The checkpoint.
         checkpoint: CheckpointId,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
-    /// Something that whoever runs the job should know.
+    /// A warning or a report of lost rows, for the user.
     Notice(Notice),
-    /// This split of a source sends nothing, and none of its reader's others does: said again and again meanwhile.
+    /// This split produces no records, nor does any other split of its reader. Repeated while that lasts.
     Quiet(TaskId, String),
-    /// Tasks here are getting on with large state of a checkpoint: said again and again meanwhile.
+    /// Local tasks are making progress restoring large state. Repeated while that lasts.
     Restoring,
 }
 
@@ -124,28 +127,28 @@ pub struct Inventory {
     pub fingerprint: u64,
     /// Tasks that have been started and whose end no master knows of.
     pub tasks: Vec<TaskInventory>,
-    /// The highest checkpoint that was heard of here.
+    /// The highest checkpoint id that the worker has seen.
     pub highest_checkpoint: CheckpointId,
     /// The highest that is known here to be complete; 0: none.
     pub completed_checkpoint: CheckpointId,
-    /// What was said here of the job so far.
+    /// The notices that the job has raised on this worker.
     pub notices: Vec<Notice>,
 }
 
 /// One task of an [`Inventory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskInventory {
-    /// Which.
+    /// The task's id.
     pub task: TaskId,
-    /// Where it stands.
+    /// The task's execution state.
     pub state: TaskState,
-    /// Its source wants a split, and has had no answer.
+    /// The task has a pending split request.
     pub wants_split: bool,
     /// Ids of the splits that it got after the barrier of `completed_checkpoint`.
     pub splits: Vec<String>,
     /// The latest [`Report::Progress`].
     pub progress: Option<Option<Timestamp>>,
-    /// It stands still behind the barrier of this checkpoint, and waits to be told what it is from then on.
+    /// The checkpoint after whose rescale barrier the task is paused, if any.
     pub standing: Option<CheckpointId>,
 }
 

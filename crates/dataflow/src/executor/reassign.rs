@@ -13,17 +13,19 @@ pub(super) struct MatchCandidate<'a> {
     pub(super) key_groups: Range<u16>,
 }
 
-/// What two ranges have in common.
+/// The intersection of two ranges.
 pub(super) fn common(a: &Range<u16>, b: &Range<u16>) -> Range<u16> {
-    let (start, end) = (a.start.max(b.start), a.end.min(b.end));
+    let start = a.start.max(b.start);
+    let end = a.end.min(b.end);
     if start < end { start..end } else { 0..0 }
 }
 
-/// For each of `new`, the index of the one of `standing` that becomes it: those with the most key groups in common first.
-pub(super) fn choose(standing: &[MatchCandidate<'_>], new: &[MatchCandidate<'_>]) -> Vec<Option<usize>> {
+/// For each `new` subtask, the index of the paused task to reuse. Pairs are matched greedily by key-group
+/// overlap.
+pub(super) fn choose(paused: &[MatchCandidate<'_>], new: &[MatchCandidate<'_>]) -> Vec<Option<usize>> {
     let mut pairs: Vec<(usize, usize, usize)> = Vec::new();
     for (n, to) in new.iter().enumerate() {
-        for (s, from) in standing.iter().enumerate().filter(|(_, from)| from.operators == to.operators) {
+        for (s, from) in paused.iter().enumerate().filter(|(_, from)| from.operators == to.operators) {
             let kept = common(&from.key_groups, &to.key_groups).len();
             if kept > 0 {
                 pairs.push((kept, s, n));
@@ -31,7 +33,9 @@ pub(super) fn choose(standing: &[MatchCandidate<'_>], new: &[MatchCandidate<'_>]
         }
     }
     pairs.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| (a.1, a.2).cmp(&(b.1, b.2))));
-    let (mut taken, mut chosen) = (vec![false; standing.len()], vec![None; new.len()]);
+
+    let mut taken = vec![false; paused.len()];
+    let mut chosen = vec![None; new.len()];
     for (_, s, n) in pairs {
         if !taken[s] && chosen[n].is_none() {
             (taken[s], chosen[n]) = (true, Some(s));
@@ -57,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn most_key_groups_stay() {
+    fn matching_prefers_the_largest_key_group_overlap() {
         let operators = ["a".to_owned(), "b".to_owned()];
         let up = choice(&operators, &[(0, 2), (1, 2)], &[(0, 4), (1, 4), (2, 4), (3, 4)]);
         assert_eq!(up, [Some(0), None, Some(1), None], "the second half of each begins anew");
@@ -73,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_operators_go_on() {
+    fn task_is_reused_only_for_the_same_operators() {
         let (one, other) = (["a".to_owned()], ["a".to_owned(), "b".to_owned()]);
         let chosen = choose(
             &[MatchCandidate { operators: &one, key_groups: 0..128 }],

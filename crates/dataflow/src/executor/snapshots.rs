@@ -18,12 +18,12 @@ use crate::task::TaskId;
 struct PendingSnapshot {
     tasks: BTreeSet<TaskId>,
     snapshots: Vec<(String, SnapshotFn)>,
-    /// While its state is written.
+    /// The thread that is writing the state.
     writer: Option<JoinHandle<()>>,
-    /// Its state is in the storage, or on its way there.
-    begun: bool,
+    /// The write has started, and may have finished.
+    is_write_started: bool,
     aborted: bool,
-    /// Where it is written; `None`: with the job's checkpoints.
+    /// The savepoint directory, or `None` for a checkpoint.
     savepoint: Option<String>,
 }
 
@@ -31,7 +31,7 @@ struct PendingSnapshot {
 #[derive(Default)]
 pub(super) struct Snapshots {
     pending: BTreeMap<CheckpointId, PendingSnapshot>,
-    /// No snapshot of this or an earlier one is taken any more.
+    /// Snapshots of this checkpoint and earlier ones are ignored.
     closed: CheckpointId,
 }
 
@@ -55,19 +55,19 @@ impl Snapshots {
         self.pending.get(&checkpoint).is_some_and(|pending| pending.tasks.contains(&task))
     }
 
-    /// Up to which checkpoint no snapshot is taken any more.
+    /// The highest checkpoint whose snapshots are ignored.
     pub(super) fn closed(&self) -> CheckpointId {
         self.closed
     }
 
-    /// It has completed; so nobody waits for it or an earlier one.
+    /// Stops tracking a completed checkpoint and all earlier ones.
     pub(super) fn forget(&mut self, checkpoint: CheckpointId) {
         self.closed = self.closed.max(checkpoint);
         self.pending.retain(|id, _| *id > checkpoint);
     }
 
-    /// Gives up all up to `checkpoint`. Returns those whose objects can be removed now. Of a savepoint, the master may have told the
-    /// user before it went: what the master knows of, only the master removes.
+    /// Aborts all checkpoints up to `checkpoint`, and returns those whose objects can be deleted now. Only
+    /// the master deletes an acknowledged savepoint, because it may already have reported it to the user.
     pub(super) fn abort(&mut self, checkpoint: CheckpointId) -> Vec<CheckpointId> {
         self.closed = self.closed.max(checkpoint);
         let mut written = Vec::new();
@@ -77,7 +77,7 @@ impl Snapshots {
             }
             pending.aborted = true;
             pending.snapshots.clear();
-            if pending.begun && pending.writer.is_none() && pending.savepoint.is_none() {
+            if pending.is_write_started && pending.writer.is_none() && pending.savepoint.is_none() {
                 written.push(*id);
             }
             pending.writer.is_some()
@@ -85,34 +85,40 @@ impl Snapshots {
         written
     }
 
-    /// Takes no more snapshots up to `checkpoint`; what all tasks have handed in already stays.
+    /// Ignores further snapshots up to `checkpoint`, but retains the checkpoints whose write has started.
     pub(super) fn interrupt(&mut self, checkpoint: CheckpointId) {
         self.closed = self.closed.max(checkpoint);
-        self.pending.retain(|id, pending| *id > checkpoint || pending.begun);
+        self.pending.retain(|id, pending| *id > checkpoint || pending.is_write_started);
     }
 
-    /// Waits until nothing is written any more. Returns what was given up meanwhile, whose objects can be removed now.
+    /// Waits for all writes. Returns the checkpoints that were aborted meanwhile, whose objects can now be
+    /// deleted.
     pub(super) fn join(&mut self) -> Vec<CheckpointId> {
         for pending in self.pending.values_mut() {
             if let Some(writer) = pending.writer.take() {
-                // It reports what it could not do.
+                // The writer reports its errors as an event.
                 let _ = writer.join();
             }
         }
-        let given_up =
+        let to_delete =
             self.pending.iter().filter(|(_, pending)| pending.aborted && pending.savepoint.is_none());
-        given_up.map(|(checkpoint, _)| *checkpoint).collect()
+        to_delete.map(|(checkpoint, _)| *checkpoint).collect()
     }
 }
 
 impl ExecutorLoop {
-    /// Writes what the tasks have handed in, on a thread of its own.
+    /// Writes the collected snapshots on a separate thread.
     pub(super) fn write(&mut self, checkpoint: CheckpointId) {
-        let Some(pending) = self.snapshots.pending.get_mut(&checkpoint).filter(|p| !p.begun) else { return };
-        pending.begun = true;
+        let Some(pending) = self.snapshots.pending.get_mut(&checkpoint).filter(|p| !p.is_write_started)
+        else {
+            return;
+        };
+        pending.is_write_started = true;
         let snapshots = std::mem::take(&mut pending.snapshots);
-        let (storage, events) = (self.setup.storage.clone(), self.events.clone());
-        let (worker, savepoint) = (self.setup.worker.id.clone(), pending.savepoint.clone());
+        let storage = self.setup.storage.clone();
+        let events = self.events.clone();
+        let worker = self.setup.worker.id.clone();
+        let savepoint = pending.savepoint.clone();
         let write = move || {
             let written = match savepoint {
                 None => storage.write_state(checkpoint, &worker, snapshots),
@@ -120,9 +126,10 @@ impl ExecutorLoop {
                     savepoint::storage(&savepoint).and_then(|s| s.write_state(checkpoint, &worker, snapshots))
                 }
             };
-            // An executor that is gone does not need to know.
+            // The send fails only if the executor has exited.
             let _ = events.send(Event::Written(checkpoint, written.map_err(|e| e.to_string())));
         };
+
         if self.stepped.is_some() {
             return write();
         }
@@ -135,7 +142,7 @@ impl ExecutorLoop {
     pub(super) fn on_written(&mut self, checkpoint: CheckpointId, result: Result<Vec<StateEntry>, String>) {
         let Some(pending) = self.snapshots.pending.get_mut(&checkpoint) else { return };
         if let Some(writer) = pending.writer.take() {
-            // It has just reported.
+            // The writer has sent its result, so it is about to exit.
             let _ = writer.join();
         }
         if pending.aborted {
@@ -148,6 +155,7 @@ impl ExecutorLoop {
             }
             return;
         }
+
         let tasks = pending.tasks.iter().copied().collect();
         self.report(match result {
             Ok(states) => Report::Snapshot { checkpoint, tasks, states },
