@@ -1,9 +1,11 @@
 //! The spill directory and its files, which runs share so that a process needs few file descriptors.
 //!
-//! A run has a file of its own while fewer than [`MAX_FILES`] are open; further runs are stored in the open file with the fewest runs. A file is
-//! divided into slots of [`SLOT_BYTES`]. Files are sparse: the unused rest of a slot, and the slots of a dropped run, take no disk space.
+//! A run has a file of its own while fewer than [`MAX_FILES`] are open; further runs are stored in the open
+//! file with the fewest runs. A file is divided into slots of [`SLOT_BYTES`]. Files are sparse: the unused
+//! rest of a slot, and the slots of a dropped run, take no disk space.
 //!
-//! Invariants: a slot belongs to at most one run. Files have no name, so they vanish with the process and survive the removal of their directory.
+//! Invariants: a slot belongs to at most one run. Files have no name, so they vanish with the process and
+//! survive the removal of their directory.
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File};
@@ -20,7 +22,8 @@ use crate::channel::lock;
 /// Open files per spill directory. A process has one such directory.
 pub(super) const MAX_FILES: usize = 32;
 
-/// Runs are written in aligned pieces of this size: then the page cache uses large folios, in which it finds a block sooner.
+/// Runs are written in aligned pieces of this size: then the page cache uses large folios, in which it finds
+/// a block sooner.
 pub(super) const SLOT_BYTES: usize = 1 << 20;
 
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry { configured: BTreeSet::new(), files: Vec::new() });
@@ -32,7 +35,8 @@ struct Registry {
     files: Vec<(PathBuf, Weak<SharedFile>)>,
 }
 
-/// Creates the configured spill directory, and checks that a file can be created in it. After an error every spill tries again.
+/// Creates the configured spill directory, and checks that a file can be created in it. After an error every
+/// spill tries again.
 pub(crate) fn prepare(directory: &Path) -> io::Result<()> {
     lock(&REGISTRY).configured.insert(directory.to_owned());
     RunFile::create(directory).map(drop)
@@ -82,7 +86,8 @@ struct Slots {
 }
 
 impl Slots {
-    /// Free slots are reused first, which bounds the length of the file, also on file systems that cannot punch holes.
+    /// Free slots are reused first, which bounds the length of the file, also on file systems that cannot
+    /// punch holes.
     fn allocate(&mut self) -> u64 {
         self.free.pop_first().unwrap_or_else(|| {
             self.end += 1;
@@ -113,13 +118,15 @@ impl RunFile {
         })
     }
 
-    /// Splits `len` bytes from `start` on at slot boundaries. Yields the file offset of each piece, and its range within the `len` bytes.
+    /// Splits `len` bytes from `start` on at slot boundaries. Yields the file offset of each piece, and its
+    /// range within the `len` bytes.
     fn pieces(&self, start: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
         let mut done = 0;
         std::iter::from_fn(move || {
             (done < len).then(|| {
                 let at = start + done as u64;
-                let (index, within) = (at / SLOT_BYTES as u64, at % SLOT_BYTES as u64);
+                let index = at / SLOT_BYTES as u64;
+                let within = at % SLOT_BYTES as u64;
                 let piece = done..len.min(done + SLOT_BYTES - within as usize);
                 done = piece.end;
                 (self.slots[index as usize] * SLOT_BYTES as u64 + within, piece)
@@ -133,7 +140,8 @@ impl RunFile {
             .try_for_each(|(offset, piece)| self.shared.file.read_exact_at(&mut into[piece], offset))
     }
 
-    /// Like [`RunFile::read`], but only from the page cache. Returns false if the read would block, or the system cannot tell.
+    /// Like [`RunFile::read`], but only from the page cache. Returns false if the read would block, or the
+    /// system cannot tell.
     pub(super) fn read_cached(&self, into: &mut [u8], start: u64) -> bool {
         self.pieces(start, into.len())
             .all(|(offset, piece)| system::read_cached(&self.shared.file, &mut into[piece], offset))
@@ -159,7 +167,8 @@ impl Drop for RunFile {
         // Closing the file frees all of it at once.
         if Arc::strong_count(&self.shared) > 1 {
             for slots in self.slots.chunk_by(|slot, next| slot + 1 == *next) {
-                let (offset, len) = (slots[0] * SLOT_BYTES as u64, (slots.len() * SLOT_BYTES) as u64);
+                let offset = slots[0] * SLOT_BYTES as u64;
+                let len = (slots.len() * SLOT_BYTES) as u64;
                 system::punch_hole(&self.shared.file, offset, len);
             }
         }

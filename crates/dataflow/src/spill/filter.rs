@@ -26,12 +26,12 @@ struct FilterLine([u64; WORDS]);
 pub(super) struct BloomFilter(Vec<FilterLine>);
 
 impl BloomFilter {
-    /// One of at most so many bytes.
+    /// Creates a filter of at most `bytes` bytes.
     pub(super) fn new(bytes: usize) -> Self {
         Self(vec![FilterLine::default(); bytes / size_of::<FilterLine>() / FOLDED_LINES * FOLDED_LINES])
     }
 
-    /// How much memory one for so many rows takes if there is room.
+    /// The preferred filter size for this many rows.
     pub(super) fn bytes_for(rows: u64) -> usize {
         (rows as usize * BITS_PER_ROW / 8).next_multiple_of(FOLDED_LINES * size_of::<FilterLine>())
     }
@@ -57,7 +57,7 @@ impl BloomFilter {
         read_ahead_by(&self.0, lines[..places.len()].iter().copied(), |line| line.0[0]);
     }
 
-    /// Those of some places that the run may have.
+    /// Returns the positions that the run may contain.
     pub(super) fn sift(&self, places: &[u64]) -> Vec<u64> {
         let mut kept = places.to_vec();
         if self.0.is_empty() {
@@ -66,7 +66,7 @@ impl BloomFilter {
         let mut count = 0;
         for places in places.chunks(PREFETCH_ROWS) {
             self.read_ahead(places);
-            // Without a branch on what is read, which would be a guess.
+            // Branch-free, because the outcome is unpredictable.
             for place in places {
                 let (line, bits) = self.bits(*place);
                 let missing =
@@ -79,7 +79,7 @@ impl BloomFilter {
         kept
     }
 
-    /// Gives back half of its memory, or all if it cannot be folded any more.
+    /// Halves the filter's size, or empties it if it cannot be folded further.
     pub(super) fn fold(&mut self) {
         let (pairs, []) = self.0.as_chunks() else { return self.0 = Vec::new() };
         self.0 = pairs
@@ -90,18 +90,18 @@ impl BloomFilter {
             .collect();
     }
 
-    /// For each byte that [`BloomFilter::fold`] gives back, how many more of the places that are not there then pass a filter of so many rows.
+    /// The increase of the false-positive rate per byte that [`BloomFilter::fold`] would free.
     pub(super) fn cost_of_folding(&self, rows: u64) -> f64 {
-        let passing = |bytes: usize| {
+        let false_positive_rate = |bytes: usize| {
             (1.0 - (-(WORDS as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS as i32)
         };
         match self.bytes() {
             0 => f64::INFINITY,
-            bytes => (passing(bytes / 2) - passing(bytes)) / (bytes / 2) as f64,
+            bytes => (false_positive_rate(bytes / 2) - false_positive_rate(bytes)) / (bytes / 2) as f64,
         }
     }
 
-    /// The line of a place, and its bit in each word. Of half as many lines it is half the number.
+    /// The line of a position, and its bit in each word. Folding halves the line index.
     fn bits(&self, place: u64) -> (usize, [u64; WORDS]) {
         let mixed = place.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mixed = (mixed ^ mixed >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -116,7 +116,7 @@ mod tests {
     use crate::key_group::hash_i64;
 
     #[test]
-    fn what_is_there_is_found_however_often_it_is_folded_and_little_else() {
+    fn folding_causes_no_false_negatives_and_few_false_positives() {
         let of_keys: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
         for place in [of_keys, i64::cast_unsigned] {
             let [there, others] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());

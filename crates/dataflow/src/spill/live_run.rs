@@ -20,10 +20,10 @@ pub(super) struct LiveRun {
     pub(super) gone: RowBitmap,
     /// The last turn in which any of its rows was written.
     pub(super) turn: u32,
-    /// Grows with each run that is added. Runs that are merged all have the greatest of theirs, so that they are asked together: a place is taken out of
-    /// all of them or none.
+    /// The run's sequence number. The inputs of a merge share their highest number, so that they are searched
+    /// together and a position is removed from all of them or none.
     pub(super) number: u64,
-    /// The first block, and the first place, of which [`LiveRun::take_before`] has left something.
+    /// The block and position at which [`LiveRun::take_before`] resumes.
     first: (usize, u64),
 }
 
@@ -33,12 +33,12 @@ impl LiveRun {
         Self { run: Arc::new(run), gone, turn, number, first: (0, 0) }
     }
 
-    /// Rows that are still there.
+    /// The number of rows that are not removed.
     pub(super) fn rows(&self) -> u64 {
         self.run.rows() - self.gone.count
     }
 
-    /// Takes out the rows of these places, which are in their order and differ. `buffer` is for use.
+    /// Removes the rows at these sorted, distinct positions. `buffer` is scratch space.
     pub(super) fn take(
         &mut self,
         places: &[u64],
@@ -48,13 +48,14 @@ impl LiveRun {
         let Self { run, gone, .. } = self;
         let candidates = run.candidates(places);
         let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1);
-        let (mut has_asked, mut found) = (false, CandidateRows::default());
+        let mut has_prefetched = false;
+        let mut found = CandidateRows::default();
         while let Some(places) = blocks.next() {
             let at = places[0].1;
-            if has_asked || !run.read_at_once(at, buffer)? {
-                // A disk reads many blocks at a time in little more than it takes for one.
-                if !std::mem::replace(&mut has_asked, true) {
-                    blocks.clone().for_each(|places| run.ask_for(places[0].1));
+            if has_prefetched || !run.read_cached(at, buffer)? {
+                // Prefetch the remaining blocks: concurrent reads take little longer than one.
+                if !std::mem::replace(&mut has_prefetched, true) {
+                    blocks.clone().for_each(|places| run.prefetch(places[0].1));
                 }
                 run.read(at..at + 1, buffer)?;
             }
@@ -73,12 +74,12 @@ impl LiveRun {
         Ok(())
     }
 
-    /// The place with which the block begins that is so many behind the first one with rows; `None`: there is none.
+    /// The first position of the block that is `blocks` after the scan cursor, if there is one.
     pub(super) fn place_behind(&self, blocks: usize) -> Option<u64> {
         self.run.place_of(self.first.0 + blocks)
     }
 
-    /// Takes out the rows of all places before `end`.
+    /// Removes the rows with positions below `end`, and passes them to `each`.
     pub(super) fn take_before(
         &mut self,
         end: u64,
@@ -102,7 +103,7 @@ impl LiveRun {
         Ok(())
     }
 
-    /// Keeps the rows of these places.
+    /// Removes all rows outside a position range.
     pub(super) fn retain(&mut self, places: &Range<u64>) -> io::Result<()> {
         let stays = self.rows_of(places)?;
         self.gone.fill(0..stays.start);
@@ -110,13 +111,13 @@ impl LiveRun {
         Ok(())
     }
 
-    /// Drops the rows of these places.
+    /// Removes the rows in a position range.
     pub(super) fn remove(&mut self, places: &Range<u64>) -> io::Result<()> {
         self.gone.fill(self.rows_of(places)?);
         Ok(())
     }
 
-    /// The numbers of the rows that some places have.
+    /// The row numbers that a position range covers.
     fn rows_of(&self, places: &Range<u64>) -> io::Result<Range<u64>> {
         let mut buffer = Vec::new();
         let mut rows_before = |place| {
@@ -132,7 +133,7 @@ impl LiveRun {
 /// Rows that were read from a run. They are checked against the removal bitmap in bulk.
 #[derive(Default)]
 struct CandidateRows {
-    /// The place of each, and its number in the run.
+    /// Each row's position and its number in the run.
     numbers: Vec<(u64, u64)>,
     rows: RowBytes,
 }
@@ -149,26 +150,29 @@ impl CandidateRows {
     }
 }
 
-/// Adds the first rows that some runs have of `places` to `into`, in their order, and leaves the places of the others.
+/// Copies the first page of rows in `places` to `into`, in order, and advances the range past them.
 pub(super) fn page(runs: &[LiveRun], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
-    let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start).unwrap_or(0)).collect();
-    let ends = runs.iter().zip(&firsts).filter_map(|(kept, first)| kept.run.place_of(first + PAGE_BLOCKS));
+    let firsts: Vec<usize> = runs.iter().map(|live| live.run.find(places.start).unwrap_or(0)).collect();
+    let ends = runs.iter().zip(&firsts).filter_map(|(live, first)| live.run.place_of(first + PAGE_BLOCKS));
     let end = ends.fold(places.end, u64::min);
+
     let mut read = Vec::with_capacity(runs.len());
-    for (kept, first) in runs.iter().zip(firsts) {
-        let Some(last) = kept.run.find(end - 1).filter(|last| *last >= first) else { continue };
+    for (live, first) in runs.iter().zip(firsts) {
+        let Some(last) = live.run.find(end - 1).filter(|last| *last >= first) else { continue };
         let mut bytes = Vec::new();
-        kept.run.read(first..last + 1, &mut bytes)?;
-        read.push((kept, first..last + 1, bytes));
+        live.run.read(first..last + 1, &mut bytes)?;
+        read.push((live, first..last + 1, bytes));
     }
+
     let mut rows = Vec::new();
-    for (kept, blocks, bytes) in &read {
-        for block in blocks.clone().map(|block| kept.run.view(bytes, blocks.start, block)) {
+    for (live, blocks, bytes) in &read {
+        for block in blocks.clone().map(|block| live.run.view(bytes, blocks.start, block)) {
             let of_page = block.rows_before(places.start)..block.rows_before(end);
-            let there = of_page.filter(|row| !kept.gone.has(block.before + *row as u64));
-            rows.extend(there.map(|row| (block.place(row), block.row(row))));
+            let live_rows = of_page.filter(|row| !live.gone.has(block.before + *row as u64));
+            rows.extend(live_rows.map(|row| (block.place(row), block.row(row))));
         }
     }
+
     rows.sort_by_key(|(place, _)| *place);
     rows.into_iter().for_each(|(_, row)| into.push(row));
     places.start = end;

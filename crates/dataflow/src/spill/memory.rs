@@ -29,7 +29,7 @@ pub struct StateMemory {
     used: AtomicUsize,
     holders: AtomicUsize,
     machine: fn() -> Option<MemoryLimit>,
-    /// While state has less, it is not why memory is gone.
+    /// The state size below which state is not blamed for memory exhaustion.
     watched_from: OnceLock<usize>,
     /// Whether state has had half of its limit.
     was_scarce: Once,
@@ -38,13 +38,15 @@ pub struct StateMemory {
 static PROCESS_STATE_MEMORY: OnceLock<Arc<StateMemory>> = OnceLock::new();
 static MEMORY_PRESSURE_HOOK: OnceLock<fn()> = OnceLock::new();
 
-/// Has `tell` called when state first takes half of its limit: from then on an allocator should not keep for long what is freed. The first one counts.
+/// Registers a hook for when state first exceeds half of its budget, after which the allocator should release
+/// freed memory promptly. Only the first call has an effect.
 pub fn when_scarce(tell: fn()) {
     let _ = MEMORY_PRESSURE_HOOK.set(tell);
 }
 
 impl StateMemory {
-    /// As [`StateMemory::new`], with a warning if the directory is not writable. State spills once it is repaired.
+    /// As [`StateMemory::new`], with a warning if the directory is not writable. State spills once it is
+    /// repaired.
     pub fn checked(limit: usize, directory: PathBuf) -> Self {
         if let Err(error) = super::directory::prepare(&directory)
             && limit < usize::MAX
@@ -70,13 +72,14 @@ impl StateMemory {
         }
     }
 
-    /// The same on a machine that tells this of its memory: for tests.
+    /// Replaces the source of the system's memory limits, for tests.
     #[must_use]
     pub fn on(self, machine: fn() -> Option<MemoryLimit>) -> Self {
         Self { machine, ..self }
     }
 
-    /// Whether state has so much that it may be why memory is gone: clearly more than its limit, or, if that leaves little for all else, a good part of all.
+    /// Whether state is large enough to be blamed for memory exhaustion: above 125% of its budget, or above a
+    /// quarter of all memory if the budget exceeds half of it.
     fn is_watched(&self) -> bool {
         let from = || match (self.machine)().map(|limit| limit.all as usize) {
             Some(all) if self.limit > all / 2 => all / 4,
@@ -85,13 +88,14 @@ impl StateMemory {
         self.used() > CHECK_INTERVAL_BYTES && self.used() > *self.watched_from.get_or_init(from)
     }
 
-    /// That of this process: what it was [configured](Self::configure) with, else the [usual part](DEFAULT_FRACTION) of the machine's memory.
+    /// The process-wide budget: the [configured](Self::configure) one, or the [default
+    /// fraction](DEFAULT_FRACTION) of the machine's memory.
     pub fn of_process() -> Arc<Self> {
         let usual = || Arc::new(Self::checked(part_of_machine(DEFAULT_FRACTION), Self::usual_directory()));
         PROCESS_STATE_MEMORY.get_or_init(usual).clone()
     }
 
-    /// Where state goes that has no room, if nobody says. `/tmp` is in memory on many machines.
+    /// The default spill directory. It prefers `/var/tmp`, because `/tmp` is often in memory.
     pub fn usual_directory() -> PathBuf {
         let on_disk = Path::new("/var/tmp");
         if std::env::var_os("TMPDIR").is_none() && tempfile::tempfile_in(on_disk).is_ok() {
@@ -101,22 +105,22 @@ impl StateMemory {
         }
     }
 
-    /// Whether the process has its memory already, so that no other counts.
+    /// Whether the process-wide budget is already set.
     pub fn is_configured() -> bool {
         PROCESS_STATE_MEMORY.get().is_some()
     }
 
-    /// Gives the process its memory, before the first job; the first one counts.
+    /// Sets the process-wide budget, before the first job. Only the first call has an effect.
     pub fn configure(self) {
         let _ = PROCESS_STATE_MEMORY.set(Arc::new(self));
     }
 
-    /// How many bytes there are for all.
+    /// The budget for all state, in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Where state goes that has no room.
+    /// The spill directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -141,7 +145,7 @@ impl StateMemory {
 #[derive(Debug)]
 pub struct MemoryShare {
     memory: Arc<StateMemory>,
-    /// Which all parts of a holder have.
+    /// The usage that all parts of the holder share.
     holder: Arc<HolderUsage>,
     used: usize,
 }
@@ -150,7 +154,7 @@ pub struct MemoryShare {
 #[derive(Debug, Default)]
 struct HolderUsage {
     used: AtomicUsize,
-    /// The least that it had since the system was last asked what is left.
+    /// The lowest usage since the system's free memory was last checked.
     checked: AtomicUsize,
 }
 
@@ -161,7 +165,8 @@ impl MemoryShare {
         Self { memory, holder: Arc::default(), used: 0 }
     }
 
-    /// A part of the same holder, which keeps state in several places. It has one of them itself, or only deals them out.
+    /// Creates another part of the same holder, for a holder with several stores. The original share may
+    /// account for one of them, or only create parts.
     pub fn beside(&self) -> Self {
         Self { memory: self.memory.clone(), holder: self.holder.clone(), used: 0 }
     }
@@ -171,10 +176,10 @@ impl MemoryShare {
         &self.memory
     }
 
-    /// Tells how many bytes the holder uses now. The answer is whether it has to give some back: all together use too much, and this one more
-    /// than its part.
+    /// Records the current usage. Returns whether the holder must spill: the total exceeds the budget, and
+    /// this usage exceeds its fair share.
     pub fn is_too_large(&mut self, bytes: usize) -> bool {
-        // At once, lest the others see both for a moment.
+        // One wrapping addition, so that other threads never see the sum of the old and new usage.
         let more = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
         self.holder.used.fetch_add(more, Ordering::Relaxed);
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
@@ -186,7 +191,8 @@ impl MemoryShare {
         all > self.memory.limit && bytes > self.part()
     }
 
-    /// As [`MemoryShare::check`], for each batch: it looks only if the holder has [told](Self::is_too_large) of growth.
+    /// A cheap [`MemoryShare::check`] for every batch. It checks only after the
+    /// [recorded](Self::is_too_large) usage has grown.
     ///
     /// # Errors
     /// When memory is nearly gone.
@@ -200,18 +206,20 @@ impl MemoryShare {
         self.check(more)
     }
 
-    /// The holder has given back what it can, and is about to take `more` bytes.
+    /// Checks that `more` bytes can be allocated, after the holder has spilled what it can.
     ///
     /// # Errors
-    /// When memory is nearly gone, and it has more than the others; or much, when even less is left.
+    /// When memory is nearly exhausted and this holder uses at least the average. A smaller but still large
+    /// holder fails when even less is free.
     pub fn check(&self, more: usize) -> OperatorResult<()> {
         let memory = &self.memory;
         let Some(MemoryLimit { all, free }) = memory.is_watched().then(memory.machine).flatten() else {
             return Ok(());
         };
-        let (used, reserve) = (self.holder.used.load(Ordering::Relaxed), all / RESERVE_DIVISOR);
+        let used = self.holder.used.load(Ordering::Relaxed);
+        let reserve = all / RESERVE_DIVISOR;
         let has_most = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
-        // Who has most is to fail first, and who has next to nothing is of no help.
+        // The largest holders fail first. Failing a tiny one would free nothing.
         let needed = match has_most {
             true => more as u64 + reserve,
             false if used as u64 >= reserve / 2 => more as u64 + reserve / 2,
@@ -220,6 +228,7 @@ impl MemoryShare {
         if free >= needed {
             return Ok(());
         }
+
         let advice = match memory.limit {
             usize::MAX => "Enable spilling (state.backend.type must not be hashmap, and io.tmp.dirs must be \
                  writable)"
@@ -243,7 +252,7 @@ impl MemoryShare {
         )))
     }
 
-    /// What each holder may have when all want more; of one that keeps state in several places, what each of these may have.
+    /// The fair share of the budget per holder, divided among this holder's parts.
     pub fn part(&self) -> usize {
         let parts = Arc::strong_count(&self.holder).saturating_sub(1).max(1);
         self.memory.limit / self.memory.holders.load(Ordering::Relaxed).max(1) / parts
@@ -260,13 +269,14 @@ impl Drop for MemoryShare {
     }
 }
 
-/// The bytes of a vector when it has to hold so many values: one that grows is twice as large. Vectors grow one after the other, so that the old ones
-/// are not there together and are not counted.
+/// The bytes of a vector that must hold `len` values, assuming that growth doubles it. Vectors grow one at a
+/// time, so the old allocation is not counted.
 pub fn vector_bytes<T>(values: &Vec<T>, len: usize) -> usize {
     values.capacity() * size_of::<T>() * if len > values.capacity() { 2 } else { 1 }
 }
 
-/// The same of a hash table, which has room for `capacity` entries in so many bytes now. With the old one, which is there until its entries have moved.
+/// The bytes of a hash table that must hold `len` entries. Growth counts the old allocation too, which exists
+/// during the rehash.
 pub fn table_bytes(bytes: usize, capacity: usize, len: usize) -> usize {
     bytes * if len > capacity { 3 } else { 1 }
 }
@@ -276,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_more_than_its_part_gives_back_once_all_together_have_too_much() {
+    fn holder_above_its_fair_share_spills_once_the_budget_is_exceeded() {
         let memory = Arc::new(StateMemory::new(1000, "/tmp"));
         let [mut small, mut large] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
         assert!(!small.is_too_large(100) && !large.is_too_large(900), "there is room for both");
@@ -290,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_once_that_state_takes_half_of_its_limit() {
+    fn pressure_hook_runs_once_at_half_of_the_budget() {
         // Other tests have memory of their own, on other threads.
         thread_local!(static TOLD: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
         when_scarce(|| TOLD.set(TOLD.get() + 1));
@@ -303,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_shares_its_part_among_the_places_where_it_keeps_state() {
+    fn fair_share_is_divided_among_the_parts_of_a_holder() {
         let memory = Arc::new(StateMemory::new(1200, "/tmp"));
         let [other, deals] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
         let [first, second, third] = [(), (), ()].map(|()| deals.beside());
@@ -315,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_the_last_memory_fails_and_a_small_neighbour_goes_on() {
+    fn memory_exhaustion_fails_the_large_holder_but_not_a_small_one() {
         const MIB: usize = 1 << 20;
         static FREE: AtomicUsize = AtomicUsize::new(500 * MIB);
         let machine = || Some(MemoryLimit { all: 1000 << 20, free: FREE.load(Ordering::Relaxed) as u64 });

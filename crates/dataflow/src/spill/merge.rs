@@ -12,19 +12,19 @@ const MERGE_READ_BLOCKS: usize = 32;
 
 /// The merged rows of several runs, excluding those that had been removed when this was created.
 pub(super) struct MergedRuns {
-    /// Of the runs that have more.
+    /// The cursors of the runs that are not exhausted.
     cursors: Vec<Cursor>,
-    /// The place of the row that each is at.
+    /// The position of each cursor's current row.
     places: Vec<u64>,
 }
 
 /// The read position in one run.
 struct Cursor {
-    kept: LiveRun,
+    live: LiveRun,
     /// The blocks that were read, and their bytes.
     read: Range<usize>,
     bytes: Vec<u8>,
-    /// Where the block at hand is among these; empty before the first.
+    /// The current block's range in `bytes`. Empty before the first block.
     span: Range<usize>,
     next_block: usize,
     row: usize,
@@ -33,10 +33,10 @@ struct Cursor {
 impl MergedRuns {
     pub(super) fn new(runs: impl IntoIterator<Item = LiveRun>) -> io::Result<Self> {
         let mut merged = Self { cursors: Vec::new(), places: Vec::new() };
-        for kept in runs {
+        for live in runs {
             let mut cursor =
-                Cursor { kept, read: 0..0, bytes: Vec::new(), span: 0..0, next_block: 0, row: 0 };
-            if let Some(place) = cursor.settle()? {
+                Cursor { live, read: 0..0, bytes: Vec::new(), span: 0..0, next_block: 0, row: 0 };
+            if let Some(place) = cursor.skip_removed()? {
                 merged.cursors.push(cursor);
                 merged.places.push(place);
             }
@@ -44,7 +44,7 @@ impl MergedRuns {
         Ok(merged)
     }
 
-    /// Takes the next row, with its place.
+    /// Passes the next row and its position to `take`.
     pub(super) fn next<T>(&mut self, take: impl FnOnce(u64, &[u8]) -> T) -> io::Result<Option<T>> {
         let lesser =
             |one: (usize, u64), other: (usize, u64)| select_unpredictable(other.1 < one.1, other, one);
@@ -54,7 +54,7 @@ impl MergedRuns {
         let cursor = &mut self.cursors[at];
         let taken = take(place, cursor.block().row(cursor.row));
         cursor.row += 1;
-        match cursor.settle()? {
+        match cursor.skip_removed()? {
             Some(place) => self.places[at] = place,
             None => {
                 self.cursors.remove(at);
@@ -71,14 +71,14 @@ impl Cursor {
         Block::new(&self.bytes[self.span.clone()])
     }
 
-    /// Goes on to the next row that is still there, if it is not at one. The answer is its place; `None`: there is none.
+    /// Skips removed rows. Returns the position of the current row, or `None` at the end of the run.
     #[inline]
-    fn settle(&mut self) -> io::Result<Option<u64>> {
+    fn skip_removed(&mut self) -> io::Result<Option<u64>> {
         loop {
             if !self.span.is_empty() {
                 let block = self.block();
-                let is_there = |row: &usize| !self.kept.gone.has(block.before + *row as u64);
-                if let Some(row) = (self.row..block.len()).find(is_there) {
+                let is_live = |row: &usize| !self.live.gone.has(block.before + *row as u64);
+                if let Some(row) = (self.row..block.len()).find(is_live) {
                     let place = block.place(row);
                     self.row = row;
                     return Ok(Some(place));
@@ -90,9 +90,10 @@ impl Cursor {
         }
     }
 
-    /// False: there is none.
+    /// Returns false at the end of the run.
     fn enter_next_block(&mut self) -> io::Result<bool> {
-        let (run, block) = (&self.kept.run, self.next_block);
+        let run = &self.live.run;
+        let block = self.next_block;
         if block == run.blocks() {
             return Ok(false);
         }

@@ -5,6 +5,14 @@
 //! one key group after another. Runs are immutable: reloaded rows are marked as removed, and a background
 //! thread merges runs when there are many.
 //!
+//! ```text
+//! step                     in memory   run 1      run 2      (x) = marked as removed
+//! spill a, b, c            d           a  b  c
+//! a row for b reloads it   b, d        a (b) c
+//! spill b, d               -           a (b) c    b  d
+//! a later merge            -           one run: a  b  c  d
+//! ```
+//!
 //! Invariants: a key's rows are either in memory or in exactly one run. Nothing remains on disk after the
 //! process exits.
 //!
@@ -82,17 +90,17 @@ const SCAN_BLOCKS: usize = 64;
 /// marked in the background, so that the stream does not pause.
 const MAX_MARKED_ROWS: usize = 1 << 16;
 
-/// Where the rows of a key are: the upper 16 bits are its key group.
+/// The sort position of a key: its key group in the upper 16 bits, and 48 bits of its hash.
 pub fn place(hash: u64, max_parallelism: u16) -> u64 {
     u64::from(key_group(hash, max_parallelism)) << 48 | hash & (u64::MAX >> 16)
 }
 
-/// The key group of a place.
+/// The key group of a sort position.
 pub fn key_group_of(place: u64) -> u16 {
     (place >> 48) as u16
 }
 
-/// Tells whether a place is among some. These are in their order, and so are those that it is asked for.
+/// Returns a membership test for sorted positions. It must be queried in ascending order.
 pub fn is_among(mut places: &[u64]) -> impl FnMut(u64) -> bool {
     move |place| {
         places = &places[places.iter().take_while(|known| **known < place).count()..];
@@ -100,7 +108,7 @@ pub fn is_among(mut places: &[u64]) -> impl FnMut(u64) -> bool {
     }
 }
 
-/// The places of key groups.
+/// The range of positions that these key groups cover.
 fn places(key_groups: &Range<u16>) -> Range<u64> {
     u64::from(key_groups.start) << 48..u64::from(key_groups.end) << 48
 }
@@ -109,18 +117,18 @@ fn places(key_groups: &Range<u16>) -> Range<u64> {
 #[derive(Debug)]
 pub struct SpilledRows {
     directory: PathBuf,
-    /// Each row begins with the time at which it is forgotten: an `i64`, little endian.
+    /// Each row starts with its expiry time, a little-endian `i64`.
     has_ends: bool,
     now: Timestamp,
-    /// The latest checkpoint has what was written up to this turn. Runs from before and behind it are not merged, so that only new rows are written
-    /// for the next one.
+    /// The last turn that the latest checkpoint includes. Older and newer runs are not merged together, so
+    /// that the next checkpoint writes only new rows.
     saved: Option<u32>,
-    /// Of which parts are for filters and indexes.
+    /// The memory budget, of which Bloom filters and indexes get fixed fractions.
     memory: usize,
     runs: Vec<LiveRun>,
-    /// How many were ever added.
+    /// The number of runs added so far.
     added: u64,
-    /// About how much memory a merge will take that is due, and has not begun.
+    /// The estimated memory of a merge that is due but has not started.
     planned: Option<usize>,
     merging: Option<PendingMerge>,
     merges_from: Option<Instant>,
@@ -131,19 +139,19 @@ pub struct SpilledRows {
 #[derive(Debug)]
 struct PendingMerge {
     from: Vec<Arc<Run>>,
-    /// The memory that the thread has.
+    /// The memory that the merge thread uses.
     bytes: usize,
-    /// Places whose rows were taken out of them since.
+    /// The positions reloaded from the input runs since the merge started.
     taken: Vec<u64>,
-    /// Those whose rows were removed.
+    /// The position ranges deleted since the merge started.
     removed: Vec<Range<u64>>,
     is_given_up: Arc<AtomicBool>,
     work: BackgroundWork<io::Result<Option<LiveRun>>>,
 }
 
 impl PendingMerge {
-    fn has(&self, kept: &LiveRun) -> bool {
-        self.from.iter().any(|run| Arc::ptr_eq(run, &kept.run))
+    fn has(&self, live: &LiveRun) -> bool {
+        self.from.iter().any(|run| Arc::ptr_eq(run, &live.run))
     }
 
     /// Notes that a row was taken out.
@@ -155,9 +163,12 @@ impl PendingMerge {
 }
 
 impl SpilledRows {
-    /// No rows yet; they will be below `directory`. `has_ends`: each begins with the time at which it is forgotten, an `i64`, little endian.
+    /// Creates an empty store in `directory`. With `has_ends`, each row starts with its expiry time, a
+    /// little-endian `i64`.
     pub fn new(directory: &Path, has_ends: bool) -> Self {
-        let (directory, runs, buffer) = (directory.to_owned(), Vec::new(), Vec::new());
+        let directory = directory.to_owned();
+        let runs = Vec::new();
+        let buffer = Vec::new();
         Self {
             directory,
             has_ends,
@@ -183,20 +194,21 @@ impl SpilledRows {
         self.runs.iter().map(LiveRun::rows).sum()
     }
 
-    /// Memory for finding them, in bytes; with that of a merge that runs or is due, and with room for a [snapshot](Self::snapshot).
+    /// The memory in bytes of indexes, filters and bitmaps, including a pending merge and room for a
+    /// [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
         let of_merging = |merging: &PendingMerge| merging.bytes + merging.taken.capacity() * size_of::<u64>();
-        let of_runs = self.runs.iter().map(|kept| kept.run.bytes() + 2 * kept.gone.bytes());
+        let of_runs = self.runs.iter().map(|live| live.run.bytes() + 2 * live.gone.bytes());
         self.planned.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
     }
 
-    /// Their files, in bytes.
+    /// The size of the run files in bytes.
     pub fn disk_bytes(&self) -> u64 {
-        self.runs.iter().map(|kept| kept.run.file_bytes()).sum()
+        self.runs.iter().map(|live| live.run.file_bytes()).sum()
     }
 
-    /// Adds `rows` rows, which `write` puts in the order of their places, in a `turn`: a number that grows with each checkpoint. Of `memory` bytes a
-    /// part may be used for finding rows.
+    /// Adds a run of `rows` rows, which `write` must push in position order. `turn` increases with each
+    /// checkpoint. Filters and indexes may use a fraction of `memory` bytes.
     ///
     /// # Errors
     /// When `write` fails, or there is no room on the disk. Then none of the rows is here.
@@ -212,7 +224,8 @@ impl SpilledRows {
         Ok(())
     }
 
-    /// The same for who makes room for a merge first: [`SpilledRows::bytes`] tells how much, and [`SpilledRows::merge`] begins it.
+    /// Like [`SpilledRows::add`], but lets the caller free memory before a merge. [`SpilledRows::bytes`]
+    /// includes what the merge needs, and [`SpilledRows::merge`] starts it.
     ///
     /// # Errors
     /// As [`SpilledRows::add`].
@@ -228,16 +241,18 @@ impl SpilledRows {
         let mut rows = SpillWriter { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.failed(&error))?;
-        self.keep(LiveRun::new(run, turn, self.added));
+        self.insert_run(LiveRun::new(run, turn, self.added));
         self.added += 1;
-        let settled = self.settle(self.runs.len() >= MAX_SPILL_RUNS);
-        self.merge_later_if(settled);
+
+        let settled = self.finish_merge(self.runs.len() >= MAX_SPILL_RUNS);
+        self.back_off_on_error(settled);
         self.planned =
-            self.due_runs().map(|runs| runs.iter().map(|kept| kept.run.bytes() + kept.gone.bytes()).sum());
+            self.due_runs().map(|runs| runs.iter().map(|live| live.run.bytes() + live.gone.bytes()).sum());
         Ok(())
     }
 
-    /// For a run of so many rows, of `all` that there are with it. Its filter has their part of the memory for filters; a small one costs little, and has more.
+    /// Creates the writer for a run with `rows` out of `all` rows. Its Bloom filter gets a proportional share
+    /// of the filter budget, with a minimum for small runs.
     fn writer(&self, rows: u64, all: u64) -> io::Result<RunWriter> {
         let for_filters = self.memory / FILTER_MEMORY_DIVISOR;
         let part = (for_filters as f64 * rows as f64 / all.max(1) as f64) as usize;
@@ -245,10 +260,10 @@ impl SpilledRows {
         RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ends)
     }
 
-    /// Keeps another run, and makes room for its filter where that costs least.
-    fn keep(&mut self, run: LiveRun) {
+    /// Adds a run, and folds the Bloom filters that suffer least until all fit their budget.
+    fn insert_run(&mut self, run: LiveRun) {
         self.runs.extend((run.rows() > 0).then_some(run));
-        let runs = || self.runs.iter().map(|kept| &kept.run);
+        let runs = || self.runs.iter().map(|live| &live.run);
         while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.memory / FILTER_MEMORY_DIVISOR {
             let costs = runs().map(|run| (run.filter().cost_of_folding(run.rows()), run));
             let Some((_, run)) = costs.min_by(|one, other| one.0.total_cmp(&other.0)) else { return };
@@ -256,24 +271,28 @@ impl SpilledRows {
         }
     }
 
-    /// Takes out the rows of these places, which are in their order and differ. Another key may have the same place as one that is looked for:
-    /// its rows come as well.
+    /// Removes the rows at these sorted, distinct positions, and passes them to `each`. After a hash
+    /// collision, they include rows of other keys.
     ///
     /// # Errors
-    /// When a file cannot be read, or is damaged.
+    /// When a file cannot be read, or is corrupt.
     pub fn take(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
         self.take_placed(places, |_, row| each(row))
     }
 
-    /// As [`SpilledRows::take`], but a place is not looked for in older runs once it had rows: that saves a read for each run that its key was in before. The
-    /// answer is the places that had rows, in their order. Where these were of another key, more may be here.
+    /// Like [`SpilledRows::take`], but skips older runs once a position has matched. That saves a read for
+    /// each run that held the key before.
+    ///
+    /// Returns the matched positions in order. If a match was a hash collision, the key may be in an older
+    /// run.
     ///
     /// # Errors
     /// As [`SpilledRows::take`].
     pub fn take_latest(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<Vec<u64>> {
         let Self { runs, merging, buffer, .. } = self;
-        runs.sort_by_key(|kept| Reverse(kept.number));
-        let (mut wanted, mut found) = (places.to_vec(), Vec::new());
+        runs.sort_by_key(|live| Reverse(live.number));
+        let mut wanted = places.to_vec();
+        let mut found = Vec::new();
         let taken = runs.chunk_by_mut(|one, other| one.number == other.number).try_for_each(|runs| {
             let before = found.len();
             take(runs, merging, &wanted, buffer, |place, row| {
@@ -290,24 +309,25 @@ impl SpilledRows {
         Ok(found)
     }
 
-    /// As [`SpilledRows::take`], with the place of each row.
+    /// Like [`SpilledRows::take`], but also passes each row's position.
     fn take_placed(&mut self, places: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
         let taken = take(&mut self.runs, &mut self.merging, places, &mut self.buffer, each);
         self.taken(taken)
     }
 
-    /// Takes out rows of places before `end`, the first ones of these places; true: there are no more.
+    /// Removes the next chunk of rows with positions below `end`. Returns true if none remain.
     ///
     /// # Errors
     /// As [`SpilledRows::take`].
     pub fn take_before(&mut self, end: u64, mut each: impl FnMut(&[u8])) -> OperatorResult<bool> {
-        // The same for all runs: of a place all rows go or none, which is what is told of those that are being merged.
-        let near = self.runs.iter().filter_map(|kept| kept.place_behind(SCAN_BLOCKS)).min();
+        // All runs use the same bound, because a pending merge assumes that a position is removed entirely or
+        // not at all.
+        let near = self.runs.iter().filter_map(|live| live.place_behind(SCAN_BLOCKS)).min();
         let until = near.map_or(end, |near| near.min(end));
         let Self { runs, merging, buffer, .. } = self;
-        let taken = runs.iter_mut().try_for_each(|kept| {
-            let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
-            kept.take_before(until, buffer, |place, row| {
+        let taken = runs.iter_mut().try_for_each(|live| {
+            let mut merging = merging.as_mut().filter(|merging| merging.has(live));
+            live.take_before(until, buffer, |place, row| {
                 merging.iter_mut().for_each(|merging| merging.note(place));
                 each(row);
             })
@@ -316,29 +336,29 @@ impl SpilledRows {
         Ok(until == end)
     }
 
-    /// Adds the first rows of some places to `into`, in their order, and leaves the places of the others. All stay here.
+    /// Copies the first page of rows in `places` to `into`, in order, and advances the range past them.
     fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
         page(&self.runs, places, into).map_err(|error| self.failed(&error))
     }
 
-    /// Drops the rows of some places, to which none are added any more.
+    /// Deletes the rows in a position range, which must receive no further rows.
     fn remove(&mut self, places: Range<u64>) -> OperatorResult<()> {
-        let removed = self.runs.iter_mut().try_for_each(|kept| kept.remove(&places));
+        let removed = self.runs.iter_mut().try_for_each(|live| live.remove(&places));
         self.merging.iter_mut().for_each(|merging| merging.removed.push(places.clone()));
         self.taken(removed)
     }
 
     /// Drops all rows.
     fn clear(&mut self) {
-        self.give_up_merging();
+        self.cancel_merge();
         self.runs.clear();
     }
 
     fn taken(&mut self, taken: io::Result<()>) -> OperatorResult<()> {
         taken.map_err(|error| self.failed(&error))?;
-        self.runs.retain(|kept| kept.rows() > 0);
-        let settled = self.settle(false);
-        self.merge_later_if(settled);
+        self.runs.retain(|live| live.rows() > 0);
+        let settled = self.finish_merge(false);
+        self.back_off_on_error(settled);
         Ok(())
     }
 
@@ -347,27 +367,27 @@ impl SpilledRows {
     /// # Errors
     /// As [`SpilledRows::take`].
     pub fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
-        self.give_up_merging();
+        self.cancel_merge();
         let places = places(key_groups);
-        let retained = self.runs.iter_mut().try_for_each(|kept| kept.retain(&places));
+        let retained = self.runs.iter_mut().try_for_each(|live| live.retain(&places));
         retained.map_err(|error| self.failed(&error))?;
-        self.runs.retain(|kept| kept.rows() > 0);
+        self.runs.retain(|live| live.rows() > 0);
         Ok(())
     }
 
-    /// Forgets runs in which all rows have ended. Those that have ended in others go when these are merged.
+    /// Drops the runs whose rows have all expired. Other expired rows are dropped by merges.
     pub fn expire(&mut self, now: Timestamp) {
         self.now = now;
-        self.runs.retain(|kept| kept.run.last_end() > now);
+        self.runs.retain(|live| live.run.last_end() > now);
     }
 
-    /// Rows as they are now, for another thread: all, or those of files that were written behind a turn.
+    /// Takes a snapshot for another thread, of all runs or of those written after the turn `since`.
     pub fn snapshot(&self, since: Option<u32>) -> Snapshot {
-        let runs = self.runs.iter().filter(|kept| since.is_none_or(|since| kept.turn > since));
+        let runs = self.runs.iter().filter(|live| since.is_none_or(|since| live.turn > since));
         Snapshot { runs: runs.cloned().collect(), directory: self.directory.clone() }
     }
 
-    /// The latest checkpoint has all that was written up to this turn; `None`: there is none that the next one builds on.
+    /// Records the last turn that the latest checkpoint includes. `None` if the next checkpoint has no base.
     pub fn saved(&mut self, turn: Option<u32>) {
         self.saved = turn;
     }
@@ -376,8 +396,8 @@ impl SpilledRows {
         failed(&self.directory, error)
     }
 
-    /// The runs that are being merged are there still.
-    fn give_up_merging(&mut self) {
+    /// Cancels the pending merge. Its input runs remain valid.
+    fn cancel_merge(&mut self) {
         if let Some(merging) = self.merging.take() {
             merging.is_given_up.store(true, Ordering::Relaxed);
         }
@@ -387,12 +407,12 @@ impl SpilledRows {
     pub fn merge(&mut self) {
         if self.planned.take().is_some() {
             let begun = self.begin_merging();
-            self.merge_later_if(begun);
+            self.back_off_on_error(begun);
         }
     }
 
-    /// Runs that cannot be merged are there still, and have all rows.
-    fn merge_later_if(&mut self, merged: io::Result<()>) {
+    /// Warns and backs off if a merge has failed. Its input runs still hold all rows.
+    fn back_off_on_error(&mut self, merged: io::Result<()>) {
         if let Err(error) = merged {
             let error = self.failed(&error);
             notice::warn(format_args!(
@@ -407,9 +427,9 @@ impl SpilledRows {
         if self.merging.is_some() || self.merges_from.is_some_and(|from| Instant::now() < from) {
             return None;
         }
-        let is_new = |kept: &LiveRun| self.saved.is_some_and(|saved| kept.turn > saved);
-        self.runs.sort_by_key(|kept| (is_new(kept), kept.rows()));
-        let (saved, new) = self.runs.split_at(self.runs.partition_point(|kept| !is_new(kept)));
+        let is_new = |live: &LiveRun| self.saved.is_some_and(|saved| live.turn > saved);
+        self.runs.sort_by_key(|live| (is_new(live), live.rows()));
+        let (saved, new) = self.runs.split_at(self.runs.partition_point(|live| !is_new(live)));
         [new, saved].into_iter().find_map(|runs| {
             let sizes: Vec<u64> = runs.iter().map(LiveRun::rows).collect();
             worth_merging(&sizes).map(|chosen| &runs[chosen])
@@ -419,22 +439,26 @@ impl SpilledRows {
     fn begin_merging(&mut self) -> io::Result<()> {
         let Some(runs) = self.due_runs().map(<[LiveRun]>::to_vec) else { return Ok(()) };
         let rows = runs.iter().map(LiveRun::rows).sum();
-        let (mut writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
-        let bytes = writer.reserve(runs.iter().map(|kept| kept.run.file_bytes()).sum())
-            + runs.iter().map(|kept| kept.gone.bytes()).sum::<usize>();
-        let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
-        let ended = self.has_ends.then_some(self.now);
-        let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
-        let is_merged = |kept: &&mut LiveRun| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &kept.run));
-        self.runs.iter_mut().filter(is_merged).for_each(|kept| kept.number = number);
-        let work = spawn(move || merged(runs, writer, ended, &given_up))?;
+        let mut writer = self.writer(rows, self.rows())?;
+        let is_given_up = Arc::new(AtomicBool::new(false));
+        let bytes = writer.reserve(runs.iter().map(|live| live.run.file_bytes()).sum())
+            + runs.iter().map(|live| live.gone.bytes()).sum::<usize>();
+        let from = runs.iter().map(|live| live.run.clone()).collect();
+        let cancel_flag = is_given_up.clone();
+        let expiry_cutoff = self.has_ends.then_some(self.now);
+        let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
+        let is_merged = |live: &&mut LiveRun| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &live.run));
+        self.runs.iter_mut().filter(is_merged).for_each(|live| live.number = number);
+
+        let work = spawn(move || merged(runs, writer, expiry_cutoff, &cancel_flag))?;
         self.merging =
             Some(PendingMerge { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
         Ok(())
     }
 
-    /// Takes over runs that have been merged; waits for that if asked.
-    fn settle(&mut self, waits: bool) -> io::Result<()> {
+    /// Replaces the input runs of a finished merge with its result. With `waits`, blocks until it has
+    /// finished.
+    fn finish_merge(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
             let PendingMerge { from, mut taken, removed, is_given_up, work, .. } = merging;
             let Some(mut merged) = work.wait()?? else { return Ok(()) };
@@ -447,12 +471,13 @@ impl SpilledRows {
                     Some(PendingMerge { from, bytes, taken: Vec::new(), removed, is_given_up, work });
                 return Ok(());
             }
+
             mark(&mut merged, &taken)?;
             removed.iter().try_for_each(|places| merged.remove(places))?;
-            self.runs.retain(|kept| !from.iter().any(|run| Arc::ptr_eq(run, &kept.run)));
-            // A snapshot may have them for long, and asks no filter.
+            self.runs.retain(|live| !from.iter().any(|run| Arc::ptr_eq(run, &live.run)));
+            // Frees the Bloom filters: a snapshot may hold these runs for long, but needs no filter.
             from.iter().for_each(|run| *run.filter() = BloomFilter::new(0));
-            self.keep(merged);
+            self.insert_run(merged);
         }
         Ok(())
     }
@@ -460,11 +485,12 @@ impl SpilledRows {
 
 impl Drop for SpilledRows {
     fn drop(&mut self) {
-        self.give_up_merging();
+        self.cancel_merge();
     }
 }
 
-/// Takes the rows of some places out of some runs, which are none or all of those that are being merged.
+/// Removes the rows at these positions from `runs`, which must include all inputs of the pending merge or
+/// none.
 fn take(
     runs: &mut [LiveRun],
     merging: &mut Option<PendingMerge>,
@@ -472,16 +498,16 @@ fn take(
     buffer: &mut Vec<u8>,
     mut each: impl FnMut(u64, &[u8]),
 ) -> io::Result<()> {
-    runs.iter_mut().try_for_each(|kept| {
-        let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
-        kept.take(places, buffer, |place, row| {
+    runs.iter_mut().try_for_each(|live| {
+        let mut merging = merging.as_mut().filter(|merging| merging.has(live));
+        live.take(places, buffer, |place, row| {
             merging.iter_mut().for_each(|merging| merging.note(place));
             each(place, row);
         })
     })
 }
 
-/// The size of blocks with which the indexes of so many bytes on disk have room in their part of `memory`.
+/// The block size at which the indexes for `disk_bytes` fit their share of `memory`.
 fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
     if memory == 0 {
         return ORDERED_BLOCK_BYTES;
@@ -490,14 +516,14 @@ fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
     (disk_bytes as usize / blocks).clamp(*BLOCK_BYTES.start(), *BLOCK_BYTES.end())
 }
 
-/// Marks the rows of some places as gone, a few at a time: to look for them takes more memory than they have.
+/// Marks the rows at these positions as removed, in chunks to bound the lookup's memory.
 fn mark(run: &mut LiveRun, places: &[u64]) -> io::Result<()> {
     let mut buffer = Vec::new();
     places.chunks(MAX_MARKED_ROWS).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
 
-/// Which of these runs, the smallest first, are worth merging: several of which none is more than twice as large as all before it. When there are too
-/// many runs, the smaller half are.
+/// Selects runs to merge from ascending `sizes`: a sequence in which no run exceeds twice the sum of its
+/// predecessors. Failing that, selects the smaller half if there are too many runs.
 fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
     let from = |start: usize| {
         let mut sum = 0;
@@ -512,19 +538,19 @@ fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
     of_one_size.or_else(|| (sizes.len() >= MAX_SPILL_RUNS).then_some(0..MAX_SPILL_RUNS / 2))
 }
 
-/// Leaves out rows that have `ended` by that time. `None`: nobody wants it any more.
+/// Merges runs, dropping the rows that have expired by `expiry_cutoff`. Returns `None` if cancelled.
 fn merged(
     runs: Vec<LiveRun>,
     mut writer: RunWriter,
-    ended: Option<Timestamp>,
+    expiry_cutoff: Option<Timestamp>,
     is_given_up: &AtomicBool,
 ) -> io::Result<Option<LiveRun>> {
-    let turn = runs.iter().map(|kept| kept.turn).max().unwrap_or_default();
-    let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
+    let turn = runs.iter().map(|live| live.turn).max().unwrap_or_default();
+    let number = runs.iter().map(|live| live.number).max().unwrap_or_default();
     let mut rows = MergedRuns::new(runs)?;
     let mut write = |place, row: &[u8]| {
-        let has_ended = ended.is_some_and(|now| end_of(row) <= now);
-        if has_ended { Ok(()) } else { writer.push(place, row) }
+        let is_expired = expiry_cutoff.is_some_and(|now| end_of(row) <= now);
+        if is_expired { Ok(()) } else { writer.push(place, row) }
     };
     while let Some(written) = rows.next(&mut write)? {
         written?;
@@ -571,7 +597,7 @@ impl Snapshot {
     /// Gives each row with its place, in the order of places.
     ///
     /// # Errors
-    /// When a file cannot be read or is damaged, and those of `each`.
+    /// When a file cannot be read or is corrupt, and those of `each`.
     pub fn read(self, mut each: impl FnMut(u64, &[u8]) -> OperatorResult<()>) -> OperatorResult<()> {
         let failed = |error: io::Error| failed(&self.directory, &error);
         let mut rows = MergedRuns::new(self.runs).map_err(failed)?;

@@ -26,15 +26,15 @@ pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
 #[derive(Debug)]
 pub(super) struct Run {
     file: RunFile,
-    /// The first place of each block, and where the block begins.
+    /// The first position and the file offset of each block.
     blocks: Vec<(u64, u64)>,
-    /// The place of the last row.
+    /// The position of the last row.
     last: u64,
     end: u64,
     rows: u64,
-    /// Others may read the run while it is folded.
+    /// Locked, because the filter can be folded while other threads share the run.
     filter: Mutex<BloomFilter>,
-    /// When its last row is forgotten.
+    /// The latest expiry time of any row.
     last_end: Timestamp,
 }
 
@@ -52,7 +52,7 @@ impl Run {
         self.blocks.len()
     }
 
-    /// The first place of a block.
+    /// The first position in a block.
     pub(super) fn place_of(&self, block: usize) -> Option<u64> {
         self.blocks.get(block).map(|(place, _)| *place)
     }
@@ -75,13 +75,13 @@ impl Run {
         self.end
     }
 
-    /// Those of some places, which are in their order, that it may have, each with its block.
+    /// The sorted positions that pass the Bloom filter, each with the block that would contain it.
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
         let Some(first) = self.place_of(0) else { return Vec::new() };
         let places = &places[..places.partition_point(|place| *place <= self.last)];
         let sifted = self.filter().sift(&places[places.partition_point(|place| *place < first)..]);
         let mut found: Vec<(u64, usize)> = sifted.into_iter().map(|place| (place, 0)).collect();
-        // A binary search for all of them in step: then their misses of the processor's cache overlap.
+        // All binary searches advance in lockstep, so that their cache misses overlap.
         let mut width = self.blocks.len();
         while width > 1 {
             let half = width / 2;
@@ -93,7 +93,7 @@ impl Run {
         found
     }
 
-    /// The block that has this place, if any has.
+    /// The only block that can contain this position.
     pub(super) fn find(&self, place: u64) -> Option<usize> {
         self.blocks.partition_point(|(first, _)| *first <= place).checked_sub(1)
     }
@@ -103,7 +103,7 @@ impl Run {
         self.blocks.get(block).map_or(self.end, |(_, start)| *start)
     }
 
-    /// The bytes of some blocks, of which each is as it was written.
+    /// Reads blocks and verifies their checksums.
     pub(super) fn read(&self, blocks: Range<usize>, into: &mut Vec<u8>) -> io::Result<()> {
         let start = self.start(blocks.start);
         into.resize((self.start(blocks.end) - start) as usize, 0);
@@ -111,8 +111,8 @@ impl Run {
         self.check(blocks, into)
     }
 
-    /// The same of one block, if the system has it in memory; false: it would have to wait for the disk, or cannot tell.
-    pub(super) fn read_at_once(&self, block: usize, into: &mut Vec<u8>) -> io::Result<bool> {
+    /// Reads one block from the page cache. Returns false if the read might block.
+    pub(super) fn read_cached(&self, block: usize, into: &mut Vec<u8>) -> io::Result<bool> {
         let start = self.start(block);
         into.resize((self.start(block + 1) - start) as usize, 0);
         if !self.file.read_cached(into, start) {
@@ -121,8 +121,8 @@ impl Run {
         self.check(block..block + 1, into).map(|()| true)
     }
 
-    /// Has the system read a block while other things are done.
-    pub(super) fn ask_for(&self, block: usize) {
+    /// Starts loading a block into the page cache.
+    pub(super) fn prefetch(&self, block: usize) {
         self.file.prefetch(self.start(block)..self.start(block + 1));
     }
 
@@ -146,14 +146,14 @@ impl Run {
         Block::new(&bytes[self.span(first, block)])
     }
 
-    /// Where it is among their bytes.
+    /// The byte range of `block` in a buffer that starts with block `first`.
     pub(super) fn span(&self, first: usize, block: usize) -> Range<usize> {
         let start = self.start(first);
         (self.start(block) - start) as usize..(self.start(block + 1) - start) as usize
     }
 }
 
-/// The time with which a row begins.
+/// The expiry time at the start of a row.
 pub(super) fn end_of(row: &[u8]) -> Timestamp {
     row.first_chunk().map_or(Timestamp::MAX, |end| Timestamp::from_le_bytes(*end))
 }
@@ -173,7 +173,8 @@ impl<'a> Block<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         let (head, rest) = bytes.split_at(BLOCK_HEADER_BYTES);
         let head = u128::from_le_bytes(std::array::from_fn(|at| head[at]));
-        let (count, before) = ((head >> 32) as u32 as usize, (head >> 64) as u64);
+        let count = (head >> 32) as u32 as usize;
+        let before = (head >> 64) as u64;
         let (places, rest) = rest.split_at(count * 8);
         let (ends, rows) = rest.split_at(count * 4);
         Self { before, places: places.as_chunks().0, ends: ends.as_chunks().0, rows }
@@ -195,12 +196,12 @@ impl<'a> Block<'a> {
         &self.rows[row.checked_sub(1).map_or(0, end)..end(row)]
     }
 
-    /// How many of its rows come before a place.
+    /// The number of rows below a position.
     pub(super) fn rows_before(&self, place: u64) -> usize {
         self.places.partition_point(|known| u64::from_le_bytes(*known) < place)
     }
 
-    /// The rows of a place.
+    /// The rows at a position.
     pub(super) fn of(&self, place: u64) -> Range<usize> {
         let first = self.rows_before(place);
         let others = &self.places[first..];
@@ -211,29 +212,29 @@ impl<'a> Block<'a> {
 /// Writes a run.
 pub(super) struct RunWriter {
     run: Run,
-    /// Blocks that are not in the file yet, and the places that they have.
+    /// The finished blocks that are not in the file yet. `unfiltered` holds their positions.
     unwritten: Vec<u8>,
     unfiltered: Vec<u64>,
-    /// Of the block at hand.
+    /// The positions of the current block's rows.
     places: Vec<u64>,
     ends: Vec<u32>,
     rows: Vec<u8>,
     /// A block ends with the row by which it is at least this large.
     block_bytes: usize,
-    has_ends: bool,
+    has_ttl: bool,
 }
 
 impl RunWriter {
-    /// A run in `directory` with a filter and blocks of so many bytes. `has_ends`: each row begins with the time at which it is forgotten.
+    /// Creates a run in `directory`. With `has_ttl`, each row starts with its expiry time.
     pub(super) fn new(
         directory: &Path,
         filter_bytes: usize,
         block_bytes: usize,
-        has_ends: bool,
+        has_ttl: bool,
     ) -> io::Result<Self> {
         let file = RunFile::create(directory)?;
         let filter = Mutex::new(BloomFilter::new(filter_bytes));
-        let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
+        let last_end = if has_ttl { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
             run: Run { file, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end },
             unwritten: Vec::new(),
@@ -242,23 +243,23 @@ impl RunWriter {
             ends: Vec::new(),
             rows: Vec::new(),
             block_bytes,
-            has_ends,
+            has_ttl,
         })
     }
 
-    /// Makes room in the index for a file of so many bytes. The answer is how much memory the run takes then.
+    /// Reserves the index for a file of this size. Returns the run's resulting memory usage.
     pub(super) fn reserve(&mut self, file_bytes: u64) -> usize {
         self.run.blocks.reserve_exact(file_bytes as usize / self.block_bytes + 1);
         self.run.bytes()
     }
 
-    /// Adds a row. Its place is not before that of the last one.
+    /// Adds a row. Positions must not decrease.
     pub(super) fn push(&mut self, place: u64, row: &[u8]) -> io::Result<()> {
         let held = self.rows.len() + self.places.len() * 12;
         if held >= self.block_bytes && self.places.last() != Some(&place) {
             self.end_block()?;
         }
-        if self.has_ends {
+        if self.has_ttl {
             self.run.last_end = self.run.last_end.max(end_of(row));
         }
         self.rows.extend_from_slice(row);
@@ -273,15 +274,18 @@ impl RunWriter {
 
     fn end_block(&mut self) -> io::Result<()> {
         let Some(first) = self.places.first().copied() else { return Ok(()) };
-        let (start, bytes) = (self.unwritten.len(), &mut self.unwritten);
+        let start = self.unwritten.len();
+        let bytes = &mut self.unwritten;
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&(self.places.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&self.run.rows.to_le_bytes());
         bytes.extend(self.places.iter().flat_map(|place| place.to_le_bytes()));
         bytes.extend(self.ends.iter().flat_map(|end| end.to_le_bytes()));
         bytes.append(&mut self.rows);
+
         let (checksum, checked) = bytes[start..].split_at_mut(4);
         checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
+
         self.run.blocks.push((first, self.run.end));
         self.run.end += (bytes.len() - start) as u64;
         self.run.rows += self.places.len() as u64;
@@ -293,7 +297,7 @@ impl RunWriter {
         }
     }
 
-    /// Writes the first bytes of those that wait.
+    /// Writes the first `bytes` buffered bytes.
     fn write(&mut self, bytes: usize) -> io::Result<()> {
         self.run.file.append(&self.unwritten[..bytes])?;
         self.unwritten.drain(..bytes);

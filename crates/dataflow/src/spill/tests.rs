@@ -69,7 +69,7 @@ impl RowsWithModel {
 }
 
 #[test]
-fn rows_come_back_once_whatever_was_merged_meanwhile() {
+fn rows_are_reloaded_exactly_once_despite_merges() {
     // With filters, and without.
     for memory in [1 << 30, 0] {
         let mut both = RowsWithModel::new(memory);
@@ -114,13 +114,13 @@ fn a_place_is_taken_out_of_the_latest_run_that_has_it_or_of_all_that_are_being_m
     (0..=MERGE_FAN_IN as u8).for_each(|run| add(&mut spilled, run));
     assert!(spilled.merging.is_some());
     assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
-    spilled.settle(true).expect("there is room");
+    spilled.finish_merge(true).expect("there is room");
     add(&mut spilled, 9);
     assert_eq!([(); 3].map(|()| latest(&mut spilled)), [vec![9], vec![1], vec![]]);
 }
 
 #[test]
-fn key_groups_that_go_take_their_rows_along() {
+fn dropping_key_groups_removes_their_rows() {
     let mut both = RowsWithModel::new(0);
     both.add(0..9_000, "a");
     both.add(9_000..10_000, "b");
@@ -133,7 +133,7 @@ fn key_groups_that_go_take_their_rows_along() {
 }
 
 #[test]
-fn what_cannot_be_kept_is_told_with_what_helps() {
+fn spill_failure_is_reported_with_a_remedy() {
     let mut spilled = SpilledRows::new(Path::new("/nowhere/at/all"), false);
     let refused = spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("there is no such directory");
     assert!(refused.is_recoverable() && refused.to_string().contains("io.tmp.dirs"), "{refused}");
@@ -170,7 +170,7 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
 }
 
 #[test]
-fn filters_have_a_part_of_the_memory_together() {
+fn bloom_filters_stay_within_their_shared_budget() {
     let part = BloomFilter::bytes_for(10_000) * 5 / 2;
     let mut both = RowsWithModel::new(part * FILTER_MEMORY_DIVISOR);
     for run in 0..5 {
@@ -196,7 +196,7 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
     add(&mut both, MERGE_FAN_IN);
     let during = both.spilled.bytes();
     assert!(during > 2 * before, "{during} bytes, and {before} before");
-    both.spilled.settle(true).expect("there is room");
+    both.spilled.finish_merge(true).expect("there is room");
     assert!(both.spilled.bytes() < during * 2 / 3);
     assert!(snapshot.runs.iter().all(|kept| kept.run.filter().bytes() == 0));
     let mut rows = 0;
@@ -229,7 +229,7 @@ fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
     both.take(0..5 * each);
     both.add(0..each, "b");
     both.take(0..each / 2);
-    both.spilled.settle(true).expect("there is room");
+    both.spilled.finish_merge(true).expect("there is room");
     both.check();
 }
 
@@ -256,7 +256,7 @@ fn runs_of_about_one_size_are_merged() {
 }
 
 #[test]
-fn a_damaged_block_is_found_when_it_is_read() {
+fn corrupt_block_is_detected_on_read() {
     let mut both = RowsWithModel::new(0);
     both.add(0..5_000, "a");
     let run = &both.spilled.runs[0].run;
@@ -266,7 +266,7 @@ fn a_damaged_block_is_found_when_it_is_read() {
 }
 
 #[test]
-fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
+fn rows_are_read_in_position_order_despite_merges() {
     let mut spilled = SpilledRows::new(&std::env::temp_dir(), false);
     let mut random = 3u64;
     let (mut waits, mut taken, mut next) = (BTreeMap::<u64, Vec<u64>>::new(), Vec::new(), 0u64);

@@ -26,20 +26,22 @@ const CHUNK_BYTES: usize = 8 << 20;
 /// The spill directory and the memory budget for a state holder's wide keys.
 #[derive(Debug, Clone, Copy)]
 pub struct WideKeyBudget<'a> {
-    /// Where entries go.
+    /// The spill directory.
     pub directory: &'a Path,
-    /// Its part of the memory.
+    /// The holder's share of the memory budget.
     pub bytes: usize,
 }
 
 impl WideKeyBudget<'_> {
-    /// A key with so many entries is wide: the memory would be full if each row of a batch brought such a key back.
+    /// The entry count from which a key is wide. Reloading such a key for every row of a batch would fill the
+    /// budget.
     pub fn least_entries(&self) -> usize {
         (self.bytes / (8192 * 32)).clamp(2, 1024)
     }
 }
 
-/// Whether it pays to put so many entries of wide keys on disk, of so many keys and entries in memory. Else whole keys go.
+/// Whether wide keys' `entries` are a large enough share of `all` keys and entries in memory to spill them.
+/// Otherwise whole keys are spilled.
 pub fn is_good_part(entries: usize, all: usize) -> bool {
     entries > all / 4
 }
@@ -47,11 +49,11 @@ pub fn is_good_part(entries: usize, all: usize) -> bool {
 /// The spilled entries of all wide keys of a table, by key id.
 #[derive(Debug, Default)]
 pub struct WideKeyStore {
-    /// With the memory that was last said to be there.
+    /// The spilled entries, and the latest memory budget.
     disk: Option<(SpilledRows, usize)>,
     keys: HashMap<u32, SpilledEntries, RandomState>,
     next: u64,
-    /// Of keys that are gone, until the files are told.
+    /// The numbers of deleted keys whose entries are not yet removed from the runs.
     dropped: Vec<u64>,
 }
 
@@ -100,17 +102,18 @@ impl WideKeyStore {
         self.keys.allocation_size() + self.disk.as_ref().map_or(0, |(spilled, _)| spilled.bytes())
     }
 
-    /// The memory that [`WideKeyStore::prepare`] was last told of.
+    /// The memory budget last passed to [`WideKeyStore::prepare`].
     pub fn room(&self) -> usize {
         self.disk.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 
-    /// Says where entries go that are [put](WideKeyStore::put) here.
+    /// Sets the spill directory and the budget for [`WideKeyStore::put`].
     pub fn prepare(&mut self, room: &WideKeyBudget<'_>) {
         self.disk.get_or_insert_with(|| (SpilledRows::new(room.directory, false), 0)).1 = room.bytes;
     }
 
-    /// Takes entries, each as its key, its hash, and what `encode` knows it by. That adds the bytes of some, in their order.
+    /// Spills entries, given as (key, hash, handle). `encode` appends the bytes for a slice of handles, in
+    /// order.
     ///
     /// # Errors
     /// When there is no room on the disk, and those of `encode`. Then none of the entries is here.
@@ -124,6 +127,7 @@ impl WideKeyStore {
             .disk
             .as_mut()
             .ok_or_else(|| OperatorError::fatal("no spill storage is configured for wide keys"))?;
+
         let mut added: HashMap<u32, SpilledEntries, RandomState> = HashMap::default();
         let placed = entries.into_iter().map(|(key, hash, entry)| {
             let of_key = added.entry(key).or_insert_with(|| {
@@ -141,16 +145,19 @@ impl WideKeyStore {
                 "the ids for spilled wide keys are exhausted until the task restarts",
             ));
         }
+
         placed.sort_unstable_by_key(|(place, _)| *place);
         spilled.add(*memory, placed.len() as u64, 0, |out| {
-            // The first few tell how large entries are.
-            let (mut rest, mut at_once, mut bytes) = (&placed[..], 64, RowBytes::default());
+            // A small first chunk measures the entry size.
+            let mut rest = &placed[..];
+            let mut chunk_len = 64;
+            let mut bytes = RowBytes::default();
             while !rest.is_empty() {
-                let (these, others) = rest.split_at(at_once.min(rest.len()));
+                let (chunk, others) = rest.split_at(chunk_len.min(rest.len()));
                 bytes.clear();
-                encode(&these.iter().map(|(_, entry)| *entry).collect::<Vec<_>>(), &mut bytes)?;
-                these.iter().zip(bytes.iter()).try_for_each(|((place, _), entry)| out.push(*place, entry))?;
-                at_once = (CHUNK_BYTES * these.len() / bytes.bytes().max(1)).clamp(1, CHUNK_ENTRIES);
+                encode(&chunk.iter().map(|(_, entry)| *entry).collect::<Vec<_>>(), &mut bytes)?;
+                chunk.iter().zip(bytes.iter()).try_for_each(|((place, _), entry)| out.push(*place, entry))?;
+                chunk_len = (CHUNK_BYTES * chunk.len() / bytes.bytes().max(1)).clamp(1, CHUNK_ENTRIES);
                 rest = others;
             }
             Ok(())
@@ -159,12 +166,14 @@ impl WideKeyStore {
         Ok(())
     }
 
-    /// Takes out the entries of these keys and hashes, and gives them with their keys. Others of the same key may come with them.
+    /// Removes and returns the entries with these keys and hashes, each with its key. A hash collision can
+    /// return other entries of the same key.
     ///
     /// # Errors
-    /// When a file cannot be read, or is damaged.
+    /// When a file cannot be read, or is corrupt.
     pub fn take(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<(Vec<u32>, RowBytes)> {
-        let (mut owners, mut found) = (Vec::new(), RowBytes::default());
+        let mut owners = Vec::new();
+        let mut found = RowBytes::default();
         let wanted = wanted.filter_map(|(key, hash)| Some((place(self.keys.get(&key)?.number, hash), key)));
         let mut wanted: Vec<(u64, u32)> = wanted.collect();
         wanted.sort_unstable();
@@ -176,6 +185,7 @@ impl WideKeyStore {
                 found.push(entry);
             })?;
         }
+
         for key in &owners {
             self.keys.entry(*key).and_replace_entry_with(|_, SpilledEntries { number, count }| {
                 (count > 1).then(|| SpilledEntries { number, count: count - 1 })
@@ -184,13 +194,14 @@ impl WideKeyStore {
         Ok((owners, found))
     }
 
-    /// Gives the entries of a key, which stay here.
+    /// Reads the entries of a key without removing them.
     ///
     /// # Errors
     /// As [`WideKeyStore::take`].
     pub fn read(&self, key: u32, mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
         let (Some((spilled, _)), Some(entries)) = (&self.disk, self.keys.get(&key)) else { return Ok(()) };
-        let (mut rest, mut page) = (places(entries.number), RowBytes::default());
+        let mut rest = places(entries.number);
+        let mut page = RowBytes::default();
         while !rest.is_empty() {
             page.clear();
             spilled.page(&mut rest, &mut page)?;
@@ -199,13 +210,14 @@ impl WideKeyStore {
         Ok(())
     }
 
-    /// Takes all entries from a key, which is not wide until it gets others. They come by [`WideKeyStore::next_page`], before any are put here for another reason than
-    /// that they have come by it.
+    /// Detaches all entries from a key, which is then no longer wide. Read them with
+    /// [`WideKeyStore::next_page`]. Until that is done, only entries from those pages may be spilled.
     pub fn detach(&mut self, key: u32) -> Option<DetachedEntries> {
         self.keys.remove(&key).map(|entries| DetachedEntries(places(entries.number)))
     }
 
-    /// The next of some detached entries, in the order of their hashes; `None`: all were given, and are not here any more.
+    /// The next page of detached entries, in hash order. After the last page, deletes them and returns
+    /// `None`.
     ///
     /// # Errors
     /// As [`WideKeyStore::take`].
@@ -257,7 +269,7 @@ impl WideKeyStore {
         self.dropped.drain(..).try_for_each(|number| spilled.remove(places(number)))
     }
 
-    /// The entries of some keys as they are now, for another thread; `None`: none of them is wide.
+    /// Takes a snapshot of these keys' entries for another thread. `None` if none of the keys is wide.
     pub fn snapshot(&self, keys: &[u32]) -> Option<WideSnapshot> {
         let numbers = (0u32..).zip(keys).filter_map(|(at, key)| Some((self.keys.get(key)?.number, at)));
         let mut numbers: Vec<(u64, u32)> = numbers.collect();
@@ -274,12 +286,14 @@ pub struct WideSnapshot {
 }
 
 impl WideSnapshot {
-    /// Gives them in parts, key after key, each entry with the place of its key among those that were asked for.
+    /// Reads the entries in chunks, key by key. Each entry comes with its key's index in the snapshot
+    /// request.
     ///
     /// # Errors
-    /// When a file cannot be read or is damaged, and those of `each`.
+    /// When a file cannot be read or is corrupt, and those of `each`.
     pub fn read(self, mut each: impl FnMut(&[u32], &RowBytes) -> OperatorResult<()>) -> OperatorResult<()> {
-        let (mut owners, mut part) = (Vec::new(), RowBytes::default());
+        let mut owners = Vec::new();
+        let mut part = RowBytes::default();
         for (number, owner) in self.numbers {
             let mut rest = places(number);
             while !rest.is_empty() {
@@ -339,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_by_their_hash_and_go_with_their_key_while_files_are_merged() {
+    fn entries_are_reloaded_by_hash_and_dropped_with_their_key_during_merges() {
         let mut wide = wide();
         for round in 0..40 {
             for key in 0..3 {
@@ -377,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_come_in_order_while_what_they_bring_is_put_back() {
+    fn pages_stay_ordered_while_their_entries_are_spilled_again() {
         let mut wide = wide();
         for part in [2, 0, 1] {
             put(&mut wide, 4, part * 30_000..(part + 1) * 30_000, i64::cast_unsigned);
