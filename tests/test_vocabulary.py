@@ -46,7 +46,6 @@ COMMENT_ALLOWANCE = {
     "cluster-common": 9,
     "cluster-network": 5,
     "connectors": 103,
-    "dataflow": 129,
     "datastream": 15,
     "db-client": 8,
     "files": 14,

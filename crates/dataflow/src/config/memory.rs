@@ -37,7 +37,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(BACKEND, Kind::Text, "", "`hashmap`: all state stays in memory"),
 ];
 
-/// What there is to know about a state backend of Flink's that somebody has asked for.
+/// A note for a user who has configured one of Flink's state backends.
 pub(super) fn note(key: &str, value: &str) -> Option<String> {
     (key == BACKEND && !is_all_in_memory(value) && !value.trim().is_empty()).then(|| {
         format!(
@@ -76,7 +76,7 @@ fn fraction(text: &str) -> Result<f64, String> {
     fraction.ok_or_else(|| "it must be a number from 0 to 1".to_owned())
 }
 
-/// The memory that the configuration gives to the state of a process; `directory`: where else it goes, if nobody says.
+/// The configured state memory of a process. `directory` is the default spill directory.
 pub fn state_memory(config: &Config, directory: Option<PathBuf>) -> StateMemory {
     let size = config.get(SIZE).and_then(|size| parse_memory_size(size).ok());
     let fraction = config.get(FRACTION).and_then(|text| fraction(text).ok()).unwrap_or_default();

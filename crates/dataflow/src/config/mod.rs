@@ -328,7 +328,7 @@ pub struct JobSettings {
     pub retention: Retention,
     /// `execution.checkpointing.dir`.
     pub checkpoint_directory: Option<PathBuf>,
-    /// `execution.checkpointing.savepoint-dir`: where savepoints go when nobody says.
+    /// `execution.checkpointing.savepoint-dir`: the default savepoint directory.
     pub savepoint_directory: Option<PathBuf>,
     /// `execution.state-recovery.path`: the checkpoint or savepoint to start from.
     pub recovery_path: Option<PathBuf>,

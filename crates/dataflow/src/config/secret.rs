@@ -201,7 +201,7 @@ fn behind_names(text: &str) -> Vec<Range<usize>> {
         };
         let start = text.len() - value.len();
         let length = match value.chars().next() {
-            // Somebody may have forgotten the `=`.
+            // The user may have forgotten the `=`.
             Some(open @ ('\'' | '"')) if is_assigned || quote == Some('\'') => {
                 found.extend(Some(start + 1..start + 1 + text_within(&value[1..], open)).filter(is_hidden));
                 continue;
@@ -243,7 +243,8 @@ pub fn declare(option: &str) {
         .insert(option.to_ascii_lowercase());
 }
 
-/// Whether the value of a table's or job's option is not for everybody. ZooKeeper's logins are named after their schemes.
+/// Whether the value of a table or job option is a secret. ZooKeeper credentials are named after their
+/// schemes.
 pub fn names_secret(option: &str) -> bool {
     let is_declared = || {
         let declared = DECLARED_SECRET_OPTIONS.read().unwrap_or_else(PoisonError::into_inner);
@@ -264,7 +265,7 @@ fn passwords(text: &str) -> Vec<Range<usize>> {
             port.bytes().all(|byte| byte.is_ascii_digit()) || port.contains(']')
         };
         let login = match place.rfind('@') {
-            // A password with a slash, which should have been written %2F: nobody can connect with it, and it is one all the same.
+            // A password with an unescaped slash (%2F) cannot be used to connect, but is still a secret.
             None if !is_host(place) => rest.rfind('@'),
             login => login,
         };

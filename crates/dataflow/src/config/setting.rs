@@ -16,9 +16,9 @@ pub struct Setting {
     pub kind: Kind,
     /// Its default, as one would write it; empty: none.
     pub default: &'static str,
-    /// What happens when there is no default and it is not set, for people.
+    /// Describes the behaviour when the setting is unset and has no default.
     pub otherwise: &'static str,
-    /// What it does, for people. It may have code in backquotes, and links to pages of the manual.
+    /// The help text. It may contain code in backquotes, and links to pages of the manual.
     pub help: &'static str,
 }
 

@@ -18,7 +18,7 @@ enum WireControl<'a> {
     Barrier {
         checkpoint: CheckpointId,
         kind: BarrierKind,
-        /// As JSON, since documents are; `None`: that of the last barrier.
+        /// The configuration as JSON, or `None` if it is unchanged since the previous barrier.
         config: Option<&'a [u8]>,
         savepoint: Option<&'a str>,
         builds_on: Option<CheckpointId>,
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn controls_come_back_and_a_configuration_is_written_when_it_changes() {
+    fn controls_round_trip_and_config_is_sent_only_on_change() {
         let document = ConfigDocument { revision: 3, data: json!({"x": [1.5, null, "t".repeat(1000)]}) };
         let config = Arc::new(ConfigSnapshot::from_iter([("rules".to_owned(), document)]));
         let none = Arc::new(ConfigSnapshot::default());
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_controls_are_errors() {
+    fn corrupt_control_elements_are_rejected() {
         let config = Arc::new(ConfigSnapshot::from_iter([(
             "a".to_owned(),
             ConfigDocument { revision: 1, data: json!(1) },

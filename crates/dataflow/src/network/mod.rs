@@ -25,7 +25,7 @@ use crate::error::OperatorResult;
 pub struct EdgeId {
     /// The job.
     pub job: [u8; 16],
-    /// Grows whenever the edge's tasks are started anew.
+    /// Increases whenever the edge's tasks restart.
     pub generation: u64,
     /// Number of the edge in the job's graph.
     pub index: u32,
@@ -36,7 +36,7 @@ pub struct EdgeId {
 pub struct ChannelId {
     /// The job.
     pub job: [u8; 16],
-    /// Grows whenever the channel's tasks are started anew.
+    /// Increases whenever the channel's tasks restart.
     pub generation: u64,
     /// Number of the edge in the job's graph.
     pub edge: u32,
@@ -55,10 +55,11 @@ impl fmt::Display for ChannelId {
     }
 }
 
-/// Byte-level channels to other processes. Addresses are those at which a process's network listens (`host:port`).
+/// Byte-level channels to other processes. Addresses are those at which a process's network listens
+/// (`host:port`).
 pub trait Network: Send + Sync {
-    /// The sending end of a channel to the process at `to`. `producer` is notified when there is room again, and when the
-    /// connection is lost.
+    /// The sending end of a channel to the process at `to`. `producer` is notified when there is room again,
+    /// and when the connection is lost.
     fn sender(
         &self,
         channel: ChannelId,
@@ -67,8 +68,8 @@ pub trait Network: Send + Sync {
         producer: Arc<Signal>,
     ) -> Box<dyn FrameSender>;
 
-    /// The receiving end of a channel from the process at `from`. `consumer` is notified when there is something to receive,
-    /// and when the connection is lost.
+    /// The receiving end of a channel from the process at `from`. `consumer` is notified when there is
+    /// something to receive, and when the connection is lost.
     fn receiver(
         &self,
         channel: ChannelId,
@@ -87,17 +88,18 @@ pub enum FrameKind {
     Control,
 }
 
-/// The producer's end of a channel to another process. What was sent before it is dropped is still delivered, if the
-/// consumer wants it.
+/// The producer's end of a channel to another process. What was sent before it is dropped is still delivered,
+/// if the consumer wants it.
 pub trait FrameSender: Send {
     /// Hands over a frame in parts. Never blocks.
     ///
     /// # Errors
-    /// When the connection is lost (recoverable, names the peer), or the frame is larger than any may be (fatal).
+    /// When the connection is lost (recoverable, names the peer), or the frame is larger than any may be
+    /// (fatal).
     fn send(&mut self, kind: FrameKind, parts: Vec<Buffer>) -> OperatorResult<()>;
 
-    /// Whether the producer may take another step: so when less than the capacity is on its way or waits to be consumed,
-    /// and when sending would fail.
+    /// Whether the producer may take another step. True while the data in flight is below the capacity, and
+    /// also if sending would fail.
     fn has_room(&self) -> bool;
 
     /// Checks that the frames that were sent can still arrive.
@@ -109,7 +111,8 @@ pub trait FrameSender: Send {
     }
 }
 
-/// The consumer's end of a channel from another process. Dropping it tells the producer that nothing more is wanted.
+/// The consumer's end of a channel from another process. Dropping it tells the producer that nothing more is
+/// wanted.
 pub trait FrameReceiver: Send {
     /// The next frame, if there is one. Taking it gives its bytes back to the producer as credit.
     ///

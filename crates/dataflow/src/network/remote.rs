@@ -36,7 +36,8 @@ impl<B: Batch> Sender<B> for RemoteSender<B> {
     fn send(&mut self, element: Element<B>) -> OperatorResult<()> {
         match element {
             Element::Batch(batch) => {
-                let (rows, bytes) = (batch.num_rows(), batch.num_bytes());
+                let rows = batch.num_rows();
+                let bytes = batch.num_bytes();
                 let pieces = bytes.div_ceil(MAX_BATCH_BYTES).clamp(1, rows.max(1));
                 if pieces == 1 {
                     return self.send_batch(batch);
@@ -83,7 +84,7 @@ impl<B: Batch> Receiver<B> for RemoteReceiver<B> {
             FrameKind::Data => self.batches.decode(frame).map(Element::Batch),
             FrameKind::Control => self.controls.decode(&frame).map(Element::Control),
         };
-        // What was damaged on its way may arrive whole the next time.
+        // Corruption in transit is transient, so a restart may succeed.
         element.map(Some).map_err(|e| {
             OperatorError::recoverable(format!("cannot decode data from the process at {}: {e}", self.from))
         })
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_frame_is_an_error_that_names_the_peer_and_may_be_cured() {
+    fn corrupt_frame_is_a_recoverable_error_that_names_the_peer() {
         for kind in [FrameKind::Data, FrameKind::Control] {
             let frames = Script(vec![(kind, Buffer::from(&[0xff; 9]))]);
             let mut receiver = RemoteReceiver::<Records<u64>>::new(Box::new(frames), "host:1".into());

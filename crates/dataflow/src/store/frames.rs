@@ -28,7 +28,7 @@ const HASHED_ROWS: usize = 1 << 16;
 pub struct RowSelection<B> {
     /// The batch.
     pub batch: B,
-    /// Which, in their order; `None`: all.
+    /// The indexes of the selected rows, in order. `None` selects all rows.
     pub rows: Option<Vec<u32>>,
 }
 
@@ -42,9 +42,9 @@ impl<B> From<B> for RowSelection<B> {
 struct SortedBatch<B> {
     batch: B,
     bytes: usize,
-    /// By key group.
+    /// The row indexes, sorted by key group.
     rows: Vec<u32>,
-    /// The key groups that are still to be written, the first one last, each with how many rows it has.
+    /// The unwritten key groups with their row counts, in descending order.
     groups: Vec<(u16, u32)>,
     written: usize,
 }
@@ -56,21 +56,24 @@ impl<B: Batch> SortedBatch<B> {
         max_parallelism: u16,
     ) -> OperatorResult<Self> {
         let RowSelection { batch, rows: picked } = picked;
-        let (mut hashes, mut of_row) = (Vec::new(), Vec::with_capacity(batch.num_rows()));
+        let mut hashes = Vec::new();
+        let mut row_groups = Vec::with_capacity(batch.num_rows());
         for start in (0..batch.num_rows()).step_by(HASHED_ROWS) {
             keys.hash(&batch.slice(start, HASHED_ROWS.min(batch.num_rows() - start)), &mut hashes)?;
-            of_row.extend(hashes.iter().map(|hash| key_group(*hash, max_parallelism)));
+            row_groups.extend(hashes.iter().map(|hash| key_group(*hash, max_parallelism)));
         }
+
         let picked = picked.unwrap_or_else(|| (0..).take(batch.num_rows()).collect());
         let mut next = vec![0u32; usize::from(max_parallelism)];
-        picked.iter().for_each(|row| next[usize::from(of_row[*row as usize])] += 1);
+        picked.iter().for_each(|row| next[usize::from(row_groups[*row as usize])] += 1);
         let counts = (0..max_parallelism).zip(next.iter().copied());
         let groups = counts.filter(|(_, count)| *count > 0).rev().collect();
+
         let mut before = 0;
         next.iter_mut().for_each(|next| before += std::mem::replace(next, before));
         let mut rows = vec![0; picked.len()];
         for row in picked {
-            let next = &mut next[usize::from(of_row[row as usize])];
+            let next = &mut next[usize::from(row_groups[row as usize])];
             rows[*next as usize] = row;
             *next += 1;
         }
@@ -82,7 +85,7 @@ impl<B: Batch> SortedBatch<B> {
         self.groups.last().map(|(group, _)| *group)
     }
 
-    /// Its rows.
+    /// The rows of the next key group.
     fn rows(&self) -> &[u32] {
         &self.rows[self.written..][..self.groups.last().map_or(0, |(_, count)| *count as usize)]
     }
@@ -110,7 +113,7 @@ impl<B: Batch> PendingFrame<'_, B> {
 pub(super) struct FrameWriter {
     name: &'static str,
     fingerprint: String,
-    /// Bytes that the writer has of it, and has not stored yet.
+    /// The bytes of this state that the `StateWriter` has buffered.
     held: usize,
 }
 
@@ -140,7 +143,7 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Writes what comes next of some batches.
+    /// Writes the rows of one key group from the given batches.
     fn write_group<'a, B: Batch>(
         &mut self,
         writer: &mut StateWriter<'_>,
@@ -181,7 +184,7 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Has the writer store the frames that it holds, if these are enough for a part.
+    /// Flushes the buffered frames once they fill a part.
     pub(super) fn store_if_large(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
         if self.held < PART_BYTES {
             return Ok(());

@@ -30,16 +30,17 @@ const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
 
 /// A store of keyed state: an operator, or its stateful part.
 pub trait KeyedStore {
-    /// Where the store remembers which key groups it has.
+    /// The key groups that the store owns.
     fn share(&mut self) -> &mut KeyedShare;
 
-    /// Adds what a checkpoint has of the state, for keys of which nothing is there. Nothing of it is late: the watermark is told afterwards.
+    /// Loads restored state for keys that the store does not have. No row counts as late, because the
+    /// watermark is restored afterwards.
     ///
     /// # Errors
-    /// When it was written for another layout, or is damaged.
+    /// When it was written for another layout, or is corrupt.
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()>;
 
-    /// Keeps the keys of some key groups. Asked only where the operator is reassigned.
+    /// Drops all keys outside the `kept` key groups. Called only when the operator is reassigned.
     ///
     /// # Errors
     /// When a key cannot be read.
@@ -47,18 +48,20 @@ pub trait KeyedStore {
         Err(OperatorError::fatal(format!("this state cannot be restricted to the key groups {kept:?}")))
     }
 
-    /// All that a checkpoint is to hold. Called on the task's thread: what takes time belongs into the answers.
+    /// Captures the state for a checkpoint. It runs on the task's thread, so slow work belongs in the
+    /// returned closures.
     ///
     /// # Errors
     /// When a value cannot be read.
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>>;
 
-    /// What the state that was [captured](KeyedStore::capture) builds on; `None`: it was captured whole, and so will be the next.
+    /// The incremental history of the [captured](KeyedStore::capture) state. `None` if this snapshot and the
+    /// next are full ones.
     fn history(&mut self) -> Option<IncrementHistory> {
         None
     }
 
-    /// The event time up to which the state has done its work; `None`: it does not depend on that.
+    /// The watermark that the store has processed, or `None` if it does not use event time.
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         None
     }
@@ -68,8 +71,8 @@ pub trait KeyedStore {
 /// thread.
 pub type CapturedState = Box<dyn FnOnce(&mut StateWriter, u16) -> OperatorResult<()> + Send>;
 
-/// The state `name` as rows, which `keys` assigns to key groups and `rows` makes. `fingerprint` describes the types inside; restoring under another
-/// one is refused.
+/// Captures the state `name` as the batches that `rows` produces, assigned to key groups by `keys`.
+/// `fingerprint` describes their types, and a restore with another one is rejected.
 pub fn captured<B: Batch>(
     name: &'static str,
     fingerprint: String,
@@ -79,7 +82,7 @@ pub fn captured<B: Batch>(
     captured_picked(name, fingerprint, keys, || Ok(rows()?.into_iter().map(RowSelection::from).collect()))
 }
 
-/// As [`captured`], of batches that have other rows too.
+/// Like [`captured`], for a selection of each batch's rows.
 pub fn captured_picked<B: Batch>(
     name: &'static str,
     fingerprint: String,
@@ -98,7 +101,7 @@ pub fn captured_picked<B: Batch>(
 pub type ChunkReader<B> =
     Box<dyn FnOnce(&mut dyn FnMut(B) -> OperatorResult<()>) -> OperatorResult<()> + Send>;
 
-/// As [`captured`], for such rows.
+/// Like [`captured`], for rows that are read in chunks.
 pub fn captured_parts<B: Batch>(
     name: &'static str,
     fingerprint: String,
@@ -116,20 +119,20 @@ pub fn captured_parts<B: Batch>(
 
 /// Decodes spilled rows. Several states of an operator may share the same spill storage.
 pub trait SpillDecoder: Send + Sync + 'static {
-    /// What they are made into.
+    /// The type of the decoded batches.
     type Batch: Batch;
 
-    /// The number of the state that a row is of, and the row itself; `None`: nobody needs it any more.
+    /// Splits a spilled row into its state index and payload. Returns `None` if the row is obsolete.
     fn state_of<'a>(&self, row: &'a [u8]) -> Option<(usize, &'a [u8])>;
 
-    /// Rows of a state.
+    /// Decodes rows of one state.
     ///
     /// # Errors
-    /// When they are damaged.
+    /// When they are corrupt.
     fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<Self::Batch>;
 }
 
-/// The states of these names and fingerprints as they are on disk.
+/// Captures the spilled rows of the states with these names and fingerprints.
 pub fn captured_spilled(
     states: Vec<(&'static str, String)>,
     rows: Snapshot,
@@ -139,32 +142,35 @@ pub fn captured_spilled(
         if !writer.takes_keyed() {
             return Ok(());
         }
-        let mut held: Vec<RowBytes> = states.iter().map(|_| RowBytes::default()).collect();
+        let mut buffers: Vec<RowBytes> = states.iter().map(|_| RowBytes::default()).collect();
         let mut states: Vec<_> =
             states.into_iter().map(|(name, fingerprint)| FrameWriter::new(name, fingerprint)).collect();
-        let mut write = |held: &mut Vec<RowBytes>, group| {
-            for (at, held) in held.iter_mut().enumerate().filter(|(_, held)| !held.is_empty()) {
-                states[at].write(writer, group, &format.decode(at, held)?)?;
-                held.clear();
+        let mut write = |buffers: &mut Vec<RowBytes>, group| {
+            for (at, buffers) in buffers.iter_mut().enumerate().filter(|(_, buffers)| !buffers.is_empty()) {
+                states[at].write(writer, group, &format.decode(at, buffers)?)?;
+                buffers.clear();
                 states[at].store_if_large(writer)?;
             }
             Ok::<_, OperatorError>(())
         };
-        let (mut last, mut rows_held, mut bytes_held) = (0, 0, 0);
-        rows.read(|place, row| {
-            let is_full = (rows_held >= FRAME_ROWS || bytes_held >= PART_BYTES) && place != last;
-            if key_group_of(place) != key_group_of(last) || is_full {
-                write(&mut held, key_group_of(last))?;
-                (rows_held, bytes_held) = (0, 0);
+
+        let mut last = 0;
+        let mut buffered_rows = 0;
+        let mut buffered_bytes = 0;
+        rows.read(|position, row| {
+            let is_full = (buffered_rows >= FRAME_ROWS || buffered_bytes >= PART_BYTES) && position != last;
+            if key_group_of(position) != key_group_of(last) || is_full {
+                write(&mut buffers, key_group_of(last))?;
+                (buffered_rows, buffered_bytes) = (0, 0);
             }
-            last = place;
+            last = position;
             if let Some((state, row)) = format.state_of(row) {
-                held[state].push(row);
-                (rows_held, bytes_held) = (rows_held + 1, bytes_held + row.len());
+                buffers[state].push(row);
+                (buffered_rows, buffered_bytes) = (buffered_rows + 1, buffered_bytes + row.len());
             }
             Ok(())
         })?;
-        write(&mut held, key_group_of(last))
+        write(&mut buffers, key_group_of(last))
     })
 }
 
@@ -187,7 +193,7 @@ impl KeyedShare {
         self.max_parallelism
     }
 
-    /// Whether keys with this hash are of the share.
+    /// Whether the subtask owns the keys with this hash.
     pub fn owns(&self, hash: u64) -> bool {
         self.key_groups.contains(&key_group(hash, self.max_parallelism))
     }
@@ -200,7 +206,7 @@ impl KeyedShare {
         Self::adopt(store, context, None)
     }
 
-    /// Goes on as another subtask: see [`crate::operator::Operator::reassign`].
+    /// Reassigns the store to another subtask: see [`crate::operator::Operator::reassign`].
     ///
     /// # Errors
     /// Those of the store.
@@ -234,7 +240,8 @@ impl KeyedShare {
     /// # Errors
     /// Those of the store.
     pub fn snapshot(store: &mut dyn KeyedStore) -> OperatorResult<Option<SnapshotFn>> {
-        let (states, share) = (store.capture()?, store.share().clone());
+        let states = store.capture()?;
+        let share = store.share().clone();
         let history = store.history();
         let watermark = store.watermark().map(|watermark| watermark.to_le_bytes().to_vec());
         Ok(Some(Box::new(move |writer| {
@@ -250,17 +257,18 @@ impl KeyedShare {
     }
 }
 
-/// The least watermark of the key groups that are restored and of those that were `kept`; the minimum when there are none.
+/// The least watermark of the key groups that are restored and of those that were `kept`; the minimum when
+/// there are none.
 fn read_watermark(restored: &RestoredState, kept: Option<Timestamp>) -> OperatorResult<Timestamp> {
     Ok(watermarks(restored)?.into_values().chain(kept).min().unwrap_or(MIN_WATERMARK))
 }
 
-/// How far event time was in each key group that is restored.
+/// The watermark of each restored key group.
 ///
 /// # Errors
-/// When the checkpoint is damaged.
+/// When the checkpoint is corrupt.
 pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Timestamp>> {
-    // Of a key group the last layer tells.
+    // For each key group, the latest delta wins.
     let mut by_group = BTreeMap::new();
     for layer in std::iter::once(restored).chain(restored.layers()) {
         let written = layer.written_as(WATERMARK, StateKind::Keyed);
