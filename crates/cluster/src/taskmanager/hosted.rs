@@ -39,18 +39,18 @@ pub(super) struct JobHost {
 
 /// A job that has an executor on this TaskManager.
 pub(super) struct HostedJob {
-    /// How it was opened.
+    /// The command that opened the job.
     pub(super) open: OpenJob,
-    /// Tells it from one of the same id that was closed.
+    /// Distinguishes this instance from closed ones with the same job id.
     pub(super) instance: u64,
-    /// The attempt of the connection on which the inventory has been sent: reports may follow.
+    /// The connection attempt on which the inventory was sent. Reports may follow on it.
     pub(super) reported_on: Option<u64>,
     executor: TaskExecutor,
     graph: Arc<JobGraph>,
     metrics: GraphMetrics,
     /// Attempts of the tasks that were deployed here.
     deployed: BTreeMap<Subtask, u32>,
-    told: Vec<TaskProgress>,
+    reported_progress: Vec<TaskProgress>,
     /// While the tasks are idle: whether their metrics have been sent since.
     pub(super) idle: Option<bool>,
     /// The directory with the local copies of its state.
@@ -58,7 +58,7 @@ pub(super) struct HostedJob {
 }
 
 impl HostedJob {
-    /// Plans the job, and is ready to run its tasks.
+    /// Plans the job and starts its executor.
     pub(super) fn open(
         open: OpenJob,
         instance: u64,
@@ -70,6 +70,7 @@ impl HostedJob {
         let JobHost { worker, network, local_state } = host;
         let planned = plan(&open, &worker, planner)?;
         let graph = Arc::new(planned.graph);
+
         let storage = CheckpointStorage::directory(&open.checkpoint_directory, &open.lineage);
         let mut storage = storage.map_err(failure)?;
         let local_copies =
@@ -77,9 +78,11 @@ impl HostedJob {
         if let Some(directory) = &local_copies {
             storage = storage.with_local_copies(directory.clone());
         }
+
         let metrics = metrics_of(&graph);
         let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
-        let (job, shell) = (open.job, events.clone());
+        let job = open.job;
+        let sender = events.clone();
         let setup = ExecutorSetup {
             graph: graph.clone(),
             job: job.0,
@@ -93,13 +96,14 @@ impl HostedJob {
             metrics: metrics.clone(),
             clock: Arc::new(SystemClock),
             epoch: Some(epoch),
-            // Nobody listens once the TaskManager has stopped.
+            // The receiver is gone once the TaskManager has stopped.
             reports: Box::new(move |report| drop(events.send(Event::Report(job, instance, report)))),
         };
+
         let executor = TaskExecutor::start(setup).map_err(failure)?;
-        let listener = shell.clone();
+        let listener = sender.clone();
         executor.on_idle(move |since| drop(listener.send(Event::Idle(job, instance, since))));
-        executor.on_blocked(move |blocked| drop(shell.send(Event::Blocked(job, blocked))));
+        executor.on_blocked(move |blocked| drop(sender.send(Event::Blocked(job, blocked))));
         Ok(Self {
             open,
             instance,
@@ -108,13 +112,13 @@ impl HostedJob {
             graph,
             metrics,
             deployed: BTreeMap::new(),
-            told: Vec::new(),
+            reported_progress: Vec::new(),
             idle: None,
             local_copies,
         })
     }
 
-    /// Whether `open` is of the same run and version of the job, planned otherwise.
+    /// Whether `open` is for the same run and version of the job, ignoring parallelism.
     pub(super) fn is_replanned_by(&self, open: &OpenJob) -> bool {
         let place = |open: &OpenJob| (open.checkpoint_directory.clone(), open.lineage.clone());
         let version = |open: &OpenJob| {
@@ -124,7 +128,7 @@ impl HostedJob {
         place(open) == place(&self.open) && version(open) == version(&self.open)
     }
 
-    /// Goes on by another plan: tasks that stand still become tasks of that plan when these are deployed, all others are stopped.
+    /// Switches to a new plan. Paused tasks are reused when the new plan is deployed; all others are stopped.
     pub(super) fn replan(&mut self, open: OpenJob, planned: JobPlan) {
         let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
         self.graph = Arc::new(planned.graph);
@@ -137,10 +141,10 @@ impl HostedJob {
         });
         self.open = open;
         self.deployed.clear();
-        self.told.clear();
+        self.reported_progress.clear();
     }
 
-    /// Passes an order on.
+    /// Forwards an order to the executor.
     pub(super) fn order(&mut self, me: &Worker, order: Order) {
         if let Order::Deploy(deployment) = &order {
             let tasks = tasks_of(deployment, me);
@@ -154,7 +158,7 @@ impl HostedJob {
         self.executor.order(order);
     }
 
-    /// Rows of a query, if it is one.
+    /// Fetches a query's rows.
     pub(super) fn fetch(&self, request: &results::Request) -> results::Reply {
         match &self.graph.results {
             Some(results) => results.fetch(request),
@@ -162,11 +166,14 @@ impl HostedJob {
         }
     }
 
-    /// Has the inventory sent to the shell, between the reports that it contains and those that follow it.
+    /// Requests the task inventory. It reaches the main thread after the reports that it covers, and before
+    /// later ones.
     pub(super) fn take_inventory(&self, attempt: u64, request: u64, events: &Sender<Event>) {
-        let (job, instance, events) = (self.open.job, self.instance, events.clone());
+        let job = self.open.job;
+        let instance = self.instance;
+        let events = events.clone();
         self.executor.with_inventory(move |inventory| {
-            // As with reports.
+            // The receiver is gone once the TaskManager has stopped.
             let _ = events.send(Event::Inventory(job, instance, attempt, request, inventory));
         });
     }
@@ -181,7 +188,7 @@ impl HostedJob {
         self.executor.pause_sources(pause);
     }
 
-    /// How the tasks do, unless that is what was told last.
+    /// The tasks' progress, if it has changed since the last report.
     pub(super) fn progress(&mut self) -> Option<Vec<TaskProgress>> {
         if self.idle.as_mut().is_some_and(|is_sent| std::mem::replace(is_sent, true)) {
             return None;
@@ -192,25 +199,27 @@ impl HostedJob {
             .filter_map(|((vertex, subtask), attempt)| {
                 let metrics = self.metrics.get(*vertex)?.get(*subtask)?;
                 let task = TaskId { vertex: *vertex, subtask: *subtask, attempt: *attempt };
-                let (call, hot_key) = (metrics.lasting_call(), metrics.keys.hottest());
+                let call = metrics.lasting_call();
+                let hot_key = metrics.keys.hottest();
                 let own = metrics.own.snapshot();
                 Some(TaskProgress { task, metrics: metrics.values(), call, hot_key, own })
             })
             .collect();
-        if progress == self.told {
+        if progress == self.reported_progress {
             return None;
         }
-        self.told.clone_from(&progress);
+        self.reported_progress.clone_from(&progress);
         Some(progress)
     }
 
-    /// A new leader knows nothing yet.
-    pub(super) fn forget_told(&mut self) {
+    /// Ensures that the next progress report is sent, because a new leader has none yet.
+    pub(super) fn reset_reported_progress(&mut self) {
         self.idle = None;
-        self.told.clear();
+        self.reported_progress.clear();
     }
 
-    /// Stops its tasks, in the background, since they may take a while; the shell is told. False: it has taken the shell's time, and is done.
+    /// Stops the tasks on a background thread, which sends [`Event::Closed`]. Returns `false` if no thread
+    /// could be spawned: the tasks were then stopped synchronously.
     pub(super) fn close(self, events: Sender<Event>) -> bool {
         let Self { executor, open, local_copies, .. } = self;
         let close = move || {
@@ -218,20 +227,20 @@ impl HostedJob {
             if let Some(directory) = local_copies {
                 local_state::discard(&directory);
             }
-            // Nobody listens once the TaskManager has stopped.
+            // The receiver is gone once the TaskManager has stopped.
             let _ = events.send(Event::Closed(open.job));
         };
         std::thread::Builder::new().name("job-close".into()).spawn(close).is_ok()
     }
 
-    /// Stops its tasks in the background, with little patience: the process ends.
+    /// Stops the tasks in the background with a short timeout, for process shutdown.
     pub(super) fn leave(self) -> Option<JoinHandle<()>> {
         let Self { executor, .. } = self;
         std::thread::Builder::new().name("job-leave".into()).spawn(move || drop(executor)).ok()
     }
 }
 
-/// What it means for the job that it cannot be had here.
+/// Converts a failure to open the job into a task error.
 fn failure(error: RuntimeError) -> OperatorError {
     if error.is_recoverable() { OperatorError::recoverable(error) } else { OperatorError::fatal(error) }
 }
@@ -262,7 +271,7 @@ pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> Op
     Ok(planned)
 }
 
-/// The tasks of a deployment that are `me`'s, if the vertices have as many subtasks.
+/// The tasks of a deployment in `me`'s slots. Subtasks beyond a vertex's parallelism are not filtered out.
 pub(super) fn tasks_of(deployment: &Deployment, me: &Worker) -> impl Iterator<Item = TaskId> {
     let mine: Vec<usize> = (0..deployment.slots.len()).filter(|s| deployment.slots[*s].id == me.id).collect();
     let vertices = deployment.vertices.clone();

@@ -17,13 +17,8 @@ const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 /// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// ZooKeeper says who leads.
-    Leader {
-        /// Since which epoch.
-        epoch: u64,
-        /// Where.
-        address: String,
-    },
+    /// The current leader, according to ZooKeeper.
+    Leader { epoch: u64, address: String },
     /// The attempt with this number reached a leader of this epoch.
     Connected(u64, u64),
     /// The attempt failed, or the connection that it made has broken.
@@ -37,26 +32,21 @@ pub(crate) enum Event {
 /// An action that the state machine requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Try to reach the leader.
-    Connect {
-        /// Number of the attempt.
-        attempt: u64,
-        /// Where.
-        address: String,
-    },
+    /// Connect to the leader.
+    Connect { attempt: u64, address: String },
     /// Close the connection of the attempt with this number, if there is one.
     Disconnect(u64),
-    /// Tell the leader who is here, and what runs here.
+    /// Register with the leader, and report the running tasks.
     Register,
-    /// The leader is gone: nothing waits for it.
+    /// Notify the jobs that the leader is gone, so that they stop waiting for it.
     LeaderLost,
-    /// Stop reading from the outside, or go on.
+    /// Pause or resume the sources.
     Pause(bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LeaderConnectionState {
-    /// Nothing is tried before this time.
+    /// Backing off until this time.
     Waiting(Millis),
     Connecting,
     Connected(u64),
@@ -72,13 +62,12 @@ pub(crate) struct LeaderLink {
     attempt: u64,
     failures: u32,
     zookeeper: bool,
-    /// Since when there has been neither leader nor ZooKeeper.
+    /// Since when both the leader and ZooKeeper have been unreachable.
     alone_since: Option<Millis>,
     paused: bool,
 }
 
 impl LeaderLink {
-    /// Knows of no leader yet.
     pub(crate) fn new(grace: Duration, now: Millis) -> Self {
         Self {
             grace: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX),
@@ -93,17 +82,17 @@ impl LeaderLink {
         }
     }
 
-    /// The highest epoch that was heard of.
+    /// The highest known leader epoch.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Number of the last attempt.
+    /// The number of the latest connection attempt.
     pub(crate) fn attempt(&self) -> u64 {
         self.attempt
     }
 
-    /// Whether what comes by the connection of `attempt` in this epoch is to be done.
+    /// Whether to execute a command from `epoch` that arrives on connection `attempt`.
     pub(crate) fn obeys(&self, attempt: u64, epoch: u64) -> bool {
         attempt == self.attempt
             && self.state == LeaderConnectionState::Connected(epoch)
@@ -115,7 +104,7 @@ impl LeaderLink {
         matches!(self.state, LeaderConnectionState::Connected(_))
     }
 
-    /// When something is due.
+    /// The time of the next timer.
     pub(crate) fn next_tick(&self) -> Option<Millis> {
         let connect = match self.state {
             LeaderConnectionState::Waiting(due) if self.address.is_some() => Some(due),
@@ -125,7 +114,7 @@ impl LeaderLink {
         connect.into_iter().chain(pause).min()
     }
 
-    /// Takes a step.
+    /// Handles an event, and returns the resulting effects.
     pub(crate) fn step(&mut self, event: Event, now: Millis) -> Vec<Effect> {
         let mut effects = Vec::new();
         match event {
@@ -134,7 +123,7 @@ impl LeaderLink {
                 if new {
                     self.epoch = epoch;
                     self.address = Some(address);
-                    // One that has reached the new leader already, through an address that it had before.
+                    // The link may already have reached the new leader at the previous address.
                     if self.state != LeaderConnectionState::Connected(epoch) {
                         self.disconnect(&mut effects);
                         self.failures = 0;
@@ -185,7 +174,7 @@ impl LeaderLink {
         effects.push(Effect::Disconnect(self.attempt));
     }
 
-    /// The first attempt is made at once, then pauses double.
+    /// Schedules a reconnect: immediately at first, then with exponential backoff.
     fn wait(&mut self, now: Millis) {
         let pause = match self.failures {
             0 => 0,
@@ -225,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn it_registers_with_the_leader_and_comes_back_at_once() {
+    fn link_registers_and_reconnects_immediately() {
         let mut link = link();
         assert_eq!(link.step(leader(1, "a"), 0), [connect(1, "a")]);
         assert_eq!(link.step(Event::Connected(1, 1), 5), [Effect::Register]);
@@ -247,7 +236,7 @@ mod tests {
         let replaced = link.step(leader(3, "b"), 2);
         assert_eq!(replaced, [Effect::LeaderLost, Effect::Disconnect(1), connect(2, "b")]);
         assert_eq!(link.step(Event::Closed(1), 3), [], "the old connection is nobody's loss");
-        // Who answers there has not heard that it leads no more.
+        // The JobManager at this address does not know yet that it was deposed.
         assert_eq!(link.step(Event::Connected(2, 2), 4), [Effect::Disconnect(2), connect(3, "b")]);
         assert!(!link.obeys(2, 2));
         assert_eq!(link.step(Event::Connected(3, 3), 5), [Effect::Register]);
@@ -255,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_pause_when_it_has_been_alone_for_the_grace_period() {
+    fn sources_pause_after_the_grace_period_without_leader_and_zookeeper() {
         let mut link = link();
         assert_eq!(link.next_tick(), Some(60_000));
         link.step(Event::ZooKeeper(true), 10);

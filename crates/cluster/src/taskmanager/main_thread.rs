@@ -54,29 +54,29 @@ const SWEEP_INTERVAL_MS: u64 = 600_000;
 
 /// An event for the main thread.
 pub(super) enum Event {
-    /// Something for the link.
+    /// An input for the [`LeaderLink`].
     Link(link::Event),
-    /// The attempt with this number has reached a leader, of this epoch and with this protocol version, or not.
+    /// The result of a connection attempt: the stream, the leader's epoch, and the protocol version.
     Reached(u64, io::Result<(Stream, u64, u32)>),
-    /// From the leader, by the connection of this attempt.
+    /// An event on the leader connection with this attempt number.
     Rpc(u64, connection::Event<FromLeader>),
-    /// From an instance of a job here.
+    /// A report from an instance of a hosted job.
     Report(JobId, u64, Report),
     /// The blocked tasks of a job here.
     Blocked(JobId, BlockedTasks),
     /// The checkpoint since which an instance of a job is idle, if it is.
     Idle(JobId, u64, Option<u64>),
-    /// What an instance of a job has, for the connection of this attempt, in answer to the request with this number.
+    /// A task inventory, after its job, instance, connection attempt and request number.
     Inventory(JobId, u64, u64, u64, Inventory),
-    /// A job is planned, and can be run here, or cannot.
+    /// The result of planning and opening a job.
     Opened(JobId, Box<OperatorResult<HostedJob>>),
-    /// A job that runs here is planned anew, as was ordered by the connection of this attempt, or cannot be.
+    /// The result of replanning a hosted job, with the connection attempt that requested it.
     Replanned(u64, Box<(OpenJob, OperatorResult<JobPlan>)>),
-    /// The tasks of a job have stopped, or were left behind.
+    /// The tasks of a job have stopped, or were abandoned.
     Closed(JobId),
     /// Begins the drain before a shutdown, or asks for its status.
     Drain(Sender<DrainStatus>),
-    /// Leave.
+    /// Shut down.
     Stop,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct TaskManagerSetup {
     pub(super) grace: Duration,
     pub(super) log_files: Option<LogFiles>,
     pub(super) local_state: Option<Arc<LocalState>>,
-    /// What it says of itself in ZooKeeper.
+    /// Publishes the TaskManager's document in ZooKeeper.
     pub(super) document: watch::Sender<TaskManagerDocument>,
 }
 
@@ -105,9 +105,9 @@ pub(super) struct TaskManagerThread {
     planner: Arc<dyn Planner>,
     events: Sender<Event>,
     link: LeaderLink,
-    /// Of the leader that this is registered with, for what tasks log.
+    /// The epoch of the latest registration, for task logs.
     epoch: Arc<AtomicU64>,
-    /// What the last attempt reached, until it is taken over.
+    /// The stream and protocol version of a successful attempt, until `register` takes them.
     reached: Option<(Stream, u32)>,
     connection: Option<(u64, Connection)>,
     jobs: BTreeMap<JobId, HostedJob>,
@@ -161,7 +161,7 @@ impl TaskManagerThread {
                 Ok(event) => self.on_event(event),
                 Err(RecvTimeoutError::Timeout) => {
                     self.step(link::Event::Tick);
-                    self.tell_progress();
+                    self.report_progress();
                 }
             }
         }
@@ -170,7 +170,7 @@ impl TaskManagerThread {
         }
         let leaving: Vec<_> = std::mem::take(&mut self.jobs).into_values().map(HostedJob::leave).collect();
         for thread in leaving.into_iter().flatten() {
-            // It says nothing at its end.
+            // The thread returns no result.
             let _ = thread.join();
         }
     }
@@ -204,9 +204,9 @@ impl TaskManagerThread {
                 self.step(link::Event::Closed(attempt));
             }
             Event::Report(job, instance, report) => {
-                let here = self.jobs.get(&job).filter(|here| here.instance == instance);
-                // What is not sent is in the next inventory.
-                let Some(attempt) = here.and_then(|here| here.reported_on) else { return };
+                let hosted = self.jobs.get(&job).filter(|hosted| hosted.instance == instance);
+                // The next inventory covers any report that is dropped here.
+                let Some(attempt) = hosted.and_then(|hosted| hosted.reported_on) else { return };
                 self.send(attempt, &FromTaskManager::Report(job, report));
             }
             Event::Blocked(job, blocked) => {
@@ -216,25 +216,26 @@ impl TaskManagerThread {
                 }
             }
             Event::Idle(job, instance, since) => {
-                let Some(here) = self.jobs.get_mut(&job).filter(|here| here.instance == instance) else {
+                let Some(hosted) = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance)
+                else {
                     return;
                 };
-                here.idle = since.map(|_| false);
+                hosted.idle = since.map(|_| false);
                 // Without a connection the job gets a new master, which assumes that it is active.
-                if let Some(attempt) = here.reported_on {
+                if let Some(attempt) = hosted.reported_on {
                     self.send(attempt, &FromTaskManager::Idle(job, since));
                 }
             }
             Event::Inventory(job, instance, attempt, request, inventory) => {
-                let here = self.jobs.get_mut(&job).filter(|here| here.instance == instance);
-                if let Some(here) = here {
-                    here.reported_on = Some(attempt);
+                let hosted = self.jobs.get_mut(&job).filter(|hosted| hosted.instance == instance);
+                if let Some(hosted) = hosted {
+                    hosted.reported_on = Some(attempt);
                     self.send(attempt, &FromTaskManager::Inventory(job, request, Some(inventory)));
                 }
             }
             Event::Opened(job, opened) => self.on_opened(job, *opened),
             Event::Replanned(attempt, planned) => self.on_replanned(attempt, planned.0, planned.1),
-            Event::Closed(job) => self.go_on(job),
+            Event::Closed(job) => self.finish_pending(job),
             // The caller may have stopped waiting.
             Event::Drain(reply) => drop(reply.send(self.drain())),
             // Ends the loop.
@@ -261,7 +262,10 @@ impl TaskManagerThread {
 
     /// Deletes orphaned local state at intervals, on a thread of its own because the disk may be slow.
     fn sweep_local_state(&mut self, now: u64) {
-        let Some(local) = self.setup.local_state.clone().filter(|_| now >= self.next_sweep) else { return };
+        if now < self.next_sweep {
+            return;
+        }
+        let Some(local) = self.setup.local_state.clone() else { return };
         self.next_sweep = now + SWEEP_INTERVAL_MS;
         let hosted: Vec<JobId> = self.jobs.keys().chain(self.pending.keys()).copied().collect();
         let sweep = move || local.sweep(&hosted, ORPHAN_TIMEOUT);
@@ -295,10 +299,14 @@ impl TaskManagerThread {
     }
 
     fn connect(&mut self, attempt: u64, address: String) {
-        let (id, epoch) = (self.setup.worker.id.clone(), self.link.epoch());
-        let (cluster, key) = (self.setup.cluster.clone(), self.setup.key.clone());
-        let (events, failed) = (self.events.clone(), self.events.clone());
+        let id = self.setup.worker.id.clone();
+        let epoch = self.link.epoch();
+        let cluster = self.setup.cluster.clone();
+        let key = self.setup.key.clone();
+        let events = self.events.clone();
+        let failed = self.events.clone();
         let tls = self.setup.tls.clone();
+
         let reach = move || {
             let proof = block_on(key.shown()).map_or_else(String::new, |key| prove(&key, id.as_bytes()));
             let mut hello =
@@ -326,7 +334,7 @@ impl TaskManagerThread {
         }
     }
 
-    /// Takes the new connection over: says who is here, and what runs here.
+    /// Opens the new connection, and sends the registration and the task inventories.
     fn register(&mut self) {
         let Some((stream, protocol)) = self.reached.take() else { return };
         let attempt = self.link.attempt();
@@ -343,6 +351,7 @@ impl TaskManagerThread {
         }
         self.epoch.store(self.link.epoch(), Ordering::Relaxed);
         tracing::info!("registered with the leader of epoch {}", self.link.epoch());
+
         let registration = Registration {
             worker: self.setup.worker.clone(),
             slots: self.setup.slots,
@@ -352,9 +361,10 @@ impl TaskManagerThread {
         if self.is_leaving {
             self.send(attempt, &FromTaskManager::Leaving);
         }
+
         self.next_progress = 0;
         for job in self.jobs.values_mut() {
-            job.forget_told();
+            job.reset_reported_progress();
             job.take_inventory(attempt, 0, &self.events);
         }
     }
@@ -378,8 +388,8 @@ impl TaskManagerThread {
         });
     }
 
-    /// Says in ZooKeeper which tasks were left behind here: whoever looks at the cluster sees it, whoever leads.
-    fn tell_left_behind(&self) {
+    /// Lists the abandoned tasks in ZooKeeper, where they stay visible across leader changes.
+    fn publish_abandoned_tasks(&self) {
         let tasks = left_behind().into_iter().map(|task| {
             let since = task.since.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
             json!({ "job": task.job, "task": task.task, "since_ms": u64::try_from(since).unwrap_or_default() })
@@ -395,7 +405,7 @@ impl TaskManagerThread {
         });
     }
 
-    fn tell_progress(&mut self) {
+    fn report_progress(&mut self) {
         let now = monotonic_ms();
         let Some((attempt, _)) = self.connection else { return };
         if now < self.next_progress {
@@ -403,8 +413,9 @@ impl TaskManagerThread {
         }
         let interval = u64::try_from(self.setup.heartbeat.interval.as_millis()).unwrap_or(1000);
         self.next_progress = now + interval.max(1);
-        self.tell_left_behind();
+        self.publish_abandoned_tasks();
         self.sweep_local_state(now);
+
         let process = self.process.read();
         self.send(attempt, &FromTaskManager::Process(process, now_ms()));
         let progress: BTreeMap<_, _> =
@@ -432,8 +443,8 @@ impl TaskManagerThread {
             Command::Release => self.is_released = true,
             Command::Open(open) => self.open(attempt, *open),
             Command::Order(job, order) => match self.jobs.get_mut(&job) {
-                Some(here) => here.order(&self.setup.worker, order),
-                None => self.refuse(attempt, job, &order),
+                Some(hosted) => hosted.order(&self.setup.worker, order),
+                None => self.reject_deployment(attempt, job, &order),
             },
             Command::Close(job) => {
                 self.failed.remove(&job);
@@ -441,20 +452,20 @@ impl TaskManagerThread {
             }
             Command::ReadLog(number, request) => self.read_log(number, request),
             Command::FetchResults(number, job, request) => {
-                let reply = self.jobs.get(&job).map_or(Reply::NotYet, |here| here.fetch(&request));
+                let reply = self.jobs.get(&job).map_or(Reply::NotYet, |hosted| hosted.fetch(&request));
                 self.send(attempt, &FromTaskManager::Results(number, reply));
             }
             Command::TakeInventory(job, request) => match self.jobs.get_mut(&job) {
-                Some(here) => {
-                    here.reported_on = None;
-                    here.take_inventory(attempt, request, &self.events);
+                Some(hosted) => {
+                    hosted.reported_on = None;
+                    hosted.take_inventory(attempt, request, &self.events);
                 }
                 None => self.send(attempt, &FromTaskManager::Inventory(job, request, None)),
             },
         }
     }
 
-    /// Reads on a thread of its own: the disk may be slow.
+    /// Reads the log on a separate thread, because the disk may be slow.
     fn read_log(&self, number: u64, request: LogRequest) {
         let Some(connection) = self.connection.as_ref().map(|(_, connection)| connection.clone()) else {
             return;
@@ -475,16 +486,17 @@ impl TaskManagerThread {
             return;
         }
         if self.jobs.get(&id).is_some_and(|job| job.is_replanned_by(&open)) {
-            return self.plan_anew(attempt, open);
+            return self.start_replanning(attempt, open);
         }
-        // Of another plan: nothing of it can be used.
+        // An instance of another run or version cannot be reused.
         self.close(id);
-        // What the former tasks write, they write under the same names.
+        // Wait for the old tasks to stop, because the new ones write files with the same names.
         if let Some(pending) = self.pending.get_mut(&id) {
-            // The first that waits has room.
+            // The queue always has room for its first command.
             let _ = pending.wait(attempt, Command::Open(Box::new(open)));
             return;
         }
+
         self.instances += 1;
         let instance = self.instances;
         let host = JobHost {
@@ -492,12 +504,14 @@ impl TaskManagerThread {
             network: self.setup.network.clone(),
             local_state: self.setup.local_state.clone(),
         };
-        let (planner, epoch, events) = (self.planner.clone(), self.epoch.clone(), self.events.clone());
+        let planner = self.planner.clone();
+        let epoch = self.epoch.clone();
+        let events = self.events.clone();
         let plan = move || {
-            let told = events.clone();
+            let result_sender = events.clone();
             let opened = HostedJob::open(open, instance, host, planner.as_ref(), epoch, events);
-            // Nobody listens once the TaskManager has stopped.
-            let _ = told.send(Event::Opened(id, Box::new(opened)));
+            // The receiver is gone once the TaskManager has stopped.
+            let _ = result_sender.send(Event::Opened(id, Box::new(opened)));
         };
         match std::thread::Builder::new().name("job-open".into()).spawn(plan) {
             Ok(_) => drop(self.pending.insert(id, PendingJob::opening(attempt))),
@@ -505,14 +519,16 @@ impl TaskManagerThread {
         }
     }
 
-    /// Plans a job anew that runs here, on a thread of its own, since the leader waits for nobody's plans. Its tasks go on meanwhile, or stand still.
-    fn plan_anew(&mut self, attempt: u64, open: OpenJob) {
+    /// Replans a hosted job on a separate thread, so that the leader's other commands are not blocked. Its
+    /// tasks stay running or paused meanwhile.
+    fn start_replanning(&mut self, attempt: u64, open: OpenJob) {
         let id = open.job;
-        let (worker, planner, events) =
-            (self.setup.worker.clone(), self.planner.clone(), self.events.clone());
+        let worker = self.setup.worker.clone();
+        let planner = self.planner.clone();
+        let events = self.events.clone();
         let plan = move || {
             let planned = plan(&open, &worker, planner.as_ref());
-            // Nobody listens once the TaskManager has stopped.
+            // The receiver is gone once the TaskManager has stopped.
             let _ = events.send(Event::Replanned(attempt, Box::new((open, planned))));
         };
         match std::thread::Builder::new().name("job-replan".into()).spawn(plan) {
@@ -523,8 +539,9 @@ impl TaskManagerThread {
 
     fn on_replanned(&mut self, attempt: u64, open: OpenJob, planned: OperatorResult<JobPlan>) {
         let id = open.job;
-        let waiting = self.pending.remove(&id).map(PendingJob::over).unwrap_or_default();
-        // After another connection its tasks may have gone on: whoever leads now says what is to become of them.
+        let waiting = self.pending.remove(&id).map(PendingJob::into_commands).unwrap_or_default();
+        // After a reconnect the tasks may have resumed, so discard the plan and let the current leader
+        // decide.
         if self.is_connected_by(attempt) {
             match (self.jobs.get_mut(&id), planned) {
                 (Some(job), Ok(planned)) => job.replan(open, planned),
@@ -532,10 +549,10 @@ impl TaskManagerThread {
                 (None, Ok(_)) => {}
             }
         }
-        self.carry_out(waiting);
+        self.execute_queued(waiting);
     }
 
-    /// A job cannot be run here as it is now.
+    /// Closes a job that cannot run here, and records the cause.
     fn give_up(&mut self, id: JobId, reason: OperatorError) {
         tracing::warn!("giving up job {id} on this TaskManager: {reason}");
         self.close(id);
@@ -551,7 +568,7 @@ impl TaskManagerThread {
         let is_known = |pending: &PendingJob| connected.is_some_and(|attempt| pending.is_known_to(attempt));
         let is_wanted = self.pending.get(&id).is_some_and(is_known);
         match opened {
-            // The connection by which it was wanted is gone, and no leader would ever close it.
+            // The connection that requested the job is gone, so no leader would ever close it.
             Ok(job) if !is_wanted => {
                 self.pending.remove(&id);
                 if job.close(self.events.clone()) {
@@ -560,7 +577,7 @@ impl TaskManagerThread {
                 return;
             }
             Ok(mut job) => {
-                // There is nothing yet that an inventory would tell.
+                // The job has no tasks yet, so reports need not wait for an inventory.
                 job.reported_on = self.connection.as_ref().map(|(attempt, _)| *attempt);
                 self.failed.remove(&id);
                 self.jobs.insert(id, job);
@@ -570,24 +587,24 @@ impl TaskManagerThread {
                 self.failed.insert(id, reason);
             }
         }
-        self.go_on(id);
+        self.finish_pending(id);
     }
 
     fn close(&mut self, job: JobId) {
-        if let Some(here) = self.jobs.remove(&job)
-            && here.close(self.events.clone())
+        if let Some(hosted) = self.jobs.remove(&job)
+            && hosted.close(self.events.clone())
         {
             self.pending.insert(job, PendingJob::default());
         }
     }
 
-    /// Does what has waited for a job, unless who wanted it is gone.
-    fn go_on(&mut self, job: JobId) {
-        let waiting = self.pending.remove(&job).map(PendingJob::over).unwrap_or_default();
-        self.carry_out(waiting);
+    /// Executes a job's queued commands, except those from earlier connections.
+    fn finish_pending(&mut self, job: JobId) {
+        let waiting = self.pending.remove(&job).map(PendingJob::into_commands).unwrap_or_default();
+        self.execute_queued(waiting);
     }
 
-    fn carry_out(&mut self, waiting: Vec<(u64, Command)>) {
+    fn execute_queued(&mut self, waiting: Vec<(u64, Command)>) {
         for (attempt, command) in waiting {
             if self.is_connected_by(attempt) {
                 self.on_command(attempt, command);
@@ -595,8 +612,8 @@ impl TaskManagerThread {
         }
     }
 
-    /// Says of tasks that cannot be started that they have ended, and why.
-    fn refuse(&self, attempt: u64, job: JobId, order: &Order) {
+    /// Rejects a deployment by reporting each of its tasks as failed.
+    fn reject_deployment(&self, attempt: u64, job: JobId, order: &Order) {
         let Order::Deploy(deployment) = order else { return };
         let unknown = || OperatorError::recoverable("the TaskManager does not know the job");
         let failure = self.failed.get(&job).cloned().unwrap_or_else(unknown);

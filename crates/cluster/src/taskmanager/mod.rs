@@ -70,11 +70,11 @@ pub struct HostOptions {
 /// The options of a TaskManager.
 #[derive(Clone)]
 pub struct TaskManagerOptions {
-    /// `taskmanager.resource-id`; its incarnation is put behind it.
+    /// `taskmanager.resource-id`. The TaskManager's id is this name followed by its incarnation.
     pub name: String,
-    /// Where the cluster is in ZooKeeper.
+    /// The cluster's paths in ZooKeeper.
     pub layout: Layout,
-    /// How to reach that.
+    /// The ZooKeeper client options.
     pub zookeeper: Options,
     /// `taskmanager.numberOfTaskSlots`.
     pub slots: usize,
@@ -82,18 +82,19 @@ pub struct TaskManagerOptions {
     pub heartbeat: Heartbeat,
     /// TLS with the leading JobManager.
     pub tls: Option<TlsSettings>,
-    /// `streamkeeper.data-plane-grace`: how long sources read on with neither ZooKeeper nor a leader.
+    /// `streamkeeper.data-plane-grace`: how long sources keep reading with neither ZooKeeper nor a leader.
     pub data_plane_grace: Duration,
-    /// Channels to other TaskManagers, and where those reach this one; `None`: all of a job is here.
+    /// The data exchange and its advertised address. With `None`, all tasks of a job must run in this
+    /// process.
     pub network: Option<(Arc<dyn Network>, String)>,
-    /// Its log, for whoever asks the leader for it.
+    /// The log files that clients can read through the leader.
     pub log_files: Option<LogFiles>,
-    /// What is to be said to everybody who looks at it, such as that strangers reach it.
+    /// A warning to show with this TaskManager, for example that it accepts unauthenticated connections.
     pub warning: Option<String>,
 }
 
 impl TaskManagerOptions {
-    /// One slot, and the defaults.
+    /// Default options, with one slot.
     pub fn new(name: impl Into<String>, layout: Layout, zookeeper: Options) -> Self {
         Self {
             name: name.into(),
@@ -121,10 +122,10 @@ pub struct TaskManager {
 }
 
 impl TaskManager {
-    /// Starts one. It need not find ZooKeeper yet.
+    /// Starts a TaskManager. ZooKeeper need not be reachable yet.
     ///
     /// # Errors
-    /// For options that cannot be, and when there is no thread.
+    /// If the options are invalid, or a thread cannot be spawned.
     pub fn start(options: TaskManagerOptions, planner: Arc<dyn Planner>) -> Result<Self> {
         Self::start_with(options, HostOptions::default(), planner)
     }
@@ -143,6 +144,7 @@ impl TaskManager {
         let id = format!("{}-{}", options.name, incarnation());
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
+
         let (network, exchange_address) = match options.network {
             Some((network, address)) => (Some(network), address),
             None => (None, String::new()),
@@ -162,13 +164,15 @@ impl TaskManager {
             }),
             ..TaskManagerDocument::default()
         };
+
         let (events, inbox) = mpsc::channel();
-        let (document, said) = watch::channel(document);
-        let following = watches::follow(&cluster, said, events.clone())?;
+        let (document, document_updates) = watch::channel(document);
+        let following = watches::follow(&cluster, document_updates, events.clone())?;
         let key = Arc::new(ClusterKey::new(cluster.clone()));
         let tls = options.tls.as_ref().map(InternalTls::new).transpose()?;
         let directory = TableDirectory::open(cluster.clone(), Credentials { tls, key: key.clone() });
         directory::is_here(&id);
+
         let local_state = |root| Arc::new(LocalState::new(root, &options.name, host.local_recovery));
         let setup = main_thread::TaskManagerSetup {
             local_state: host.local_state_root.map(local_state),
@@ -183,23 +187,24 @@ impl TaskManager {
             log_files: options.log_files,
             document,
         };
-        let shell = TaskManagerThread::new(setup, planner, events.clone());
+
+        let event_loop = TaskManagerThread::new(setup, planner, events.clone());
         let thread = std::thread::Builder::new()
             .name("taskmanager".into())
             .spawn(move || {
-                shell.run(&inbox);
+                event_loop.run(&inbox);
                 drop(following);
             })
             .map_err(Error::Thread)?;
         Ok(Self { id, events, thread: Some(thread), zookeeper, key, _directory: directory })
     }
 
-    /// Answers other processes that read its materialized tables, on the port of its exchange.
+    /// Serves reads of its materialized tables to other processes, on the data exchange port.
     pub fn serve_tables(&self, exchange: &NetworkEnvironment) {
         exchange.take_readers(serve::readers(self.key.clone()));
     }
 
-    /// Its id, with its incarnation.
+    /// The TaskManager's id: its name and incarnation.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -208,7 +213,8 @@ impl TaskManager {
     /// returns `true`. Returns whether the drain is complete. The TaskManager accepts no slots afterwards.
     #[doc(hidden)]
     pub fn drain(&self, timeout: Duration, is_interrupted: impl Fn() -> bool) -> bool {
-        let (began, mut timer) = (Instant::now(), DrainTimer::new(timeout));
+        let began = Instant::now();
+        let mut timer = DrainTimer::new(timeout);
         let reason = loop {
             let (reply, status) = mpsc::channel();
             if self.events.send(Event::Drain(reply)).is_err() {
@@ -232,14 +238,14 @@ impl TaskManager {
         block_on(self.zookeeper.close());
     }
 
-    /// The handle to its session, for tests of what comes when it is lost.
+    /// The ZooKeeper client, for testing session loss.
     #[doc(hidden)]
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }
 
     fn end(&mut self) {
-        // It may have ended of itself.
+        // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -22,7 +22,7 @@ const OPERATION: &str = "watch the leader";
 /// The running watches. Dropping this stops them.
 pub(super) struct TaskManagerWatches(#[expect(dead_code, reason = "ends with this")] [SpawnedTask; 2]);
 
-/// Follows both, and registers the TaskManager once the cluster is there, as `document` says it is by then.
+/// Starts both watches. Registers the TaskManager with the latest `document` once the cluster's znodes exist.
 pub(super) fn follow(
     cluster: &Cluster,
     mut document: watch::Receiver<TaskManagerDocument>,
@@ -62,7 +62,8 @@ pub(super) fn follow(
             let mut shown = followed.now();
             loop {
                 if let Some(leader) = shown.as_ref() {
-                    let (epoch, address) = (leader.epoch, leader.rpc_address.clone());
+                    let epoch = leader.epoch;
+                    let address = leader.rpc_address.clone();
                     if events.send(Event::Link(link::Event::Leader { epoch, address })).is_err() {
                         return;
                     }
