@@ -40,7 +40,7 @@ NAMES = {
 COMMENT_ALLOWANCE = {
     "bench": 8,
     "cli": 64,
-    "cluster": 166,
+    "cluster": 87,
     "cluster-access": 11,
     "cluster-alerts": 28,
     "cluster-common": 9,

@@ -43,14 +43,14 @@ struct CatalogSnapshot {
 impl CatalogCache {
     pub(super) fn start(cluster: &Cluster, planner: Arc<dyn Planner>, journal: Journal) -> Result<Self> {
         let (sender, known) = watch::channel(None);
-        let task = spawn(keep(cluster.clone(), planner.clone(), journal, sender))?;
+        let task = spawn(watch_catalog(cluster.clone(), planner.clone(), journal, sender))?;
         Ok(Self { store: CatalogStore::new(cluster.clone()), planner, known, _task: Arc::new(task) })
     }
 
-    /// What is in force.
+    /// The current validated catalog.
     ///
     /// # Errors
-    /// [`Error::CatalogUnknown`] while ZooKeeper has not told it.
+    /// [`Error::CatalogUnknown`] if it is not loaded from ZooKeeper in time.
     pub(super) fn now(&self) -> Result<Arc<Catalog>> {
         let mut known = self.known.clone();
         let told = block_on(async {
@@ -60,10 +60,10 @@ impl CatalogCache {
         told.ok_or(Error::CatalogUnknown)
     }
 
-    /// Makes changes, all of them or none, if what they make is valid; returns when they are seen here.
+    /// Validates changes, applies them atomically, and waits until the cache shows them.
     ///
     /// # Errors
-    /// [`Error::InvalidObject`]; [`Error::Coordination`] when somebody else came first.
+    /// [`Error::InvalidObject`]; [`Error::Coordination`] on a concurrent modification.
     pub(super) fn apply(&self, changes: &[Change]) -> Result<()> {
         let after = self.now()?.with(changes);
         let mut wrong = self.planner.check_catalog(&after, true);
@@ -76,7 +76,7 @@ impl CatalogCache {
         block_on(async {
             self.store.apply(changes).await?;
             let mut known = self.known.clone();
-            // Whoever has changed it again meanwhile is welcome to.
+            // A later change may overwrite this one before it is seen, so a timeout is not an error.
             let seen = known.wait_for(|known| known.as_ref().is_some_and(|known| known.raw.shows(changes)));
             let _ = tokio::time::timeout(SYNC_TIMEOUT, seen).await;
             Ok(())
@@ -84,7 +84,7 @@ impl CatalogCache {
     }
 }
 
-async fn keep(
+async fn watch_catalog(
     cluster: Cluster,
     planner: Arc<dyn Planner>,
     journal: Journal,
@@ -98,13 +98,14 @@ async fn keep(
                 loop {
                     let known = sender.borrow().clone();
                     let before = known.as_ref().map(|known| known.good.clone()).unwrap_or_default();
-                    let (held, planner) = (raw.clone(), planner.clone());
+                    let held = raw.clone();
+                    let planner = planner.clone();
                     let good = tokio::task::spawn_blocking(move || {
                         held.without(planner.check_catalog(&held, false), &before)
                     });
                     let Ok(good) = good.await else { return };
                     if let Some(known) = known.filter(|_| journal.leads()) {
-                        notes(&known.raw, &raw, &known.good, &good)
+                        journal_entries(&known.raw, &raw, &known.good, &good)
                             .into_iter()
                             .for_each(|note| journal.record(note));
                     }
@@ -121,13 +122,18 @@ async fn keep(
     }
 }
 
-/// What has changed from what ZooKeeper held to what it holds, and what is newly found fault with: names alone, since statements may hold
-/// secrets.
-fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog) -> Vec<JournalEntry> {
-    let mut notes = Vec::new();
+/// The journal entries for catalog changes and new validation errors. They omit the statements, which may
+/// contain secrets.
+fn journal_entries(
+    before: &Catalog,
+    now: &Catalog,
+    good_before: &Catalog,
+    good: &Catalog,
+) -> Vec<JournalEntry> {
+    let mut journal_entries = Vec::new();
     let mut changed = |what: String, how: String| {
-        if notes.len() < MAX_JOURNALED_CHANGES {
-            notes.push(JournalEntry::new(Kind::CatalogChanged).subject(what).reason(how));
+        if journal_entries.len() < MAX_JOURNALED_CHANGES {
+            journal_entries.push(JournalEntry::new(Kind::CatalogChanged).subject(what).reason(how));
         }
     };
     for (database, name, object) in now.objects() {
@@ -156,9 +162,9 @@ fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog)
     for (object, problem) in
         good.problems().filter(|problem| !known.contains(problem)).take(MAX_JOURNALED_CHANGES)
     {
-        notes.push(JournalEntry::new(Kind::CatalogRefused).subject(object).reason(problem));
+        journal_entries.push(JournalEntry::new(Kind::CatalogRefused).subject(object).reason(problem));
     }
-    notes
+    journal_entries
 }
 
 #[cfg(test)]
@@ -184,13 +190,13 @@ mod tests {
         let now = before.with(&[change("b", None), change("c", Some(table("secret")))]);
         let wrong = [(("db".to_owned(), "c".to_owned()), "no such connector".to_owned())];
         let good = now.without(wrong.into(), &before);
-        let told = format!("{:?}", notes(&before, &now, &before, &good));
+        let told = format!("{:?}", journal_entries(&before, &now, &before, &good));
         for expected in
             ["table db.c", "created", "table db.b", "dropped", "CatalogRefused", "no such connector"]
         {
             assert!(told.contains(expected), "{expected}: {told}");
         }
         assert!(!told.contains("secret") && !told.contains("db.a"), "{told}");
-        assert!(notes(&now, &now, &good, &good).is_empty());
+        assert!(journal_entries(&now, &now, &good, &good).is_empty());
     }
 }

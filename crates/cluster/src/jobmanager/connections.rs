@@ -20,7 +20,6 @@ pub(crate) struct Connections {
 }
 
 struct OpenConnection {
-    /// The connection's number.
     number: u64,
     connection: Connection,
     /// Whether its TaskManager has registered.
@@ -32,7 +31,7 @@ impl Connections {
         Self { epoch, open: Mutex::default() }
     }
 
-    /// A connection, in place of an earlier one. Nothing is sent by it yet.
+    /// Adds a connection and closes the previous one. No command is sent until [`Self::admit`].
     pub(crate) fn insert(&self, worker: WorkerId, number: u64, connection: Connection) {
         if let Some(old) =
             lock(&self.open).insert(worker, OpenConnection { number, connection, ready: false })
@@ -41,36 +40,36 @@ impl Connections {
         }
     }
 
-    /// Lets orders through.
+    /// Allows commands to be sent to a registered TaskManager.
     pub(crate) fn admit(&self, worker: &WorkerId) {
         if let Some(open) = lock(&self.open).get_mut(worker) {
             open.ready = true;
         }
     }
 
-    /// Whether the connection with this number is the TaskManager's.
+    /// Whether `number` is the TaskManager's current connection.
     pub(crate) fn is_current(&self, worker: &WorkerId, number: u64) -> bool {
         lock(&self.open).get(worker).is_some_and(|open| open.number == number)
     }
 
-    /// Forgets a connection that has ended.
+    /// Removes a closed connection.
     pub(crate) fn remove(&self, worker: &WorkerId) {
         lock(&self.open).remove(worker);
     }
 
-    /// Sends a command; nowhere when there is no connection.
+    /// Sends a command, or drops it if the TaskManager has no admitted connection.
     pub(crate) fn send(&self, worker: &WorkerId, command: Command) {
         if let Some(open) = lock(&self.open).get(worker).filter(|open| open.ready) {
             open.connection.send(&FromLeader { epoch: self.epoch, command });
         }
     }
 
-    /// Breaks all of them, as a network might.
+    /// Breaks all connections, to simulate a network failure.
     pub(crate) fn break_all(&self) {
         lock(&self.open).values().for_each(|open| open.connection.close());
     }
 
-    /// Ends all of them.
+    /// Closes and removes all connections.
     pub(crate) fn close(&self) {
         for open in std::mem::take(&mut *lock(&self.open)).into_values() {
             open.connection.close();

@@ -26,9 +26,9 @@ use crate::rpc::stream::Stream;
 
 /// An event for the main thread. A leading number is the epoch that the event belongs to.
 pub(crate) enum Event {
-    /// How this JobManager stands.
+    /// This JobManager's election status has changed.
     Election(ElectionEvent),
-    /// Who leads.
+    /// The current leader.
     Leader(LeaderDocument),
     /// The TaskManagers in ZooKeeper.
     TaskManagers(Arc<TaskManagers>),
@@ -36,56 +36,56 @@ pub(crate) enum Event {
     Jobs(Arc<JobsView>),
     /// The drain requests in ZooKeeper.
     Drains(Arc<Drains>),
-    /// Somebody has connected.
+    /// A peer has completed the handshake.
     Hello(u64, Hello, Stream),
-    /// From a TaskManager, by the connection with this number.
+    /// An event on the TaskManager connection with this number.
     Rpc(u64, WorkerId, u64, connection::Event<FromTaskManager>),
-    /// This JobManager watches the leader of the epoch, by this connection.
+    /// This standby has connected to the leader.
     Watching(u64, String, Stream),
-    /// That has broken.
+    /// This standby's connection to the leader has broken.
     WatchBroken(u64, String),
     /// The leader's process is dead.
     LeaderDead(u64),
-    /// For the dispatcher of this epoch.
+    /// An event for the dispatcher of this epoch.
     Dispatcher(u64, dispatcher::Event),
     /// A job's master has started.
     Started(u64, JobId, MasterId, StartedMaster, Box<StartedJob>),
-    /// For the dispatcher, if there is one: somebody asks here. Without one, whoever asks learns it by the end of his channel.
+    /// A client request for the dispatcher. A standby drops it, which closes the response channel.
     Request(dispatcher::Event),
-    /// Somebody asks for something, under this id; the answer: whether it has begun.
+    /// A request to start an asynchronous operation with this id. The response is whether it has started.
     Ask(String, OperationKind, Sender<bool>),
-    /// Somebody wants to see what has become of it.
+    /// A request for the status of an asynchronous operation.
     Operation(String, Sender<Option<Operation>>),
-    /// Somebody wants to know whether this JobManager leads, and who does.
+    /// A request for the current leader, and whether it is this JobManager.
     Leadership(Sender<(bool, Option<LeaderDocument>)>),
-    /// Somebody wants to see everything.
+    /// A request for the cluster view.
     View(Sender<ClusterView>),
     /// A request for the cached documents of all jobs, once they are loaded.
     JobDocuments(Sender<Option<Arc<JobsView>>>),
-    /// Somebody wants to see a job.
+    /// A request for the view of one job.
     Job(JobId, Sender<Option<JobView>>),
-    /// Break all connections to TaskManagers, for tests of what comes then.
+    /// Break all TaskManager connections, for testing reconnection.
     BreakConnections,
-    /// Leave.
+    /// Shut down.
     Stop,
 }
 
 /// The epoch in which this JobManager leads, if any, shared with the handshake threads.
 pub(crate) type LeaderEpoch = Arc<Mutex<Option<u64>>>;
 
-/// Greets TaskManagers and standbys. Whoever says that he is a TaskManager gets jobs, with their passwords: with a key, he has to show that he has it
-/// as well.
+/// Creates the handshake handler for TaskManagers and standbys. TaskManagers receive job specs with
+/// passwords, so if there is a cluster key they must prove that they have it.
 pub(crate) fn on_hello(
     leading: LeaderEpoch,
     events: Sender<Event>,
     key: Option<ClusterKey>,
 ) -> Arc<HelloHandler> {
-    let is_stranger = move |role: &PeerRole| {
+    let is_unauthenticated = move |role: &PeerRole| {
         let (PeerRole::TaskManager { id, proof, .. }, Some(key)) = (role, &key) else { return false };
         block_on(async {
             let is_right = |key| is_proven(&key, id.as_bytes(), proof.as_bytes());
             let is_known = key.get().await.is_some_and(is_right);
-            // Also of one who has none: if the key is gone, it is made again.
+            // Recheck the key even if the peer sent no proof, so that a deleted key is recreated.
             if !is_known {
                 key.doubt().await;
             }
@@ -99,7 +99,7 @@ pub(crate) fn on_hello(
             (PeerRole::TaskManager { epoch: known, .. }, Some(mine)) if *known > mine => {
                 format!("this JobManager's leader epoch {mine} is outdated")
             }
-            (role, Some(_)) if is_stranger(role) => UNAUTHENTICATED_REFUSAL.to_owned(),
+            (role, Some(_)) if is_unauthenticated(role) => UNAUTHENTICATED_REFUSAL.to_owned(),
             (_, Some(epoch)) => {
                 if answer(&mut stream, &Welcome::Accepted { epoch }).is_ok() {
                     let _ = events.send(Event::Hello(epoch, hello, stream));

@@ -14,7 +14,7 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    /// Does something, unless the master was replaced.
+    /// Runs `send`, unless the master was replaced.
     pub(crate) fn pass(&self, send: impl FnOnce()) {
         let closed = lock(&self.closed);
         if !*closed {
@@ -27,13 +27,13 @@ impl Fence {
         *lock(&self.closed)
     }
 
-    /// Lets nothing pass any more. To be called after the master was told that it is replaced.
+    /// Closes the fence. Call this only after notifying the master that it is replaced.
     pub(crate) fn close(&self) {
         *lock(&self.closed) = true;
         self.waiting.notify_all();
     }
 
-    /// Waits until the master was told that it is replaced.
+    /// Blocks until the fence is closed.
     pub(crate) fn wait(&self) {
         let mut closed = lock(&self.closed);
         while !*closed {
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_passes_once_it_is_closed_and_who_waits_goes_on() {
+    fn closed_fence_drops_commands_and_wakes_waiters() {
         let fence = Fence::default();
         let mut passed = 0;
         fence.pass(|| passed += 1);

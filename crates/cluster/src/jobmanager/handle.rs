@@ -94,21 +94,22 @@ impl JobManagerHandle {
         &self.id
     }
 
-    /// The cluster, for what else is kept there.
+    /// The cluster's data in ZooKeeper.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// What has happened, as this JobManager saw it.
+    /// This JobManager's event journal.
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// Submits a job: plans it, so that what cannot run is refused here, and writes it down. Doing it again with the same id does no
-    /// harm, and says so.
+    /// Validates a job by planning it, and stores it in ZooKeeper. Resubmitting the same job with the same id
+    /// is idempotent, and the outcome reports it.
     ///
     /// # Errors
-    /// [`Error::InvalidJob`] when it cannot be planned; [`Error::Coordination`] when another job has the id, or when it has ended.
+    /// [`Error::InvalidJob`] if planning fails; [`Error::Coordination`] if another job has the id, or the job
+    /// has ended.
     pub fn submit(&self, job: JobId, spec: JobSpec) -> Result<SubmitOutcome> {
         let mut spec = self.planner.resolve(spec);
         let _retained = self.files().retain_all();
@@ -125,24 +126,24 @@ impl JobManagerHandle {
             && let Err(reason) = check_restorable_from(&graph, path, settings.allow_non_restored_state)
                 .map_err(|error| error.to_string())
                 .and_then(|()| if settings.claim { check_claim(&store, path) } else { Ok(()) })
-            // A job that is there already may have used up its savepoint.
+            // An existing job may already have claimed and deleted its savepoint.
             && block_on(store.get(&job.to_string())).is_err()
         {
             return Err(fail(reason));
         }
-        // On a standby, nothing has kept the leader from deleting them during planning.
+        // If this is a standby, the leader may have deleted the files during planning.
         self.files().add(&local_files)?;
         if spec.submitted_ms == 0 {
             spec.submitted_ms = u64::try_from(now_ms()).unwrap_or(0);
         }
         let submitted = match block_on(store.submit(&job.to_string(), &spec)) {
-            // It may have been sealed by another key since, or by none.
-            Err(CoordinationError::JobExists { .. }) if self.is_there(&store, job, &spec) => {
+            // The stored spec may be the same, but encrypted with another key or not at all.
+            Err(CoordinationError::JobExists { .. }) if self.is_already_submitted(&store, job, &spec) => {
                 SubmitOutcome::AlreadyThere
             }
             submitted => submitted?,
         };
-        // The leader, if it is this one, need not wait for ZooKeeper to tell it.
+        // If this JobManager is the leader, it need not wait for the ZooKeeper watch.
         let _ = self.events.send(Event::Request(dispatcher::Event::Submitted(job, spec.name)));
         Ok(submitted)
     }
@@ -186,7 +187,7 @@ impl JobManagerHandle {
                 CheckpointStorage::directory(directory, lineage)?.manifest(checkpoint)
             };
             // The check of the state reports a checkpoint that cannot be read.
-            if let Ok(Some(manifest)) = self.look_at_latest(store, id, read)? {
+            if let Ok(Some(manifest)) = self.read_latest_checkpoint(store, id, read)? {
                 record = plan_version::of_unversioned(&*self.planner, current, &manifest);
             }
         }
@@ -194,23 +195,25 @@ impl JobManagerHandle {
         Ok(next)
     }
 
-    fn is_there(&self, store: &JobStore, job: JobId, spec: &JobSpec) -> bool {
+    fn is_already_submitted(&self, store: &JobStore, job: JobId, spec: &JobSpec) -> bool {
         let known = block_on(store.get(&job.to_string())).ok().and_then(|job| job.spec);
         known.is_some_and(|known| sealed::is_same_job(&known.value, spec))
     }
 
-    /// Lets a job end. Returns when that is written down.
+    /// Requests a job's cancellation. Returns once the request is stored.
     ///
     /// # Errors
-    /// [`Error::Coordination`] when there is no such job, or when it has ended.
+    /// [`Error::Coordination`] if the job does not exist or has ended.
     pub fn cancel(&self, job: JobId) -> Result<()> {
         Ok(block_on(JobStore::new(self.cluster.clone()).cancel(&job.to_string()))?)
     }
 
-    /// Lets a job run at another parallelism. Returns when that is written down; the leader sees to it once there are slots.
+    /// Requests a rescale. Returns once the request is stored; the leader applies it when enough slots are
+    /// free.
     ///
     /// # Errors
-    /// [`Error::InvalidJob`] when it cannot run so; [`Error::Coordination`] when there is no such job, or when it has ended.
+    /// [`Error::InvalidJob`] if the job cannot run at this parallelism; [`Error::Coordination`] if it does
+    /// not exist or has ended.
     pub fn rescale(&self, job: JobId, parallelism: u32) -> Result<()> {
         self.require_resources(job, parallelism, &BTreeMap::new())
     }
@@ -222,7 +225,8 @@ impl JobManagerHandle {
         parallelism: u32,
         bounds: &BTreeMap<String, (u32, u32)>,
     ) -> Result<()> {
-        let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
+        let store = JobStore::new(self.cluster.clone());
+        let id = job.to_string();
         if let Some(spec) = block_on(store.get(&id))?.spec {
             let spec = JobSpec { parallelism, ..spec.value };
             let fail = |reason| Error::InvalidJob { job: spec.name.clone(), reason };
@@ -238,18 +242,17 @@ impl JobManagerHandle {
         Ok(block_on(store.desire_of_running(&id, change))?)
     }
 
-    /// Lets a job go on with another spec, from its state. Returns when that is written down; the leader takes a savepoint first, and sees to the
-    /// rest ([`JobView::upgrade`]). `false`: it runs this version already.
+    /// Requests a stateful upgrade to another spec. Returns once the request is stored, or `false` if the job
+    /// already runs this version. The leader takes a savepoint first, and reports progress in
+    /// [`JobView::upgrade`].
     ///
     /// # Errors
-    /// [`Error::InvalidJob`] when it cannot be planned or does not fit the job's state; [`Error::Coordination`] when there is no such job, or
-    /// when it has ended.
+    /// [`Error::InvalidJob`] if the spec cannot be planned or is incompatible with the job's state;
+    /// [`Error::Coordination`] if the job does not exist or has ended.
     pub fn upgrade(&self, job: JobId, mut wanted: UpgradeRequest) -> Result<bool> {
         let known = block_on(JobStore::new(self.cluster.clone()).get(&job.to_string()))?;
-        let (old, new) = (
-            known.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value)),
-            TableMarker::of(&wanted.spec),
-        );
+        let old = known.spec.as_ref().and_then(|spec| TableMarker::of(&spec.value));
+        let new = TableMarker::of(&wanted.spec);
         let reason = match (old, new) {
             (Some(old), Some(new)) if old.table == new.table => {
                 old.mark(&mut wanted.spec);
@@ -267,12 +270,13 @@ impl JobManagerHandle {
         };
         match reason {
             Some(reason) => Err(Error::InvalidJob { job: wanted.spec.name, reason }),
-            None => self.want_version(job, wanted),
+            None => self.request_upgrade(job, wanted),
         }
     }
 
-    pub(super) fn want_version(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
-        let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
+    pub(super) fn request_upgrade(&self, job: JobId, wanted: UpgradeRequest) -> Result<bool> {
+        let store = JobStore::new(self.cluster.clone());
+        let id = job.to_string();
         let known = block_on(store.get(&id))?;
         let current = known.spec.as_ref().map(|spec| &spec.value);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec, current)?;
@@ -285,9 +289,9 @@ impl JobManagerHandle {
         let mut wanted = UpgradeRequest { spec, ..wanted };
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let view = self.job(job)?;
-        let in_force = view.as_ref().map_or(0, |view| view.parallelism);
-        let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { in_force };
-        // Of one that has ended the store says so below.
+        let current_parallelism = view.as_ref().map_or(0, |view| view.parallelism);
+        let parallelism = if wanted.parallelism > 0 { wanted.parallelism } else { current_parallelism };
+        // An ended job has no spec, and the store rejects it below.
         if let Some(old) = known.spec.as_ref().map(|spec| &spec.value) {
             if old.kind != JobKind::Sql || wanted.spec.kind != JobKind::Sql {
                 return Err(fail("only SQL jobs can be upgraded: restart a compiled program instead".into()));
@@ -296,7 +300,7 @@ impl JobManagerHandle {
                 view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
             let mut same = wanted.spec.clone();
             same.submitted_ms = old.submitted_ms;
-            if is_done && same == *old && parallelism == in_force {
+            if is_done && same == *old && parallelism == current_parallelism {
                 return Ok(false);
             }
             let planned = self.planner.plan(&JobSpec { parallelism, ..wanted.spec.clone() });
@@ -323,7 +327,7 @@ impl JobManagerHandle {
         Ok(true)
     }
 
-    /// Whether a graph fits the latest checkpoint of a job, which goes on meanwhile: it may be gone when it is looked at.
+    /// Checks that a graph is compatible with a running job's latest checkpoint.
     fn check_state(
         &self,
         store: &JobStore,
@@ -334,15 +338,16 @@ impl JobManagerHandle {
         let check = |directory: &Path, lineage: &str, checkpoint| {
             check_next_version(graph, directory, lineage, checkpoint, allow)
         };
-        Ok(self.look_at_latest(store, id, check)?.map(drop))
+        Ok(self.read_latest_checkpoint(store, id, check)?.map(drop))
     }
 
-    /// What would become of a job's state if it went on with another spec. Nothing is changed.
+    /// Reports how an upgrade would affect a job's state, without changing anything.
     ///
     /// # Errors
-    /// As [`JobManagerHandle::upgrade`], but for state that does not fit.
+    /// As [`JobManagerHandle::upgrade`], except that incompatible state is not an error.
     pub fn fit(&self, job: JobId, wanted: &UpgradeRequest) -> Result<StateCompatibility> {
-        let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
+        let store = JobStore::new(self.cluster.clone());
+        let id = job.to_string();
         let fail = |reason: String| Error::InvalidJob { job: wanted.spec.name.clone(), reason };
         let current = block_on(store.get(&id))?.spec.map(|spec| spec.value);
         let mut spec = self.resolve_upgrade(&store, &id, wanted.spec.clone(), current.as_ref())?;
@@ -352,11 +357,12 @@ impl JobManagerHandle {
         let fit = |directory: &Path, lineage: &str, checkpoint| {
             fit_next_version(&planned.graph, directory, lineage, checkpoint)
         };
-        Ok(self.look_at_latest(&store, &id, fit)?.map_err(fail)?.unwrap_or_default())
+        Ok(self.read_latest_checkpoint(&store, &id, fit)?.map_err(fail)?.unwrap_or_default())
     }
 
-    /// Looks at the latest checkpoint of a job that goes on meanwhile; `None`: it has none.
-    fn look_at_latest<T>(
+    /// Reads a running job's latest checkpoint, if it has one. Retries if a newer checkpoint replaces it
+    /// meanwhile.
+    fn read_latest_checkpoint<T>(
         &self,
         store: &JobStore,
         id: &str,
@@ -364,9 +370,9 @@ impl JobManagerHandle {
     ) -> Result<std::result::Result<Option<T>, String>> {
         let pointer = || -> Result<_> { Ok(block_on(store.get(id))?.checkpoint.map(|found| found.value)) };
         let mut now = pointer()?;
-        let mut looks = 0;
+        let mut attempts = 0;
         loop {
-            looks += 1;
+            attempts += 1;
             let Some((at, checkpoint)) = now.as_ref().and_then(|at| Some((at, at.latest()?))) else {
                 return Ok(Ok(None));
             };
@@ -375,13 +381,13 @@ impl JobManagerHandle {
                 Err(error) => error,
             };
             let before = std::mem::replace(&mut now, pointer()?);
-            if before == now || looks == MAX_READ_ATTEMPTS {
+            if before == now || attempts == MAX_READ_ATTEMPTS {
                 return Ok(Err(error.to_string()));
             }
         }
     }
 
-    /// The tables and views that are in force, and what is wrong with others.
+    /// The valid tables and views, and the errors of the invalid ones.
     ///
     /// # Errors
     /// [`Error::CatalogUnknown`].
@@ -424,12 +430,13 @@ impl JobManagerHandle {
         self.services.rejected.current(monotonic_ms())
     }
 
-    /// What can be seen of the cluster.
+    /// A read-only view of the cluster.
     ///
     /// # Errors
     /// [`Error::Stopped`].
     pub fn view(&self) -> Result<ClusterView> {
-        let (mut view, rejected) = (self.ask(Event::View)?, self.rejected_peers());
+        let mut view = self.ask(Event::View)?;
+        let rejected = self.rejected_peers();
         // A rejected TaskManager has a znode, but its slots are of no use.
         view.task_managers.retain(|worker| worker.connected || !rejected.contains_key(&worker.id));
         Ok(view)
@@ -446,7 +453,7 @@ impl JobManagerHandle {
         Ok(view.recv().ok())
     }
 
-    /// What can be seen of a job; `None`: there is none of this id.
+    /// A read-only view of a job, if it exists.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -459,7 +466,7 @@ impl JobManagerHandle {
         self.ask(|reply| Event::Request(dispatcher::Event::Scaling(job, reply))).ok()
     }
 
-    /// Whether this JobManager leads, and who leads, or led last.
+    /// Whether this JobManager is the leader, and the current or most recent leader.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -467,7 +474,7 @@ impl JobManagerHandle {
         self.ask(Event::Leadership)
     }
 
-    /// Who leads, or led last.
+    /// The current or most recent leader.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -475,8 +482,8 @@ impl JobManagerHandle {
         Ok(self.leadership()?.1)
     }
 
-    /// Asks the leader, if it is this JobManager, for something that goes on in the background under this id; whether it has begun: it has
-    /// not when the job does not run, when there is something of this id, or when too much goes on already.
+    /// Starts an asynchronous operation. Returns `false` if this JobManager is not the leader, the job is not
+    /// running, the id is in use, or too many operations are running.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -484,7 +491,7 @@ impl JobManagerHandle {
         self.ask(|reply| Event::Ask(id.to_owned(), asked, reply))
     }
 
-    /// Removes a savepoint, and keeps under this id what has become of it.
+    /// Deletes a savepoint, and records the outcome as operation `id`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -499,12 +506,12 @@ impl JobManagerHandle {
             other => other.to_string(),
         });
         let epoch = self.leader()?.map_or(0, |leader| leader.epoch);
-        let answer = dispatcher::Event::Answered(TriggerPurpose::Operation(id.to_owned()), outcome);
-        let _ = self.events.send(Event::Dispatcher(epoch, answer));
+        let response = dispatcher::Event::Answered(TriggerPurpose::Operation(id.to_owned()), outcome);
+        let _ = self.events.send(Event::Dispatcher(epoch, response));
         Ok(true)
     }
 
-    /// What has become of something that was asked for; `None`: this JobManager was not.
+    /// The status of an asynchronous operation; `None` if this JobManager does not know it.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -512,7 +519,8 @@ impl JobManagerHandle {
         self.ask(|reply| Event::Operation(id.to_owned(), reply))
     }
 
-    /// What a TaskManager has logged, if this JobManager leads and the TaskManager answers in time.
+    /// Reads a TaskManager's log; `None` if this JobManager is not the leader, or no response arrives in
+    /// time.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -520,15 +528,16 @@ impl JobManagerHandle {
         &self,
         worker: &str,
         request: LogRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<LogReply>> {
-        let (reply, answer) = mpsc::channel();
+        let (reply, response) = mpsc::channel();
         let question = dispatcher::Event::ReadLog(worker.to_owned(), request, reply);
         self.events.send(Event::Request(question)).map_err(|_| Error::Stopped("the JobManager"))?;
-        Ok(answer.recv_timeout(patience).ok())
+        Ok(response.recv_timeout(timeout).ok())
     }
 
-    /// Rows of a query, if this JobManager leads, the query runs, and its TaskManager answers in time.
+    /// Fetches a running query's rows; `None` if this JobManager is not the leader, or no response arrives in
+    /// time.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -536,23 +545,23 @@ impl JobManagerHandle {
         &self,
         job: JobId,
         request: results::Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<results::Reply>> {
-        let (reply, answer) = mpsc::channel();
+        let (reply, response) = mpsc::channel();
         let question = dispatcher::Event::FetchResults(job, request, reply);
         self.events.send(Event::Request(question)).map_err(|_| Error::Stopped("the JobManager"))?;
-        Ok(answer.recv_timeout(patience).ok())
+        Ok(response.recv_timeout(timeout).ok())
     }
 
     fn ask<T>(&self, question: impl FnOnce(Sender<T>) -> Event) -> Result<T> {
         let stopped = || Error::Stopped("the JobManager");
-        let (reply, answer) = mpsc::channel();
+        let (reply, response) = mpsc::channel();
         self.events.send(question(reply)).map_err(|_| stopped())?;
-        answer.recv().map_err(|_| stopped())
+        response.recv().map_err(|_| stopped())
     }
 }
 
-/// Whether what `path` names may be claimed: a checkpoint not while the job that it is of may need it.
+/// Checks that the snapshot at `path` can be claimed. A checkpoint cannot while its own job may need it.
 fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String> {
     let Ok(RestoreSource::Checkpoint(at)) = find(path) else { return Ok(()) };
     let in_use = |by: &str| {

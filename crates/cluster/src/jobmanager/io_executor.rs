@@ -27,14 +27,14 @@ enum IoBackend {
 
 #[derive(Default)]
 struct WorkQueues {
-    /// What is still to be done. A job that is here has a thread, or waits for one.
+    /// The queued work by job. Each job in this map has a thread, or is waiting for one.
     jobs: BTreeMap<JobId, VecDeque<BlockingWork>>,
     waiting: VecDeque<JobId>,
     threads: usize,
 }
 
 impl WorkQueues {
-    /// The next thing for a job; `None`: there is none, and its thread leaves it.
+    /// Dequeues a job's next work item. Removes the job if its queue is empty.
     fn next(&mut self, job: JobId) -> Option<BlockingWork> {
         let next = self.jobs.get_mut(&job).and_then(VecDeque::pop_front);
         if next.is_none() {
@@ -43,7 +43,7 @@ impl WorkQueues {
         next
     }
 
-    /// The next job for a thread; `None`: there is none, and it ends.
+    /// Dequeues the next waiting job. On `None`, the calling thread must exit.
     fn next_job(&mut self) -> Option<JobId> {
         let next = self.waiting.pop_front();
         self.threads -= usize::from(next.is_none());
@@ -56,18 +56,18 @@ impl IoExecutor {
         Self(IoBackend::Threads(Arc::default()))
     }
 
-    /// One whose work somebody else does.
+    /// Creates an executor whose work the simulation receives and runs.
     #[cfg(test)]
     pub(crate) fn simulated() -> (Self, std::sync::mpsc::Receiver<BlockingWork>) {
         let (work, inbox) = std::sync::mpsc::channel();
         (Self(IoBackend::Simulated(work)), inbox)
     }
 
-    /// Does something for a job, after all that was to be done for it before.
+    /// Queues `work` after the job's earlier work.
     pub(crate) fn run(&self, job: JobId, work: impl FnOnce() + Send + 'static) {
         #[cfg(test)]
         if let IoBackend::Simulated(inbox) = &self.0 {
-            // The simulation is there as long as this.
+            // The simulation outlives the executor.
             let _ = inbox.send(Box::new(work));
             return;
         }
@@ -115,9 +115,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_for_which_something_hangs_holds_up_no_other() {
+    fn blocked_work_of_one_job_does_not_block_other_jobs() {
         let executor = IoExecutor::start();
-        let ((go_on, hangs), (tell, told)) = (mpsc::channel::<()>(), mpsc::channel());
+        let (go_on, hangs) = mpsc::channel::<()>();
+        let (tell, told) = mpsc::channel();
         let [stuck, other] = [1, 2].map(|n| JobId([n; 16]));
         executor.run(stuck, move || {
             let _ = hangs.recv();

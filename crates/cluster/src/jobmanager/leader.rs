@@ -48,35 +48,34 @@ impl Leader {
         self.context.store.epoch()
     }
 
-    /// What it knows, to be looked at.
     pub(crate) fn dispatcher(&self) -> &Dispatcher {
         &self.dispatcher
     }
 
-    /// When something is due.
+    /// The time of the next timer.
     pub(crate) fn next_tick(&self) -> Option<u64> {
         self.dispatcher.next_tick(monotonic_ms())
     }
 
-    /// Leaves everything as it is: somebody else leads.
+    /// Steps down, leaving all tasks running for the next leader.
     pub(crate) fn abandon(self) {
         self.masters.abandon();
         self.context.connections.close();
     }
 
-    /// Has the dispatcher take a step, and does what comes of it.
+    /// Passes an event to the dispatcher, and executes the resulting effects.
     pub(crate) fn step(&mut self, event: Event) {
         for effect in self.dispatcher.step(event, ClockReading::read()) {
-            self.carry_out(effect);
+            self.execute(effect);
         }
     }
 
-    /// A TaskManager has connected; what it has is still to come.
+    /// Adds the connection of a TaskManager that has yet to register.
     pub(crate) fn connected(&self, worker: WorkerId, number: u64, connection: Connection) {
         self.context.connections.insert(worker, number, connection);
     }
 
-    /// Something comes by the connection with this number: what that means for the dispatcher.
+    /// Translates an event on connection `number` into a dispatcher event.
     pub(crate) fn on_rpc(
         &mut self,
         worker: WorkerId,
@@ -97,7 +96,7 @@ impl Leader {
         }
     }
 
-    /// A job's master has started: what that means for the dispatcher.
+    /// Stores a started job master, and returns the dispatcher event for it.
     pub(crate) fn on_started(
         &mut self,
         job: JobId,
@@ -114,7 +113,7 @@ impl Leader {
         self.context.connections.break_all();
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Record(note) => self.context.record(note),
             Effect::Send(worker, command) => self.context.connections.send(&worker, command),
@@ -129,7 +128,7 @@ impl Leader {
                 let before = self.masters.replace(job);
                 self.run(job, move |context| {
                     if let Some(master) = before {
-                        // What it was writing is written then, or not.
+                        // Wait until the old master has no write in flight.
                         let _ = master.wait();
                     }
                     recover::recover(context, job, id);
@@ -162,13 +161,13 @@ impl Leader {
         }
     }
 
-    /// Does something that may block, after all that was to be done for the job before.
+    /// Queues blocking work after the job's earlier work.
     fn run(&self, job: JobId, work: impl FnOnce(&LeaderContext) + Send + 'static) {
         let context = self.context.clone();
         self.io.run(job, move || work(&context));
     }
 
-    /// Finds out, on a thread of its own, whether a TaskManager's process is dead.
+    /// Probes on a separate thread whether a TaskManager's process is dead.
     fn probe(&self, worker: WorkerId, address: String) {
         if address.is_empty() {
             return;

@@ -16,16 +16,16 @@ const OPERATION: &str = "write the leader's updates";
 /// Why a read or write failed.
 #[derive(Debug)]
 pub(crate) enum StoreError {
-    /// Somebody else leads, or this process is being stopped.
+    /// Leadership was lost, or this process is shutting down.
     Deposed,
-    /// It cannot be done at all.
+    /// The operation failed with a non-transient error.
     Refused(Error),
 }
 
 /// The job documents, as the leader of one epoch accesses them. Every call blocks until its outcome is known
 /// or leadership is lost.
 pub(crate) trait LeaderStore: Send + Sync {
-    /// The epoch.
+    /// The leader epoch.
     fn epoch(&self) -> u64;
 
     /// The cluster's address in ZooKeeper: the servers, and its path there.
@@ -33,19 +33,19 @@ pub(crate) trait LeaderStore: Send + Sync {
         String::new()
     }
 
-    /// The documents of a job as they are now.
+    /// Reads a job's current documents.
     fn read(&self, job: &str) -> Result<Job, StoreError>;
 
     /// Replaces documents of a job.
     fn update(&self, update: JobUpdate) -> Result<(), StoreError>;
 
-    /// Puts a job's spec back if a foreign hand has changed or deleted it; whether it had.
+    /// Restores a job's spec if it was modified or deleted externally. Returns whether it was.
     fn put_back_spec(&self, job: &str, spec: &JobSpec) -> Result<bool, StoreError>;
 
     /// Replaces a job's checkpoint pointer.
     fn complete_checkpoint(&self, job: &str, pointer: &CheckpointPointer) -> Result<(), StoreError>;
 
-    /// Puts a job's result in place of all else.
+    /// Replaces a job's documents with its result.
     fn end(&self, job: &str, result: &JobResult) -> Result<(), StoreError>;
 }
 
@@ -84,7 +84,7 @@ impl LeaderStore for Leadership {
     }
 }
 
-/// Does what may be done more than once, again and again until its outcome is known or this leads no more. Blocks.
+/// Retries an idempotent operation, blocking until its outcome is known or leadership is lost.
 fn persist<T, F>(leadership: &Leadership, mut act: impl FnMut() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Coordinated<T>>,

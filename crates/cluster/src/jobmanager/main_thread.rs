@@ -37,7 +37,7 @@ const MAX_STANDBYS: usize = 64;
 /// The settings and services of the main thread.
 pub(super) struct MainThreadOptions {
     pub(super) id: String,
-    /// Where this JobManager listens, as others reach it.
+    /// The advertised RPC address.
     pub(super) rpc_address: String,
     pub(super) cluster: String,
     pub(super) heartbeat: Heartbeat,
@@ -56,19 +56,19 @@ pub(super) struct MainThread {
     leading: LeaderEpoch,
     following: JobManagerWatches,
     standby: Standby,
-    /// The election is won, and ZooKeeper was not looked at yet.
+    /// Leadership that was granted, but is waiting for the first snapshots from ZooKeeper.
     granted: Option<Arc<dyn LeaderStore>>,
     leader: Option<Leader>,
-    /// Leads as far as it knows, and cannot reach ZooKeeper.
+    /// Whether this JobManager lost its ZooKeeper connection while it was the leader.
     suspended: bool,
-    /// Who leads, or led last.
+    /// The current or most recent leader.
     leader_document: Option<LeaderDocument>,
     task_managers: Option<Arc<TaskManagers>>,
     jobs: Option<Arc<JobsView>>,
     drains: Option<Arc<Drains>>,
     /// Standbys that watch this leader.
     standbys: Vec<Connection>,
-    /// Connections of TaskManagers so far.
+    /// The counter that numbers TaskManager connections.
     connections: u64,
 }
 
@@ -126,7 +126,7 @@ impl MainThread {
         self.setup.journal.record(new);
     }
 
-    /// Takes an event, or that time has passed.
+    /// Handles an event, or a timer tick for `None`.
     fn turn(&mut self, event: Option<Event>) {
         let next = event.map_or(dispatcher::Event::Tick, |event| self.on_event(event));
         if let Some(leader) = &mut self.leader {
@@ -134,7 +134,7 @@ impl MainThread {
         }
     }
 
-    /// Gives what the event means for the dispatcher, if this JobManager leads.
+    /// Handles an event, and returns the resulting dispatcher event.
     fn on_event(&mut self, event: Event) -> dispatcher::Event {
         match event {
             Event::Election(event) => return self.on_election(event),
@@ -182,7 +182,7 @@ impl MainThread {
                 return dispatcher::Event::Ask(id, asked, reply);
             }
 
-            // Who asked may have gone, here and below.
+            // Here and below, the caller may have stopped waiting.
             Event::Ask(_, _, reply) => drop(reply.send(false)),
             Event::Operation(id, reply) => {
                 let operation = self.leader.as_ref().and_then(|leader| leader.dispatcher().operation(&id));
@@ -199,7 +199,7 @@ impl MainThread {
                     leader.break_connections();
                 }
             }
-            // Of a leadership that has ended; and `run` sees to the other.
+            // Events from an earlier epoch are stale, and `run` handles `Stop`.
             Event::Dispatcher(..) | Event::Stop => {}
         }
         dispatcher::Event::Tick
@@ -215,7 +215,9 @@ impl MainThread {
                 self.setup.journal.set_epoch(leadership.epoch());
                 let epoch = format!("epoch {}", leadership.epoch());
                 self.record(
-                    JournalEntry::new(Kind::LeadershipGranted).subject(epoch).reason(self.led_before()),
+                    JournalEntry::new(Kind::LeadershipGranted)
+                        .subject(epoch)
+                        .reason(self.describe_previous_leader()),
                 );
                 self.grant(Arc::new(leadership));
             }
@@ -242,8 +244,8 @@ impl MainThread {
         dispatcher::Event::Tick
     }
 
-    /// Who led until now.
-    fn led_before(&self) -> String {
+    /// Describes the previous leader, for the journal.
+    fn describe_previous_leader(&self) -> String {
         match self.leader_document.as_ref().filter(|leader| leader.epoch > 0) {
             Some(leader) if leader.leader != self.setup.id => {
                 format!("{} was the leader in epoch {}", leader.leader, leader.epoch)
@@ -253,20 +255,21 @@ impl MainThread {
         }
     }
 
-    /// This JobManager is to lead.
+    /// Accepts leadership after winning the election.
     fn grant(&mut self, store: Arc<dyn LeaderStore>) {
         self.granted = Some(store);
         self.suspended = false;
         self.lead();
     }
 
-    /// Leads, if it is to, and once it is known what there is.
+    /// Becomes the leader, once leadership is granted and the TaskManagers, jobs and drains are loaded.
     fn lead(&mut self) {
         let (Some(task_managers), Some(jobs)) = (self.task_managers.clone(), self.jobs.clone()) else {
             return;
         };
         let Some(drains) = self.drains.clone() else { return };
         let Some(store) = self.granted.take() else { return };
+
         self.standby.rest();
         let epoch = store.epoch();
         let context = LeaderContext {
@@ -279,6 +282,7 @@ impl MainThread {
             journal: self.setup.journal.clone(),
             store,
         };
+
         let mut leader = Leader::new(context, task_managers, self.setup.stabilization);
         leader.step(dispatcher::Event::Drains(drains));
         leader.step(dispatcher::Event::Jobs(jobs));
@@ -304,8 +308,8 @@ impl MainThread {
     }
 
     fn on_leader(&mut self, leader: LeaderDocument) {
-        // Its session may last for a while yet. Only the first is judged so: hosts that all call themselves localhost must not depose each
-        // other in turn.
+        // A leader with this process's address is dead, although its session may not have expired. Check only
+        // the first leader seen, or hosts that all advertise localhost would depose each other in turn.
         let is_first = self.leader_document.is_none();
         if is_first && leader.leader != self.setup.id && leader.rpc_address == self.setup.rpc_address {
             let reason = "this process now listens on its port; deposing it";
@@ -332,7 +336,9 @@ impl MainThread {
         match hello.role {
             PeerRole::TaskManager { id, .. } => {
                 self.connections += 1;
-                let (events, worker, number) = (self.events.clone(), id.clone(), self.connections);
+                let events = self.events.clone();
+                let worker = id.clone();
+                let number = self.connections;
                 let on_event =
                     move |event| drop(events.send(Event::Rpc(epoch, worker.clone(), number, event)));
                 match Connection::open(stream, times, &heartbeat, on_event) {
@@ -344,7 +350,7 @@ impl MainThread {
                 if self.standbys.len() >= MAX_STANDBYS {
                     self.standbys.remove(0);
                 }
-                // It says nothing but that it is there.
+                // A standby sends only heartbeats.
                 match Connection::open(stream, times, &heartbeat, |_: connection::Event<FromTaskManager>| ())
                 {
                     Ok(connection) => self.standbys.push(connection),
@@ -369,13 +375,13 @@ impl MainThread {
     }
 }
 
-/// What a simulation does with the thread in place of sockets and sessions.
+/// Lets the simulation drive the main thread without sockets or sessions.
 #[cfg(test)]
 pub(super) struct Simulated<'a>(&'a mut MainThread);
 
 #[cfg(test)]
 impl Simulated<'_> {
-    /// Takes an event, or that time has passed.
+    /// Handles an event, or a timer tick for `None`.
     pub(super) fn turn(self, event: Option<Event>) {
         self.0.turn(event);
     }
@@ -384,23 +390,23 @@ impl Simulated<'_> {
         self.0.leader.as_ref().and_then(Leader::next_tick)
     }
 
-    /// Where it stands, to be read.
+    /// A summary of the state, for simulation traces.
     pub(super) fn describe(self) -> String {
         let Some(leader) = &self.0.leader else { return "it does not lead".into() };
         format!("epoch {}, {}", leader.epoch(), leader.dispatcher().describe())
     }
 
-    /// The election is won.
+    /// Grants leadership.
     pub(super) fn grant(self, store: Arc<dyn LeaderStore>) {
         self.0.grant(store);
     }
 
-    /// The epoch in which it would greet, and the connection with this number if it does.
+    /// The epoch in which a handshake would be accepted, if any.
     pub(super) fn greets(&self) -> Option<u64> {
         *lock(&self.0.leading)
     }
 
-    /// A TaskManager was greeted in this epoch. Gives the number of the connection.
+    /// Adds a TaskManager connection that was accepted in `epoch`, and returns its number.
     pub(super) fn connected(self, epoch: u64, worker: String, connection: Connection) -> Option<u64> {
         let leader = self.0.leader.as_ref().filter(|leader| leader.epoch() == epoch)?;
         self.0.connections += 1;

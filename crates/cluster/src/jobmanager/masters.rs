@@ -36,12 +36,12 @@ pub(crate) struct Masters(BTreeMap<JobId, Master>);
 struct Master {
     id: MasterId,
     fence: Arc<Fence>,
-    /// `None` before it has started, and when somebody waits for its end.
+    /// `None` before the master has started, and after [`Masters::ended`] has taken the handle.
     handle: Option<JobHandle>,
 }
 
 impl Masters {
-    /// A job's master is being started; gives the fence around it.
+    /// Registers a master that is being started, and returns its fence.
     pub(crate) fn starting(&mut self, job: JobId, id: MasterId) -> Arc<Fence> {
         debug_assert!(self.get(job).is_none(), "job {job} has a master already");
         let fence: Arc<Fence> = Arc::default();
@@ -49,7 +49,7 @@ impl Masters {
         fence
     }
 
-    /// It has started. Nobody wants it any more if another one has replaced it.
+    /// Stores a started master, or abandons it if it was replaced in the meantime.
     pub(crate) fn started(&mut self, job: JobId, id: MasterId, mut started: StartedMaster) {
         if let Some(master) = self.0.get_mut(&job).filter(|master| master.id == id) {
             master.handle = started.0.take();
@@ -61,12 +61,13 @@ impl Masters {
         self.0.get(&job)?.handle.as_ref()
     }
 
-    /// It has ended, or is about to, and is to be waited for. It stays within its fence, since its last write may wait for that.
+    /// Takes the handle of a terminating master, for the caller to wait on. The fence stays registered,
+    /// because the master's last write may block until it is closed.
     pub(crate) fn ended(&mut self, job: JobId) -> Option<JobHandle> {
         self.0.get_mut(&job)?.handle.take()
     }
 
-    /// A job's master, if it has one, is told that it is no master any more. Gives it, to be waited for.
+    /// Abandons and fences a job's master, if any. Returns its handle for the caller to wait on.
     pub(crate) fn replace(&mut self, job: JobId) -> Option<JobHandle> {
         let Master { fence, handle, .. } = self.0.remove(&job)?;
         if let Some(master) = &handle {
@@ -76,7 +77,7 @@ impl Masters {
         handle
     }
 
-    /// Leaves all jobs as they are.
+    /// Abandons all masters. Their tasks keep running.
     pub(crate) fn abandon(mut self) {
         let jobs: Vec<JobId> = self.0.keys().copied().collect();
         jobs.into_iter().for_each(|job| drop(self.replace(job)));

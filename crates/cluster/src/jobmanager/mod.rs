@@ -108,37 +108,37 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The options of a JobManager.
 #[derive(Clone)]
 pub struct JobManagerOptions {
-    /// Its name; its incarnation is put behind it.
+    /// The JobManager's name. Its id is this name followed by its incarnation.
     pub name: String,
-    /// Where the cluster is in ZooKeeper.
+    /// The cluster's paths in ZooKeeper.
     pub layout: Layout,
-    /// How to reach that.
+    /// The ZooKeeper client options.
     pub zookeeper: Options,
     /// Where to listen for TaskManagers and standbys: `jobmanager.bind-host` and `jobmanager.rpc.port`.
     pub bind: String,
-    /// The host at which they reach it: `jobmanager.rpc.address`.
+    /// The advertised RPC host: `jobmanager.rpc.address`.
     pub host: String,
-    /// `host:port` of its REST API, for others to find; empty for none.
+    /// The advertised `host:port` of the REST API; empty if there is none.
     pub rest_address: String,
     /// Heartbeats with TaskManagers and standbys.
     pub heartbeat: Heartbeat,
     /// TLS with TaskManagers and standbys.
     pub tls: Option<TlsSettings>,
-    /// Whether people have to log in: then TaskManagers have to show that they belong to the cluster.
+    /// Whether user authentication is enabled. TaskManagers must then authenticate with the cluster key.
     pub has_login: bool,
-    /// `execution.checkpointing.dir` of jobs that do not say: a directory that all processes of the cluster have.
+    /// The default `execution.checkpointing.dir`. All processes of the cluster must have access to it.
     pub checkpoint_directory: PathBuf,
-    /// `jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout`: how long TaskManagers must have been the same
-    /// before running jobs are spread over new ones, each at its next checkpoint.
+    /// `jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout`: how long the set of
+    /// TaskManagers must be stable before running jobs are rebalanced, each at its next checkpoint.
     pub stabilization: Duration,
     /// `streamkeeper.checkpoint-gc.interval`: how often the leader removes checkpoints that no job needs; 0: never.
     pub gc_interval: Duration,
-    /// Where what happens is written down; `None`: it is kept in memory only.
+    /// The event journal's storage options; with `None`, events are held only in memory.
     pub journal: Option<JournalOptions>,
 }
 
 impl JobManagerOptions {
-    /// A JobManager on this machine, with the defaults.
+    /// Default options, listening on the loopback interface.
     pub fn new(
         name: impl Into<String>,
         layout: Layout,
@@ -170,15 +170,15 @@ pub struct JobManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
-    chores: Vec<PeriodicTask>,
+    periodic_tasks: Vec<PeriodicTask>,
     zookeeper: ZooKeeper,
 }
 
 impl JobManager {
-    /// Starts one. It need not find ZooKeeper yet.
+    /// Starts a JobManager. ZooKeeper need not be reachable yet.
     ///
     /// # Errors
-    /// When its port cannot be opened, for options that cannot be, and when there is no thread.
+    /// If the RPC port cannot be bound, the options are invalid, or a thread cannot be spawned.
     pub fn start(options: JobManagerOptions, planner: Arc<dyn Planner>) -> Result<Self> {
         Self::start_with(options, PlacementOptions::default(), planner)
     }
@@ -201,12 +201,14 @@ impl JobManager {
         let leading = Arc::new(Mutex::new(None));
         let zookeeper = ZooKeeper::open(options.zookeeper.clone())?;
         let cluster = Cluster::at(zookeeper.clone(), options.layout.clone());
+
         let key = options.has_login.then(|| ClusterKey::new(cluster.clone()));
         let on_hello = event::on_hello(leading.clone(), events.clone(), key);
         let server =
             Server::start(&options.bind, options.layout.base(), tls.clone(), on_hello).map_err(|reason| {
                 Error::Bind { key: "jobmanager.rpc.port", address: options.bind.clone(), reason }
             })?;
+
         let rpc_address = format!("{}:{}", options.host, server.address().port());
         let candidate = CandidateInfo {
             id: id.clone(),
@@ -221,6 +223,7 @@ impl JobManager {
             options.rest_address
         );
         journal.record(JournalEntry::new(Kind::JobmanagerStarted).subject(&id).reason(started));
+
         let credentials = Credentials {
             tls: options.tls.as_ref().map(InternalTls::new).transpose()?,
             key: Arc::new(ClusterKey::new(cluster.clone())),
@@ -236,32 +239,35 @@ impl JobManager {
             journal.clone(),
             SharedServices { directory, files: Arc::new(files), rejected: server.rejected() },
         );
+
         let failure = "cannot delete the files of ended jobs";
-        let mut chores =
+        let mut periodic_tasks =
             vec![PeriodicTask::start(&handle, failure, FILE_SWEEP_INTERVAL, JobManagerHandle::sweep_files)?];
-        let (checkpoints, tables) = (options.checkpoint_directory.clone(), JobManagerHandle::cancel_unnamed);
+        let checkpoints = options.checkpoint_directory.clone();
+        let tables = JobManagerHandle::cancel_unnamed;
         if !options.gc_interval.is_zero() {
             let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoints);
-            chores.push(PeriodicTask::start(
+            periodic_tasks.push(PeriodicTask::start(
                 &handle,
                 "cannot delete orphaned checkpoints",
                 options.gc_interval,
                 sweep,
             )?);
         }
-        chores.push(PeriodicTask::start(
+        periodic_tasks.push(PeriodicTask::start(
             &handle,
             "cannot cancel refresh jobs that no materialized table references",
             ORPHAN_CHECK_INTERVAL,
             tables,
         )?);
         let supervisor = Mutex::new(TableSupervisor::default());
-        chores.push(PeriodicTask::start(
+        periodic_tasks.push(PeriodicTask::start(
             &handle,
             "cannot maintain a materialized table",
             TABLE_CHECK_INTERVAL,
             move |handle| crate::lock::lock(&supervisor).check(handle),
         )?);
+
         let setup = main_thread::MainThreadOptions {
             id,
             rpc_address,
@@ -279,36 +285,36 @@ impl JobManager {
             .name("jobmanager".into())
             .spawn(move || main.run(&inbox))
             .map_err(Error::Thread)?;
-        Ok(Self { handle, events, thread: Some(thread), server: Some(server), chores, zookeeper })
+        Ok(Self { handle, events, thread: Some(thread), server: Some(server), periodic_tasks, zookeeper })
     }
 
-    /// What REST and the command line work with.
+    /// The handle that the REST API and the CLI use.
     pub fn handle(&self) -> JobManagerHandle {
         self.handle.clone()
     }
 
-    /// Leaves the cluster; another JobManager takes over at once, if there is one. Tasks run on.
+    /// Leaves the cluster. A standby, if any, takes over immediately, and tasks keep running.
     pub fn stop(mut self) {
         self.end();
         block_on(self.zookeeper.close());
     }
 
-    /// The handle to its session, for tests of what comes when it is lost.
+    /// The ZooKeeper client, for testing session loss.
     #[doc(hidden)]
     pub fn zookeeper(&self) -> &ZooKeeper {
         &self.zookeeper
     }
 
-    /// Breaks all connections to TaskManagers, for tests of what comes then.
+    /// Breaks all TaskManager connections, for testing reconnection.
     #[doc(hidden)]
     pub fn break_connections(&self) {
-        // Of one that has ended there are none.
+        // If the main thread has exited, there are no connections.
         let _ = self.events.send(Event::BreakConnections);
     }
 
     fn end(&mut self) {
-        (self.server, self.chores) = (None, Vec::new());
-        // It may have ended of itself.
+        (self.server, self.periodic_tasks) = (None, Vec::new());
+        // The main thread may already have exited.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -20,12 +20,12 @@ pub(super) struct Overview<'a> {
     pub(super) leader: Option<&'a LeaderDocument>,
     pub(super) task_managers: Option<&'a TaskManagers>,
     pub(super) jobs: Option<&'a JobsView>,
-    /// When it leads.
+    /// `None` on a standby.
     pub(super) dispatcher: Option<&'a Dispatcher>,
 }
 
 impl Overview<'_> {
-    /// All of it.
+    /// The view of the whole cluster.
     pub(super) fn cluster(&self) -> ClusterView {
         let members = self.task_managers.iter().flat_map(|members| members.iter());
         let task_managers = members.map(|(id, member)| {
@@ -57,12 +57,12 @@ impl Overview<'_> {
         }
     }
 
-    /// One job.
+    /// The view of one job.
     pub(super) fn job(&self, job: JobId) -> Option<JobView> {
         let id = job.to_string();
         match self.jobs.and_then(|jobs| jobs.job(&id)) {
             Some(known) => Some(self.with_tasks(of_documents(&id, known))),
-            // It was submitted here, and ZooKeeper has not told yet.
+            // The job was submitted here, and the ZooKeeper watch has not fired yet.
             None => {
                 self.dispatcher?.jobs().get(&job)?;
                 Some(self.with_tasks(of_documents(&id, &Job::default())))
@@ -73,7 +73,7 @@ impl Overview<'_> {
     /// Adds what only the leader knows.
     fn with_tasks(&self, mut view: JobView) -> JobView {
         let (Some(dispatcher), Ok(id)) = (self.dispatcher, view.id.parse::<JobId>()) else { return view };
-        // Its result may be here before the leader has put it into the archive.
+        // The job's result may be visible before the leader has archived the job.
         let running = dispatcher.jobs().get(&id);
         let Some(job) = running.or_else(|| dispatcher.archived(id)) else { return view };
         if running.is_some() && !view.state.is_terminal() {
@@ -119,13 +119,14 @@ impl Overview<'_> {
 }
 
 fn subtask(job: &ManagedJob, vertex: usize, subtask: usize, now: u64) -> SubtaskView {
-    let call = |(call, told)| {
+    let call = |(call, reported_ms)| {
         let shape = job.graph.vertices.get(vertex)?;
-        Some(CallView::new(call, now.saturating_sub(told), shape))
+        Some(CallView::new(call, now.saturating_sub(reported_ms), shape))
     };
     match job.graph.executions.get(&(vertex, subtask)) {
         Some(known) => {
-            let (values, growth) = (known.samples.values(), known.samples.rates(now));
+            let values = known.samples.values();
+            let growth = known.samples.rates(now);
             SubtaskView {
                 state: known.state(),
                 since: known.since.clone(),

@@ -20,7 +20,8 @@ impl PeriodicTask {
         interval: Duration,
         work: impl Fn(&JobManagerHandle) -> Result<()> + Send + 'static,
     ) -> Result<Self> {
-        let (handle, (stop, stopped)) = (handle.clone(), mpsc::channel());
+        let handle = handle.clone();
+        let (stop, stopped) = mpsc::channel();
         let run = move || {
             let mut told = None;
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {

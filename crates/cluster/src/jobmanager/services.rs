@@ -15,10 +15,10 @@ use crate::planner::JobCheckpointLocation;
 
 /// The threads and checkpoint storage that a leader uses.
 pub(crate) trait Services: Send + Sync {
-    /// What does a leader's work that may block, in order.
+    /// Creates the executor for the leader's blocking work.
     fn io_executor(&self) -> IoExecutor;
 
-    /// The checkpoints of a job.
+    /// Opens a job's checkpoint storage.
     fn storage(&self, place: &JobCheckpointLocation) -> std::result::Result<Arc<CheckpointStorage>, Error>;
 
     /// Whether there is a complete checkpoint.

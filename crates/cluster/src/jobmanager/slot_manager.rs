@@ -42,11 +42,10 @@ const MAX_SHARED_TABLES_PER_SLOT: usize = 128;
 /// A registered TaskManager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RegisteredTaskManager {
-    /// Its id and the end of its exchange.
+    /// The TaskManager's id and data exchange address.
     pub(crate) worker: Worker,
-    /// How many slots it has.
     pub(crate) slots: usize,
-    /// When it is lost if it does not come back; `None`: it is connected.
+    /// The reconnect deadline; `None` while connected.
     pub(crate) lost_at: Option<u64>,
 }
 
@@ -61,7 +60,7 @@ impl RegisteredTaskManager {
 #[derive(Debug, Default)]
 pub(crate) struct SlotManager {
     members: BTreeMap<WorkerId, RegisteredTaskManager>,
-    /// By job, who has its slots.
+    /// The TaskManager of each slot, by job.
     reserved: BTreeMap<JobId, Vec<WorkerId>>,
     /// By job, the TaskManagers that cannot run it because they are of another release, with the reason.
     excluded: BTreeMap<JobId, BTreeMap<WorkerId, String>>,
@@ -95,26 +94,26 @@ impl SlotManager {
         self.reserved.get(&job).map_or(&[], Vec::as_slice)
     }
 
-    /// A TaskManager has registered; whether it had been there before.
+    /// Registers a TaskManager. Returns `true` if it has reconnected.
     pub(crate) fn registered(&mut self, worker: Worker, slots: usize) -> bool {
         let id = worker.id.clone();
         self.members.insert(id, RegisteredTaskManager { worker, slots, lost_at: None }).is_some()
     }
 
-    /// Its connection has broken.
+    /// Starts a TaskManager's reconnect timeout.
     pub(crate) fn disconnected(&mut self, worker: &WorkerId, now: u64) {
         if let Some(member) = self.members.get_mut(worker) {
             member.lost_at.get_or_insert(now + RECONNECT_TIMEOUT_MS);
         }
     }
 
-    /// Its process is known to be dead, if its connection is broken, too: whether it is lost by that.
+    /// Removes a dead TaskManager, unless it is still connected. Returns whether it was removed.
     pub(crate) fn died(&mut self, worker: &WorkerId) -> bool {
         let broken = self.members.get(worker).is_some_and(|member| member.lost_at.is_some());
         broken && self.members.remove(worker).is_some()
     }
 
-    /// Who has not come back in time.
+    /// Removes and returns the TaskManagers whose reconnect timeout has expired.
     pub(crate) fn lost(&mut self, now: u64) -> Vec<WorkerId> {
         let late =
             |member: &RegisteredTaskManager| !self.suspended && member.lost_at.is_some_and(|at| now >= at);
@@ -125,17 +124,20 @@ impl SlotManager {
         lost
     }
 
-    /// When somebody will be late.
+    /// The earliest reconnect deadline.
     pub(crate) fn next_tick(&self) -> Option<u64> {
-        self.members.values().filter_map(|member| member.lost_at).min().filter(|_| !self.suspended)
+        if self.suspended {
+            return None;
+        }
+        self.members.values().filter_map(|member| member.lost_at).min()
     }
 
-    /// The leader cannot reach ZooKeeper.
+    /// Suspends the reconnect timeouts while ZooKeeper is unreachable.
     pub(crate) fn suspend(&mut self) {
         self.suspended = true;
     }
 
-    /// It can again: whoever is missing may take his time anew.
+    /// Restarts the reconnect timeouts once ZooKeeper is reachable again.
     pub(crate) fn resume(&mut self, now: u64) {
         self.suspended = false;
         for member in self.members.values_mut() {
@@ -143,22 +145,22 @@ impl SlotManager {
         }
     }
 
-    /// Whether one has registered, and its connection holds.
+    /// Whether a TaskManager is registered and connected.
     pub(crate) fn is_connected(&self, worker: &WorkerId) -> bool {
         self.members.get(worker).is_some_and(|member| member.lost_at.is_none())
     }
 
-    /// Whether nobody is away who may come back: what is free now is all that there is.
+    /// Whether no TaskManager may still reconnect and add free slots.
     pub(crate) fn is_settled(&self) -> bool {
         !self.suspended && self.members.values().all(|member| member.lost_at.is_none())
     }
 
-    /// One who has registered and is not lost.
+    /// Looks up a TaskManager that is registered and not lost.
     pub(crate) fn member(&self, worker: &WorkerId) -> Option<&RegisteredTaskManager> {
         self.members.get(worker)
     }
 
-    /// How many slots of a TaskManager are taken.
+    /// The number of reserved slots on a TaskManager.
     pub(crate) fn used(&self, worker: &str) -> usize {
         self.reserved_in(false).flat_map(|(_, workers)| workers).filter(|w| *w == worker).count()
     }
@@ -213,12 +215,12 @@ impl SlotManager {
         ids.iter().map(|id| self.members.get(id).map(|member| member.worker.clone())).collect()
     }
 
-    /// What a job has had before this leader.
+    /// Reserves the slots of a job's existing assignment.
     pub(crate) fn reserve(&mut self, job: JobId, slots: Vec<WorkerId>) {
         self.reserved.insert(job, slots);
     }
 
-    /// A job has ended.
+    /// Releases the slots and placement state of an ended job.
     pub(crate) fn release(&mut self, job: JobId) {
         self.reserved.remove(&job);
         self.tables.remove(&job);
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_in_time_was_not_lost() {
+    fn task_manager_that_reconnects_in_time_is_not_lost() {
         let mut slots = SlotManager::default();
         assert!(!slots.registered(worker("a"), 2));
         slots.disconnected(&"a".into(), 100);
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_cut_off_loses_nobody_but_the_dead() {
+    fn suspended_leader_loses_only_dead_task_managers() {
         let mut slots = SlotManager::default();
         for id in ["a", "b", "c"] {
             slots.registered(worker(id), 1);

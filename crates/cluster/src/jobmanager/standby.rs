@@ -43,10 +43,10 @@ impl Standby {
         Self { id, cluster, heartbeat, tls, events, watched: Arc::default(), connection: None }
     }
 
-    /// Watches the leader of `epoch`, which has this address, from now on.
+    /// Starts monitoring the leader of `epoch` at `address`.
     pub(super) fn watch(&mut self, epoch: u64, address: String) {
         if address.is_empty() {
-            // It cannot be reached.
+            // The leader advertises no address.
             return self.rest();
         }
         if self.watched.swap(epoch, Ordering::AcqRel) != epoch {
@@ -55,13 +55,13 @@ impl Standby {
         }
     }
 
-    /// Watches nobody.
+    /// Stops monitoring.
     pub(super) fn rest(&mut self) {
         self.watched.store(0, Ordering::Release);
         self.connection = None;
     }
 
-    /// The leader was reached.
+    /// Monitors a newly established connection to the leader.
     pub(super) fn reached(&mut self, epoch: u64, address: String, stream: Stream) {
         if self.watched.load(Ordering::Acquire) != epoch {
             return;
@@ -79,7 +79,7 @@ impl Standby {
         }
     }
 
-    /// The connection has broken: the leader is dead, or is reached again.
+    /// Reconnects after the connection broke, which also detects a dead leader.
     pub(super) fn broken(&mut self, epoch: u64, address: String) {
         if self.watched.load(Ordering::Acquire) == epoch {
             self.connection = None;
@@ -87,11 +87,13 @@ impl Standby {
         }
     }
 
-    /// Tries, on a thread of its own, until the leader is reached, or dead, or not to be watched any more.
+    /// Connects on a separate thread, retrying until the leader responds, is dead, or is no longer monitored.
     fn reach(&self, epoch: u64, address: String) {
         let role = PeerRole::Standby { id: self.id.clone() };
         let hello = Hello { protocol: PROTOCOL, cluster: self.cluster.clone(), role };
-        let (events, watched, tls) = (self.events.clone(), self.watched.clone(), self.tls.clone());
+        let events = self.events.clone();
+        let watched = self.watched.clone();
+        let tls = self.tls.clone();
         let reach = move || {
             while watched.load(Ordering::Acquire) == epoch {
                 match negotiate(&address, &tls, &mut hello.clone()) {

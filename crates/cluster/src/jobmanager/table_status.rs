@@ -63,7 +63,9 @@ impl JobManagerHandle {
     /// As [`JobManagerHandle::tables`], with more detail.
     #[doc(hidden)]
     pub fn table_reports(&self) -> Result<Vec<TableReport>> {
-        let (catalog, began, mut all) = (self.catalog()?, Instant::now(), Vec::new());
+        let catalog = self.catalog()?;
+        let began = Instant::now();
+        let mut all = Vec::new();
         let mut stale =
             stale_tables(catalog.objects().map(|(database, name, object)| (database, name, &object.value)));
         for (database, name, object) in catalog.objects() {

@@ -59,7 +59,8 @@ impl TableSupervisor {
             return Ok(());
         }
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
-        let (mut is_filling, mut result) = (false, Ok(()));
+        let mut is_filling = false;
+        let mut result = Ok(());
         for (database, name, object) in catalog.objects() {
             let Some(details) = TableDetails::of(&object.value) else { continue };
             let name = TableName { database: database.to_owned(), name: name.to_owned() };
@@ -160,7 +161,8 @@ impl JobManagerHandle {
         let started_ms = job.status.as_ref().map_or(0, |status| status.value.started_ms);
         let is_overdue = now_ms().saturating_sub_unsigned(started_ms) > FILL_TIMEOUT_MS;
         let ask = || -> std::result::Result<bool, ShardError> {
-            let (location, mut is_filled) = (self.directory().locate_job(id, job)?, true);
+            let location = self.directory().locate_job(id, job)?;
+            let mut is_filled = true;
             for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
                 // A TaskManager of an earlier release cannot tell.
                 is_filled &= answer.details().is_none_or(|details| details.is_caught_up);

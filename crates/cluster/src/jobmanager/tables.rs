@@ -71,7 +71,8 @@ impl JobManagerHandle {
     /// their rows within a few seconds.
     #[doc(hidden)]
     pub fn change_catalog_with_notices(&self, changes: &[Change]) -> Result<Vec<String>> {
-        let (mut changes, mut jobs) = (changes.to_vec(), AffectedJobs::default());
+        let mut changes = changes.to_vec();
+        let mut jobs = AffectedJobs::default();
         sealed::seal_changes(&mut changes);
         jobs.inputs =
             changes.iter().filter_map(requested_spec).flat_map(|spec| self.input_tables(&spec)).collect();
@@ -122,7 +123,8 @@ impl JobManagerHandle {
         let (job, inputs) = match self.carry_out(&table, old.jobs().next(), documents.as_ref(), &order)? {
             NextRefreshJob::Stays(job) => (job, None),
             NextRefreshJob::Begins(spec) => {
-                let (job, inputs) = (JobId::random(), self.input_tables(&spec));
+                let job = JobId::random();
+                let inputs = self.input_tables(&spec);
                 jobs.started.push((table.clone(), job));
                 self.submit(job, *spec)?;
                 (job, Some(inputs))
@@ -182,7 +184,7 @@ impl JobManagerHandle {
     ) -> Result<()> {
         let parallelism = settings.get("parallelism.default").and_then(|said| said.parse().ok()).unwrap_or(0);
         let id = JobId::random().to_string();
-        if !self.want_version(
+        if !self.request_upgrade(
             job,
             UpgradeRequest { id: id.clone(), spec, parallelism, savepoint_directory: PathBuf::new() },
         )? {

@@ -27,23 +27,24 @@ pub(super) struct JobManagerWatches {
 }
 
 impl JobManagerWatches {
-    /// Takes the place of this leader, which is dead.
+    /// Deposes a dead leader.
     pub(super) fn depose(&self, leader: String) {
-        // Sixteen at a time are more than enough: there is one leader.
+        // There is only one leader, so a request can be dropped if the queue is full.
         let _ = self.depose.try_send(leader);
     }
 }
 
 #[cfg(test)]
 impl JobManagerWatches {
-    /// Of a simulation, which tells what is to be seen; and the leaders that it is to depose.
+    /// A stub for the simulation, which injects watch events itself. The receiver yields the leaders to
+    /// depose.
     pub(super) fn simulated() -> (Self, mpsc::Receiver<String>) {
         let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
         (Self { _tasks: Vec::new(), depose }, deposed)
     }
 }
 
-/// Follows everything, and stands for election.
+/// Starts all watches, and joins the leader election.
 pub(super) fn follow(
     cluster: &Cluster,
     candidate: CandidateInfo,
@@ -51,29 +52,29 @@ pub(super) fn follow(
 ) -> Result<JobManagerWatches> {
     let (depose, deposed) = mpsc::channel(MAX_PENDING_DEPOSALS);
     let tasks = vec![
-        spawn(stand(cluster.clone(), candidate, events.clone(), deposed))?,
-        spawn(each(
+        spawn(run_election(cluster.clone(), candidate, events.clone(), deposed))?,
+        spawn(forward_snapshots(
             "watch the leader",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_leader().await },
             |leader| leader.as_ref().clone().map(Event::Leader),
         ))?,
-        spawn(each(
+        spawn(forward_snapshots(
             "watch the TaskManagers",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_task_managers().await },
             |members| Some(Event::TaskManagers(members)),
         ))?,
-        spawn(each(
+        spawn(forward_snapshots(
             "watch the drain requests",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_drains().await },
             |drains| Some(Event::Drains(drains)),
         ))?,
-        spawn(each(
+        spawn(forward_snapshots(
             "watch the jobs",
             cluster.clone(),
             events,
@@ -84,7 +85,7 @@ pub(super) fn follow(
     Ok(JobManagerWatches { _tasks: tasks, depose })
 }
 
-async fn stand(
+async fn run_election(
     cluster: Cluster,
     candidate: CandidateInfo,
     events: Sender<Event>,
@@ -107,8 +108,8 @@ async fn stand(
     }
 }
 
-/// Sends what `watch` shows, whenever it has changed; `what` says what that is for.
-async fn each<T, F>(
+/// Sends an event for each snapshot of `watch`. `what` names the operation in diagnostics.
+async fn forward_snapshots<T, F>(
     what: &'static str,
     cluster: Cluster,
     events: Sender<Event>,

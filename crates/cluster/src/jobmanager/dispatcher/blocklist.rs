@@ -58,7 +58,8 @@ impl Dispatcher {
         }
         let (blocked, timeout) = {
             let mut slots = lock(&self.slots);
-            let (reserved, workers) = (slots.reserved(id).to_vec(), self.task_managers.len());
+            let reserved = slots.reserved(id).to_vec();
+            let workers = self.task_managers.len();
             (
                 slots.blocklist.record_checkpoint(id, &reserved, workers, self.now.ms),
                 slots.options.block_timeout,

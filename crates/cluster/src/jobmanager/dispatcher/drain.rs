@@ -37,7 +37,7 @@ pub(super) struct DrainProgress {
 
 impl Dispatcher {
     /// Takes the drain requests from ZooKeeper.
-    pub(super) fn see_drains(&mut self, drains: Arc<Drains>) {
+    pub(super) fn on_drains_changed(&mut self, drains: Arc<Drains>) {
         let mut slots = lock(&self.slots);
         if *slots.drains() != *drains {
             slots.set_drains(drains);
@@ -196,7 +196,8 @@ fn is_at_rest(job: &ManagedJob, worker: &WorkerId, unix_ms: i64) -> bool {
 
 /// Why a job still depends on a draining TaskManager, as a sentence.
 fn obstacle(slots: &SlotManager, id: JobId, job: &ManagedJob, worker: &WorkerId) -> String {
-    let (needed, room) = (slots.reserved(id).len(), slots.preferred_room(id));
+    let needed = slots.reserved(id).len();
+    let room = slots.preferred_room(id);
     let why = if job.client_ms.is_some() {
         "is a query, which cannot move: wait until it ends, or cancel it".to_owned()
     } else if !fits_elsewhere(slots, id) && slots.drain_mode(worker) == Some(DrainMode::Graceful) {

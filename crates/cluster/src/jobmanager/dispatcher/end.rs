@@ -15,21 +15,22 @@ use crate::lock::lock;
 use crate::rpc::message::Command;
 
 impl Dispatcher {
-    /// Lets a job end, for a reason.
+    /// Cancels a job, and records the reason in the journal.
     pub(super) fn cancel(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| !job.cancelled) else { return };
-        (job.cancelled, job.cancelled_ms) = (true, self.now.ms);
+        job.cancelled = true;
+        job.cancelled_ms = self.now.ms;
         let cancelling = JournalEntry::new(Kind::JobCancelling).job(id).subject(&job.name).reason(reason);
         self.effects.push(Effect::Record(cancelling));
         match &job.phase {
             Phase::Running(_) => self.effects.push(Effect::Tell(id, MasterCommand::Cancel)),
             Phase::Waiting(_) | Phase::Reconciling(_) => self.end(id, JobState::Canceled, None),
-            // It is seen to when it is read, or has a master.
+            // The cancellation is applied once the documents are read or the master has started.
             Phase::Recovering(_) | Phase::Starting(_) | Phase::Ending(_) => {}
         }
     }
 
-    /// A job's master says where the job stands.
+    /// Handles a status change from a job master.
     pub(super) fn on_status(&mut self, id: JobId, master: MasterId, status: JobStatus) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
         self.effects.extend(journal_entries::of_status(id, job, status).map(Effect::Record));
@@ -38,15 +39,15 @@ impl Dispatcher {
         self.conclude(id);
     }
 
-    /// Ends a job whose master says that it has ended.
+    /// Finalizes a job if its master has reported a terminal status.
     pub(super) fn conclude(&mut self, id: JobId) {
         let has_ended =
             |status| matches!(status, JobStatus::Finished | JobStatus::Canceled | JobStatus::Failed);
-        if !self.jobs.get(&id).is_some_and(|job| has_ended(job.status)) || self.fails_on_trial(id) {
+        if !self.jobs.get(&id).is_some_and(|job| has_ended(job.status)) || self.roll_back_failed_trial(id) {
             return;
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        // A master that is still starting is looked at again once it is here.
+        // If the master is still starting, `on_started` calls this again.
         if matches!(job.phase, Phase::Running(_)) {
             job.phase = Phase::Ending(None);
             self.effects.push(Effect::Conclude {
@@ -59,7 +60,7 @@ impl Dispatcher {
         }
     }
 
-    /// A job cannot go on, for a reason that its master does not know.
+    /// Fails a job for a cause outside its master.
     pub(super) fn on_broken(&mut self, id: JobId, reason: String) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.broken = Some(reason);
@@ -79,8 +80,9 @@ impl Dispatcher {
         self.effects.push(Effect::End(Box::new(termination), status));
     }
 
-    /// A job's result cannot be written: until it is, the job has not ended, and is not shown so.
-    pub(super) fn on_not_ended(&mut self, termination: Box<Termination>, reason: &str) {
+    /// Schedules a retry after a job's result could not be stored. Until it is, the job is not shown as
+    /// ended.
+    pub(super) fn on_result_write_failed(&mut self, termination: Box<Termination>, reason: &str) {
         let id = termination.job;
         let retry_ms = self.back_off(id, format!("cannot write the job's result to ZooKeeper: {reason}"));
         if let Some(job) = self.jobs.get_mut(&id) {
@@ -88,7 +90,7 @@ impl Dispatcher {
         }
     }
 
-    /// A job's result is written.
+    /// Archives a job whose result has been stored.
     pub(super) fn on_ended(&mut self, id: JobId) {
         self.close_everywhere(id);
         self.ended.insert(id);
@@ -99,7 +101,7 @@ impl Dispatcher {
         self.forget(id);
     }
 
-    /// A job is no more, and its slots are free.
+    /// Removes a job and releases its slots.
     pub(super) fn forget(&mut self, id: JobId) {
         self.jobs.remove(&id);
         self.effects.push(Effect::Forget(id));

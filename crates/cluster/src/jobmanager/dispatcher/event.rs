@@ -38,38 +38,38 @@ pub(crate) enum Event {
     Drains(Arc<Drains>),
     /// ZooKeeper cannot be reached.
     Suspended,
-    /// It can again.
+    /// ZooKeeper is reachable again.
     Resumed,
 
-    /// From a TaskManager.
+    /// A message from a TaskManager.
     Message(WorkerId, FromTaskManager),
     /// The connection to a TaskManager has broken.
     Disconnected(WorkerId),
     /// A TaskManager's port refuses connections.
     Dead(WorkerId),
 
-    /// The documents of a job.
+    /// The result of reading a job's documents.
     Recovered(JobId, MasterId, Result<Box<RecoveredJob>, StartError>),
-    /// Its master has started, or cannot go on or be started.
+    /// A job master has started, or has failed to start or to continue.
     Started(JobId, MasterId, Result<Box<StartedJob>, StartError>),
-    /// What its master says of the job.
+    /// A job master reports the job's status.
     Status(JobId, MasterId, JobStatus),
-    /// What its master has TaskManagers do.
+    /// A job master reports one of its actions.
     Action(JobId, MasterAction),
-    /// Its documents cannot be written, for this reason.
+    /// A job's documents cannot be written, for the given reason.
     Broken(JobId, String),
-    /// The checkpoint or savepoint that was asked for is complete, or has failed.
+    /// A requested checkpoint or savepoint has completed or failed.
     Answered(TriggerPurpose, Result<CheckpointId, String>),
-    /// Its result is written.
+    /// A job's result has been stored.
     Ended(JobId),
-    /// Its result cannot be written, for this reason.
+    /// A job's result could not be stored, for the given reason.
     NotEnded(Box<Termination>, String),
 
-    /// A job of this name was submitted here.
+    /// A job with this name was submitted through this JobManager.
     Submitted(JobId, String),
-    /// A user asks for something, under this id; the answer: whether it has begun.
+    /// A client requests an asynchronous operation with this id. The response is whether it has started.
     Ask(String, OperationKind, Sender<bool>),
-    /// A user wants to see what a TaskManager has logged.
+    /// A client requests a TaskManager's log.
     ReadLog(WorkerId, LogRequest, Sender<LogReply>),
     /// A client asks for the scaling state of one job, or of all.
     Scaling(Option<JobId>, Sender<ScalingView>),
@@ -81,36 +81,36 @@ pub(crate) enum Event {
 
 /// An action that the dispatcher requests. Effects are executed in order.
 pub(crate) enum Effect {
-    /// Write it into the journal.
+    /// Append an entry to the journal.
     Record(JournalEntry),
-    /// Send it to a TaskManager.
+    /// Send a command to a TaskManager.
     Send(WorkerId, Command),
-    /// Let commands through to a TaskManager that has registered.
+    /// Allow commands to be sent to a newly registered TaskManager.
     Admit(WorkerId),
-    /// Find out whether the process of a TaskManager with this address is dead.
+    /// Probe whether the TaskManager process at this address is dead.
     Probe(WorkerId, String),
-    /// Tell the job's master.
+    /// Send a command to the job's master.
     Tell(JobId, MasterCommand),
 
-    /// Replace the job's master, if it has one, and read its documents once that has written its last word.
+    /// Fence the job's master, if any, wait for its last write, and then read the job's documents.
     Recover(JobId, MasterId),
     /// Plan a job, and start its master.
     Start(Box<StartRequest>),
-    /// The job's master has ended: find out how, and write the job's result.
+    /// Collect the outcome of a terminated job master, and write the job's result.
     Conclude {
         job: JobId,
         master: MasterId,
-        /// A reason to fail that the master does not know.
+        /// A failure cause from outside the job master.
         broken: Option<String>,
         settings: Option<JobSettings>,
         status: SharedStatus,
     },
     /// Write a job's result.
     End(Box<Termination>, SharedStatus),
-    /// The job is gone, and its master with it.
+    /// Drop the master of a removed job.
     Forget(JobId),
-    /// Put a job's spec back in ZooKeeper.
+    /// Restore a job's spec in ZooKeeper.
     RestoreSpec(JobId, Arc<JobSpec>),
-    /// Write what has become of an upgrade.
+    /// Store the outcome of an upgrade.
     WriteUpgraded(JobId, SharedStatus, UpgradeStatus),
 }

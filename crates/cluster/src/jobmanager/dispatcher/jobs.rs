@@ -13,7 +13,7 @@ use crate::jobmanager::job::scaling::ResourceRequest;
 use crate::journal::{JournalEntry, Kind};
 
 impl Dispatcher {
-    pub(super) fn see_jobs(&mut self, jobs: Arc<JobsView>) {
+    pub(super) fn on_jobs_changed(&mut self, jobs: Arc<JobsView>) {
         self.ended.retain(|job| jobs.job(&job.to_string()).is_some());
         for (id, documents) in jobs.live() {
             let Ok(id) = id.parse::<JobId>() else {
@@ -30,17 +30,18 @@ impl Dispatcher {
                 }
                 self.restore_spec(id);
             }
-            if let Some(wish) = documents.desired.as_ref().map(|desired| &desired.value) {
+            if let Some(request) = documents.desired.as_ref().map(|desired| &desired.value) {
                 if let Some(job) = self.jobs.get_mut(&id) {
-                    job.rescale.want(desired::parallelism(wish));
-                    job.upgrade.want(desired::version(wish));
+                    job.rescale.want(desired::parallelism(request));
+                    job.upgrade.want(desired::version(request));
                     let version = documents.desired.as_ref().map_or(0, |desired| desired.version);
-                    let (lower, upper) = (desired::min_parallelism(wish), job.wanted_parallelism());
+                    let lower = desired::min_parallelism(request);
+                    let upper = job.wanted_parallelism();
                     job.scaling.see_request(ResourceRequest { version, lower, upper });
                 }
                 let latest = documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest());
                 self.end_trial(id, latest);
-                if wish.state == DesiredState::Canceled {
+                if request.state == DesiredState::Canceled {
                     self.cancel(id, "its desired state in ZooKeeper is canceled");
                 }
             }
@@ -48,7 +49,7 @@ impl Dispatcher {
         self.documents = jobs;
     }
 
-    /// There is a job; it may be known already.
+    /// Starts recovering a job, unless it is already known or has ended.
     pub(super) fn on_submitted(&mut self, id: JobId, name: String) {
         if !self.jobs.contains_key(&id) && !self.ended.contains(&id) {
             self.latest_master += 1;
@@ -57,12 +58,12 @@ impl Dispatcher {
         }
     }
 
-    /// Puts a job's spec back if somebody has changed it.
+    /// Restores a job's spec if it was modified externally.
     pub(super) fn restore_spec(&mut self, id: JobId) {
         // In other phases a master may be about to write another version.
         let is_certain = |job: &&ManagedJob| matches!(job.phase, Phase::Running(_) | Phase::Waiting(_));
         let job = self.jobs.get(&id).filter(is_certain);
-        if let Some(spec) = job.and_then(|job| job.documents.spoilt_spec()) {
+        if let Some(spec) = job.and_then(|job| job.documents.spec_to_restore()) {
             self.effects.push(Effect::RestoreSpec(id, spec));
         }
     }

@@ -63,16 +63,17 @@ use crate::time::ClockReading;
 /// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {
     jobs: BTreeMap<JobId, ManagedJob>,
-    /// Those that have registered, and are not lost.
+    /// The TaskManagers that are registered and not lost.
     task_managers: BTreeMap<WorkerId, TaskManager>,
-    /// Masters place their jobs by it, on threads of their own.
+    /// Shared with the job masters, which reserve slots from their own threads.
     slots: Arc<Mutex<SlotManager>>,
-    /// What ZooKeeper showed last.
+    /// The latest snapshot of the TaskManagers in ZooKeeper.
     members: Arc<TaskManagers>,
     documents: Arc<JobsView>,
-    /// Had slots before this leader: whether they are dead is found out, at these addresses.
+    /// The addresses of TaskManagers that were probed for liveness, because they hold slots but had not
+    /// registered with this leader.
     probed: BTreeMap<WorkerId, String>,
-    /// Their ports refuse connections.
+    /// The TaskManagers whose processes are known to be dead.
     dead: BTreeSet<WorkerId>,
     /// Jobs that have ended under this leader, while ZooKeeper may still show them.
     ended: BTreeSet<JobId>,
@@ -81,13 +82,13 @@ pub(crate) struct Dispatcher {
     logs: PendingRequests<LogReply>,
     results: PendingRequests<results::Reply>,
     latest_master: MasterId,
-    /// How long TaskManagers must have been the same before slots move to new ones.
+    /// How long the set of TaskManagers must be stable before slots are rebalanced.
     stabilization_ms: u64,
-    /// When slots are spread anew, unless TaskManagers come or go before.
+    /// When slots are rebalanced next. Postponed whenever a TaskManager joins or is lost.
     rebalance_at: Option<u64>,
-    /// The most TaskManagers that were here at a time.
-    most_task_managers: usize,
-    /// There are more than ever before: somebody wants them to be used.
+    /// The highest number of TaskManagers that were registered at the same time.
+    peak_task_managers: usize,
+    /// Whether the cluster grew beyond its previous peak. The user then expects the new capacity to be used.
     has_grown: bool,
     /// When elastic jobs are evaluated next.
     scale_at: u64,
@@ -96,20 +97,20 @@ pub(crate) struct Dispatcher {
     check_drains_at: Option<u64>,
     /// The time of the current step.
     now: ClockReading,
-    /// What it has done so far.
+    /// The effects of the current step.
     effects: Vec<Effect>,
 }
 
 /// A registered TaskManager.
 #[derive(Debug, Default)]
 pub(crate) struct TaskManager {
-    /// The jobs whose inventories are still to come, for which master; 0: with its registration.
+    /// The outstanding inventories by job, with the master that needs each; 0 if it follows the registration.
     pending: BTreeMap<JobId, MasterId>,
-    /// When something came from it last, in milliseconds since 1970.
+    /// When the last message arrived, in Unix milliseconds.
     pub(crate) heard_ms: i64,
-    /// What its process takes of its machine.
+    /// The resource usage of the TaskManager's process.
     pub(crate) process: ProcessStatus,
-    /// How far its clock is ahead of this one, in milliseconds.
+    /// How far the TaskManager's clock is ahead of the leader's.
     pub(crate) ahead_ms: i64,
     /// `None` unless it is draining or drained.
     drain: Option<DrainProgress>,
@@ -123,7 +124,6 @@ impl TaskManager {
 }
 
 impl Dispatcher {
-    /// Knows of no job yet.
     pub(crate) fn new(
         slots: Arc<Mutex<SlotManager>>,
         members: Arc<TaskManagers>,
@@ -146,7 +146,7 @@ impl Dispatcher {
             latest_master: 0,
             stabilization_ms,
             rebalance_at: None,
-            most_task_managers: 0,
+            peak_task_managers: 0,
             has_grown: false,
             scale_at: 0,
             balancer: Balancer::default(),
@@ -156,14 +156,14 @@ impl Dispatcher {
         }
     }
 
-    /// Takes a step: what the event means, and then whatever is due by now.
+    /// Handles an event, runs all work that is due, and returns the resulting effects.
     pub(crate) fn step(&mut self, event: Event, now: ClockReading) -> Vec<Effect> {
         self.now = now;
         match event {
             Event::Tick => {}
-            Event::Jobs(jobs) => self.see_jobs(jobs),
-            Event::TaskManagers(members) => self.see_task_managers(members),
-            Event::Drains(drains) => self.see_drains(drains),
+            Event::Jobs(jobs) => self.on_jobs_changed(jobs),
+            Event::TaskManagers(members) => self.on_task_managers_changed(members),
+            Event::Drains(drains) => self.on_drains_changed(drains),
             Event::Suspended => lock(&self.slots).suspend(),
             Event::Resumed => lock(&self.slots).resume(now.ms),
             Event::Message(worker, message) => self.on_message(&worker, message),
@@ -176,12 +176,12 @@ impl Dispatcher {
             Event::Status(job, master, status) => self.on_status(job, master, status),
             Event::Action(job, action) => self.on_action(job, action),
             Event::Broken(job, reason) => self.on_broken(job, reason),
-            Event::Answered(purpose, outcome) => self.on_answered(purpose, outcome),
+            Event::Answered(purpose, outcome) => self.on_trigger_result(purpose, outcome),
             Event::Ended(job) => self.on_ended(job),
-            Event::NotEnded(termination, reason) => self.on_not_ended(termination, &reason),
+            Event::NotEnded(termination, reason) => self.on_result_write_failed(termination, &reason),
             Event::Submitted(job, name) => self.on_submitted(job, name),
             Event::Ask(id, asked, reply) => {
-                // Whoever asks may have gone, here and below.
+                // Here and below, the caller may have stopped waiting.
                 let _ = reply.send(self.ask(&id, asked));
             }
             Event::ReadLog(worker, request, reply) => self.read_log(worker, request, reply),
@@ -189,7 +189,8 @@ impl Dispatcher {
             Event::ViewPlacement(reply) => drop(reply.send(self.placement_view())),
             Event::FetchResults(job, request, reply) => self.fetch_results(job, request, reply),
         }
-        self.lose_late_task_managers();
+
+        self.expire_task_managers();
         self.check_drains();
         self.rebalance();
         self.balance_load();
@@ -198,11 +199,11 @@ impl Dispatcher {
         self.scale_jobs();
         self.begin_rescales();
         self.begin_upgrades();
-        self.cancel_forsaken_queries();
+        self.cancel_abandoned_queries();
         std::mem::take(&mut self.effects)
     }
 
-    /// When something is due.
+    /// The time of the next timer.
     pub(crate) fn next_tick(&self, now_ms: u64) -> Option<u64> {
         let late = lock(&self.slots).next_tick();
         let jobs = self.jobs.values().filter_map(|job| job.next_due(now_ms)).chain(self.next_scaling()).min();
@@ -224,17 +225,17 @@ impl Dispatcher {
         self.task_managers.get(worker)
     }
 
-    /// How many slots of a TaskManager are taken.
+    /// The number of reserved slots on a TaskManager.
     pub(crate) fn used_slots(&self, worker: &str) -> usize {
         lock(&self.slots).used(worker)
     }
 
-    /// What has become of something that a user has asked for.
+    /// Looks up an asynchronous operation by id.
     pub(crate) fn operation(&self, id: &str) -> Option<&Operation> {
         self.operations.get(id)
     }
 
-    /// Where everything stands, for whoever reads what a simulation prints.
+    /// A summary of the state, for simulation traces.
     #[cfg(test)]
     pub(crate) fn describe(&self) -> String {
         let jobs = self.jobs.values();
@@ -252,7 +253,7 @@ impl Dispatcher {
         self.effects.push(Effect::Send(worker.clone(), command));
     }
 
-    /// There may be more slots than before.
+    /// Notifies the running job masters that more slots may be available.
     fn resources_changed(&mut self) {
         let running = self.jobs.iter().filter(|(_, job)| matches!(job.phase, Phase::Running(_)));
         let tell = running.map(|(id, _)| Effect::Tell(*id, MasterCommand::ResourcesChanged));

@@ -45,7 +45,8 @@ pub(super) struct Balancer {
 impl Dispatcher {
     /// Samples the load, and plans a round of moves when one is due. Heartbeats drive this, so it needs no timer.
     pub(super) fn balance_load(&mut self) {
-        let (now, interval) = (self.now.ms, self.stabilization_ms.min(SAMPLE_INTERVAL_MS));
+        let now = self.now.ms;
+        let interval = self.stabilization_ms.min(SAMPLE_INTERVAL_MS);
         let elapsed = now.saturating_sub(self.balancer.sampled_at);
         if elapsed < interval.max(1) {
             return;
@@ -67,7 +68,8 @@ impl Dispatcher {
 
     fn sample_load(&mut self, elapsed_ms: u64) {
         let processes = self.task_managers.iter().map(|(id, known)| (id.clone(), known.process)).collect();
-        let (now, busy_time) = (self.now.ms, busy_time_index());
+        let now = self.now.ms;
+        let busy_time = busy_time_index();
         let running = self.jobs.iter().filter(|(_, job)| job.all_tasks_run());
         let samples = running.map(|(id, job)| (*id, sample(job, busy_time, now))).collect();
         lock(&self.slots).loads.add(processes, &samples, elapsed_ms, self.stabilization_ms);

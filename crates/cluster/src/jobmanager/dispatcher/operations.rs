@@ -18,14 +18,14 @@ pub(crate) const MAX_OPERATIONS: usize = 256;
 /// The kind of an asynchronous operation, and the job that it targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationKind {
-    /// A checkpoint, a savepoint, or the end with one.
+    /// A checkpoint, a savepoint, or a stop with savepoint.
     Trigger(JobId, Trigger),
     /// The removal of a savepoint.
     Disposal,
 }
 
 impl OperationKind {
-    /// What the journal tells when it has failed.
+    /// The journal entry for a failure of this operation.
     pub(crate) fn failed(&self, reason: &str) -> JournalEntry {
         let failed = JournalEntry::new(Kind::OperationFailed).actor("leader").reason(reason);
         match self {
@@ -48,9 +48,9 @@ impl OperationKind {
 pub struct Operation {
     /// 32 hexadecimal digits.
     pub id: String,
-    /// What was asked for.
+    /// The requested operation.
     pub asked: OperationKind,
-    /// What has become of it: the number of the checkpoint (0 where there is none), or why it failed; `None`: nothing yet.
+    /// The checkpoint id (0 if there is none) or the failure cause; `None` while the operation is running.
     pub outcome: Option<Result<CheckpointId, String>>,
 }
 
@@ -59,7 +59,7 @@ pub struct Operation {
 pub(crate) struct Operations(VecDeque<Operation>);
 
 impl Operations {
-    /// Begins one; `false`: there is one of this id, or there are too many that have not ended.
+    /// Registers an operation. Returns `false` if the id is in use, or too many operations are running.
     pub(crate) fn begin(&mut self, id: &str, asked: OperationKind) -> bool {
         if self.get(id).is_some() {
             return false;
@@ -74,7 +74,7 @@ impl Operations {
         true
     }
 
-    /// One has ended.
+    /// Records an operation's outcome, unless it already has one.
     pub(crate) fn end(&mut self, id: &str, outcome: Result<CheckpointId, String>) {
         if let Some(operation) = self.0.iter_mut().find(|operation| operation.id == id) {
             operation.outcome.get_or_insert(outcome);
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_that_has_ended_goes_when_there_are_too_many() {
+    fn oldest_finished_operation_is_evicted_at_capacity() {
         let mut operations = Operations::default();
         assert!((0..MAX_OPERATIONS).all(|id| operations.begin(&id.to_string(), OperationKind::Disposal)));
         assert!(!operations.begin("one more", OperationKind::Disposal), "all go on");

@@ -25,7 +25,7 @@ impl<T> Default for PendingRequests<T> {
 }
 
 impl<T> PendingRequests<T> {
-    /// Somebody asks a TaskManager; gives the number of the request.
+    /// Registers a request and returns its number.
     pub(crate) fn begin(&mut self, worker: WorkerId, reply: Sender<T>) -> u64 {
         if self.waiting.len() >= MAX_PENDING {
             self.waiting.pop_front();
@@ -35,16 +35,16 @@ impl<T> PendingRequests<T> {
         self.next
     }
 
-    /// The TaskManager's answer.
+    /// Delivers a TaskManager's response to the waiting caller.
     pub(crate) fn answered(&mut self, worker: &WorkerId, number: u64, reply: T) {
         let asked = self.waiting.iter().position(|(of, asked, _)| *of == number && asked == worker);
         if let Some((_, _, waits)) = asked.and_then(|at| self.waiting.remove(at)) {
-            // Whoever asked may have gone.
+            // The caller may have stopped waiting.
             let _ = waits.send(reply);
         }
     }
 
-    /// It will not answer any more.
+    /// Drops all outstanding requests to a TaskManager.
     pub(crate) fn lost(&mut self, worker: &WorkerId) {
         self.waiting.retain(|(_, asked, _)| asked != worker);
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_answered_once_by_whom_it_asked_or_not_at_all() {
+    fn request_gets_at_most_one_response_from_its_own_task_manager() {
         let mut requests = PendingRequests::default();
         let mut ask = |worker: &str| {
             let (sender, answer) = channel();

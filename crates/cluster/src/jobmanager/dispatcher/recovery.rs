@@ -25,14 +25,15 @@ use crate::rpc::message::Command;
 use crate::tables::TableMarker;
 
 impl Dispatcher {
-    /// Takes a job over from its own master, as a new leader would; one that has no master yet gets its first one anyway.
+    /// Replaces a job's master by the same procedure as after a leader change. Does nothing if the job has no
+    /// master yet.
     pub(super) fn replace_master(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
         if self.jobs.get(&id).is_some_and(|job| job.phase.master().is_some()) {
             self.take_over(id, except, why);
         }
     }
 
-    /// Recovers a job anew, for a reason that the journal tells.
+    /// Recovers a job again, and records the reason in the journal.
     pub(super) fn take_over(&mut self, id: JobId, except: Option<&WorkerId>, why: &str) {
         let Some(job) = self.jobs.get(&id) else { return };
         let taken_over = JournalEntry::new(Kind::JobTakenOver).job(id).actor("leader").subject(&job.name);
@@ -40,14 +41,14 @@ impl Dispatcher {
         self.recover(id, except);
     }
 
-    /// Reads a job anew, and asks all TaskManagers what they have of it, but for `except`, who says so unasked. If the job has a master, that is
-    /// replaced.
+    /// Rereads a job's documents, requests its task inventories, and replaces its master, if any. `except` is
+    /// a registering TaskManager, which sends its inventory without a request.
     pub(super) fn recover(&mut self, id: JobId, except: Option<&WorkerId>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         self.latest_master += 1;
         let master = self.latest_master;
         job.recover(master);
-        // First of all the old master is kept from sending orders: what TaskManagers say then stays true.
+        // Fence the old master first, so that its commands cannot invalidate the inventories.
         self.effects.push(Effect::Recover(id, master));
         for (worker, known) in self.task_managers.iter_mut().filter(|(worker, _)| Some(*worker) != except) {
             known.pending.insert(id, master);
@@ -55,7 +56,7 @@ impl Dispatcher {
         }
     }
 
-    /// A job's documents are here.
+    /// Handles the result of reading a job's documents.
     pub(super) fn on_recovered(
         &mut self,
         id: JobId,
@@ -67,31 +68,35 @@ impl Dispatcher {
             Ok(recovered) => recovered,
             Err(why) => return self.on_start_error(id, why),
         };
-        if job.documents.spec.as_ref().is_some_and(|known| known.is_foreign(&recovered.spec)) {
+        if job.documents.spec.as_ref().is_some_and(|known| known.is_modified_externally(&recovered.spec)) {
             let reason = "the job's `spec` was modified directly in ZooKeeper: restoring it";
             return self.on_start_error(id, StartError::Recoverable(reason.into()));
         }
+
         job.name.clone_from(&recovered.spec.name);
         if !std::mem::replace(&mut job.is_recorded, true) {
-            self.effects.push(Effect::Record(found(id, &recovered)));
+            self.effects.push(Effect::Record(discovery_entry(id, &recovered)));
         }
+
         let status = recovered.documents.status.as_ref().map(|status| status.value.clone());
         let status = status.unwrap_or_default();
         if let Some(known) = upgraded(&status) {
             job.upgrade.is_written(&known);
         }
         *lock(&job.documents.status) = status;
+
         let desired = recovered.documents.desired.as_ref().map(|desired| desired.value.state);
         if desired == Some(DesiredState::Canceled) {
             return self.end(id, JobState::Canceled, None);
         }
+
         job.is_table = TableMarker::is_in(&recovered.spec.details);
         if job.is_table {
             lock(&self.slots).mark_table(id);
         }
         if let Some(details) = &recovered.details {
             lock(&self.slots).reserve(id, details.slots.clone());
-            // One that is not in ZooKeeper may have lost its session, and nothing else.
+            // A TaskManager without a znode may only have lost its session, so probe its port.
             for worker in details.workers() {
                 if !self.task_managers.contains_key(&worker.id)
                     && self.probed.insert(worker.id.clone(), worker.exchange_address.clone()).is_none()
@@ -103,24 +108,26 @@ impl Dispatcher {
         job.reconcile(*recovered, self.now);
     }
 
-    /// Starts the masters of jobs that need not wait for TaskManagers any more.
+    /// Starts the masters of jobs that have finished waiting for inventories.
     pub(super) fn start_reconciled(&mut self) {
         let ready: Vec<JobId> = {
             let slots = lock(&self.slots);
-            // A process that is started again with a fixed port answers at that of the dead one.
+            // With a fixed port, a restarted process accepts the probe meant for its dead predecessor.
             let has_successor = |worker: &WorkerId| {
                 let address = self.probed.get(worker).filter(|address| !address.is_empty());
                 let mut members = self.task_managers.keys().filter_map(|other| slots.member(other));
                 members.any(|member| Some(&member.worker.exchange_address) == address)
             };
-            let answer = |id: &JobId, worker: &WorkerId| match self.task_managers.get(worker) {
+            let inventory_status = |id: &JobId, worker: &WorkerId| match self.task_managers.get(worker) {
                 Some(known) if !known.pending.contains_key(id) => InventoryStatus::Here,
                 Some(_) if slots.is_connected(worker) => InventoryStatus::Due,
                 None if self.dead.contains(worker) || has_successor(worker) => InventoryStatus::Here,
                 _ => InventoryStatus::Unknown,
             };
             let is_ready = |id: &JobId, job: &ManagedJob| match &job.phase {
-                Phase::Reconciling(waiting) => waiting.is_over(self.now.ms, |worker| answer(id, worker)),
+                Phase::Reconciling(waiting) => {
+                    waiting.is_over(self.now.ms, |worker| inventory_status(id, worker))
+                }
                 _ => false,
             };
             self.jobs.iter().filter(|(id, job)| is_ready(id, job)).map(|(id, _)| *id).collect()
@@ -135,9 +142,10 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let version = job.upgrade.next_version(job.rescale.current);
         if version.is_some() {
-            // The master writes another one, whether or not anybody here hears of it.
+            // The master may store the new spec without the dispatcher being notified.
             job.documents.spec = None;
         }
+
         let order = StartRequest {
             job: id,
             master: job.master,
@@ -149,12 +157,12 @@ impl Dispatcher {
             },
             version,
             status: job.documents.status.clone(),
-            lacks: job.phase.master().map(|master| master.lacks.clone()).unwrap_or_default(),
+            slot_shortage: job.phase.master().map(|master| master.slot_shortage.clone()).unwrap_or_default(),
         };
         self.effects.push(Effect::Start(Box::new(order)));
     }
 
-    /// A job's master has started, or cannot be.
+    /// Handles the result of starting a job master.
     pub(super) fn on_started(
         &mut self,
         id: JobId,
@@ -164,10 +172,11 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
         let started = match started {
             Ok(started) => started,
-            Err(why) if self.stays_at_version(id, &why) => return,
+            Err(why) if self.reject_unstartable_upgrade(id, &why) => return,
             Err(why) => return self.on_start_error(id, why),
         };
-        let (before, after) = (job.rescale.current, started.parallelism);
+        let before = job.rescale.current;
+        let after = started.parallelism;
         let undelivered = job.started(*started, self.now);
         if before != after && before != 0 {
             let rescaled = JournalEntry::new(Kind::JobRescaled).job(id).actor("leader").subject(&job.name);
@@ -175,15 +184,16 @@ impl Dispatcher {
             let reason = format!("from parallelism {before} to {after}{cause}");
             self.effects.push(Effect::Record(rescaled.reason(reason)));
         }
+
         let ends = job.cancelled || job.broken.is_some();
         let cancel = ends.then_some(MasterCommand::Cancel);
-        // Slots may have come after it had looked for them, and before it could be told.
+        // Slots may have been freed after the master checked for them, but before it could be notified.
         let commands = cancel.into_iter().chain(undelivered).chain([MasterCommand::ResourcesChanged]);
         self.effects.extend(commands.map(|command| Effect::Tell(id, command)));
         self.conclude(id);
     }
 
-    /// A job has no master, and for this reason.
+    /// Removes, fails or retries a job whose master could not be started.
     pub(super) fn on_start_error(&mut self, id: JobId, why: StartError) {
         match why {
             StartError::Gone => self.forget(id),
@@ -192,7 +202,7 @@ impl Dispatcher {
         }
     }
 
-    /// A job is tried again later. Its tasks run on.
+    /// Schedules a retry of the job's start. Its tasks keep running.
     fn wait(&mut self, id: JobId, reason: String) {
         if self.jobs.get(&id).is_some_and(|job| job.cancelled) {
             return self.end(id, JobState::Canceled, None);
@@ -203,7 +213,8 @@ impl Dispatcher {
             job.status = JobStatus::Restarting;
         }
         job.phase = Phase::Waiting(until);
-        // Tasks may stand still for a change that does not come now.
+
+        // Resume any tasks that were paused for the interrupted rescale.
         job.rescale.interrupted();
         let vertices: BTreeSet<_> = (0..job.graph.vertices.len()).collect();
         for worker in self.task_managers.keys().filter(|_| !vertices.is_empty()) {
@@ -213,7 +224,7 @@ impl Dispatcher {
         self.restore_spec(id);
     }
 
-    /// Records why a job waits, unless it does so for the same reason as before. Gives until when.
+    /// Advances a job's backoff and returns the retry time. Journals the reason only if it has changed.
     pub(super) fn back_off(&mut self, id: JobId, reason: String) -> u64 {
         let Some(job) = self.jobs.get_mut(&id) else { return 0 };
         let backoff = StartRetry::again(job.backoff.as_ref(), reason);
@@ -227,7 +238,7 @@ impl Dispatcher {
         until
     }
 
-    /// Tries again what has failed, for which it is time.
+    /// Retries the result writes and job starts whose backoff has expired.
     pub(super) fn retry(&mut self) {
         let now = self.now.ms;
         for job in self.jobs.values_mut() {
@@ -238,14 +249,15 @@ impl Dispatcher {
                 self.effects.push(Effect::End(due.termination, status));
             }
         }
+
         let is_due = |job: &ManagedJob| matches!(job.phase, Phase::Waiting(until) if until <= now);
         let due: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is_due(job)).map(|(id, _)| *id).collect();
         due.into_iter().for_each(|id| self.recover(id, None));
     }
 }
 
-/// How the leader came to have a job.
-fn found(id: JobId, job: &RecoveredJob) -> JournalEntry {
+/// The journal entry for a job that is new to this leader: either submitted or taken over.
+fn discovery_entry(id: JobId, job: &RecoveredJob) -> JournalEntry {
     let note = match job.details {
         None => JournalEntry::new(Kind::JobSubmitted),
         Some(_) => {

@@ -16,7 +16,6 @@ use crate::rpc::message::FromTaskManager;
 const MAX_UNDELIVERED: usize = 65_536;
 
 impl Dispatcher {
-    /// Something comes from a TaskManager.
     pub(super) fn on_message(&mut self, worker: &WorkerId, message: FromTaskManager) {
         if let Some(known) = self.task_managers.get_mut(worker) {
             known.heard_ms = self.now.unix_ms;
@@ -26,7 +25,8 @@ impl Dispatcher {
             FromTaskManager::Leaving => self.on_leaving(worker),
             FromTaskManager::Process(status, its_time) => {
                 if let Some(known) = self.task_managers.get_mut(worker) {
-                    (known.process, known.ahead_ms) = (status, its_time - self.now.unix_ms);
+                    known.process = status;
+                    known.ahead_ms = its_time - self.now.unix_ms;
                 }
             }
             FromTaskManager::Log(number, reply) => self.logs.answered(worker, number, reply),
@@ -75,7 +75,7 @@ impl Dispatcher {
             Phase::Recovering(_) | Phase::Reconciling(_) | Phase::Waiting(_) => {
                 job.take_inventory(worker, inventory, self.now);
             }
-            // Its time was over, and its tasks are nobody's.
+            // The inventory arrived after the timeout, so no master has adopted these tasks.
             Phase::Starting(_) | Phase::Running(_) => {
                 let why = format!("TaskManager {worker} reported tasks of this job too late");
                 self.replace_master(id, None, &why);
@@ -92,6 +92,7 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         self.effects.extend(journal_entries::of_report(id, job, worker, &report).map(Effect::Record));
         job.graph.on_report(worker, &report, self.now);
+
         if let Report::Exited(task, Some(error)) = &report
             && job.upgrade.has_failed(*task)
         {
@@ -101,6 +102,7 @@ impl Dispatcher {
         if let Some(reason) = incompatibility {
             return self.exclude(worker, id, &reason);
         }
+
         let report = MasterCommand::Report(worker.clone(), report);
         if let Phase::Running(_) = job.phase {
             self.effects.push(Effect::Tell(id, report));
@@ -112,7 +114,7 @@ impl Dispatcher {
         }
     }
 
-    /// A master has TaskManagers do something.
+    /// Records a job master's action in the journal and the execution graph.
     pub(super) fn on_action(&mut self, id: JobId, action: MasterAction) {
         if let MasterAction::CompleteCheckpoint(checkpoint) = action {
             self.count_checkpoint(id, checkpoint);

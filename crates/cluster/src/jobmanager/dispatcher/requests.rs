@@ -17,7 +17,7 @@ use crate::jobmanager::job::phase::Phase;
 use crate::rpc::message::{Command, LogReply, LogRequest};
 
 impl Dispatcher {
-    /// A user asks for something that goes on in the background; whether it has begun.
+    /// Starts an asynchronous operation. Returns `false` if it is rejected.
     pub(super) fn ask(&mut self, id: &str, asked: OperationKind) -> bool {
         let OperationKind::Trigger(job, trigger) = asked.clone() else {
             return self.operations.begin(id, asked);
@@ -31,8 +31,12 @@ impl Dispatcher {
         begins
     }
 
-    /// A checkpoint or savepoint that somebody waits for is complete, or has failed.
-    pub(super) fn on_answered(&mut self, purpose: TriggerPurpose, outcome: Result<CheckpointId, String>) {
+    /// Handles the outcome of a requested checkpoint or savepoint.
+    pub(super) fn on_trigger_result(
+        &mut self,
+        purpose: TriggerPurpose,
+        outcome: Result<CheckpointId, String>,
+    ) {
         match purpose {
             TriggerPurpose::Rescale(job, master) => self.on_rescale(job, master, outcome),
             TriggerPurpose::Upgrade(job, master) => self.on_upgrade(job, master, outcome),
@@ -45,15 +49,16 @@ impl Dispatcher {
         }
     }
 
-    /// Asks a TaskManager for a piece of its log. Here and below, whoever waits for an answer learns by the end of his channel that there is none.
+    /// Requests part of a TaskManager's log. Dropping `reply` signals that no response will come.
     pub(super) fn read_log(&mut self, worker: WorkerId, request: LogRequest, reply: Sender<LogReply>) {
-        if self.answers(&worker) {
+        if self.is_reachable(&worker) {
             let number = self.logs.begin(worker.clone(), reply);
             self.effects.push(Effect::Send(worker, Command::ReadLog(number, request)));
         }
     }
 
-    /// Asks the TaskManager that has a query's rows for them.
+    /// Requests a query's rows from the TaskManager that runs its sink. Dropping `reply` signals that no
+    /// response will come.
     pub(super) fn fetch_results(
         &mut self,
         id: JobId,
@@ -61,33 +66,33 @@ impl Dispatcher {
         reply: Sender<results::Reply>,
     ) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let Some(heard) = &mut job.client_ms else {
+        let Some(last_fetch_ms) = &mut job.client_ms else {
             let is_known = job.graph.settings.is_some();
             let refused = results::Reply::Refused(format!(
                 "job {id} is not a query: it writes its rows to sink tables"
             ));
             return drop(reply.send(if is_known { refused } else { results::Reply::NotYet }));
         };
-        *heard = self.now.ms;
+        *last_fetch_ms = self.now.ms;
         let sink = job.graph.vertices.iter().position(|vertex| vertex.is_sink);
         let worker =
             sink.and_then(|sink| job.graph.executions.get(&(sink, 0))).map(|task| task.worker.clone());
-        match worker.filter(|worker| self.answers(worker)) {
+        match worker.filter(|worker| self.is_reachable(worker)) {
             Some(worker) => {
                 let number = self.results.begin(worker.clone(), reply);
                 self.effects.push(Effect::Send(worker, Command::FetchResults(number, id, request)));
             }
-            // It is being placed or taken over, or its TaskManager is gone.
+            // The job is being placed or adopted, or its TaskManager is gone.
             None => drop(reply.send(results::Reply::NotYet)),
         }
     }
 
-    /// Cancels queries whose clients have gone.
-    pub(super) fn cancel_forsaken_queries(&mut self) {
+    /// Cancels the queries whose clients have timed out.
+    pub(super) fn cancel_abandoned_queries(&mut self) {
         let now = self.now.ms;
-        let forsaken = self.jobs.iter().filter(|(_, job)| job.forsaken_at().is_some_and(|at| at <= now));
-        let forsaken: Vec<_> = forsaken.map(|(id, _)| *id).collect();
-        for id in forsaken {
+        let abandoned = self.jobs.iter().filter(|(_, job)| job.client_deadline().is_some_and(|at| at <= now));
+        let abandoned: Vec<_> = abandoned.map(|(id, _)| *id).collect();
+        for id in abandoned {
             self.cancel(id, "the client stopped fetching rows (client.heartbeat.timeout)");
         }
     }

@@ -22,7 +22,7 @@ use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 impl Dispatcher {
-    /// Begins to change jobs that are to be changed and can be now.
+    /// Starts the pending rescales and rebalances that can proceed now.
     pub(super) fn begin_rescales(&mut self) {
         let mut starved = Vec::new();
         for (id, job) in &mut self.jobs {
@@ -39,6 +39,7 @@ impl Dispatcher {
             if job.cancelled || job.upgrade.is_busy() {
                 continue;
             }
+
             let room = slots.room(*id);
             if !slots.has_room(*id, wanted as usize) {
                 job.rescale.room = Some((wanted, room));
@@ -48,11 +49,12 @@ impl Dispatcher {
                 // Its slots move while the rescale waits.
                 wanted = 0;
             }
+
             if !master.all_tasks_run {
                 // Tasks that are starting on a draining TaskManager may have emitted rows. They move once they run.
                 let is_draining = slots.reserved(*id).iter().any(|slot| slots.drain_mode(slot).is_some());
                 if wanted > 0
-                    && (!is_draining || lock(&master.lacks).is_some())
+                    && (!is_draining || lock(&master.slot_shortage).is_some())
                     && slots.is_settled()
                     && !slots.has_preferred_room(*id, job.rescale.current as usize)
                 {
@@ -61,11 +63,13 @@ impl Dispatcher {
                 }
                 continue;
             }
-            // Another version comes first: it may bring a parallelism of its own.
+            // A pending upgrade goes first, because it may set its own parallelism.
             if job.upgrade.open(&lock(&job.documents.status)).is_some() {
                 continue;
             }
-            let (name, current) = (&job.name, job.rescale.current);
+
+            let name = &job.name;
+            let current = job.rescale.current;
             match wanted {
                 0 => tracing::info!("rebalancing job {id} ({name}) across TaskManagers"),
                 _ => tracing::info!("rescaling job {id} ({name}) from parallelism {current} to {wanted}"),
@@ -74,14 +78,15 @@ impl Dispatcher {
             let purpose = TriggerPurpose::Rescale(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(Trigger::Rescale, purpose)));
         }
+
         for id in starved {
             self.replace_master(id, None, "to continue with the available slots");
         }
     }
 
-    /// The checkpoint is there, or not.
+    /// Handles the outcome of the checkpoint for a rescale.
     pub(super) fn on_rescale(&mut self, id: JobId, master: MasterId, outcome: Result<CheckpointId, String>) {
-        // The next master has seen to the tasks of an earlier one.
+        // Ignore a replaced master: its successor has already adopted the tasks.
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
         let RescaleStep::Checkpoint(wanted) = job.rescale.step else { return };
         match outcome {

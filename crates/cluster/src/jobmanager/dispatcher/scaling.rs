@@ -56,7 +56,8 @@ impl Dispatcher {
             let (Some(mut bounds), Some(elasticity)) = (job.scaling.bounds(), &job.scaling.elasticity) else {
                 continue;
             };
-            let (parallelism, is_running) = (job.rescale.current, job.all_tasks_run());
+            let parallelism = job.rescale.current;
+            let is_running = job.all_tasks_run();
             if !matches!(job.phase, Phase::Running(_)) || job.rescale.is_busy() || job.upgrade.is_busy() {
                 continue;
             }
@@ -116,7 +117,8 @@ impl Dispatcher {
     }
 
     fn job_scaling_view(&self, id: JobId, job: &ManagedJob) -> JobScalingView {
-        let (jobid, scaling) = (id.to_string(), &job.scaling);
+        let jobid = id.to_string();
+        let scaling = &job.scaling;
         let bounds =
             scaling.bounds().unwrap_or_else(|| Bounds::new(scaling.lower_bound(), job.upper_bound()));
         let document = self.documents.job(&jobid).and_then(|documents| documents.desired.as_ref());

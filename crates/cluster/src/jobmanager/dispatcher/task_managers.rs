@@ -30,32 +30,34 @@ const LOW_MEMORY_DIVISOR: u64 = 5;
 const REBALANCE_CHECK_INTERVAL_MS: u64 = 10_000;
 
 impl Dispatcher {
-    /// A TaskManager says who it is, and which jobs it has; the inventories follow.
+    /// Handles a registration, which lists the TaskManager's jobs. Their inventories follow separately.
     pub(super) fn on_registered(&mut self, registration: Registration) {
-        let Registration { worker, slots, jobs: has } = registration;
+        let Registration { worker, slots, jobs: hosted_jobs } = registration;
         let id = worker.id.clone();
         let reason = format!(
             "{slots} slots, data exchange on {}; running {} jobs",
             worker.exchange_address,
-            has.len()
+            hosted_jobs.len()
         );
-        let (returned, counted_on) = {
+        let (has_reconnected, assigned_jobs) = {
             let mut manager = lock(&self.slots);
             (manager.registered(worker, slots), manager.jobs_on(&id))
         };
-        let kind = if returned { Kind::TaskmanagerReturned } else { Kind::TaskmanagerRegistered };
+        let kind = if has_reconnected { Kind::TaskmanagerReturned } else { Kind::TaskmanagerRegistered };
         self.record(JournalEntry::new(kind).subject(&id).reason(reason));
         self.dead.remove(&id);
-        if returned {
-            // Orders may have been lost, also of jobs of which nothing runs there.
-            for job in &counted_on {
+
+        if has_reconnected {
+            // Commands may have been lost, even for jobs that have no running task there.
+            for job in &assigned_jobs {
                 let why = format!("TaskManager {id} reconnected, and may have missed commands");
                 self.replace_master(*job, Some(&id), &why);
             }
         }
         self.effects.push(Effect::Admit(id.clone()));
+
         let mut pending = BTreeMap::new();
-        for job in &has {
+        for job in &hosted_jobs {
             let is_live = || self.documents.job(&job.to_string()).is_some_and(|job| job.is_live());
             let adopts = match self.jobs.get(job).map(|job| &job.phase) {
                 None => is_live() && !self.ended.contains(job),
@@ -68,21 +70,26 @@ impl Dispatcher {
                 self.send(&id, Command::Close(*job));
             }
         }
+
         let known = self.task_managers.entry(id).or_default();
-        (known.pending, known.heard_ms) = (pending, self.now.unix_ms);
-        if self.task_managers.len() > self.most_task_managers {
-            (self.most_task_managers, self.has_grown) = (self.task_managers.len(), true);
+        known.pending = pending;
+        known.heard_ms = self.now.unix_ms;
+        if self.task_managers.len() > self.peak_task_managers {
+            self.peak_task_managers = self.task_managers.len();
+            self.has_grown = true;
         }
+
         self.check_drains_at = Some(self.now.ms);
         self.postpone_balancing();
-        // Also of one that has come back: while it was away nothing was placed there.
+        // Also after a reconnect: no slot was placed on the TaskManager while it was disconnected.
         self.resources_changed();
-        if !returned {
+        if !has_reconnected {
             self.rebalance_at = Some(self.now.ms + self.stabilization_ms);
         }
     }
 
-    /// A TaskManager's connection has broken: whether it is dead is found out. If it is not, it has a few seconds to come back.
+    /// Handles a broken connection by checking whether the TaskManager is dead. A live one has a few seconds
+    /// to reconnect.
     pub(super) fn on_disconnected(&mut self, worker: &WorkerId) {
         self.logs.lost(worker);
         self.results.lost(worker);
@@ -100,17 +107,17 @@ impl Dispatcher {
         }
     }
 
-    /// A TaskManager's process is dead. One that is connected all the same is not lost.
+    /// Marks a TaskManager's process as dead. It is declared lost only if it is also disconnected.
     pub(super) fn on_dead(&mut self, worker: &WorkerId, why: &str) {
         self.dead.insert(worker.clone());
         let is_lost = lock(&self.slots).died(worker);
         if is_lost {
-            self.lose(worker, why);
+            self.declare_lost(worker, why);
         }
     }
 
-    /// Takes the TaskManagers as ZooKeeper shows them: who has left there, and has no connection, is dead.
-    pub(super) fn see_task_managers(&mut self, members: Arc<TaskManagers>) {
+    /// Applies a membership change in ZooKeeper. A TaskManager with neither a znode nor a connection is lost.
+    pub(super) fn on_task_managers_changed(&mut self, members: Arc<TaskManagers>) {
         let gone: Vec<_> =
             self.task_managers.keys().filter(|worker| members.get(worker).is_none()).cloned().collect();
         lock(&self.slots).set_zones(&members);
@@ -118,21 +125,26 @@ impl Dispatcher {
         for worker in gone {
             let is_lost = lock(&self.slots).died(&worker);
             if is_lost {
-                self.lose(&worker, "it has no connection, and its znode is gone");
+                self.declare_lost(&worker, "it has no connection, and its znode is gone");
             }
         }
     }
 
-    /// Loses TaskManagers that have not come back in time.
-    pub(super) fn lose_late_task_managers(&mut self) {
+    /// Declares the TaskManagers lost whose reconnect timeout has expired.
+    pub(super) fn expire_task_managers(&mut self) {
         let late = lock(&self.slots).lost(self.now.ms);
         for worker in late {
-            self.lose(&worker, "its connection broke, and it did not reconnect in time (heartbeat.timeout)");
+            self.declare_lost(
+                &worker,
+                "its connection broke, and it did not reconnect in time (heartbeat.timeout)",
+            );
         }
     }
 
-    /// Once TaskManagers have been the same for a while, finds better places for slots. `rescale` moves them. One that has come in the place of one that
-    /// was lost is no reason to interrupt jobs a second time, as long as those that took their tasks can bear them.
+    /// Plans a better slot assignment once the set of TaskManagers is stable. `rescale` moves the slots.
+    ///
+    /// A replacement for a lost TaskManager does not justify interrupting jobs a second time, unless a
+    /// TaskManager is overloaded.
     pub(super) fn rebalance(&mut self) {
         if self.rebalance_at.take_if(|at| *at <= self.now.ms).is_none() {
             return;
@@ -144,12 +156,13 @@ impl Dispatcher {
             let is_balanced = |id: JobId, job: &ManagedJob| slots.is_busy(id) && has_checkpoint(job);
             slots.rebalance(|id| self.jobs.get(&id).is_some_and(|job| !is_balanced(id, job)))
         };
-        if !std::mem::take(&mut self.has_grown) && !better.is_empty() && !self.is_any_short() {
+        if !std::mem::take(&mut self.has_grown) && !better.is_empty() && !self.is_any_overloaded() {
             self.rebalance_at = Some(self.now.ms + self.stabilization_ms.max(REBALANCE_CHECK_INTERVAL_MS));
             return;
         }
+
         for (id, slots) in better {
-            // What does not run has nothing to move in place, and a query's rows are where its slots are.
+            // Only running jobs can move in place. A query cannot, because its TaskManager holds its rows.
             let moves =
                 |job: &&mut ManagedJob| job.client_ms.is_none() && matches!(job.phase, Phase::Running(_));
             if let Some(job) = self.jobs.get_mut(&id).filter(moves) {
@@ -158,27 +171,28 @@ impl Dispatcher {
         }
     }
 
-    /// Whether the machine of a TaskManager has much to do, or little memory left. Before it has said so, it may.
-    fn is_any_short(&self) -> bool {
-        let is_short = |known: &TaskManager| {
+    /// Whether any TaskManager is short of CPU or memory. One that has not reported its usage yet counts too.
+    fn is_any_overloaded(&self) -> bool {
+        let is_overloaded = |known: &TaskManager| {
             let ProcessStatus { cores, load_permille, physical_bytes, free_bytes, .. } = known.process;
             load_permille >= cores * BUSY_PERMILLE || free_bytes * LOW_MEMORY_DIVISOR <= physical_bytes
         };
-        self.task_managers.values().any(is_short)
+        self.task_managers.values().any(is_overloaded)
     }
 
-    /// Whether a TaskManager can be asked: one whose connection has broken would be waited for in vain.
-    pub(super) fn answers(&self, worker: &WorkerId) -> bool {
+    /// Whether a TaskManager is registered and connected, so that a request can get a response.
+    pub(super) fn is_reachable(&self, worker: &WorkerId) -> bool {
         self.task_managers.contains_key(worker) && lock(&self.slots).is_connected(worker)
     }
 
-    fn lose(&mut self, worker: &WorkerId, why: &str) {
+    fn declare_lost(&mut self, worker: &WorkerId, why: &str) {
         let why = if lock(&self.slots).is_leaving(worker) { "it has shut down" } else { why };
         self.record(JournalEntry::new(Kind::TaskmanagerLost).subject(worker).reason(why));
         lock(&self.slots).remove_worker(worker);
         self.postpone_balancing();
         self.task_managers.remove(worker);
         self.rebalance_at = self.rebalance_at.map(|_| self.now.ms + self.stabilization_ms);
+
         for (id, job) in &mut self.jobs {
             if let Some(reported) = job.phase.reported() {
                 reported.inventories.remove(worker);

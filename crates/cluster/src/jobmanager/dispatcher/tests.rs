@@ -75,7 +75,8 @@ impl Steps {
     }
 
     fn inventory(&mut self, id: &str, request: MasterId) -> Vec<String> {
-        let (tasks, notices) = (Vec::new(), Vec::new());
+        let tasks = Vec::new();
+        let notices = Vec::new();
         let inventory =
             Inventory { fingerprint: 1, tasks, highest_checkpoint: 0, completed_checkpoint: 0, notices };
         self.take(Event::Message(id.into(), FromTaskManager::Inventory(JOB, request, Some(inventory))))
@@ -124,7 +125,7 @@ fn a_job_does_not_wait_for_a_task_manager_whose_port_another_one_has() {
 }
 
 #[test]
-fn what_is_reported_before_there_is_a_master_reaches_it_in_order() {
+fn buffered_reports_reach_the_new_master_in_order() {
     let mut steps = Steps::of_job_on(&["a"]);
     steps.register("a", &[JOB]);
     assert!(steps.finished("a", 7).is_empty());
@@ -136,7 +137,7 @@ fn what_is_reported_before_there_is_a_master_reaches_it_in_order() {
 }
 
 #[test]
-fn who_comes_back_may_have_missed_orders_so_that_its_jobs_get_new_masters() {
+fn jobs_of_a_reconnected_task_manager_get_new_masters() {
     let mut steps = Steps::of_job_on(&["a"]);
     steps.register("a", &[JOB]);
     steps.register("b", &[]);
@@ -159,7 +160,7 @@ fn who_comes_back_may_have_missed_orders_so_that_its_jobs_get_new_masters() {
 }
 
 #[test]
-fn a_job_whose_master_is_late_does_not_collect_reports_without_end() {
+fn report_buffer_is_bounded_while_a_job_has_no_master() {
     let mut steps = Steps::of_job_on(&["a"]);
     steps.register("a", &[JOB]);
     let recovered = (0..100_000).find_map(|subtask| steps.finished("a", subtask).into_iter().next());

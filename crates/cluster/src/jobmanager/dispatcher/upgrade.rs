@@ -25,7 +25,7 @@ use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
 impl Dispatcher {
-    /// Begins upgrades that can begin now.
+    /// Starts the pending upgrades that can proceed now.
     pub(super) fn begin_upgrades(&mut self) {
         let mut refused = Vec::new();
         for (id, job) in &mut self.jobs {
@@ -39,7 +39,9 @@ impl Dispatcher {
                 refused.push((*id, format!("the new version needs {slots} slots, which are not available")));
                 continue;
             }
-            let (short, random) = (id.to_string(), JobId::random().to_string());
+
+            let short = id.to_string();
+            let random = JobId::random().to_string();
             let name = format!("savepoint-{}-{}", &short[..6], &random[..12]);
             let savepoint = wanted.savepoint_directory.join(name);
             tracing::info!("upgrading job {id} ({}): {}", job.name, wanted.id);
@@ -51,12 +53,13 @@ impl Dispatcher {
             let purpose = TriggerPurpose::Upgrade(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(trigger, purpose)));
         }
+
         for (id, reason) in refused {
-            self.refuse_version(id, None, &reason);
+            self.reject_upgrade(id, None, &reason);
         }
     }
 
-    /// The savepoint is there, or the checkpoint, or not.
+    /// Handles the outcome of the savepoint or checkpoint for an upgrade.
     pub(super) fn on_upgrade(&mut self, id: JobId, master: MasterId, outcome: Result<CheckpointId, String>) {
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.master == master) else { return };
         if !matches!(job.phase, Phase::Running(_)) {
@@ -80,14 +83,14 @@ impl Dispatcher {
                     _ => None,
                 };
                 if job.upgrade.failed(self.now.ms) {
-                    self.refuse_version(id, savepoint, &reason);
+                    self.reject_upgrade(id, savepoint, &reason);
                 }
             }
             _ => {}
         }
     }
 
-    /// A job has completed this checkpoint: its version may stand its trial by that.
+    /// Completes an upgrade if the new version has taken the `latest` checkpoint.
     pub(super) fn end_trial(&mut self, id: JobId, latest: Option<CheckpointId>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.upgrade.completed(latest) {
@@ -97,8 +100,8 @@ impl Dispatcher {
         }
     }
 
-    /// A job has failed for good: if it is on trial, the old version goes on. Whether it does.
-    pub(super) fn fails_on_trial(&mut self, id: JobId) -> bool {
+    /// Rolls back a job that failed terminally while on trial. Returns whether it did.
+    pub(super) fn roll_back_failed_trial(&mut self, id: JobId) -> bool {
         let Some(job) = self.jobs.get(&id) else { return false };
         let fails = job.status == JobStatus::Failed && job.upgrade.is_on_trial();
         if !fails || job.broken.is_some() || job.cancelled {
@@ -110,18 +113,19 @@ impl Dispatcher {
         true
     }
 
-    /// A job's master does not start: if that is for another version, the old one goes on. Whether it does.
-    pub(super) fn stays_at_version(&mut self, id: JobId, why: &StartError) -> bool {
+    /// Rejects an upgrade whose master failed to start, and resumes the current version. Returns whether it
+    /// did.
+    pub(super) fn reject_unstartable_upgrade(&mut self, id: JobId, why: &StartError) -> bool {
         let (StartError::Recoverable(reason) | StartError::Fatal(reason)) = why else { return false };
         let Some(job) = self.jobs.get_mut(&id) else { return false };
         let UpgradeStep::Next(savepoint) = job.upgrade.step.clone() else { return false };
         job.upgrade.step = UpgradeStep::Idle;
-        self.refuse_version(id, savepoint, reason);
+        self.reject_upgrade(id, savepoint, reason);
         self.replace_master(id, None, "to continue with the current version");
         true
     }
 
-    /// The new version of a job fails: the old one goes on.
+    /// Rolls a job back to its previous version.
     pub(super) fn roll_back(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         tracing::error!(
@@ -135,7 +139,7 @@ impl Dispatcher {
         self.replace_master(id, None, "to roll back to the previous version");
     }
 
-    fn refuse_version(&mut self, id: JobId, savepoint: Option<PathBuf>, reason: &str) {
+    fn reject_upgrade(&mut self, id: JobId, savepoint: Option<PathBuf>, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(wanted) = &job.upgrade.wanted else { return };
         tracing::error!("job {id} ({}) was not upgraded: {reason}", job.name);
@@ -143,7 +147,7 @@ impl Dispatcher {
         self.effects.push(Effect::Record(stays.reason(reason)));
         let upgraded = UpgradeStatus::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
         {
-            // Before it is written, lest the upgrade be tried once more.
+            // Update the cached status before the write, so that the upgrade is not attempted again.
             let mut status = lock(&job.documents.status);
             *status = with_upgraded(status.clone(), &upgraded);
         }

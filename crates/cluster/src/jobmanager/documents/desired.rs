@@ -30,14 +30,14 @@ const DISCARD: &str = "discard";
 /// A request to upgrade a job to a new spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct UpgradeRequest {
-    /// Tells it from others; asking again for the same one does no harm.
+    /// The request's id. Repeating a request with the same id is idempotent.
     pub id: String,
-    /// The version.
+    /// The new spec.
     pub spec: JobSpec,
-    /// At which it is to run; 0: at the one that is in force.
+    /// The new parallelism; 0 keeps the current one.
     #[serde(default)]
     pub parallelism: u32,
-    /// Where the savepoint goes; empty: none is taken.
+    /// The target directory of the savepoint. If it is empty, no savepoint is taken.
     pub savepoint_directory: PathBuf,
 }
 
@@ -49,37 +49,38 @@ pub enum UpgradeState {
     InProgress,
     /// The new version runs.
     Completed,
-    /// The old version runs on: the new one was not begun.
+    /// The new version was rejected, and the old one keeps running.
     Refused,
-    /// The new version has failed before it completed a checkpoint, and the old one goes on.
+    /// The new version failed before completing a checkpoint, and the old one was restored.
     RolledBack,
 }
 
 /// The progress or outcome of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeStatus {
-    /// Of [`UpgradeRequest::id`].
+    /// The [`UpgradeRequest::id`] that this status belongs to.
     pub id: String,
-    /// Where it stands. In ZooKeeper a version on trial is in progress for ever: its first checkpoint says more.
+    /// The upgrade's state. In ZooKeeper a successful upgrade stays in progress: its completion is derived
+    /// from the new version's first checkpoint.
     pub state: UpgradeState,
     /// The savepoint that was taken of the old version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub savepoint: Option<PathBuf>,
-    /// The checkpoint that the new version began with.
+    /// The checkpoint that the new version started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<CheckpointId>,
-    /// Why the old version runs.
+    /// Why the upgrade was rejected or rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
 impl UpgradeStatus {
-    /// Whether nothing more will become of it.
+    /// Whether the state is terminal.
     pub fn has_ended(&self) -> bool {
         self.state != UpgradeState::InProgress
     }
 
-    /// One that the old version goes on after.
+    /// The status of a rejected or rolled-back upgrade.
     pub(crate) fn failed(
         id: &str,
         state: UpgradeState,
@@ -90,7 +91,7 @@ impl UpgradeStatus {
     }
 }
 
-/// The parallelism that is wanted; 0: none.
+/// The requested parallelism; 0 if there is none.
 pub(crate) fn parallelism(desired: &Desired) -> u32 {
     let parallelism = desired.details.get(PARALLELISM).and_then(Value::as_u64);
     parallelism.and_then(|wanted| u32::try_from(wanted).ok()).unwrap_or(0)
@@ -124,26 +125,26 @@ pub(crate) fn with_vertex_bounds(mut details: Value, bounds: &BTreeMap<String, (
     details
 }
 
-/// The wish that a job ends, with its checkpoints or not.
+/// A cancellation request, which optionally discards the job's checkpoints.
 pub(crate) fn cancelled(discards: bool) -> Desired {
     let details = if discards { with(Value::Null, DISCARD, true.into()) } else { Value::Null };
     Desired { state: DesiredState::Canceled, details }
 }
 
-/// Whether nothing is to be left of a job's state.
+/// Whether the job is cancelled and its checkpoints are to be deleted.
 pub(crate) fn discards(desired: &Desired) -> bool {
     desired.state == DesiredState::Canceled && desired.details.get(DISCARD).is_some_and(|said| said == true)
 }
 
-/// The version that is wanted.
+/// The upgrade request, if any.
 pub(crate) fn version(desired: &Desired) -> Option<UpgradeRequest> {
     UpgradeRequest::deserialize(desired.details.get(UPGRADE)?).ok()
 }
 
-/// Whether what is wanted can be understood.
+/// Validates the rescale and upgrade requests.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A description of the malformed field.
 pub(crate) fn check(desired: &Desired) -> Result<(), String> {
     match desired.details.get(PARALLELISM) {
         Some(said) if said.as_u64().is_none_or(|said| u32::try_from(said).is_err()) => {
@@ -155,7 +156,7 @@ pub(crate) fn check(desired: &Desired) -> Result<(), String> {
     version.map(drop).map_err(|error| format!("`{UPGRADE}`: {error}"))
 }
 
-/// The details of `desired` with this parallelism wanted: what came with a version counts no more.
+/// Sets the requested parallelism, overriding that of an upgrade request.
 pub(crate) fn with_parallelism(mut details: Value, parallelism: u32) -> Value {
     if let Some(of_version) = details.get_mut(UPGRADE).and_then(|wanted| wanted.get_mut("parallelism")) {
         *of_version = 0.into();
@@ -163,8 +164,8 @@ pub(crate) fn with_parallelism(mut details: Value, parallelism: u32) -> Value {
     with(details, PARALLELISM, parallelism.into())
 }
 
-/// The details of `desired` with this version wanted. Until it is in force, the job is to run at `parallelism`: what came with an earlier
-/// version is not forgotten with that.
+/// Sets the upgrade request. `parallelism` applies until the new version is active, which preserves the
+/// parallelism of an earlier upgrade.
 pub(crate) fn with_version(details: Value, wanted: &UpgradeRequest, parallelism: u32) -> Value {
     let details = with(details, UPGRADE, serde_json::to_value(wanted).unwrap_or_default());
     with(details, PARALLELISM, parallelism.into())
@@ -179,18 +180,18 @@ pub(super) fn with(details: Value, key: &str, value: Value) -> Value {
     Value::Object(details)
 }
 
-/// What has become of the last upgrade, as the leader has written it.
+/// The stored status of the last upgrade.
 pub(crate) fn upgraded(status: &JobStatus) -> Option<UpgradeStatus> {
     UpgradeStatus::deserialize(status.details.get(UPGRADE)?).ok()
 }
 
-/// A status that says what has become of an upgrade.
+/// Sets the upgrade status in a job's status.
 pub(crate) fn with_upgraded(status: JobStatus, upgraded: &UpgradeStatus) -> JobStatus {
     let upgraded = serde_json::to_value(upgraded).unwrap_or_default();
     JobStatus { details: with(status.details, UPGRADE, upgraded), ..status }
 }
 
-/// How the last upgrade of a job stands, by all of its documents; `None`: nobody wanted one.
+/// The status of the last upgrade, derived from all of a job's documents; `None` if none was requested.
 pub(crate) fn last_upgrade(job: &Job) -> Option<UpgradeStatus> {
     let known = job.status.as_ref().and_then(|status| upgraded(&status.value));
     let wanted = job.desired.as_ref().and_then(|desired| version(&desired.value));
@@ -220,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wanted_and_what_has_become_of_it_are_seen_in_the_documents() {
+    fn upgrade_request_and_status_are_read_from_the_documents() {
         let wish = UpgradeRequest {
             id: "a".into(),
             spec: JobSpec::default(),

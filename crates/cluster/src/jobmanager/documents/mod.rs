@@ -29,23 +29,23 @@ pub(crate) type SharedStatus = Arc<Mutex<JobStatus>>;
 /// The details of an assignment, from which a new leader recovers the job's deployment.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct AssignmentDetails {
-    /// Who has slot 0, 1, ….
+    /// The TaskManager of each slot.
     pub(crate) slots: Vec<WorkerId>,
-    /// Where their ends of the exchange are.
+    /// The data exchange address of each TaskManager.
     pub(crate) exchange: BTreeMap<WorkerId, String>,
-    /// Attempts of the vertices.
+    /// The attempt number of each vertex.
     pub(crate) attempts: BTreeMap<VertexId, u32>,
-    /// Where the job's checkpoints are.
+    /// The base checkpoint directory.
     pub(crate) directory: PathBuf,
-    /// Below that.
+    /// The job's subdirectory of `directory`.
     pub(crate) lineage: String,
-    /// The checkpoint that the job began with.
+    /// The checkpoint that the job was first started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) restored: Option<CheckpointId>,
-    /// What all processes plan, when it is not what the spec says; 0: it is.
+    /// Overrides the spec's parallelism, unless it is 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) parallelism: u32,
-    /// The version that goes on if the one that is in force completes no checkpoint.
+    /// The version to roll back to if the current one completes no checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) before: Option<PreviousVersion>,
 }
@@ -53,11 +53,10 @@ pub(crate) struct AssignmentDetails {
 /// The version to roll back to if the version on trial fails.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct PreviousVersion {
-    /// The spec that was in force.
     pub(crate) spec: JobSpec,
-    /// The parallelism, when it was not what the spec says.
+    /// Overrides the spec's parallelism, unless it is 0.
     pub(crate) parallelism: u32,
-    /// The latest checkpoint of that version, with which the new one has begun.
+    /// This version's last checkpoint, from which the new version started.
     pub(crate) checkpoint: Option<CheckpointId>,
 }
 
@@ -67,10 +66,10 @@ fn is_zero(parallelism: &u32) -> bool {
 }
 
 impl AssignmentDetails {
-    /// What an assignment tells; `None`: nothing was ever placed.
+    /// Decodes an assignment's details; `None` if the job was never placed.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the details are corrupt.
     pub(crate) fn of(assignment: &Assignment) -> Result<Option<Self>, String> {
         if assignment.regions.is_empty() {
             return Ok(None);
@@ -79,7 +78,7 @@ impl AssignmentDetails {
         details.map(Some).map_err(|e| format!("the job's assignment is corrupt: {e}"))
     }
 
-    /// Puts the slots elsewhere: whoever takes the job over then starts anew what does not run there.
+    /// Reassigns the slots. The next master redeploys the tasks that do not run on their new TaskManager.
     pub(crate) fn move_to(&mut self, workers: &[Worker]) {
         self.slots = workers.iter().map(|worker| worker.id.clone()).collect();
         self.exchange = workers.iter().map(|w| (w.id.clone(), w.exchange_address.clone())).collect();
@@ -92,7 +91,7 @@ impl AssignmentDetails {
     }
 }
 
-/// What is wrong with a job's documents: a sentence for each.
+/// A message for each invalid document of a job.
 pub(crate) fn problems(job: &Job) -> Vec<String> {
     let known = job.problems.iter().map(|(part, reason)| unreadable(*part, reason));
     let wish = job.desired.as_ref().filter(|_| !job.problems.contains_key(&JobPart::Desired));
@@ -114,8 +113,10 @@ pub(crate) struct RecoveredJob {
 }
 
 impl RecoveredJob {
+    /// Decodes a job's documents.
+    ///
     /// # Errors
-    /// What is missing or damaged.
+    /// If a required document is missing or corrupt.
     pub(crate) fn of(documents: Job) -> Result<Self, String> {
         for part in [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint] {
             if let Some(reason) = documents.problems.get(&part) {
@@ -141,12 +142,12 @@ impl RecoveredJob {
         self.documents.checkpoint.as_ref().and_then(|pointer| pointer.value.latest())
     }
 
-    /// The checkpoint that it goes on from: the latest, or the one that it began with.
+    /// The checkpoint to resume from: the latest completed one, or else the one that the job started from.
     pub(crate) fn latest(&self) -> Option<CheckpointId> {
         self.completed().or(self.details.as_ref().and_then(|details| details.restored))
     }
 
-    /// The version that was in force, as long as the one that is has completed no checkpoint.
+    /// The version to roll back to, until the current one completes a checkpoint.
     pub(crate) fn previous_version(&self) -> Option<&PreviousVersion> {
         let previous = self.details.as_ref()?.before.as_ref()?;
         (self.latest() == previous.checkpoint).then_some(previous)
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_leader_has_written_the_next_one_reads() {
+    fn assignment_details_round_trip() {
         let worker = |id: &str| Worker { id: id.into(), exchange_address: format!("{id}:1") };
         let slots = [worker("a"), worker("b"), worker("a")];
         let attempts = BTreeMap::from([(0, 2), (1, 2)]);
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_has_run_does_not_begin_from_nothing_when_a_document_is_spoilt() {
+    fn corrupt_or_missing_document_fails_recovery_of_a_started_job() {
         fn found<T>(value: T) -> Option<Versioned<T>> {
             Some(Versioned { value, version: 0 })
         }
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_wish_is_told() {
+    fn invalid_desired_document_is_reported() {
         let wrong = |details: serde_json::Value| {
             let desired = Some(Versioned { value: Desired { details, ..Desired::default() }, version: 0 });
             problems(&Job { desired, ..Job::default() }).concat()

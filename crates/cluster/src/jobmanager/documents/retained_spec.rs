@@ -17,7 +17,7 @@ const MAX_BYTES: usize = 64 << 10;
 pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
 
-/// Keeps the spec of a job that ends in this state.
+/// Stores the spec in a result's details, if the job can be rerun.
 pub(crate) fn keep(details: &mut Value, spec: &JobSpec, state: JobState) {
     if state == JobState::Finished || spec.kind != JobKind::Sql || spec.statements.is_empty() {
         return;
@@ -28,7 +28,7 @@ pub(crate) fn keep(details: &mut Value, spec: &JobSpec, state: JobState) {
     }
 }
 
-/// What a result keeps.
+/// The spec that a result retains.
 pub(crate) fn kept(result: &JobResult) -> Option<JobSpec> {
     serde_json::from_value(result.details.get(KEY)?.clone()).ok()
 }
@@ -38,7 +38,7 @@ pub(crate) fn is_kept(result: &JobResult) -> bool {
     result.details.get(KEY).is_some_and(|spec| !TableMarker::is_in(&spec["details"]))
 }
 
-/// The job that goes on from the checkpoint, or begins as the other one did.
+/// The spec for a rerun: from the checkpoint `from`, or else with the original restore settings.
 pub(crate) fn next(spec: JobSpec, from: Option<&str>) -> JobSpec {
     let mut next = JobSpec { submitted_ms: 0, ..spec };
     if let Some(from) = from {
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_that_has_not_finished_keeps_its_spec_and_goes_on_from_its_checkpoint() {
+    fn unfinished_job_retains_its_spec_and_reruns_from_its_checkpoint() {
         let configuration = [(PATH, "/old"), (CLAIM, "CLAIM"), ("parallelism.default", "2")];
         let configuration = configuration.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let spec = JobSpec { name: "a".into(), submitted_ms: 5, configuration, ..JobSpec::default() };

@@ -15,17 +15,17 @@ const BACKOFF: Backoff = Backoff::from_millis(1_000, 30_000);
 /// Why a job master could not be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartError {
-    /// The job is not there any more.
+    /// The job no longer exists.
     Gone,
-    /// This may pass.
+    /// A transient failure: the start is retried.
     Recoverable(String),
-    /// This will not.
+    /// A permanent failure: the job fails.
     Fatal(String),
 }
 
 impl StartError {
-    /// Of a job that may have tasks.
-    pub(crate) fn of_placed(self) -> Self {
+    /// Makes a fatal error retryable, for a job that may have running tasks.
+    pub(crate) fn into_recoverable(self) -> Self {
         match self {
             Self::Fatal(reason) => Self::Recoverable(reason),
             other => other,
@@ -39,11 +39,11 @@ impl From<String> for StartError {
     }
 }
 
-/// Of a directory that cannot be had or written to.
+/// Classifies a failure to open or write the checkpoint directory.
 impl From<RuntimeError> for StartError {
     fn from(error: RuntimeError) -> Self {
         match &error {
-            // What the job begins with is named by its user.
+            // The user chose the restore path, so a retry would not help.
             RuntimeError::CheckpointRead { .. } => Self::Fatal(error.to_string()),
             _ if error.is_recoverable() => Self::Recoverable(error.to_string()),
             _ => Self::Fatal(error.to_string()),
@@ -65,7 +65,7 @@ pub(crate) struct StartRetry {
 }
 
 impl StartRetry {
-    /// Once more than before.
+    /// Counts another failed attempt.
     pub(crate) fn again(before: Option<&Self>, reason: String) -> Self {
         Self { reason, tries: before.map_or(1, |before| before.tries.saturating_add(1)) }
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_up_to_a_bound() {
+    fn retry_delay_doubles_up_to_the_maximum() {
         let mut backoff = None;
         let mut pauses = Vec::new();
         for _ in 0..8 {
@@ -92,13 +92,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_job_without_tasks_is_ended_for_what_does_not_pass() {
+    fn permanent_error_is_fatal_only_for_a_job_without_tasks() {
         let wrong = || StartError::from(PlanError::from("there is no such table"));
         assert_eq!(wrong(), StartError::Fatal("there is no such table".into()));
-        assert_eq!(wrong().of_placed(), StartError::Recoverable("there is no such table".into()));
+        assert_eq!(wrong().into_recoverable(), StartError::Recoverable("there is no such table".into()));
         let away = PlanError { reason: "no server answers".into(), may_pass: true };
         assert_eq!(StartError::from(away), StartError::Recoverable("no server answers".into()));
-        assert_eq!(StartError::Gone.of_placed(), StartError::Gone);
+        assert_eq!(StartError::Gone.into_recoverable(), StartError::Gone);
         let directory = |code| RuntimeError::CheckpointDirectory {
             location: "/c".into(),
             reason: std::io::Error::from_raw_os_error(code),

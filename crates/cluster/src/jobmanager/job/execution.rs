@@ -15,15 +15,14 @@ const IDLE_TIMEOUT_MS: u64 = 2_000;
 pub(crate) struct Execution {
     pub(crate) worker: WorkerId,
     pub(crate) attempt: u32,
-    /// Its states, and since when each, in milliseconds since 1970; the last is the current one.
+    /// The state transitions, with their times in Unix milliseconds. The last is the current state.
     pub(crate) since: Vec<(&'static str, i64)>,
-    /// Its metrics.
     pub(crate) samples: MetricSamples,
-    /// What it has been doing for a while, and when that was told, by the clock that does not go back.
+    /// The task's long-running call, and when it was reported, on the monotonic clock.
     pub(crate) call: Option<(LongRunningCall, u64)>,
-    /// The key that it gets most rows of.
+    /// The most frequent key in the task's input.
     pub(crate) hot_key: Option<HotKey>,
-    /// What its functions measure themselves.
+    /// User-defined metrics.
     pub(crate) own: Vec<(String, f64)>,
 }
 
@@ -49,7 +48,7 @@ impl Execution {
         matches!(self.state(), "FINISHED" | "CANCELED" | "FAILED")
     }
 
-    /// It is in this state from now on, or still.
+    /// Transitions to `state`, unless that is the current state.
     pub(crate) fn enter(&mut self, state: &'static str, now: i64) {
         if self.state() != state {
             self.since.retain(|(earlier, _)| *earlier != state);
@@ -57,7 +56,7 @@ impl Execution {
         }
     }
 
-    /// It has not been cancelled, as it seemed, but has done all of its work.
+    /// Corrects the last state of a task that seemed cancelled but had finished.
     pub(crate) fn finished_instead(&mut self) {
         if let Some((_, at)) = self.since.pop() {
             self.enter("FINISHED", at);
@@ -70,9 +69,9 @@ type MetricSample = (u64, Vec<i64>);
 /// The latest metric values, and earlier ones from which rates are computed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MetricSamples {
-    /// Rates are taken since then.
+    /// The sample at the start of the rate window.
     base: Option<MetricSample>,
-    /// The next base, once it is old enough: a report that comes late, just before the next one, must not leave a moment to divide by.
+    /// Becomes `base` once it is old enough, so that a late report cannot shrink the window to almost zero.
     next_base: Option<MetricSample>,
     latest: Option<MetricSample>,
 }
@@ -83,7 +82,7 @@ impl MetricSamples {
         self.latest.as_ref().map_or(&[], |(_, values)| values)
     }
 
-    /// Takes new values. `now`, here and below, is of the clock that does not go back.
+    /// Adds a sample. `now` is monotonic time.
     pub(crate) fn add(&mut self, values: Vec<i64>, now: u64) {
         if self.next_base.as_ref().is_none_or(|(at, _)| now - at >= RATE_WINDOW_MS) {
             self.base = self.next_base.replace((now, values.clone()));
@@ -91,13 +90,13 @@ impl MetricSamples {
         self.latest = Some((now, values));
     }
 
-    /// How much each value grows in a second.
+    /// The increase of each value per second. `now` is monotonic time.
     pub(crate) fn rates(&self, now: u64) -> Vec<f64> {
         let Some((at, latest)) = &self.latest else { return Vec::new() };
         let Some((began, earlier)) = self.base.as_ref().or(self.next_base.as_ref()) else {
             return vec![0.0; latest.len()];
         };
-        // What is not told has not changed.
+        // Tasks report only changes, so silence means that the values are unchanged.
         let end = if now.saturating_sub(*at) > IDLE_TIMEOUT_MS { now } else { *at };
         let seconds = (end - began).max(1) as f64 / 1000.0;
         latest.iter().zip(earlier).map(|(new, old)| new.wrapping_sub(*old).max(0) as f64 / seconds).collect()
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_of_the_last_seconds_and_fall_when_nothing_comes() {
+    fn rates_cover_a_recent_window_and_decay_without_reports() {
         let mut samples = MetricSamples::default();
         assert!(samples.rates(0).is_empty());
         for second in 0..20i64 {
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_comes_late_makes_no_peak() {
+    fn late_report_causes_no_rate_spike() {
         let mut samples = MetricSamples::default();
         for now in [0, 1_000, 2_000, 3_000, 4_000, 5_995, 6_000, 7_000] {
             samples.add(vec![now as i64 / 1_000 * 40], now);

@@ -23,7 +23,7 @@ use crate::time::ClockReading;
 
 /// A job's tasks and their history. It outlives individual job masters.
 pub(crate) struct ExecutionGraph {
-    /// When this leader came to have the job, in milliseconds since 1970.
+    /// When this leader first saw the job, in Unix milliseconds.
     pub(crate) created_ms: i64,
     /// Empty before the job is planned.
     pub(crate) vertices: Vec<Arc<VertexDescription>>,
@@ -33,7 +33,7 @@ pub(crate) struct ExecutionGraph {
     pub(crate) checkpoints: Arc<CheckpointHistory>,
     pub(crate) failures: Arc<Failures>,
     pub(crate) notices: Arc<NoticeHistory>,
-    /// When what has failed is started again, in milliseconds since 1970.
+    /// When failed tasks restart, in Unix milliseconds.
     pub(crate) next_try_ms: i64,
     pub(crate) executions: BTreeMap<Subtask, Execution>,
 }
@@ -53,7 +53,7 @@ impl ExecutionGraph {
         }
     }
 
-    /// Takes what a report says of tasks and checkpoints.
+    /// Updates the tasks and checkpoints from a TaskManager's report.
     pub(crate) fn on_report(&mut self, worker: &WorkerId, report: &Report, now: ClockReading) {
         match report {
             Report::Running(task) => self.enter(worker, *task, "RUNNING", now),
@@ -113,7 +113,7 @@ impl ExecutionGraph {
         }
     }
 
-    /// Takes a task's metrics.
+    /// Records a task's metrics.
     pub(crate) fn on_progress(&mut self, worker: &WorkerId, progress: TaskProgress, now: ClockReading) {
         let TaskProgress { task, metrics, call, hot_key, own } = progress;
         let subtask = (task.vertex, task.subtask);
@@ -130,7 +130,7 @@ impl ExecutionGraph {
         }
     }
 
-    /// Takes what the master has TaskManagers do.
+    /// Records an action of the job master.
     pub(crate) fn on_action(&mut self, action: MasterAction, now: ClockReading) {
         let at = now.unix_ms;
         match action {
@@ -159,12 +159,12 @@ impl ExecutionGraph {
         }
     }
 
-    /// Somebody of the job has said something, or says it again.
+    /// Records a new or repeated notice.
     pub(crate) fn on_notice(&mut self, notice: &Notice, now: ClockReading) {
         Arc::make_mut(&mut self.notices).add(notice, now.unix_ms);
     }
 
-    /// Takes what a TaskManager has of the job.
+    /// Records a task's state from an inventory.
     pub(crate) fn on_inventory(
         &mut self,
         worker: &WorkerId,
@@ -181,7 +181,7 @@ impl ExecutionGraph {
         self.enter(worker, task, state, now);
     }
 
-    /// A TaskManager is gone.
+    /// Marks the active tasks of a lost TaskManager as failed.
     pub(crate) fn on_loss(&mut self, worker: &WorkerId, now: ClockReading) {
         let mut any = false;
         for task in self.executions.values_mut().filter(|task| task.worker == *worker && !task.is_over()) {
@@ -198,8 +198,9 @@ impl ExecutionGraph {
         }
     }
 
-    /// The job has ended, and its tasks with it, whether or not they could say so. Those that were told to leave have finished if the job
-    /// has: a leader that took it over may not know yet.
+    /// Moves all tasks of an ended job to a terminal state, even without a report. If the job finished, so
+    /// did the tasks that were ordered to exit: a leader that adopted them may have recorded them as
+    /// cancelled.
     pub(crate) fn on_end(&mut self, finished: bool, now: ClockReading) {
         for task in self.executions.values_mut() {
             match task.state() {
@@ -210,7 +211,7 @@ impl ExecutionGraph {
         }
     }
 
-    /// A task is in this state. What is told of an earlier attempt is old.
+    /// Records a task's state. Reports from earlier attempts are ignored.
     fn enter(&mut self, worker: &WorkerId, task: TaskId, state: &'static str, now: ClockReading) {
         let new = |created_ms| Execution::new(worker.clone(), task.attempt, created_ms);
         let created_ms = self.created_ms;

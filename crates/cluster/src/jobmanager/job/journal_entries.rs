@@ -16,7 +16,7 @@ use crate::journal::{JournalEntry, Kind};
 /// Maximum number of slots that an event lists. The rest are only counted.
 const MAX_LISTED_SLOTS: usize = 32;
 
-/// Of what a TaskManager reports.
+/// The journal entry for a TaskManager's report, if any.
 pub(crate) fn of_report(
     id: JobId,
     job: &ManagedJob,
@@ -38,13 +38,13 @@ pub(crate) fn of_report(
             Some(failed.actor(format!("taskmanager {worker}")))
         }
         Report::Notice(notice) => {
-            said(id, job, notice).map(|said| said.actor(format!("taskmanager {worker}")))
+            notice_entry(id, job, notice).map(|entry| entry.actor(format!("taskmanager {worker}")))
         }
         _ => None,
     }
 }
 
-/// Of what a master has its TaskManagers do, each of them the same.
+/// The journal entry for a master's action, if any. An action is reported once per TaskManager.
 pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<JournalEntry> {
     match action {
         MasterAction::AbortCheckpoint(checkpoint) => {
@@ -56,7 +56,7 @@ pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> O
             let completed = JournalEntry::new(Kind::SavepointCompleted).job(id).actor("leader").subject(path);
             Some(completed.reason(format!("checkpoint {checkpoint}, {} bytes", known.bytes())))
         }
-        MasterAction::Notice(notice) => said(id, job, notice).map(|said| said.actor("leader")),
+        MasterAction::Notice(notice) => notice_entry(id, job, notice).map(|entry| entry.actor("leader")),
         MasterAction::Deploy { .. }
         | MasterAction::TriggerCheckpoint(..)
         | MasterAction::Restart(_)
@@ -64,8 +64,8 @@ pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> O
     }
 }
 
-/// What a job says is written down once, however often it says it.
-fn said(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalEntry> {
+/// The journal entry for a notice, unless the notice is a repeat.
+fn notice_entry(id: JobId, job: &ManagedJob, notice: &Notice) -> Option<JournalEntry> {
     let kind = if notice.kind.is_loss() { Kind::RowsLost } else { Kind::JobWarning };
     (!job.graph.notices.has(notice))
         .then(|| JournalEntry::new(kind).job(id).subject(&job.name).reason(notice))
@@ -80,7 +80,7 @@ fn checkpoint_failed(id: JobId, job: &ManagedJob, checkpoint: u64, reason: &str)
     })
 }
 
-/// Of what a job's master says, before the job is told.
+/// The journal entry for a status change. Call this before updating `job`.
 pub(crate) fn of_status(id: JobId, job: &ManagedJob, status: JobStatus) -> Option<JournalEntry> {
     if job.status == status {
         return None;
@@ -109,7 +109,7 @@ pub(crate) fn ids(slots: &[Worker]) -> Vec<Option<WorkerId>> {
     slots.iter().map(|worker| Some(worker.id.clone())).collect()
 }
 
-/// Which slots are somewhere else than they were; `None`: no slot is. Of those that nobody has yet nothing is said.
+/// Describes the slots that have moved, if any. Unassigned slots are omitted.
 pub(crate) fn moves(before: &[Option<WorkerId>], after: &[Option<WorkerId>]) -> Option<String> {
     let old = |slot: usize| before.get(slot).and_then(Option::as_ref);
     let now = after.iter().enumerate().filter_map(|(slot, worker)| Some((slot, worker.as_ref()?)));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_that_fails_is_told_once_and_one_that_completes_never() {
+    fn failed_checkpoint_is_journaled_once_and_completed_checkpoint_never() {
         let mut job = ManagedJob::new(1, String::new(), ClockReading::default());
         for (checkpoint, savepoint) in [(1, None), (2, None), (3, Some("/s".to_owned()))] {
             job.graph.on_action(
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_job_says_is_told_once_with_its_number_of_rows() {
+    fn notice_is_journaled_once_with_its_row_count() {
         let mut job = ManagedJob::new(1, "hourly".into(), ClockReading::default());
         let text = "the broker has dropped them".to_owned();
         let notice = Notice { source: 1, kind: notice::Kind::Uncommitted, text, times: 1, rows: 7 };

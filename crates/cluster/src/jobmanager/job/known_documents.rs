@@ -14,12 +14,12 @@ use crate::jobmanager::documents::{self, SharedStatus};
 /// The leader's cached copy of a job's documents.
 #[derive(Default)]
 pub(crate) struct CachedDocuments {
-    /// As ZooKeeper showed them last.
+    /// The latest snapshot from ZooKeeper.
     shown: Option<Arc<Job>>,
-    /// What was wrong with them then.
+    /// The validation errors of that snapshot.
     problems: Vec<String>,
     pub(crate) status: SharedStatus,
-    /// What its master runs, or the last one did.
+    /// The spec of the current or most recent master.
     pub(crate) spec: Option<ActiveSpec>,
 }
 
@@ -27,12 +27,12 @@ pub(crate) struct CachedDocuments {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ActiveSpec {
     pub(crate) spec: Arc<JobSpec>,
-    /// It is in ZooKeeper; if not, it will be with the first placement.
+    /// Whether the spec is in ZooKeeper. If not, it is written with the first placement.
     pub(crate) is_written: bool,
 }
 
 impl CachedDocuments {
-    /// Takes them as ZooKeeper shows them. Gives what it showed before, unless that was the same.
+    /// Caches a snapshot from ZooKeeper. Returns `None` if it is already cached.
     pub(crate) fn see(&mut self, documents: &Arc<Job>) -> Option<DocumentsChange> {
         let before = self.shown.replace(documents.clone());
         match before {
@@ -42,38 +42,39 @@ impl CachedDocuments {
         }
     }
 
-    /// What is newly wrong with them.
+    /// Returns the validation errors that are new since the last call.
     pub(crate) fn new_problems(&mut self) -> Vec<String> {
         let now = self.shown.as_deref().map(documents::problems).unwrap_or_default();
         let before = std::mem::replace(&mut self.problems, now.clone());
         now.into_iter().filter(|problem| !before.contains(problem)).collect()
     }
 
-    /// The spec that is to be put back.
-    pub(crate) fn spoilt_spec(&self) -> Option<Arc<JobSpec>> {
-        let (known, shown) = (self.spec.as_ref()?, self.shown.as_ref()?);
-        known.is_spoilt(shown).then(|| known.spec.clone())
+    /// The spec to restore, if the stored one was modified externally.
+    pub(crate) fn spec_to_restore(&self) -> Option<Arc<JobSpec>> {
+        let known = self.spec.as_ref()?;
+        let shown = self.shown.as_ref()?;
+        known.needs_restore(shown).then(|| known.spec.clone())
     }
 }
 
 /// Whether the leader sees a job's documents for the first time, or they have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DocumentsChange {
-    /// There were none before.
+    /// The first snapshot.
     First,
-    /// They may have changed.
+    /// A later snapshot, which may differ from the previous one.
     Changed,
 }
 
 impl ActiveSpec {
-    /// Whether ZooKeeper shows something else in its place.
-    fn is_spoilt(&self, documents: &Job) -> bool {
+    /// Whether the stored spec is missing, corrupt, or different from this one.
+    fn needs_restore(&self, documents: &Job) -> bool {
         let same = documents.spec.as_ref().is_some_and(|shown| shown.value == *self.spec);
         self.is_written && documents.is_live() && (!same || documents.problems.contains_key(&JobPart::Spec))
     }
 
-    /// Whether this is another one, though nobody should have changed it.
-    pub(crate) fn is_foreign(&self, read: &JobSpec) -> bool {
+    /// Whether `read` is an external modification of this spec.
+    pub(crate) fn is_modified_externally(&self, read: &JobSpec) -> bool {
         self.is_written && *read != *self.spec
     }
 }
@@ -87,19 +88,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_known_to_be_in_force_is_put_back() {
+    fn modified_spec_is_restored_only_if_the_active_spec_was_stored() {
         let named = |name: &str| JobSpec { name: name.into(), ..JobSpec::default() };
         let shown = |spec| Job { spec: Some(Versioned { value: spec, version: 1 }), ..Job::default() };
-        let damaged = Job {
+        let corrupt = Job {
             problems: BTreeMap::from([(JobPart::Spec, "it is no JSON".to_owned())]),
             ..shown(named("a"))
         };
         let mut known = ActiveSpec { spec: Arc::new(named("a")), is_written: true };
-        assert!(!known.is_spoilt(&shown(named("a"))));
-        assert!(known.is_spoilt(&shown(named("b"))) && known.is_spoilt(&damaged));
-        assert!(!known.is_spoilt(&Job::default()), "the job is gone");
-        assert!(known.is_foreign(&named("b")) && !known.is_foreign(&named("a")));
+        assert!(!known.needs_restore(&shown(named("a"))));
+        assert!(known.needs_restore(&shown(named("b"))) && known.needs_restore(&corrupt));
+        assert!(!known.needs_restore(&Job::default()), "the job is gone");
+        assert!(known.is_modified_externally(&named("b")) && !known.is_modified_externally(&named("a")));
         known.is_written = false;
-        assert!(!known.is_spoilt(&shown(named("b"))) && !known.is_foreign(&named("b")));
+        assert!(!known.needs_restore(&shown(named("b"))) && !known.is_modified_externally(&named("b")));
     }
 }

@@ -41,7 +41,8 @@ impl ExecutionGraph {
                 () => VertexRole::Scalable,
             };
             let inputs = shape.inputs.iter().map(|(from, _)| *from).collect();
-            let (name, is_forwarded) = (shape.name.clone(), matches!(shape.inputs[..], [(_, "FORWARD")]));
+            let name = shape.name.clone();
+            let is_forwarded = matches!(shape.inputs[..], [(_, "FORWARD")]);
             sample.vertices.push(VertexSample { name, role, inputs, is_forwarded, subtasks });
         }
         // A rescale can change the number of vertices, and so the sum.

@@ -23,7 +23,7 @@ pub(crate) enum MasterCommand {
     Cancel,
     /// Take a checkpoint or a savepoint.
     Trigger(Trigger, TriggerPurpose),
-    /// A TaskManager tells something.
+    /// A report from a TaskManager.
     Report(WorkerId, Report),
     /// A TaskManager's blocked tasks, for stall detection.
     Blocked(WorkerId, BlockedTasks),
@@ -36,7 +36,7 @@ pub(crate) enum MasterCommand {
 }
 
 impl MasterCommand {
-    /// The TaskManager that it is about.
+    /// The TaskManager that this command concerns.
     pub(crate) fn worker(&self) -> Option<&WorkerId> {
         match self {
             Self::Report(worker, _)
@@ -51,11 +51,11 @@ impl MasterCommand {
 /// What a checkpoint or savepoint was triggered for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TriggerPurpose {
-    /// A user, who has asked for it under this id.
+    /// The asynchronous operation with this id.
     Operation(String),
-    /// A job that goes to another parallelism, or whose slots move.
+    /// A rescale or rebalance.
     Rescale(JobId, MasterId),
-    /// A job that goes to another version.
+    /// An upgrade.
     Upgrade(JobId, MasterId),
 }
 
@@ -69,16 +69,16 @@ pub(crate) enum MasterAction {
         restore: Option<CheckpointId>,
         attempts: BTreeMap<VertexId, u32>,
     },
-    /// Take a checkpoint, of this kind, and where when it is a savepoint.
+    /// Take a checkpoint of this kind. A savepoint also has a path.
     TriggerCheckpoint(CheckpointId, BarrierKind, Option<String>),
-    /// Commit what the checkpoint holds: it has completed.
+    /// Commit the output of a completed checkpoint.
     CompleteCheckpoint(CheckpointId),
-    /// Forget the checkpoint: it has not.
+    /// Discard an aborted checkpoint.
     AbortCheckpoint(CheckpointId),
-    /// Nothing yet: the job starts anew for a reason of the master's own.
+    /// Informational: the master restarts the job, for this reason.
     Restart(String),
-    /// Nothing yet: what has failed is started again in so many milliseconds.
+    /// Informational: failed tasks restart after this many milliseconds.
     NextTry(i64),
-    /// Nothing: whoever runs the job should know this.
+    /// Informational: a notice for the user.
     Notice(Notice),
 }

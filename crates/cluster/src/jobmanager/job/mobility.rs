@@ -19,7 +19,7 @@ impl ManagedJob {
 
     /// Whether its master lacks slots, and has stored that in the job's status.
     pub(crate) fn waits_for_slots(&self) -> bool {
-        self.phase.master().is_some_and(|master| lock(&master.lacks).is_some())
+        self.phase.master().is_some_and(|master| lock(&master.slot_shortage).is_some())
             && lock(&self.documents.status).state != JobState::Running
     }
 

@@ -51,36 +51,36 @@ use crate::time::ClockReading;
 /// A job, with the data that is common to all phases.
 pub(crate) struct ManagedJob {
     pub(crate) name: String,
-    /// Its master, or the one that it is to get.
+    /// The generation of the job's current or upcoming master.
     pub(crate) master: MasterId,
     pub(crate) phase: Phase,
-    /// What its master says, or the one before it said.
+    /// The status that the current or previous master last reported.
     pub(crate) status: JobStatus,
     pub(crate) documents: CachedDocuments,
     pub(crate) graph: ExecutionGraph,
-    /// Somebody wants it to end.
+    /// Whether cancellation was requested.
     pub(crate) cancelled: bool,
-    /// Since when, by the clock that does not go back.
+    /// When cancellation was requested, on the monotonic clock.
     pub(crate) cancelled_ms: u64,
-    /// A reason to fail that does not come from its master.
+    /// A failure cause from outside the job master.
     pub(crate) broken: Option<String>,
-    /// Why it has no master, if it could not be started when that was tried last.
+    /// The retry state, if the last attempt to start or finalize the job failed.
     pub(crate) backoff: Option<StartRetry>,
     pub(crate) rescale: Rescale,
     pub(crate) scaling: JobScaling,
     pub(crate) upgrade: Upgrade,
-    /// When the client that fetches its rows was heard of last; `None`: it is no query.
+    /// When the client last fetched rows; `None` if the job is not a query.
     pub(crate) client_ms: Option<u64>,
     /// It refreshes a materialized table, so it takes no slot at parallelism 1.
     pub(crate) is_table: bool,
-    /// The journal tells how this leader came to have it.
+    /// Whether the job's submission or takeover has been journaled.
     pub(crate) is_recorded: bool,
     /// No task of it was alive when its master was last started, and no master has reported since that all run.
     is_down: bool,
 }
 
 impl ManagedJob {
-    /// A job that is to be recovered, for a master with this number.
+    /// Creates a job in the `Recovering` phase.
     pub(crate) fn new(master: MasterId, name: String, now: ClockReading) -> Self {
         Self {
             name,
@@ -103,13 +103,14 @@ impl ManagedJob {
         }
     }
 
-    /// Takes its documents as ZooKeeper shows them; whether they may have changed. Then a job that waits is tried at once.
+    /// Caches the job's documents, and returns whether they may have changed. A change ends the job's
+    /// backoff.
     pub(crate) fn see(&mut self, documents: &Arc<Job>) -> bool {
         let Some(seen) = self.documents.see(documents) else { return false };
         if let Phase::Waiting(until) = &mut self.phase {
             *until = 0;
         }
-        // Until they are read, and when they cannot be, this is how it stands.
+        // Use the watched status until the documents have been read successfully.
         if let (DocumentsChange::First, Phase::Recovering(_), Some(status)) =
             (seen, &self.phase, &documents.status)
         {
@@ -118,21 +119,21 @@ impl ManagedJob {
         true
     }
 
-    /// It is recovered anew, for a master with this number.
+    /// Returns to the `Recovering` phase, with a new master generation.
     pub(crate) fn recover(&mut self, master: MasterId) {
         self.master = master;
         self.phase = Phase::Recovering(BufferedReports::default());
-        // Whether one that was to be written has been, is read.
+        // Recovery reads from ZooKeeper whether a pending spec was written.
         self.documents.spec.take_if(|spec| !spec.is_written);
     }
 
-    /// Its documents are here: it waits for its TaskManagers.
+    /// Enters the `Reconciling` phase, to wait for task inventories.
     pub(crate) fn reconcile(&mut self, recovered: RecoveredJob, now: ClockReading) {
         let reported = self.phase.reported().map(std::mem::take).unwrap_or_default();
         self.phase = Phase::Reconciling(Box::new(ReconcilingJob { recovered, since_ms: now.ms, reported }));
     }
 
-    /// It has waited long enough, and gets its master; gives what that begins with.
+    /// Moves from `Reconciling` to `Starting`, and returns the master's input.
     pub(crate) fn start(&mut self) -> Option<(RecoveredJob, BTreeMap<WorkerId, Inventory>)> {
         match std::mem::replace(&mut self.phase, Phase::Starting(StartingJob::default())) {
             Phase::Reconciling(waiting) => {
@@ -149,7 +150,7 @@ impl ManagedJob {
         }
     }
 
-    /// Its master is here; gives what that is still to be told.
+    /// Enters the `Running` phase, and returns the commands that were buffered for the master.
     pub(crate) fn started(&mut self, started: StartedJob, now: ClockReading) -> Vec<MasterCommand> {
         let mut undelivered = Vec::new();
         if let Phase::Starting(starting) = &mut self.phase {
@@ -160,14 +161,14 @@ impl ManagedJob {
         self.backoff = None;
         self.name = started.name;
         self.documents.spec = Some(started.spec);
-        self.has_written_spec();
+        self.update_spec_written();
         self.graph.vertices = started.vertices;
         self.graph.max_parallelism = started.max_parallelism;
         self.graph.settings = Some(started.settings);
         Arc::make_mut(&mut self.graph.notices).plan = started.plan;
         self.client_ms = started.is_query.then_some(now.ms);
         if let Some(latest) = started.replanned {
-            // The master may have been faster, and told of new tasks already.
+            // The master may already have reported tasks of the new plan.
             self.graph.executions.retain(|_, task| task.attempt > latest);
         }
         self.rescale.started(started.parallelism);
@@ -176,53 +177,54 @@ impl ManagedJob {
         undelivered
     }
 
-    /// Its master says where the job stands.
+    /// Records a status change from the job's master.
     pub(crate) fn on_status(&mut self, status: JobStatus) {
         self.status = status;
         self.is_down &= status != JobStatus::Running;
         if let Some(master) = self.phase.master_mut() {
             master.all_tasks_run = status == JobStatus::Running;
         }
-        self.has_written_spec();
+        self.update_spec_written();
     }
 
-    /// Whether its master has said that all tasks run.
+    /// Whether the job's master has reported that all tasks are running.
     pub(crate) fn all_tasks_run(&self) -> bool {
         self.phase.master().is_some_and(|master| master.all_tasks_run)
     }
 
-    /// Once all tasks run, their assignment is written, and the spec with it.
-    fn has_written_spec(&mut self) {
+    /// Marks the spec as stored if all tasks are running, because it is written with their assignment.
+    fn update_spec_written(&mut self) {
         let is_written = self.all_tasks_run();
         if let Some(spec) = &mut self.documents.spec {
             spec.is_written |= is_written;
         }
     }
 
-    /// Takes what a TaskManager has of it.
+    /// Records a TaskManager's task inventory.
     pub(crate) fn take_inventory(&mut self, worker: &WorkerId, inventory: Inventory, now: ClockReading) {
         for task in &inventory.tasks {
             self.graph.on_inventory(worker, task.task, &task.state, now);
         }
         inventory.notices.iter().for_each(|notice| self.graph.on_notice(notice, now));
         if let Some(reported) = self.phase.reported() {
-            // It contains what was said before it.
-            reported.undelivered.retain(|said| said.worker() != Some(worker));
+            // The inventory supersedes the TaskManager's earlier reports.
+            reported.undelivered.retain(|command| command.worker() != Some(worker));
             reported.inventories.insert(worker.clone(), inventory);
         }
     }
 
-    /// When its client has been silent for too long (`client.heartbeat.timeout`), if it is a query.
-    pub(crate) fn forsaken_at(&self) -> Option<u64> {
-        let (Some(heard), Some(settings), false) = (self.client_ms, &self.graph.settings, self.cancelled)
+    /// When a query's client times out (`client.heartbeat.timeout`).
+    pub(crate) fn client_deadline(&self) -> Option<u64> {
+        let (Some(last_fetch_ms), Some(settings), false) =
+            (self.client_ms, &self.graph.settings, self.cancelled)
         else {
             return None;
         };
-        let patience = u64::try_from(settings.client_timeout.as_millis()).unwrap_or(u64::MAX);
-        Some(heard.saturating_add(patience))
+        let timeout_ms = u64::try_from(settings.client_timeout.as_millis()).unwrap_or(u64::MAX);
+        Some(last_fetch_ms.saturating_add(timeout_ms))
     }
 
-    /// When something is due for it.
+    /// The time of the job's next timer.
     pub(crate) fn next_due(&self, now_ms: u64) -> Option<u64> {
         let phase = match &self.phase {
             Phase::Reconciling(waiting) => waiting.next_due(now_ms),
@@ -235,10 +237,11 @@ impl ManagedJob {
             _ => None,
         };
         let upgrade = self.upgrade.next_due(&lock(&self.documents.status), now_ms);
-        [phase, rescale, upgrade, self.forsaken_at()].into_iter().flatten().min()
+        [phase, rescale, upgrade, self.client_deadline()].into_iter().flatten().min()
     }
 
-    /// The parallelism that users want of it; 0: nobody said. What came with a version counts once that is in force.
+    /// The requested parallelism, or 0 if there is none. An upgrade's parallelism applies once its version is
+    /// active.
     pub(crate) fn wanted_parallelism(&self) -> u32 {
         match self.upgrade.parallelism(&lock(&self.documents.status)) {
             0 => self.rescale.wanted,
@@ -260,8 +263,8 @@ impl ManagedJob {
         if self.scaling.elasticity.is_some() { self.scaling.target } else { self.wanted_parallelism() }
     }
 
-    /// Its state, as Flink would name it. It has ended only when its result is written: whoever leads next might have to end it
-    /// again until then.
+    /// The job's state, in Flink's terms. It is terminal only once the result is stored, because until then a
+    /// new leader may have to end the job again.
     pub(crate) fn state(&self) -> JobState {
         match (&self.phase, self.status) {
             (Phase::Ending(_), JobStatus::Failed) => JobState::Failing,

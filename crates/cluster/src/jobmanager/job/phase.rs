@@ -6,7 +6,7 @@
 //!     └────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! From `StartingJob` and `Running`, a job returns to `Recovering` whenever it needs a new job master. A job
+//! From `Starting` and `Running`, a job returns to `Recovering` whenever it needs a new job master. A job
 //! that is cancelled, or can never be started, ends from any phase.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,17 +29,17 @@ const CONNECTED_TIMEOUT_MS: u64 = 600_000;
 
 /// The lifecycle phase of a job.
 pub(crate) enum Phase {
-    /// Its documents are being read from ZooKeeper.
+    /// The job's documents are being read from ZooKeeper.
     Recovering(BufferedReports),
-    /// It waits until its TaskManagers have said what they have of it.
+    /// The job is waiting for its TaskManagers' task inventories.
     Reconciling(Box<ReconcilingJob>),
-    /// It is planned, and its master starts.
+    /// The job is being planned, and its master is starting.
     Starting(StartingJob),
-    /// It has a master.
+    /// The job has a master.
     Running(MasterState),
-    /// It cannot be started just now, and is tried again at this time. Its TaskManagers will be asked anew for all that they have.
+    /// The start failed, and is retried at this time. All inventories are then requested again.
     Waiting(u64),
-    /// Its result is being written.
+    /// The job's result is being written.
     Ending(Option<PendingTermination>),
 }
 
@@ -47,7 +47,7 @@ pub(crate) enum Phase {
 #[derive(Default)]
 pub(crate) struct BufferedReports {
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
-    /// What has happened since, for the master.
+    /// The commands that are buffered for the master.
     pub(crate) undelivered: Vec<MasterCommand>,
 }
 
@@ -68,10 +68,10 @@ pub(crate) struct StartingJob {
 /// The status that a job master has reported since it started.
 #[derive(Default)]
 pub(crate) struct MasterState {
-    /// All tasks run; so their assignment is written.
+    /// Whether all tasks are running, which implies that their assignment is stored.
     pub(crate) all_tasks_run: bool,
-    /// The slots that it waits for, as a sentence.
-    pub(crate) lacks: Arc<Mutex<Option<String>>>,
+    /// A human-readable description of the slots that the job is waiting for.
+    pub(crate) slot_shortage: Arc<Mutex<Option<String>>>,
 }
 
 /// How a job ended.
@@ -79,30 +79,30 @@ pub(crate) struct Termination {
     pub(crate) job: JobId,
     pub(crate) state: JobState,
     pub(crate) error: Option<String>,
-    /// How it was run; `None`: nobody knows, so all checkpoints outlive it.
+    /// The job's settings. If they are unknown, all checkpoints are retained.
     pub(crate) settings: Option<JobSettings>,
 }
 
 /// A termination whose write ZooKeeper rejected. The job has not ended until it is stored.
 pub(crate) struct PendingTermination {
     pub(crate) termination: Box<Termination>,
-    /// When it is tried again.
+    /// When the write is retried.
     pub(crate) retry_ms: u64,
 }
 
 /// Whether a TaskManager has reported its tasks of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InventoryStatus {
-    /// It has, or is dead.
+    /// The inventory has arrived, or the TaskManager is dead.
     Here,
-    /// It is connected, and will.
+    /// The TaskManager is connected, so its inventory is expected.
     Due,
-    /// Nobody knows whether it ever will.
+    /// The TaskManager is not connected, and may never report.
     Unknown,
 }
 
 impl Phase {
-    /// For whoever reads a log.
+    /// The phase's name, for simulation traces.
     #[cfg(test)]
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -115,7 +115,7 @@ impl Phase {
         }
     }
 
-    /// What TaskManagers have said, as long as it is collected.
+    /// The buffered reports, in the phases that collect inventories.
     pub(crate) fn reported(&mut self) -> Option<&mut BufferedReports> {
         match self {
             Self::Recovering(reported) => Some(reported),
@@ -124,7 +124,7 @@ impl Phase {
         }
     }
 
-    /// What the master is still to be told, as long as there is none.
+    /// The commands that are buffered until the master has started.
     pub(crate) fn undelivered(&mut self) -> Option<&mut Vec<MasterCommand>> {
         match self {
             Self::Starting(starting) => Some(&mut starting.undelivered),
@@ -132,7 +132,7 @@ impl Phase {
         }
     }
 
-    /// What its master has said.
+    /// The state of the job's master, if one is starting or running.
     pub(crate) fn master(&self) -> Option<&MasterState> {
         match self {
             Self::Starting(StartingJob { master, .. }) | Self::Running(master) => Some(master),
@@ -140,7 +140,7 @@ impl Phase {
         }
     }
 
-    /// As [`Self::master`], to be changed.
+    /// The mutable counterpart of [`Self::master`].
     pub(crate) fn master_mut(&mut self) -> Option<&mut MasterState> {
         match self {
             Self::Starting(StartingJob { master, .. }) | Self::Running(master) => Some(master),
@@ -150,18 +150,22 @@ impl Phase {
 }
 
 impl ReconcilingJob {
-    /// Whether it has waited long enough; `answer` tells what is known of a TaskManager.
-    pub(crate) fn is_over(&self, now_ms: u64, answer: impl Fn(&WorkerId) -> InventoryStatus) -> bool {
+    /// Whether every assigned TaskManager has reported, died or timed out.
+    pub(crate) fn is_over(
+        &self,
+        now_ms: u64,
+        inventory_status: impl Fn(&WorkerId) -> InventoryStatus,
+    ) -> bool {
         let waited = now_ms.saturating_sub(self.since_ms);
         let slots: BTreeSet<_> = self.recovered.details.iter().flat_map(|details| &details.slots).collect();
-        slots.into_iter().all(|worker| match answer(worker) {
+        slots.into_iter().all(|worker| match inventory_status(worker) {
             InventoryStatus::Here => true,
             InventoryStatus::Due => waited >= CONNECTED_TIMEOUT_MS,
             InventoryStatus::Unknown => waited >= DISCONNECTED_TIMEOUT_MS,
         })
     }
 
-    /// When it has waited long enough for some.
+    /// When the next inventory timeout expires.
     pub(crate) fn next_due(&self, now_ms: u64) -> Option<u64> {
         let ends =
             [DISCONNECTED_TIMEOUT_MS, CONNECTED_TIMEOUT_MS].into_iter().map(|wait| self.since_ms + wait);
@@ -177,15 +181,19 @@ mod tests {
     use crate::jobmanager::documents::AssignmentDetails;
 
     #[test]
-    fn a_job_waits_longer_for_who_is_connected_and_for_nobody_who_has_answered() {
+    fn inventory_timeout_is_longer_for_connected_task_managers() {
         let details =
             AssignmentDetails { slots: vec!["a".into(), "b".into()], ..AssignmentDetails::default() };
-        let (documents, spec) = (Job::default(), JobSpec::default());
+        let documents = Job::default();
+        let spec = JobSpec::default();
         let recovered = RecoveredJob { documents, spec, details: Some(details) };
         let job = ReconcilingJob { recovered, since_ms: 1_000, reported: BufferedReports::default() };
         let over_at = |b: InventoryStatus| {
-            let answer = move |worker: &WorkerId| if worker == "a" { InventoryStatus::Here } else { b };
-            (0..=CONNECTED_TIMEOUT_MS).step_by(1_000).find(|waited| job.is_over(1_000 + waited, answer))
+            let inventory_status =
+                move |worker: &WorkerId| if worker == "a" { InventoryStatus::Here } else { b };
+            (0..=CONNECTED_TIMEOUT_MS)
+                .step_by(1_000)
+                .find(|waited| job.is_over(1_000 + waited, inventory_status))
         };
         assert_eq!(over_at(InventoryStatus::Here), Some(0));
         assert_eq!(over_at(InventoryStatus::Unknown), Some(DISCONNECTED_TIMEOUT_MS));

@@ -10,15 +10,15 @@ const RETRY_DELAY_MS: u64 = 1_000;
 /// The state of a job's rescale or rebalance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rescale {
-    /// The parallelism in force; 0: the job was not started yet.
+    /// The current parallelism; 0 before the job has started.
     pub(crate) current: u32,
-    /// What a user wants, apart from what came with a version; 0: nobody said.
+    /// The requested parallelism, not counting an upgrade's; 0 if there is none.
     pub(crate) wanted: u32,
-    /// The job does not run at this one: it was tried.
+    /// A parallelism that could not be planned, and is not retried.
     refused: u32,
-    /// Its slots are to move to these TaskManagers. Empty: it pauses, and its next master chooses them.
+    /// The TaskManagers to move the slots to. If empty, the job pauses and its next master chooses them.
     pub(crate) better_slots: Option<Vec<WorkerId>>,
-    /// The slots that there are for it, if they are too few for what is wanted.
+    /// The required and the available number of slots, if too few are available.
     pub(crate) room: Option<(u32, usize)>,
     pub(crate) step: RescaleStep,
 }
@@ -28,23 +28,24 @@ pub(crate) struct Rescale {
 pub(crate) enum RescaleStep {
     #[default]
     Idle,
-    /// A checkpoint is being taken for it; 0: slots move, and the parallelism stays.
+    /// A checkpoint is in progress for a rescale to this parallelism; 0 for a rebalance.
     Checkpoint(u32),
-    /// It is complete: the next master plans this parallelism.
+    /// The checkpoint is complete, and the next master plans this parallelism.
     Planned(u32),
-    /// Not before this time, after one that has failed.
+    /// The checkpoint failed, and the rescale backs off until this time.
     Retry(u64),
 }
 
 impl Rescale {
-    /// Takes what a user wants. Another wish is tried even if an earlier one was refused.
+    /// Sets the requested parallelism. A changed request clears an earlier rejection.
     pub(crate) fn want(&mut self, wanted: u32) {
         if self.wanted != wanted {
-            (self.wanted, self.refused) = (wanted, 0);
+            self.wanted = wanted;
+            self.refused = 0;
         }
     }
 
-    /// What to change it to, of what is `wanted`, if anything is to be done now; 0: nothing, but its slots are to move.
+    /// The parallelism to rescale to now, if any; 0 for a rebalance at the current parallelism.
     pub(crate) fn due(&self, wanted: u32, now_ms: u64) -> Option<u32> {
         let is_due = match self.step {
             RescaleStep::Idle => true,
@@ -58,7 +59,7 @@ impl Rescale {
         if other { Some(wanted) } else { self.better_slots.as_ref().map(|_| 0) }
     }
 
-    /// The slots that it lacks for the parallelism that is wanted.
+    /// Describes the slots that the rescale is waiting for.
     pub(crate) fn waits_for(&self) -> Option<String> {
         let (wanted, room) = self.room?;
         Some(format!(
@@ -68,17 +69,17 @@ impl Rescale {
         ))
     }
 
-    /// Whether it is being changed.
+    /// Whether a rescale is in progress.
     pub(crate) fn is_busy(&self) -> bool {
         matches!(self.step, RescaleStep::Checkpoint(_) | RescaleStep::Planned(_))
     }
 
-    /// The checkpoint has failed.
+    /// Schedules a retry after a failed checkpoint.
     pub(crate) fn failed(&mut self, now_ms: u64) {
         self.step = RescaleStep::Retry(now_ms + RETRY_DELAY_MS);
     }
 
-    /// What was prepared is not done now: it begins anew.
+    /// Abandons the rescale in progress, so that it starts over.
     pub(crate) fn interrupted(&mut self) {
         if self.is_busy() {
             self.step = RescaleStep::Idle;
@@ -86,12 +87,13 @@ impl Rescale {
         self.better_slots = None;
     }
 
-    /// The job runs at this parallelism.
+    /// Records the parallelism at which a master has started.
     pub(crate) fn started(&mut self, at: u32) {
         if let RescaleStep::Planned(tried) = self.step {
             self.refused = if tried == at { 0 } else { tried };
         }
-        (self.current, self.step) = (at, RescaleStep::Idle);
+        self.current = at;
+        self.step = RescaleStep::Idle;
     }
 }
 
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parallelism_is_tried_once_and_after_a_failure_later() {
+    fn rescale_is_retried_after_a_failed_checkpoint_but_not_after_failed_planning() {
         let mut rescale = Rescale { current: 2, ..Rescale::default() };
         assert_eq!(rescale.due(4, 0), Some(4));
         rescale.step = RescaleStep::Checkpoint(4);

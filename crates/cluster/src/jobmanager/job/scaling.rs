@@ -62,7 +62,9 @@ impl JobScaling {
             // A reactive job takes its share of the slots from the start.
             self.scheduler.on_request();
         }
-        (self.elasticity, self.target, self.shortage) = (elasticity, 0, None);
+        self.elasticity = elasticity;
+        self.target = 0;
+        self.shortage = None;
     }
 
     /// Takes the requirements in the job's documents.
@@ -139,7 +141,8 @@ impl JobScaling {
 
     /// Describes a running job that has fewer slots than it wants.
     pub(crate) fn waits_for(&self, parallelism: u32) -> Option<String> {
-        let (available, upper) = (self.shortage?, self.bounds()?.upper);
+        let available = self.shortage?;
+        let upper = self.bounds()?.upper;
         (parallelism < upper).then(|| {
             format!(
                 "the job runs at parallelism {parallelism} instead of {upper}, because only {available} slots \

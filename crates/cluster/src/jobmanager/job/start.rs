@@ -22,13 +22,13 @@ pub(crate) struct StartRequest {
     pub(crate) master: MasterId,
     pub(crate) recovered: RecoveredJob,
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
-    /// The parallelism that the job goes to, if it is another one.
+    /// The new parallelism, for a rescale.
     pub(crate) parallelism: Option<u32>,
-    /// The version that it goes to, if it is another one.
+    /// The version to switch to, for an upgrade or rollback.
     pub(crate) version: Option<NextVersion>,
     pub(crate) status: SharedStatus,
-    /// Where the master says which slots it waits for.
-    pub(crate) lacks: Arc<Mutex<Option<String>>>,
+    /// Set by the master to describe the slots that it is waiting for.
+    pub(crate) slot_shortage: Arc<Mutex<Option<String>>>,
 }
 
 /// What is known about a job once its job master has started.
@@ -37,9 +37,8 @@ pub(crate) struct StartedJob {
     pub(crate) spec: ActiveSpec,
     pub(crate) vertices: Vec<Arc<VertexDescription>>,
     pub(crate) max_parallelism: u16,
-    /// At which it runs.
     pub(crate) parallelism: u32,
-    /// Its tasks are of another plan than those before, whose latest attempt was this one.
+    /// If the plan has changed, the highest attempt number of the earlier plan.
     pub(crate) replanned: Option<u32>,
     pub(crate) settings: JobSettings,
     /// How it can be rescaled, if it uses the adaptive scheduler.
@@ -48,7 +47,7 @@ pub(crate) struct StartedJob {
     pub(crate) plan: Option<PlanInfo>,
     /// A client fetches its rows.
     pub(crate) is_query: bool,
-    /// It is on trial: it has completed no checkpoint after this one.
+    /// If the version is on trial, the checkpoint that it started from.
     pub(crate) trial: Option<Option<CheckpointId>>,
 }
 

@@ -22,22 +22,22 @@ const MAX_TRIAL_FAILURES: u32 = 3;
 pub(crate) enum UpgradeStep {
     #[default]
     Idle,
-    /// The savepoint is being taken here.
+    /// A savepoint is being written to this path.
     Savepoint(PathBuf),
-    /// It is complete, or none is wanted; a checkpoint is being taken.
+    /// The savepoint, if any, is complete, and a checkpoint is in progress.
     Checkpoint(Option<PathBuf>),
-    /// That is, too: the next master runs the new version.
+    /// The checkpoint is complete, and the next master runs the new version.
     Next(Option<PathBuf>),
-    /// The next master runs the old version again, for this reason.
+    /// The next master rolls back to the old version, for this reason.
     Back(String),
 }
 
 /// The version that a job's next master runs instead of the current one.
 #[derive(Debug)]
 pub(crate) enum NextVersion {
-    /// A version that is wanted, at this parallelism; a savepoint of the old one is here.
+    /// The requested version, its parallelism, and the path of the old version's savepoint.
     Wanted(Box<UpgradeRequest>, u32, Option<PathBuf>),
-    /// The version before, for this reason.
+    /// The previous version, with the reason for the rollback.
     Previous(String),
 }
 
@@ -48,54 +48,56 @@ pub(crate) struct Upgrade {
     pub(crate) step: UpgradeStep,
     tries: u32,
     not_before_ms: u64,
-    /// The version that runs has completed no checkpoint after this one, if it began with one.
+    /// While the running version is on trial, the checkpoint that it started from, if any.
     trial: Option<Option<CheckpointId>>,
-    /// Attempts of it that have failed, and the last of them.
+    /// The number of failed attempts during the trial. `failed` is the latest of them.
     failures: u32,
     failed: Option<u32>,
 }
 
 impl Upgrade {
-    /// Takes the version that is wanted.
+    /// Sets the upgrade request. A changed request resets the retries.
     pub(crate) fn want(&mut self, wanted: Option<UpgradeRequest>) {
         if self.wanted != wanted {
-            (self.wanted, self.tries, self.not_before_ms) = (wanted, 0, 0);
+            self.wanted = wanted;
+            self.tries = 0;
+            self.not_before_ms = 0;
         }
     }
 
-    /// Whether one is on its way: nothing else is to be changed meanwhile.
+    /// Whether an upgrade is in progress, which blocks other changes to the job.
     pub(crate) fn is_busy(&self) -> bool {
         self.step != UpgradeStep::Idle
     }
 
-    /// What is wanted, if nothing has become of it yet by the job's `status`.
+    /// The upgrade request, if `status` has no outcome for it yet.
     pub(crate) fn open(&self, status: &JobStatus) -> Option<&UpgradeRequest> {
         self.wanted.as_ref().filter(|wanted| upgraded(status).is_none_or(|known| known.id != wanted.id))
     }
 
-    /// What is to begin now.
+    /// The upgrade request, if it can start now.
     pub(crate) fn due(&self, status: &JobStatus, now_ms: u64) -> Option<&UpgradeRequest> {
         let is_due = self.step == UpgradeStep::Idle && self.not_before_ms <= now_ms;
-        self.open(status).filter(|_| is_due)
+        if is_due { self.open(status) } else { None }
     }
 
-    /// When one that waits is tried again.
+    /// When a postponed upgrade is retried.
     pub(crate) fn next_due(&self, status: &JobStatus, now_ms: u64) -> Option<u64> {
         let waits = self.not_before_ms > now_ms && self.due(status, u64::MAX).is_some();
         waits.then_some(self.not_before_ms)
     }
 
-    /// The parallelism that came with the version in force; 0: none did.
+    /// The parallelism that was requested with the active version; 0 if there is none.
     pub(crate) fn parallelism(&self, status: &JobStatus) -> u32 {
-        let in_force = |known: &UpgradeStatus| {
+        let is_active = |known: &UpgradeStatus| {
             matches!(known.state, UpgradeState::InProgress | UpgradeState::Completed)
                 && self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id)
         };
-        let known = upgraded(status).filter(in_force);
+        let known = upgraded(status).filter(is_active);
         known.and(self.wanted.as_ref()).map_or(0, |wanted| wanted.parallelism)
     }
 
-    /// The version that the next master is to run, if it is another one; `current` is the parallelism in force.
+    /// The version that the next master switches to, if any. `current` is the current parallelism.
     pub(crate) fn next_version(&self, current: u32) -> Option<NextVersion> {
         match (&self.step, &self.wanted) {
             (UpgradeStep::Next(savepoint), Some(wanted)) => {
@@ -107,12 +109,15 @@ impl Upgrade {
         }
     }
 
-    /// A master runs a version, which may be on trial.
+    /// Records that a master has started, possibly with a version on trial.
     pub(crate) fn started(&mut self, trial: Option<Option<CheckpointId>>) {
-        (self.step, self.trial, self.failures, self.failed) = (UpgradeStep::Idle, trial, 0, None);
+        self.step = UpgradeStep::Idle;
+        self.trial = trial;
+        self.failures = 0;
+        self.failed = None;
     }
 
-    /// The documents of the job have this outcome: what the next master was to do for it is done, though its end was not seen.
+    /// Clears the pending step if the stored status shows that a master has already performed it.
     pub(crate) fn is_written(&mut self, known: &UpgradeStatus) {
         let is_done = match &self.step {
             UpgradeStep::Next(_) => self.wanted.as_ref().is_some_and(|wanted| wanted.id == known.id),
@@ -129,7 +134,7 @@ impl Upgrade {
         self.trial.is_some()
     }
 
-    /// A checkpoint is complete; whether it ends a trial.
+    /// Records a completed checkpoint, and returns whether it ends the trial.
     pub(crate) fn completed(&mut self, latest: Option<CheckpointId>) -> bool {
         let ends = self.trial.is_some_and(|base| latest > base);
         if ends {
@@ -138,9 +143,9 @@ impl Upgrade {
         ends
     }
 
-    /// A task has failed; whether the trial has.
+    /// Records a task failure, and returns whether the trial has failed.
     pub(crate) fn has_failed(&mut self, task: TaskId) -> bool {
-        // All of an attempt fail together.
+        // All tasks of an attempt fail together, so count each attempt once.
         if self.trial.is_none() || self.failed.is_some_and(|last| last >= task.attempt) {
             return false;
         }
@@ -149,12 +154,13 @@ impl Upgrade {
         self.failures >= MAX_TRIAL_FAILURES && self.step == UpgradeStep::Idle
     }
 
-    /// The trial has failed: the next master goes back.
+    /// Ends a failed trial, so that the next master runs the previous version.
     pub(crate) fn roll_back(&mut self, reason: &str) {
-        (self.trial, self.step) = (None, UpgradeStep::Back(reason.to_owned()));
+        self.trial = None;
+        self.step = UpgradeStep::Back(reason.to_owned());
     }
 
-    /// The savepoint or the checkpoint has failed; whether to give up.
+    /// Records a failed savepoint or checkpoint, and returns whether the retries are exhausted.
     pub(crate) fn failed(&mut self, now_ms: u64) -> bool {
         self.step = UpgradeStep::Idle;
         self.tries += 1;
@@ -170,7 +176,7 @@ mod tests {
     use super::*;
     use crate::jobmanager::documents::desired::with_upgraded;
 
-    fn wish(id: &str) -> UpgradeRequest {
+    fn request(id: &str) -> UpgradeRequest {
         UpgradeRequest {
             id: id.into(),
             spec: JobSpec::default(),
@@ -180,8 +186,8 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_is_tried_a_few_times_and_settled_once() {
-        let mut upgrade = Upgrade { wanted: Some(wish("a")), ..Upgrade::default() };
+    fn upgrade_has_bounded_retries_and_one_outcome() {
+        let mut upgrade = Upgrade { wanted: Some(request("a")), ..Upgrade::default() };
         let status = JobStatus::default();
         for _ in 1..MAX_TRIGGER_ATTEMPTS {
             assert!(upgrade.due(&status, 0).is_some());
@@ -195,13 +201,13 @@ mod tests {
         assert!(upgrade.failed(10), "it is given up");
         let refused = with_upgraded(status, &UpgradeStatus::failed("a", UpgradeState::Refused, None, "no"));
         assert!(upgrade.due(&refused, u64::MAX).is_none() && upgrade.next_due(&refused, 10).is_none());
-        upgrade.want(Some(wish("b")));
+        upgrade.want(Some(request("b")));
         assert!(upgrade.due(&refused, 0).is_some());
     }
 
     #[test]
-    fn what_is_written_is_not_done_again() {
-        let mut upgrade = Upgrade { wanted: Some(wish("b")), ..Upgrade::default() };
+    fn stored_upgrade_step_is_not_repeated() {
+        let mut upgrade = Upgrade { wanted: Some(request("b")), ..Upgrade::default() };
         let outcome = |id, state| UpgradeStatus::failed(id, state, None, "");
         upgrade.step = UpgradeStep::Next(Some("/s/1".into()));
         upgrade.is_written(&outcome("a", UpgradeState::InProgress));
@@ -216,8 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn a_parallelism_that_comes_with_a_version_counts_while_that_is_in_force() {
-        let upgrade = Upgrade { wanted: Some(wish("a")), ..Upgrade::default() };
+    fn upgrade_parallelism_applies_only_while_its_version_is_active() {
+        let upgrade = Upgrade { wanted: Some(request("a")), ..Upgrade::default() };
         let at = |id, state| {
             let outcome = UpgradeStatus::failed(id, state, None, "");
             upgrade.parallelism(&with_upgraded(JobStatus::default(), &outcome))

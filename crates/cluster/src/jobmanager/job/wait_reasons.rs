@@ -9,15 +9,15 @@ use crate::lock::lock;
 const REPORT_DELAY_MS: u64 = 2_000;
 
 impl ManagedJob {
-    /// To be tried again, for slots, or for tasks that do not stop: a sentence each.
+    /// A message for each thing that the job is waiting for: a retry, slots, or cancelled tasks.
     pub(crate) fn waits_for(&self, now_ms: u64) -> Vec<String> {
-        let lacks = || self.phase.master().and_then(|master| lock(&master.lacks).clone());
-        let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(lacks);
+        let slot_shortage = || self.phase.master().and_then(|master| lock(&master.slot_shortage).clone());
+        let start = self.backoff.as_ref().map(|backoff| backoff.reason.clone()).or_else(slot_shortage);
         let slots = self.rescale.waits_for().or_else(|| self.scaling.waits_for(self.rescale.current));
         start.into_iter().chain(slots).chain(self.stops(now_ms)).collect()
     }
 
-    /// The tasks that were told to stop and have not.
+    /// Describes the cancelled tasks that have not stopped yet.
     fn stops(&self, now_ms: u64) -> Option<String> {
         let since_ms = now_ms.saturating_sub(self.cancelled_ms);
         if !self.cancelled || since_ms < REPORT_DELAY_MS {

@@ -1,5 +1,28 @@
 //! Decides which slots and running tasks a new job master adopts.
 //!
+//! Tasks keep running when the leader fails. The new leader reads each job's assignment and checkpoint
+//! pointer from ZooKeeper, and waits for a task inventory from every assigned TaskManager
+//! (`dispatcher/recovery.rs`). This module combines them into an [`Adoption`]. The job master then keeps each
+//! failover region whose tasks all run as assigned, and restarts the others from the latest checkpoint.
+//!
+//! For example, a job with one vertex at parallelism 2 loses its leader during checkpoint 8:
+//!
+//! ```text
+//! ZooKeeper       slots [tm-a, tm-b], attempt 3, latest completed checkpoint 7
+//! tm-a reports    subtask 0, attempt 3, running, has seen checkpoint 8
+//!
+//! if tm-b reports                  then the new master
+//! subtask 1, attempt 3, running    adopts both tasks, and restores no state
+//! subtask 1, attempt 3, exited     cancels subtask 0, and restarts both from checkpoint 7 as attempt 4
+//! nothing (dead or timed out)      does the same, with slot 1 placed again
+//! ```
+//!
+//! In each case the master announces checkpoint 7 as complete again, so that sinks commit it. It aborts
+//! checkpoint 8 and does not reuse that id.
+//!
+//! A leader replaces one of its own job masters in the same way after a reconnect, rescale or upgrade. After
+//! a rescale, tasks that are paused at the latest checkpoint keep their state for the new deployment.
+//!
 //! Invariant: tasks of an earlier plan, from before a rescale or upgrade, are never adopted as tasks of the
 //! new plan.
 
@@ -23,7 +46,7 @@ use crate::placement;
 /// Why a job master's plan differs from its predecessor's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplanReason {
-    /// It does not, as far as is known.
+    /// No change of plan is known.
     No,
     Parallelism,
     Version,
@@ -32,15 +55,16 @@ pub(super) enum ReplanReason {
 /// How a job master starts, given the tasks that are already running.
 pub(super) struct AdoptionPlan {
     pub(super) begin: StartMode,
-    /// TaskManagers whose tasks are of another plan, and stand still until the first placement.
+    /// TaskManagers with tasks of an earlier plan that stay paused until the first placement.
     pub(super) standing: Vec<WorkerId>,
-    /// TaskManagers whose tasks are of another plan, and are to stop.
+    /// TaskManagers with tasks of an earlier plan that must stop.
     pub(super) superfluous: Vec<WorkerId>,
-    /// The tasks are new ones: the latest attempt of those before.
+    /// If the plan has changed, the highest attempt number of the earlier plan.
     pub(super) replanned: Option<u32>,
 }
 
-/// Takes a job over as its documents and its TaskManagers tell of it; `restored` is the checkpoint that it began with.
+/// Builds the adoption plan from a job's documents and task inventories. `restored` is the checkpoint that
+/// the job was first started from.
 pub(super) fn adopt(
     context: &LeaderContext,
     job: JobId,
@@ -52,26 +76,30 @@ pub(super) fn adopt(
 ) -> AdoptionPlan {
     let pointer = recovered.documents.checkpoint.as_ref().map(|pointer| pointer.value.clone());
     let pointer = pointer.unwrap_or_default();
-    let version = replan == ReplanReason::Version;
+
+    let is_version_change = replan == ReplanReason::Version;
     let is_paused = are_paused(&inventories, pointer.latest());
-    let others = forget_other_plans(graph.fingerprint(), version, pointer.latest(), &mut inventories);
-    let OutdatedTaskHosts { standing, superfluous } = others;
-    let Some(known) = &recovered.details else {
+    let outdated =
+        remove_outdated_tasks(graph.fingerprint(), is_version_change, pointer.latest(), &mut inventories);
+    let OutdatedTaskHosts { standing, superfluous } = outdated;
+
+    let Some(assignment) = &recovered.details else {
         let begin = restored.map_or(StartMode::Fresh, StartMode::Restore);
         return AdoptionPlan { begin, standing, superfluous, replanned: None };
     };
-    let is_other = replan != ReplanReason::No || !standing.is_empty() || !superfluous.is_empty();
-    let replanned = is_other.then(|| known.attempts.values().copied().max().unwrap_or(0));
+    let is_new_plan = replan != ReplanReason::No || !standing.is_empty() || !superfluous.is_empty();
+    let replanned = is_new_plan.then(|| assignment.attempts.values().copied().max().unwrap_or(0));
     let attempts = match replanned {
-        // None of the new plan's vertices was there before.
+        // The new plan's vertices have no attempt numbers of their own yet.
         Some(latest) => (0..graph.vertices.len()).map(|vertex| (vertex, latest)).collect(),
-        None => known.attempts.clone(),
+        None => assignment.attempts.clone(),
     };
+
     let retained = match pointer.retained.is_empty() {
         true => restored.into_iter().collect(),
         false => pointer.retained,
     };
-    let mut slots = slots(context, job, known, graph);
+    let mut slots = slots(context, job, assignment, graph);
     if is_paused {
         // Running tasks would lose progress, so they stay until the dispatcher has paused them.
         let manager = lock(&context.slots);
@@ -79,6 +107,7 @@ pub(super) fn adopt(
             slot.take_if(|worker| manager.drain_mode(&worker.id).is_some());
         }
     }
+
     let adoption = Adoption { slots, attempts, inventories };
     AdoptionPlan { begin: StartMode::Adopt { retained, adoption }, standing, superfluous, replanned }
 }
@@ -86,48 +115,58 @@ pub(super) fn adopt(
 /// The TaskManagers that have tasks of an earlier plan.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct OutdatedTaskHosts {
-    /// Their tasks stand still where this plan begins.
+    /// TaskManagers whose tasks are paused at the checkpoint that the new plan starts from.
     standing: Vec<WorkerId>,
-    /// Their tasks cannot go on.
+    /// TaskManagers whose tasks cannot be reused.
     superfluous: Vec<WorkerId>,
 }
 
-/// Takes tasks of other plans out of the inventories. Those that stand still behind the barrier of the latest checkpoint wait to be told what
-/// they are in this plan; all others cannot go on: none of them can when the `version` is another one, whose plan may look the same.
-fn forget_other_plans(
+/// Removes the tasks of earlier plans from the inventories.
+///
+/// Tasks that are paused after the barrier of the `latest` checkpoint can be reused by the new plan; all
+/// others must stop. After a version change no task is reused, even if the fingerprints are equal.
+fn remove_outdated_tasks(
     fingerprint: u64,
-    version: bool,
+    is_version_change: bool,
     latest: Option<CheckpointId>,
     inventories: &mut BTreeMap<WorkerId, Inventory>,
 ) -> OutdatedTaskHosts {
-    let mut others = OutdatedTaskHosts::default();
-    for (worker, inventory) in inventories.iter_mut().filter(|(_, i)| version || i.fingerprint != fingerprint)
+    let mut outdated = OutdatedTaskHosts::default();
+    for (worker, inventory) in
+        inventories.iter_mut().filter(|(_, i)| is_version_change || i.fingerprint != fingerprint)
     {
-        let stands = latest.is_some() && inventory.tasks.iter().all(|task| task.standing == latest);
-        let list = if stands && !version { &mut others.standing } else { &mut others.superfluous };
+        let is_paused_at_latest =
+            latest.is_some() && inventory.tasks.iter().all(|task| task.standing == latest);
+        let list = if is_paused_at_latest && !is_version_change {
+            &mut outdated.standing
+        } else {
+            &mut outdated.superfluous
+        };
         list.push(worker.clone());
         inventory.fingerprint = fingerprint;
         inventory.tasks.clear();
     }
-    others
+    outdated
 }
 
-/// Who ran which slot; at another parallelism, who has the state of most of what the slot's subtasks own.
+/// Returns each slot's previous TaskManager or, after a rescale, the one that holds most of the slot's state.
 fn slots(
     context: &LeaderContext,
     job: JobId,
-    known: &AssignmentDetails,
+    assignment: &AssignmentDetails,
     graph: &JobGraph,
 ) -> Vec<Option<Worker>> {
-    let before = known.workers();
+    let before = assignment.workers();
     let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
     if slots == before.len() {
         return before.into_iter().map(Some).collect();
     }
+
     let hosts = lock(&context.slots).hosts(job);
-    let best = placement::rescaled(&known.slots, slots, graph.max_parallelism, hosts);
+    let best = placement::rescaled(&assignment.slots, slots, graph.max_parallelism, hosts);
     let slots: Vec<Option<Worker>> =
         best.into_iter().map(|slot| slot.map(|slot| before[slot].clone())).collect();
+
     let ids: Vec<_> = slots.iter().map(|slot| slot.as_ref().map(|worker| worker.id.clone())).collect();
     if let Some(moves) = journal_entries::moves(&journal_entries::ids(&before), &ids) {
         let moved = JournalEntry::new(Kind::AssignmentChanged).job(job).actor("leader");
@@ -144,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_tasks_that_stand_still_at_the_latest_checkpoint_wait_for_another_plan() {
+    fn only_tasks_paused_at_the_latest_checkpoint_are_reused_by_a_new_plan() {
         let inventory = |fingerprint, standing| Inventory {
             fingerprint,
             tasks: vec![TaskInventory {
@@ -165,12 +204,15 @@ mod tests {
         };
         let workers = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>();
         let mut inventories: BTreeMap<_, _> = all();
-        let others = forget_other_plans(7, false, Some(5), &mut inventories);
-        assert_eq!((others.standing, others.superfluous), (workers(&["stands"]), workers(&["late", "runs"])));
+        let outdated = remove_outdated_tasks(7, false, Some(5), &mut inventories);
+        assert_eq!(
+            (outdated.standing, outdated.superfluous),
+            (workers(&["stands"]), workers(&["late", "runs"]))
+        );
         let kept = inventories.iter().filter(|(_, inventory)| !inventory.tasks.is_empty());
         assert_eq!(kept.map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["mine"]);
         assert!(inventories.values().all(|inventory| inventory.fingerprint == 7));
-        let others = forget_other_plans(7, true, Some(5), &mut all());
-        assert_eq!(others.superfluous, workers(&["late", "mine", "runs", "stands"]), "another version");
+        let outdated = remove_outdated_tasks(7, true, Some(5), &mut all());
+        assert_eq!(outdated.superfluous, workers(&["late", "mine", "runs", "stands"]), "another version");
     }
 }

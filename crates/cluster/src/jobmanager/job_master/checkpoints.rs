@@ -42,12 +42,13 @@ pub(super) enum ExistingTasks {
 pub(super) struct JobCheckpoints {
     pub(super) place: JobCheckpointLocation,
     pub(super) storage: Arc<CheckpointStorage>,
-    /// The one that the job began with.
+    /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
 }
 
 impl JobCheckpoints {
-    /// Opens them. The latest is there, and fits the graph. If `tasks` do not run, its state is there too.
+    /// Opens the storage, and checks that the latest checkpoint is compatible with the graph. Unless tasks
+    /// are running, also checks that its state files exist.
     pub(super) fn of(
         context: &LeaderContext,
         job: JobId,
@@ -93,7 +94,8 @@ impl JobCheckpoints {
             }
         };
         if let Some(checkpoint) = recovered.completed().or(checkpoints.restored) {
-            let (storage, allow) = (&checkpoints.storage, settings.allow_non_restored_state);
+            let storage = &checkpoints.storage;
+            let allow = settings.allow_non_restored_state;
             check_adoptable_from(graph, storage, checkpoint, allow).map_err(|e| e.to_string())?;
             // Tasks that run have their state, and their next checkpoint replaces lost files.
             if tasks != ExistingTasks::Running {
@@ -160,10 +162,10 @@ fn check_owner(
     }
 }
 
-/// Finds the checkpoint that a job goes on from, and notes where it is.
+/// Locates the checkpoint to resume from, and updates the directory in `recovered`.
 ///
 /// # Errors
-/// When it is nowhere.
+/// If the checkpoint is not found.
 pub(super) fn find(
     context: &LeaderContext,
     recovered: &mut RecoveredJob,
@@ -171,42 +173,44 @@ pub(super) fn find(
 ) -> Result<(), StartError> {
     let checkpoint = recovered.latest();
     if let (Some(known), Some(checkpoint)) = (&mut recovered.details, checkpoint) {
-        let (services, own) = (&*context.services, &context.checkpoint_directory);
-        let said =
+        let services = &*context.services;
+        let own = &context.checkpoint_directory;
+        let stored =
             JobCheckpointLocation { directory: known.directory.clone(), lineage: known.lineage.clone() };
-        // Tasks that run write where they began to.
-        let place = if has_tasks { said } else { current(services, own, said, checkpoint) };
+        // Existing tasks keep writing to their original directory.
+        let place = if has_tasks { stored } else { current(services, own, stored, checkpoint) };
         check(services, own, &place, checkpoint)?;
         known.directory = place.directory;
     }
     Ok(())
 }
 
-/// Where the checkpoints of a job go that has none.
+/// The checkpoint directory for a job that has no checkpoints yet.
 fn directory(context: &LeaderContext, settings: &JobSettings) -> Result<PathBuf, String> {
     let directory = settings.checkpoint_directory.as_ref().unwrap_or(&context.checkpoint_directory);
     streamkeeper_files::path::absolute(directory).map_err(|e| format!("{}: {e}", directory.display()))
 }
 
-/// Where a checkpoint of a job without tasks is, of which the documents say that it is at `said`; `own` is the cluster's directory.
+/// Locates a checkpoint of a job without tasks. A copy in `own`, the cluster's directory, is preferred to the
+/// location in the job's documents.
 pub(super) fn current(
     services: &dyn Services,
     own: &Path,
-    said: JobCheckpointLocation,
+    stored: JobCheckpointLocation,
     checkpoint: CheckpointId,
 ) -> JobCheckpointLocation {
-    let here = JobCheckpointLocation { directory: own.to_path_buf(), lineage: said.lineage.clone() };
-    let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&said)) {
+    let here = JobCheckpointLocation { directory: own.to_path_buf(), lineage: stored.lineage.clone() };
+    let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&stored)) {
         (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is(&ours.job, ours.submitted_ms),
         _ => false,
     };
-    if here != said && services.has(&here, checkpoint) && !is_another_jobs() { here } else { said }
+    if here != stored && services.has(&here, checkpoint) && !is_another_jobs() { here } else { stored }
 }
 
-/// Makes sure that a job can go on from a checkpoint.
+/// Checks that a complete checkpoint exists.
 ///
 /// # Errors
-/// Where it was looked for, and what to do.
+/// If it is missing. The message lists the searched paths and the remedy.
 pub(super) fn check(
     services: &dyn Services,
     own: &Path,
@@ -234,7 +238,7 @@ mod tests {
     use crate::jobmanager::services::SystemServices;
 
     #[test]
-    fn what_was_moved_or_copied_is_used_where_it_is_now() {
+    fn moved_or_copied_checkpoint_is_used_at_its_new_location() {
         let root = tempfile::tempdir().expect("a directory");
         let place =
             |name: &str| JobCheckpointLocation { directory: root.path().join(name), lineage: "l".into() };
@@ -243,28 +247,29 @@ mod tests {
             std::fs::create_dir_all(&checkpoint).expect("created");
             std::fs::write(checkpoint.join("_metadata"), "").expect("written");
         };
-        let (own, said) = (root.path().join("new"), place("old"));
-        let reason = check(&SystemServices, &own, &said, 6).expect_err("it is nowhere");
+        let own = root.path().join("new");
+        let stored = place("old");
+        let reason = check(&SystemServices, &own, &stored, 6).expect_err("it is nowhere");
         assert!(reason.contains("old/l/chk-6, nor in") && reason.contains("new/l/chk-6;"), "{reason}");
         complete("old");
         assert_eq!(
-            current(&SystemServices, &own, said.clone(), 6),
-            said,
+            current(&SystemServices, &own, stored.clone(), 6),
+            stored,
             "a job may have a directory of its own"
         );
-        assert_eq!(check(&SystemServices, &own, &said, 6), Ok(()));
+        assert_eq!(check(&SystemServices, &own, &stored, 6), Ok(()));
         complete("new");
         assert_eq!(
-            current(&SystemServices, &own, said.clone(), 6),
+            current(&SystemServices, &own, stored.clone(), 6),
             place("new"),
             "a copy leaves the original alone"
         );
-        assert_eq!(current(&SystemServices, &own, said.clone(), 7), said, "an old copy");
+        assert_eq!(current(&SystemServices, &own, stored.clone(), 7), stored, "an old copy");
         for (name, submitted_ms) in [("old", 1), ("new", 2)] {
             LineageOwner::new("l", submitted_ms, String::new())
                 .claim_existing(&place(name))
                 .expect("writable");
         }
-        assert_eq!(current(&SystemServices, &own, said.clone(), 6), said, "another job with the same id");
+        assert_eq!(current(&SystemServices, &own, stored.clone(), 6), stored, "another job with the same id");
     }
 }

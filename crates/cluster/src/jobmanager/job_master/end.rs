@@ -29,10 +29,10 @@ use crate::time::now_ms;
 /// Maximum length of the error text in a job's result.
 const MAX_ERROR_BYTES: usize = 32 << 10;
 
-/// How a master has ended; `None`: it was replaced, and its job goes on.
+/// Waits for a master, and returns the job's final state and error; `None` if the master was replaced.
 ///
 /// # Errors
-/// When it could not read its latest checkpoint: another master may.
+/// If the master could not read the latest checkpoint. A new master may succeed.
 pub(crate) fn outcome(
     master: JobHandle,
     broken: Option<String>,
@@ -52,17 +52,17 @@ pub(crate) fn outcome(
     }))
 }
 
-/// Writes a job's result, says so, and then deletes the checkpoints that are not to outlive it.
+/// Writes a job's result, notifies the dispatcher, and then deletes the checkpoints that are not retained.
 pub(crate) fn end(context: &LeaderContext, termination: Termination, status: &SharedStatus) {
-    let (event, left) = match write_result(context, &termination, status) {
-        Ok(left) => (Event::Ended(termination.job), left),
-        // Whoever leads now ends it.
+    let (event, remaining) = match write_result(context, &termination, status) {
+        Ok(remaining) => (Event::Ended(termination.job), remaining),
+        // The new leader ends the job.
         Err(StoreError::Deposed) => return,
         Err(StoreError::Refused(error)) => (Event::NotEnded(Box::new(termination), error.to_string()), None),
     };
     context.tell(event);
-    if let Some((left, is_retained)) = left {
-        left.clean_up(context, is_retained);
+    if let Some((remaining, is_retained)) = remaining {
+        remaining.clean_up(context, is_retained);
     }
 }
 
@@ -81,8 +81,10 @@ fn write_result(
         }
         known => known?,
     };
+
     let owner = context.owner(*job, known.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
-    let left = RemainingCheckpoints::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
+    let remaining =
+        RemainingCheckpoints::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
     let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
     let retained =
         !is_discarded && settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
@@ -100,7 +102,8 @@ fn write_result(
         false if is_discarded => {}
         false => retained_spec::keep(&mut details, &spec, *state),
     }
-    let error = error.as_deref().map(bounded);
+
+    let error = error.as_deref().map(truncate_error);
     let ended = JournalEntry::new(kind).job(job).subject(&spec.name).reason(error.unwrap_or_default());
     let result = JobResult {
         state: *state,
@@ -113,15 +116,16 @@ fn write_result(
         restarts: status.restarts,
         parallelism: spec.parallelism,
         checkpoint: match retained {
-            true => left.pointer.clone(),
-            false => CheckpointPointer { retained: Vec::new(), ..left.pointer.clone() },
+            true => remaining.pointer.clone(),
+            false => CheckpointPointer { retained: Vec::new(), ..remaining.pointer.clone() },
         },
         details,
     };
+
     match context.store.end(&id, &result) {
         Ok(()) => {
             context.record(ended);
-            Ok(Some((left, retained)))
+            Ok(Some((remaining, retained)))
         }
         Err(StoreError::Refused(error @ (Coordination::NoJob { .. } | Coordination::JobEnded { .. }))) => {
             tracing::error!("cannot store the result of job {id}: {error}");
@@ -131,13 +135,13 @@ fn write_result(
     }
 }
 
-/// The beginning of a long text.
-fn bounded(text: &str) -> &str {
+/// Truncates an error text to [`MAX_ERROR_BYTES`], at a character boundary.
+fn truncate_error(text: &str) -> &str {
     let end = (0..=text.len().min(MAX_ERROR_BYTES)).rev().find(|at| text.is_char_boundary(*at));
     &text[..end.unwrap_or_default()]
 }
 
-/// Whether a job that has ended like this leaves its checkpoints behind, as in Flink.
+/// Whether checkpoints are retained after a job ends in `state`, as in Flink.
 fn retains(retention: Retention, state: JobState) -> bool {
     match state {
         JobState::Finished => false,
@@ -149,7 +153,7 @@ fn retains(retention: Retention, state: JobState) -> bool {
 /// The checkpoints that an ended job leaves.
 struct RemainingCheckpoints {
     pointer: CheckpointPointer,
-    /// The one that it began with, when it has completed none.
+    /// The checkpoint that the job was started from, if it has completed none.
     restored: Option<CheckpointId>,
     owner: LineageOwner,
     /// The job has no assignment, so no document names a lineage that it may have claimed.
@@ -159,7 +163,7 @@ struct RemainingCheckpoints {
 impl RemainingCheckpoints {
     fn of(job: &Job, owner: LineageOwner) -> Self {
         let none = Self { pointer: CheckpointPointer::default(), restored: None, owner, is_unplaced: false };
-        // Nobody knows what a damaged pointer named: a result without a lineage leaves all of it alone.
+        // A corrupt pointer may have referenced any checkpoint. Without a lineage, nothing is deleted.
         if job.problems.contains_key(&JobPart::Checkpoint) {
             return none;
         }
@@ -175,12 +179,13 @@ impl RemainingCheckpoints {
         Self { pointer, restored: details.restored, ..none }
     }
 
-    /// The documents may be of before the cluster's directory was moved.
+    /// Updates the checkpoint path, in case the cluster's directory was moved.
     fn found(mut self, context: &LeaderContext) -> Self {
         if let Some(latest) = self.pointer.latest() {
             let CheckpointPointer { directory, lineage, .. } = &self.pointer;
-            let said = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
-            let place = checkpoints::current(&*context.services, &context.checkpoint_directory, said, latest);
+            let stored = JobCheckpointLocation { directory: directory.into(), lineage: lineage.clone() };
+            let place =
+                checkpoints::current(&*context.services, &context.checkpoint_directory, stored, latest);
             self.pointer.directory = place.directory.display().to_string();
         }
         self
@@ -197,8 +202,8 @@ impl RemainingCheckpoints {
         for lineage in [self.owner.job.clone(), self.owner.alternative_lineage()] {
             let place = JobCheckpointLocation { directory: directory.clone(), lineage };
             if LineageOwner::read(&place).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
-                (self.pointer.directory, self.pointer.lineage) =
-                    (directory.display().to_string(), place.lineage);
+                self.pointer.directory = directory.display().to_string();
+                self.pointer.lineage = place.lineage;
             }
         }
         self
@@ -219,6 +224,7 @@ impl RemainingCheckpoints {
                 location.display()
             );
         };
+
         let owner = match LineageOwner::read(&place) {
             Ok(Some(other)) if !other.is(&self.owner.job, self.owner.submitted_ms) => {
                 return failed(&"they belong to another job with the same id");
@@ -236,6 +242,7 @@ impl RemainingCheckpoints {
                 Err(error) => return failed(&error),
             }
         }
+
         let released = match owner {
             None => Ok(()),
             Some(_) if staying.is_empty() && kept.is_empty() => lineage_owner::release(&place),

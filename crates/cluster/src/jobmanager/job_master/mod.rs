@@ -46,9 +46,9 @@ pub(crate) struct LeaderContext {
 }
 
 impl LeaderContext {
-    /// Tells the leader's dispatcher.
+    /// Sends an event to the leader's dispatcher.
     pub(crate) fn tell(&self, event: dispatcher::Event) {
-        // Nobody listens once the JobManager has stopped.
+        // The receiver is gone once the JobManager has stopped.
         let _ = self.events.send(Event::Dispatcher(self.store.epoch(), event));
     }
 
@@ -57,7 +57,7 @@ impl LeaderContext {
         LineageOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
     }
 
-    /// Writes something down that the leader did or saw.
+    /// Appends an entry to the journal.
     pub(crate) fn record(&self, note: JournalEntry) {
         self.journal.record(note);
     }

@@ -14,10 +14,10 @@ use crate::jobmanager::leader_store::StoreError;
 use crate::journal::{JournalEntry, Kind};
 use crate::lock::lock;
 
-/// Reads a job's documents, for a master with this number.
+/// Reads a job's documents for the given master generation, and sends them to the dispatcher.
 pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {
     let recovered = match context.store.read(&job.to_string()) {
-        // Whoever leads now sees to it.
+        // The new leader recovers the job.
         Err(StoreError::Deposed) => return,
         Err(StoreError::Refused(error @ Coordination::NoJob { .. })) => {
             Err(StartError::Fatal(error.to_string()))
@@ -29,7 +29,7 @@ pub(crate) fn recover(context: &LeaderContext, job: JobId, master: MasterId) {
     context.tell(Event::Recovered(job, master, recovered));
 }
 
-/// Puts a job's spec back that a foreign hand has changed.
+/// Restores a job's spec after an external modification.
 pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) {
     match context.store.put_back_spec(&job.to_string(), spec) {
         Ok(true) => {
@@ -44,7 +44,7 @@ pub(crate) fn restore_spec(context: &LeaderContext, job: JobId, spec: &JobSpec) 
     }
 }
 
-/// Writes what has become of an upgrade.
+/// Stores the outcome of an upgrade in the job's status.
 pub(crate) fn write_upgraded(
     context: &LeaderContext,
     job: JobId,

@@ -29,17 +29,19 @@ use crate::planner::JobPlan;
 use crate::rpc::message::{Command, OpenJob};
 use crate::sealed;
 
-/// Plans a job and starts its master, or says why it cannot.
+/// Plans a job, starts its master, and reports the result to the main thread.
 pub(crate) fn start(context: &LeaderContext, order: StartRequest, fence: Arc<Fence>) {
-    let (job, id, is_placed) = (order.job, order.master, order.recovered.details.is_some());
+    let job = order.job;
+    let id = order.master;
+    let is_placed = order.recovered.details.is_some();
     match try_start(context, order, fence) {
         Ok((master, started)) => {
             let event = Event::Started(context.store.epoch(), job, id, master, Box::new(started));
-            // Nobody listens once the JobManager has stopped.
+            // The receiver is gone once the JobManager has stopped.
             let _ = context.events.send(event);
         }
         Err(why) => {
-            let why = if is_placed { why.of_placed() } else { why };
+            let why = if is_placed { why.into_recoverable() } else { why };
             context.tell(dispatcher::Event::Started(job, id, Err(why)));
         }
     }
@@ -50,8 +52,16 @@ fn try_start(
     order: StartRequest,
     fence: Arc<Fence>,
 ) -> Result<(StartedMaster, StartedJob), StartError> {
-    let StartRequest { job, master: id, mut recovered, inventories, parallelism, version, status, lacks } =
-        order;
+    let StartRequest {
+        job,
+        master: id,
+        mut recovered,
+        inventories,
+        parallelism,
+        version,
+        status,
+        slot_shortage,
+    } = order;
     let tasks = match () {
         () if has_live_tasks(&inventories) => ExistingTasks::Running,
         () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => ExistingTasks::Exited,
@@ -59,7 +69,7 @@ fn try_start(
     };
     checkpoints::find(context, &mut recovered, tasks != ExistingTasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
-    let JobVersion { spec, in_force, previous, unwritten, parallelism: scaled } = version;
+    let JobVersion { spec, active_spec, previous, unwritten, parallelism: scaled } = version;
     let mut spec = job_files::relocated(spec, &context.checkpoint_directory);
     version::follow_state(context, &recovered, &mut spec);
     if unwritten.is_some() {
@@ -68,7 +78,7 @@ fn try_start(
 
     let JobPlan { name, graph, settings, config } = context.planner.plan(&spec)?;
     let elasticity =
-        elasticity::probe(context, job, &in_force.spec, scaled, &graph, recovered.details.is_none())?;
+        elasticity::probe(context, job, &active_spec.spec, scaled, &graph, recovered.details.is_none())?;
     let graph = Arc::new(graph);
     let checkpoints = JobCheckpoints::of(context, job, &recovered, &graph, &settings, &config, tasks)?;
     let JobCheckpoints { place, storage, restored } = checkpoints;
@@ -83,7 +93,7 @@ fn try_start(
     let adopted = adoption::adopt(context, job, &recovered, restored, &graph, inventories, replan);
     let AdoptionPlan { begin, standing, superfluous, replanned } = adopted;
     for worker in &superfluous {
-        // A master that comes after this one has asked them what they have, and must hear it.
+        // Fenced: closing the job could drop an inventory that a later master is waiting for.
         fence.pass(|| context.connections.send(worker, Command::Close(job)));
     }
 
@@ -109,36 +119,40 @@ fn try_start(
         standing,
         is_planned,
         status,
-        lacks,
+        slot_shortage,
     };
+
     let pointer = PointerInZooKeeper { job, store: context.store.clone(), fence, place: place.clone() };
-    let (vertices, max_parallelism) = (shapes(&graph), graph.max_parallelism);
+    let vertices = shapes(&graph);
+    let max_parallelism = graph.max_parallelism;
     let is_query = graph.results.is_some();
     let plan = graph.plan_info().cloned();
-    let teller = context.clone();
+    let status_context = context.clone();
     let setup = MasterSetup {
         config: job_config(&name, place.lineage, &settings, config),
         storage,
         pointer: Arc::new(pointer),
         begin,
         workers: Box::new(workers),
-        on_status: Box::new(move |status| teller.tell(dispatcher::Event::Status(job, id, status))),
+        on_status: Box::new(move |status| status_context.tell(dispatcher::Event::Status(job, id, status))),
         metrics: metrics_of(&graph),
         graph,
     };
+
     let mut master = context.services.start_master(setup).map_err(|e| e.to_string())?;
     let notes = JobJournal { job, journal: context.journal.clone() };
     if let Some(guard) = context.planner.follow(&spec, master.reconfigurer(), notes) {
         master.keep(guard);
     }
+
     let highest = vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
     let parallelism = match spec.parallelism {
         0 => u32::try_from(highest).unwrap_or(u32::MAX),
-        said => said,
+        stored => stored,
     };
     let started = StartedJob {
         name,
-        spec: in_force,
+        spec: active_spec,
         vertices,
         max_parallelism,
         parallelism,

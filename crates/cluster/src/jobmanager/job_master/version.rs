@@ -23,15 +23,15 @@ use crate::planner::{JobCheckpointLocation, JobPlan};
 
 /// The spec and parallelism that a job master runs.
 pub(super) struct JobVersion {
-    /// As all processes plan it.
+    /// The spec that all processes plan.
     pub(super) spec: JobSpec,
-    /// Its parallelism, when that is not what the version says; 0: it is.
+    /// Overrides the version's parallelism, unless it is 0.
     pub(super) parallelism: u32,
-    /// The version, as ZooKeeper has it, or will have it once the job is placed.
-    pub(super) in_force: ActiveSpec,
-    /// What goes on if it fails.
+    /// The spec as it is stored in ZooKeeper, or will be once the job is placed.
+    pub(super) active_spec: ActiveSpec,
+    /// The version to roll back to.
     pub(super) previous: Option<PreviousVersion>,
-    /// To be written with the first placement, when it is another version.
+    /// After a version change, the spec and upgrade status to write with the first placement.
     pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
 }
 
@@ -43,10 +43,10 @@ struct VersionSwitch {
     upgraded: UpgradeStatus,
 }
 
-/// Decides what to run: `next` is another version that is wanted, `parallelism` another parallelism.
+/// Selects the spec to run. `next` requests a version change, and `parallelism` a rescale.
 ///
 /// # Errors
-/// When it cannot be known just now whether the job can be planned at that.
+/// If planning at the new parallelism fails transiently.
 pub(super) fn choose(
     context: &LeaderContext,
     job: JobId,
@@ -59,14 +59,14 @@ pub(super) fn choose(
         Some(VersionSwitch { spec, parallelism, previous, upgraded }) => JobVersion {
             spec: spec.clone(),
             parallelism,
-            in_force: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
+            active_spec: ActiveSpec { spec: Arc::new(spec.clone()), is_written: false },
             previous,
             unwritten: Some((spec, upgraded)),
         },
         None => JobVersion {
             spec: recovered.spec.clone(),
             parallelism: recovered.details.as_ref().map_or(0, |details| details.parallelism),
-            in_force: ActiveSpec { spec: Arc::new(recovered.spec.clone()), is_written: true },
+            active_spec: ActiveSpec { spec: Arc::new(recovered.spec.clone()), is_written: true },
             previous: recovered.previous_version().cloned(),
             unwritten: None,
         },
@@ -111,7 +111,7 @@ pub(super) fn follow_state(context: &LeaderContext, recovered: &RecoveredJob, sp
     }
 }
 
-/// The version to run in place of the one in force; `None`: that goes on.
+/// Prepares the switch to `next`. Returns `None` if the current version continues.
 fn switch(
     context: &LeaderContext,
     job: JobId,
@@ -122,8 +122,8 @@ fn switch(
     match next {
         NextVersion::Wanted(wanted, parallelism, savepoint) => {
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
-            let fits = fits(context, recovered, &spec, parallelism);
-            if let Err(reason) = fits.and_then(|()| commit(context, recovered)) {
+            let compatibility = check_compatible(context, recovered, &spec, parallelism);
+            if let Err(reason) = compatibility.and_then(|()| commit(context, recovered)) {
                 tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
                 let stays =
                     JournalEntry::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
@@ -156,8 +156,8 @@ fn switch(
     }
 }
 
-/// Whether a version can go on from where the job is.
-fn fits(
+/// Checks that `spec` can be planned, and can restore the latest checkpoint.
+fn check_compatible(
     context: &LeaderContext,
     recovered: &RecoveredJob,
     spec: &JobSpec,
@@ -169,7 +169,8 @@ fn fits(
     check_next_version(&graph, &at.directory, &at.lineage, checkpoint, allow).map_err(|e| e.to_string())
 }
 
-/// Commits what the latest checkpoint holds, while it is known how: the next version may have other sinks.
+/// Commits the latest checkpoint's output with the current plan, because the next version may have other
+/// sinks.
 fn commit(context: &LeaderContext, recovered: &RecoveredJob) -> Result<(), String> {
     let (Some(at), Some(checkpoint)) = (&recovered.details, recovered.latest()) else { return Ok(()) };
     let mut spec = recovered.spec.clone();

@@ -38,30 +38,30 @@ pub(super) struct JobWorkers {
     pub(super) graph: Arc<JobGraph>,
     pub(super) open: OpenJob,
     pub(super) place: JobCheckpointLocation,
-    /// The checkpoint that the job began with.
+    /// The checkpoint that the job was first started from.
     pub(super) restored: Option<CheckpointId>,
-    /// When it is not what the spec says; 0: it is.
+    /// Overrides the spec's parallelism, unless it is 0.
     pub(super) parallelism: u32,
-    /// What goes on if this version completes no checkpoint.
+    /// The version to roll back to if this one completes no checkpoint.
     pub(super) previous: Option<PreviousVersion>,
-    /// A spec that is not in ZooKeeper yet, and what is told of it.
+    /// A spec that is not in ZooKeeper yet, with its upgrade status.
     pub(super) unwritten: Option<(JobSpec, UpgradeStatus)>,
-    /// They have tasks of another plan, which stand still until the first placement.
+    /// TaskManagers with tasks of an earlier plan that stay paused until the first placement.
     pub(super) standing: Vec<WorkerId>,
     /// The next placement continues from a planned pause, so it is not a restart.
     pub(super) is_planned: bool,
     pub(super) status: SharedStatus,
-    /// The slots that the job waits for, as a sentence.
-    pub(super) lacks: Arc<Mutex<Option<String>>>,
+    /// A human-readable description of the slots that the job is waiting for.
+    pub(super) slot_shortage: Arc<Mutex<Option<String>>>,
 }
 
 impl JobWorkers {
-    /// What can be seen of an order.
+    /// The action to report to the dispatcher for an order, if any.
     fn action(&self, worker: &WorkerId, order: &Order) -> Option<MasterAction> {
         match order {
             Order::Deploy(deployment) => Some(MasterAction::Deploy {
                 worker: worker.clone(),
-                tasks: self.existing(deployment, worker),
+                tasks: self.deployed_tasks(deployment, worker),
                 restore: deployment.restore,
                 attempts: deployment.vertices.clone(),
             }),
@@ -82,20 +82,21 @@ impl JobWorkers {
         }
     }
 
-    /// The tasks of a deployment that are a TaskManager's.
-    fn existing(&self, deployment: &Deployment, worker: &WorkerId) -> Vec<TaskId> {
+    /// The tasks that a deployment starts on `worker`.
+    fn deployed_tasks(&self, deployment: &Deployment, worker: &WorkerId) -> Vec<TaskId> {
         let slots = deployment.slots.iter().enumerate().filter(|(_, slot)| slot.id == *worker);
         let slots: Vec<usize> = slots.map(|(slot, _)| slot).collect();
         let of = |(vertex, attempt): (&VertexId, &u32)| {
             let parallelism = self.graph.vertices.get(*vertex).map_or(0, |v| v.parallelism);
             let slots = slots.iter().copied().filter(move |subtask| *subtask < parallelism);
-            let (vertex, attempt) = (*vertex, *attempt);
+            let vertex = *vertex;
+            let attempt = *attempt;
             slots.map(move |subtask| TaskId { vertex, subtask, attempt }).collect::<Vec<_>>()
         };
         deployment.vertices.iter().flat_map(of).collect()
     }
 
-    /// Writes what has changed. An error that will not pass ends the job.
+    /// Stores an update, and returns whether it succeeded. A permanent error fails the job.
     fn write(&self, update: JobUpdate) -> Result<bool, LeadershipLost> {
         let status = update.status.clone();
         match self.context.store.update(update) {
@@ -136,7 +137,7 @@ impl Workers for JobWorkers {
             if let Some(exclusion) = lock(&self.context.slots).exclusion(self.job) {
                 reason = format!("{reason}; {exclusion}");
             }
-            if lock(&self.lacks).replace(reason.clone()).is_none() {
+            if lock(&self.slot_shortage).replace(reason.clone()).is_none() {
                 self.context
                     .record(JournalEntry::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
             }
@@ -145,6 +146,7 @@ impl Workers for JobWorkers {
             }
             return Ok(None);
         };
+
         let assignment = documents::assignment(
             &self.graph,
             &slots,
@@ -157,7 +159,7 @@ impl Workers for JobWorkers {
         let mut status = documents::with_suspended(documents::placed(&before, now), false);
         let is_in_place = std::mem::take(&mut self.is_planned) || !self.standing.is_empty();
         if is_in_place {
-            // It was moved or rescaled, and goes on in place: that is no restart.
+            // An in-place move or rescale does not count as a restart.
             status.restarts = before.restarts;
         }
         let mut update = update.assignment(assignment);
@@ -165,11 +167,12 @@ impl Workers for JobWorkers {
             update = update.spec(spec.clone());
             status = with_upgraded(status, upgraded);
         }
-        *lock(&self.lacks) = None;
+        *lock(&self.slot_shortage) = None;
         if !self.write(update.status(status))? {
             return Ok(None);
         }
         self.unwritten = None;
+
         if let Some(moves) = journal_entries::moves(&ids, &journal_entries::ids(&slots)) {
             let why = match before.started_ms {
                 0 => "first placement: ",
@@ -179,7 +182,8 @@ impl Workers for JobWorkers {
             let moved = JournalEntry::new(Kind::AssignmentChanged).job(self.job).actor("leader");
             self.context.record(moved.reason(format!("{why}{moves}")));
         }
-        // Those that get tasks of this plan go on with what they have of the other.
+
+        // TaskManagers with a slot in the new plan reuse their paused tasks. The others close the job.
         let left = std::mem::take(&mut self.standing).into_iter();
         for worker in left.filter(|worker| slots.iter().all(|slot| slot.id != *worker)) {
             self.fence.pass(|| self.context.connections.send(&worker, Command::Close(self.job)));
@@ -202,7 +206,9 @@ impl Workers for JobWorkers {
     }
 
     fn notices(&self) -> Option<NoticeListener> {
-        let (job, context, fence) = (self.job, self.context.clone(), self.fence.clone());
+        let job = self.job;
+        let context = self.context.clone();
+        let fence = self.fence.clone();
         Some(Box::new(move |notice| {
             fence.pass(|| context.tell(Event::Action(job, MasterAction::Notice(notice))));
         }))
@@ -218,7 +224,7 @@ impl Workers for JobWorkers {
                 self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
             }
             if let Some(action) = self.action(worker, &order) {
-                // Only to be seen from outside.
+                // For monitoring only.
                 self.context.tell(Event::Action(self.job, action));
             }
             self.context.connections.send(worker, Command::Order(self.job, order));
@@ -238,11 +244,12 @@ impl CheckpointStore for PointerInZooKeeper {
     fn load(&self) -> Result<Option<Pointer>, String> {
         let found = self.store.read(&self.job.to_string()).map_err(|failure| format!("{failure:?}"))?;
         let found = found.checkpoint.map(|pointer| pointer.value).unwrap_or_default();
-        let (retained, kept) = (found.retained, found.kept);
+        let retained = found.retained;
+        let kept = found.kept;
         Ok((!retained.is_empty()).then_some(Pointer { v: 1, retained, kept }))
     }
 
-    /// Returns when it is known to be replaced, or known not to be. When somebody else leads, nobody here has to know.
+    /// Blocks until the outcome of the write is known. After a loss of leadership the outcome is not needed.
     fn publish(&self, pointer: &Pointer) -> Result<(), String> {
         let new = CheckpointPointer {
             lineage: self.place.lineage.clone(),

@@ -120,9 +120,11 @@ impl SlotManager {
     pub(crate) fn usage(&self, except: Option<JobId>) -> BTreeMap<&WorkerId, Usage> {
         let mut usage: BTreeMap<&WorkerId, Usage> = BTreeMap::new();
         for (job, workers) in self.reserved.iter().filter(|(job, _)| Some(**job) != except) {
-            let (loads, is_shared) = (self.loads.slots(*job), self.is_shared(*job, workers.len()));
+            let loads = self.loads.slots(*job);
+            let is_shared = self.is_shared(*job, workers.len());
             for (slot, worker) in workers.iter().enumerate() {
-                let (total, load) = (usage.entry(worker).or_default(), loads.get(slot));
+                let total = usage.entry(worker).or_default();
+                let load = loads.get(slot);
                 *(if is_shared { &mut total.shared } else { &mut total.slots }) += 1;
                 total.load.cores += load.map_or(0.0, |load| load.cores);
                 total.load.state_bytes += load.map_or(0, |load| load.state_bytes);

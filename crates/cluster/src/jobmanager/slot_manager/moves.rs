@@ -76,7 +76,8 @@ impl SlotManager {
 
     /// Reserves the target of a move. Returns `false`, and changes nothing, if it is no longer available.
     pub(crate) fn reserve_move(&mut self, job: JobId, slots: &[WorkerId], is_swap: bool) -> bool {
-        let (usage, before) = (self.usage(Some(job)), self.reserved(job));
+        let usage = self.usage(Some(job));
+        let before = self.reserved(job);
         let is_shared = self.is_sharing(job);
         let is_available = |worker: &WorkerId| {
             let count = |slots: &[WorkerId]| slots.iter().filter(|other| *other == worker).count();
@@ -138,7 +139,8 @@ impl SlotManager {
         let (workers, hosts): (Vec<&WorkerId>, Vec<BalanceHost<'_>>) =
             self.balance_hosts().into_iter().unzip();
         let describe = |(job, pause_ms): (&JobId, &f64)| {
-            let (reserved, loads) = (self.reserved(*job), self.loads.slots(*job));
+            let reserved = self.reserved(*job);
+            let loads = self.loads.slots(*job);
             let slots =
                 reserved.iter().zip(loads).map(|(on, load)| Some((workers.binary_search(&on).ok()?, *load)));
             let slots = slots.collect::<Option<Vec<_>>>().filter(|_| loads.len() == reserved.len())?;
@@ -169,8 +171,8 @@ impl SlotManager {
         let measured = self.healthy().filter(|(worker, _)| self.loads.process(worker).cores > 0);
         measured
             .map(|(worker, slots)| {
-                let (process, used) =
-                    (self.loads.process(worker), usage.get(worker).copied().unwrap_or_default());
+                let process = self.loads.process(worker);
+                let used = usage.get(worker).copied().unwrap_or_default();
                 let host = BalanceHost {
                     cores: process.cores as f64,
                     used_cores: used.load.cores,

@@ -20,7 +20,8 @@ impl CallView {
     pub(crate) fn new(call: LongRunningCall, since: u64, shape: &VertexDescription) -> Self {
         let at = usize::from(call.operator);
         let name = shape.chain.get(at).map_or(&*shape.name, |operator| &*operator.name);
-        let (is_source, is_sink) = (shape.is_source && at == 0, shape.is_sink && at + 1 == shape.chain.len());
+        let is_source = shape.is_source && at == 0;
+        let is_sink = shape.is_sink && at + 1 == shape.chain.len();
         // SQL names the vertices of its tables so.
         let table = name.strip_suffix("[Source]").or(name.strip_suffix("[Sink]"));
         let table = table.map_or_else(|| name.to_owned(), |table| format!("table {table}"));

@@ -20,15 +20,15 @@ pub const MAX_FAILURES: usize = 16;
 /// A job's latest checkpoints. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckpointHistory {
-    /// How many have completed.
+    /// The number of completed checkpoints.
     pub completed: u64,
-    /// How many have failed.
+    /// The number of failed checkpoints.
     pub failed: u64,
-    /// How many times tasks have begun from one.
+    /// The number of restores.
     pub restored: u64,
-    /// From which they began last.
+    /// The most recent restore.
     pub last_restored: Option<RestoredCheckpoint>,
-    /// The latest, oldest first.
+    /// The latest checkpoints, oldest first.
     pub checkpoints: VecDeque<CheckpointView>,
 }
 
@@ -37,9 +37,9 @@ pub struct CheckpointHistory {
 pub struct RestoredCheckpoint {
     /// Its id.
     pub id: CheckpointId,
-    /// When that was.
+    /// The time of the restore.
     pub at_ms: i64,
-    /// The attempts that began from it.
+    /// The attempt number of each restored vertex.
     attempts: BTreeMap<usize, u32>,
 }
 
@@ -54,11 +54,11 @@ pub struct CheckpointView {
     pub savepoint: Option<String>,
     /// When it was triggered.
     pub triggered_ms: i64,
-    /// What has become of it.
+    /// The checkpoint's status.
     pub outcome: CheckpointOutcome,
     /// Subtasks that the barrier has passed.
     pub passed: BTreeMap<Subtask, BarrierPassage>,
-    /// What tasks have handed in, by subtask.
+    /// The acknowledgements, by subtask.
     pub acknowledged: BTreeMap<Subtask, CheckpointAck>,
     /// Bytes of state by vertex and operator of its chain.
     pub operators: BTreeMap<(VertexId, usize), u64>,
@@ -67,62 +67,63 @@ pub struct CheckpointView {
 /// The status of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckpointOutcome {
-    /// Nothing yet.
+    /// The checkpoint has neither completed nor failed yet.
     InProgress,
-    /// It is durable since then.
+    /// The checkpoint became durable at this time.
     Completed(i64),
-    /// It was given up then, and why.
+    /// The checkpoint was aborted at this time, for this reason.
     Failed(i64, String),
 }
 
 /// When and how a checkpoint barrier passed a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BarrierPassage {
-    /// When that was told.
+    /// When the report arrived.
     pub at_ms: i64,
-    /// What took how long.
+    /// The durations of alignment and of the synchronous snapshot.
     pub passage: BarrierTimings,
 }
 
 /// A task's acknowledgement of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointAck {
-    /// When.
+    /// When the acknowledgement arrived.
     pub at_ms: i64,
-    /// What several subtasks of a vertex hand in together is divided evenly.
+    /// The state size. A size that several subtasks report together is divided evenly among them.
     pub state: CheckpointedSize,
 }
 
 /// The size of state in a checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CheckpointedSize {
-    /// All bytes.
+    /// The full size in bytes.
     pub bytes: u64,
-    /// Those of them that no earlier checkpoint had.
+    /// The incremental size: the bytes that no earlier checkpoint contains.
     pub written: u64,
 }
 
 /// The duration of each phase of a task's checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CheckpointTimings {
-    /// Until the barrier came on the first channel: rows were before it.
+    /// The start delay: until the first barrier arrived, after the rows queued ahead of it.
     pub waited: i64,
-    /// Until it had come on all of them.
+    /// The alignment duration: until the barrier had arrived on all channels.
     pub aligned: i64,
-    /// On the task's thread, which stood still.
+    /// The synchronous phase, which blocks the task's thread.
     pub captured: i64,
-    /// Until the state was in the storage, with that of all tasks of the process.
+    /// The asynchronous phase: until the state of all tasks of the process was stored.
     pub written: i64,
 }
 
 impl CheckpointView {
-    /// What took how long until a task had handed in its state, in milliseconds; of one that has not, until now.
+    /// A task's phase durations in milliseconds. An unfinished phase counts until `now`.
     pub fn times(&self, task: Subtask, now: i64) -> CheckpointTimings {
         let Some(BarrierPassage { at_ms, passage }) = self.passed.get(&task) else {
             return CheckpointTimings { waited: now - self.triggered_ms, ..CheckpointTimings::default() };
         };
         let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-        let (aligned, captured) = (ms(passage.aligned_ms), ms(passage.captured_ms));
+        let aligned = ms(passage.aligned_ms);
+        let captured = ms(passage.captured_ms);
         let written = self.acknowledged.get(&task).map_or(now, |task| task.at_ms);
         CheckpointTimings {
             waited: (at_ms - self.triggered_ms - aligned - captured).max(0),
@@ -132,17 +133,17 @@ impl CheckpointView {
         }
     }
 
-    /// Bytes of all that was handed in.
+    /// The full size of the acknowledged state, in bytes.
     pub fn bytes(&self) -> u64 {
         self.acknowledged.values().map(|task| task.state.bytes).sum()
     }
 
-    /// Those of them that no earlier checkpoint had.
+    /// The incremental size: the bytes that no earlier checkpoint contains.
     pub fn written(&self) -> u64 {
         self.acknowledged.values().map(|task| task.state.written).sum()
     }
 
-    /// When the last task handed something in; before that, when it was triggered.
+    /// The time of the latest acknowledgement, or of the trigger if there is none.
     pub fn latest_ack_ms(&self) -> i64 {
         self.acknowledged.values().map(|task| task.at_ms).max().unwrap_or(self.triggered_ms)
     }
@@ -158,7 +159,7 @@ impl CheckpointView {
 }
 
 impl CheckpointHistory {
-    /// The latest that has completed and is no savepoint.
+    /// The latest completed checkpoint that is not a savepoint.
     pub fn latest_completed(&self) -> Option<&CheckpointView> {
         self.completed_where(|checkpoint| checkpoint.savepoint.is_none())
     }
@@ -168,7 +169,7 @@ impl CheckpointHistory {
         self.completed_where(|checkpoint| checkpoint.savepoint.is_some())
     }
 
-    /// Whether the one with which the job ends has completed.
+    /// Whether the job's final checkpoint has completed.
     pub(crate) fn has_last(&self) -> bool {
         self.completed_where(|checkpoint| checkpoint.kind.ends_job()).is_some()
     }
@@ -177,12 +178,12 @@ impl CheckpointHistory {
         self.checkpoints.iter().rev().find(|c| matches!(c.outcome, CheckpointOutcome::Completed(_)) && is(c))
     }
 
-    /// The one that is being taken.
+    /// The latest checkpoint in progress.
     pub fn in_progress(&self) -> Option<&CheckpointView> {
         self.checkpoints.iter().rev().find(|checkpoint| checkpoint.outcome == CheckpointOutcome::InProgress)
     }
 
-    /// One of them.
+    /// Looks up a checkpoint by id.
     pub fn checkpoint(&self, id: CheckpointId) -> Option<&CheckpointView> {
         self.checkpoints.iter().find(|checkpoint| checkpoint.id == id)
     }
@@ -191,7 +192,7 @@ impl CheckpointHistory {
         self.checkpoints.iter_mut().find(|c| c.id == id && c.outcome == CheckpointOutcome::InProgress)
     }
 
-    /// Barriers are sent; more than one TaskManager gets them.
+    /// Records a trigger, ignoring its repeats for other TaskManagers.
     pub(crate) fn triggered(
         &mut self,
         id: CheckpointId,
@@ -224,7 +225,7 @@ impl CheckpointHistory {
         }
     }
 
-    /// Tasks of a vertex have handed in so much.
+    /// Records a joint acknowledgement from tasks of one vertex.
     pub(crate) fn acknowledged(
         &mut self,
         id: CheckpointId,
@@ -240,14 +241,14 @@ impl CheckpointHistory {
         }
     }
 
-    /// Subtasks of an operator have handed in so many bytes.
+    /// Adds to an operator's state size.
     pub(crate) fn has_state(&mut self, id: CheckpointId, operator: (VertexId, usize), bytes: u64) {
         if let Some(checkpoint) = self.open(id) {
             *checkpoint.operators.entry(operator).or_default() += bytes;
         }
     }
 
-    /// It is durable.
+    /// Marks a checkpoint as completed.
     pub(crate) fn completed(&mut self, id: CheckpointId, now: i64) {
         if let Some(checkpoint) = self.open(id) {
             checkpoint.outcome = CheckpointOutcome::Completed(now);
@@ -255,7 +256,7 @@ impl CheckpointHistory {
         }
     }
 
-    /// It is given up, with all before it.
+    /// Marks a checkpoint, and all earlier ones still in progress, as failed.
     pub(crate) fn aborted(&mut self, id: CheckpointId, reason: &str, now: i64) {
         let given_up = |c: &&mut CheckpointView| c.id <= id && c.outcome == CheckpointOutcome::InProgress;
         for checkpoint in self.checkpoints.iter_mut().filter(given_up) {
@@ -264,7 +265,7 @@ impl CheckpointHistory {
         }
     }
 
-    /// Tasks begin from a checkpoint; more than one TaskManager is told to.
+    /// Records a restore, ignoring its repeats for other TaskManagers.
     pub(crate) fn restored(&mut self, id: CheckpointId, attempts: &BTreeMap<usize, u32>, now: i64) {
         if self.last_restored.as_ref().is_some_and(|last| last.id == id && last.attempts == *attempts) {
             return;
@@ -277,11 +278,11 @@ impl CheckpointHistory {
 /// One failure of a job or of one of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// When, in milliseconds since 1970.
+    /// The time of the failure, in Unix milliseconds.
     pub at_ms: i64,
-    /// What is said of it.
+    /// The error message.
     pub message: String,
-    /// Name of the task, and which attempt of which subtask; `None`: it was no task's.
+    /// The failed task's name, subtask index and attempt; `None` if no single task failed.
     pub task: Option<(String, usize, u32)>,
     /// The TaskManager, if it was on one.
     pub worker: String,
@@ -292,7 +293,7 @@ pub struct Failure {
 pub struct Failures {
     /// Oldest first.
     pub entries: VecDeque<Failure>,
-    /// Whether there were more.
+    /// Whether older failures were evicted.
     pub truncated: bool,
 }
 
@@ -311,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_checkpoint_is_told_once_and_few_are_kept() {
+    fn history_counts_each_checkpoint_once_and_is_bounded() {
         let mut history = CheckpointHistory::default();
         for id in 1..=20 {
             let now = id as i64 * 100;
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn it_can_be_told_where_the_time_went() {
+    fn checkpoint_duration_is_split_into_phases() {
         let mut history = CheckpointHistory::default();
         history.triggered(1, BarrierKind::Checkpoint, None, 1_000);
         let passage = BarrierTimings { aligned_ms: 300, captured_ms: 20 };
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_never_heard_of_again_ends_with_a_later_one() {
+    fn abort_also_fails_earlier_pending_checkpoints() {
         let mut history = CheckpointHistory::default();
         history.triggered(1, BarrierKind::Checkpoint, None, 10);
         history.triggered(2, BarrierKind::Checkpoint, None, 20);

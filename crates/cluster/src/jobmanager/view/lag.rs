@@ -112,7 +112,8 @@ pub(crate) mod tests {
             [("currentInputWatermark", NOW - come), ("currentOutputWatermark", NOW - given)]
         };
         let lag = |join: [(&'static str, i64); 2], sink: [(&'static str, i64); 2]| {
-            let (fast, slow) = (at(1_000, 1_000), at(3_000, 3_000));
+            let fast = at(1_000, 1_000);
+            let slow = at(3_000, 3_000);
             job_of(&[(&[], &[&fast]), (&[], &[&fast, &slow]), (&[0, 1], &[&join]), (&[2], &[&sink])])
                 .lag_ms(NOW)
         };

@@ -47,13 +47,13 @@ pub(crate) const WAITS_FOR_SLOTS: &str = "waiting for slots";
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
-    /// Who leads, or led last.
+    /// The current or most recent leader.
     pub leader: Option<LeaderDocument>,
-    /// Whether it is this JobManager.
+    /// Whether this JobManager is the leader.
     pub is_leader: bool,
     /// The TaskManagers.
     pub task_managers: Vec<TaskManagerView>,
-    /// All jobs that are kept.
+    /// All active jobs, and the retained ended ones.
     pub jobs: Vec<JobView>,
 }
 
@@ -62,19 +62,19 @@ pub struct ClusterView {
 pub struct TaskManagerView {
     /// Its id.
     pub id: String,
-    /// Where others reach its end of the exchange.
+    /// The advertised data exchange address.
     pub exchange_address: String,
-    /// Its slots.
+    /// The total number of slots.
     pub slots: usize,
-    /// Those that no job has.
+    /// The number of available slots.
     pub free_slots: usize,
     /// When its process began, in milliseconds since 1970.
     pub started_ms: u64,
     /// Whether it has a connection to the leader; always `false` when this JobManager does not lead.
     pub connected: bool,
-    /// When something came from it last, in milliseconds since 1970; 0 for never, and when this JobManager does not lead.
+    /// When the last message arrived, in Unix milliseconds; 0 if none has, and on a standby.
     pub last_heartbeat_ms: i64,
-    /// What its process takes of its machine; all 0 when this JobManager does not lead.
+    /// The resource usage of the process; all 0 on a standby.
     pub process: ProcessStatus,
     /// How far its clock is ahead of this JobManager's, in milliseconds.
     pub ahead_ms: i64,
@@ -87,9 +87,9 @@ pub struct JobView {
     pub id: String,
     /// Its name.
     pub name: String,
-    /// Whether it gives its rows to whoever has submitted it.
+    /// Whether the job returns its rows to the submitting client.
     pub is_query: bool,
-    /// The materialized table that it keeps, as long as it has not ended.
+    /// The materialized table that the job refreshes; `None` once the job has ended.
     pub table: Option<TableMarker>,
     /// Its state.
     pub state: JobState,
@@ -99,41 +99,41 @@ pub struct JobView {
     pub started_ms: u64,
     /// When it ended.
     pub ended_ms: u64,
-    /// Since when it is in its state, as far as that is written down.
+    /// The time of the last stored state change.
     pub since_ms: u64,
-    /// How often it was started again.
+    /// The number of restarts.
     pub restarts: u32,
     /// The error that it failed with.
     pub error: Option<String>,
     /// Whether it has ended so that it can be [run again](crate::JobManagerHandle::rerun).
     pub can_rerun: bool,
-    /// What it waits for, and what is wrong with its documents: a sentence each.
+    /// Messages that describe what the job is waiting for, and its invalid documents.
     pub problems: Vec<String>,
     /// Ids of its complete and retained checkpoints.
     pub checkpoints: Vec<u64>,
-    /// Ids of older ones that are kept since rows were lost after them.
+    /// The ids of older checkpoints that are retained because rows were lost after them.
     pub kept_checkpoints: Vec<u64>,
-    /// The directory of both, with the lineage; empty before the first.
+    /// The checkpoint directory, including the lineage; empty before the first checkpoint.
     pub checkpoint_directory: String,
-    /// Its parallelism; 0: the cluster's, and this JobManager does not lead.
+    /// The job's parallelism. A standby reports 0 for the cluster's default.
     pub parallelism: u32,
-    /// The parallelism that is wanted of it.
+    /// The requested parallelism.
     pub wanted_parallelism: u32,
-    /// What has become of the last upgrade that was wanted of it.
+    /// The status of the last requested upgrade.
     pub upgrade: Option<UpgradeStatus>,
     /// The configuration that it was submitted with; empty when it has ended.
     pub configuration: BTreeMap<String, String>,
-    /// How it is run; `None` when this JobManager does not lead, or has not planned it yet.
+    /// The execution settings; `None` on a standby, and before the job is planned.
     pub settings: Option<JobSettings>,
-    /// How it takes checkpoints; `None` when this JobManager does not lead, or has not planned it yet.
+    /// The checkpoint settings; `None` on a standby, and before the job is planned.
     pub checkpointing: Option<CheckpointSettingsView>,
-    /// Its checkpoints since this JobManager leads.
+    /// The checkpoints since this JobManager became the leader.
     pub history: Arc<CheckpointHistory>,
-    /// What has failed since this JobManager leads.
+    /// The failures since this JobManager became the leader.
     pub failures: Arc<Failures>,
-    /// When it is tried again, in milliseconds since 1970, if it restarts; 0: it does not, or waits for something else than time.
+    /// The time of the next restart attempt, in Unix milliseconds; 0 if none is scheduled.
     pub next_try_ms: i64,
-    /// What it has told whoever runs it, since this JobManager leads.
+    /// The job's notices to the user since this JobManager became the leader.
     pub notices: Arc<NoticeHistory>,
     /// `pipeline.max-parallelism`; 0 when this JobManager does not lead, or the job does not run.
     pub max_parallelism: u16,
@@ -144,7 +144,7 @@ pub struct JobView {
 /// A job vertex with its subtasks.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VertexView {
-    /// What it is.
+    /// The vertex's static description.
     pub shape: Arc<VertexDescription>,
     /// Its subtasks.
     pub subtasks: Vec<SubtaskView>,
@@ -155,33 +155,33 @@ pub struct VertexView {
 pub struct SubtaskView {
     /// Flink's name of its state.
     pub state: &'static str,
-    /// The states of this attempt so far, and since when each, in milliseconds since 1970.
+    /// The state transitions of this attempt, with their times in Unix milliseconds.
     pub since: Vec<(&'static str, i64)>,
-    /// How often it had been started before.
+    /// The attempt number, starting at 0.
     pub attempt: u32,
-    /// The TaskManager that has it, or had it last; empty before.
+    /// The current or most recent TaskManager; empty before deployment.
     pub worker: String,
-    /// Its metrics under Flink's names; empty before it has told any.
+    /// The metrics, under Flink's names; empty before the first report.
     pub metrics: Vec<(&'static str, i64)>,
-    /// Its rates, each in a second, under Flink's names; empty before there are metrics.
+    /// The per-second rates, under Flink's names; empty before the first report.
     pub rates: Vec<(&'static str, f64)>,
-    /// Those of each operator of its chain; empty before there are metrics.
+    /// The metrics of each chained operator; empty before the first report.
     pub operators: Vec<OperatorView>,
-    /// What it has been doing for more than a second, without a pause.
+    /// The current call, if it has lasted more than a second.
     pub call: Option<CallView>,
-    /// The key that it gets most rows of, if that is a good part of them.
+    /// The most frequent input key, if it accounts for a large share of the rows.
     pub hot_key: Option<HotKey>,
-    /// What its functions measure themselves.
+    /// User-defined metrics.
     pub own: Vec<(String, f64)>,
 }
 
 impl JobView {
-    /// The directory of a checkpoint, as a new job can begin with it.
+    /// The path of a checkpoint, from which a new job can be restored.
     pub fn checkpoint_path(&self, checkpoint: u64) -> String {
         format!("{}/chk-{checkpoint}", self.checkpoint_directory)
     }
 
-    /// What people are told that a vertex is called: its name, and among several of one name which it is, as in `Join #2`.
+    /// A vertex's display name. Vertices with the same name are numbered, as in `Join #2`.
     pub fn title(&self, vertex: usize) -> String {
         let Some(name) = self.vertices.get(vertex).map(|vertex| &vertex.shape.name) else {
             return String::new();
@@ -202,13 +202,13 @@ impl JobView {
 /// An operator's metrics, summed over the subtasks of its vertex.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct OperatorTotals {
-    /// Rows that it has taken.
+    /// The number of rows received.
     pub rows_in: i64,
-    /// Rows that it has given on.
+    /// The number of rows emitted.
     pub rows_out: i64,
-    /// How long it has worked, without the operators behind it, in milliseconds.
+    /// The busy time in milliseconds, excluding downstream operators.
     pub busy_ms: i64,
-    /// The share of the subtasks' time that went to it of late, in percent.
+    /// The operator's recent share of the subtasks' time, in percent.
     pub busy_percent: f64,
 }
 
@@ -224,7 +224,7 @@ impl VertexView {
         ends.fold(0, |all: i64, end| if all < 0 || end < 0 { -1 } else { all.max(end) })
     }
 
-    /// Of each operator of its chain, what the subtasks have had.
+    /// The metrics of each chained operator, summed over the subtasks.
     pub fn operators(&self) -> Vec<OperatorTotals> {
         let subtasks = self.subtasks.len().max(1) as f64;
         let total = |at: usize| {
@@ -241,7 +241,7 @@ impl VertexView {
         (0..self.shape.chain.len()).map(total).collect()
     }
 
-    /// The state that stands for all of its subtasks: what is wrong first, then what is not yet done.
+    /// The aggregate state of the subtasks. Failures take precedence, then unfinished states.
     pub fn state(&self) -> &'static str {
         const STATE_PRECEDENCE: [&str; 7] =
             ["FAILED", "CANCELING", "CANCELED", "CREATED", "DEPLOYING", "INITIALIZING", "RUNNING"];
@@ -265,18 +265,18 @@ impl SubtaskView {
         }
     }
 
-    /// One of its rates.
+    /// Looks up a rate by name.
     pub fn rate(&self, name: &str) -> Option<f64> {
         self.rates.iter().find(|(of, _)| *of == name).map(|(_, rate)| *rate)
     }
 
-    /// One of its metrics.
+    /// Looks up a metric by name.
     pub fn metric(&self, name: &str) -> Option<i64> {
         self.metrics.iter().find(|(of, _)| *of == name).map(|(_, value)| *value)
     }
 }
 
-/// What ZooKeeper says of a job.
+/// Builds a job's view from its ZooKeeper documents alone.
 pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
     let status = job.status.as_ref().map(|status| &status.value);
     let result: Option<&JobResult> = job.result.as_ref().map(|result| &result.value);

@@ -82,7 +82,9 @@ impl NoticeHistory {
     }
 
     pub(crate) fn add(&mut self, notice: &Notice, now: i64) {
-        let (mut kind, mut text, mut source) = (notice.kind, notice.text.as_str(), notice.source);
+        let mut kind = notice.kind;
+        let mut text = notice.text.as_str();
+        let mut source = notice.source;
         if self.find(kind, text).is_none() && self.entries.len() >= MAX_NOTICES {
             let warnings = (0..self.entries.len()).filter(|at| !self.entries[*at].kind.is_loss());
             match warnings.min_by_key(|at| self.entries[*at].last_ms) {
@@ -92,7 +94,8 @@ impl NoticeHistory {
             }
         }
         let at = self.find(kind, text).unwrap_or_else(|| {
-            let (text, sources) = (text.to_owned(), BTreeMap::new());
+            let text = text.to_owned();
+            let sources = BTreeMap::new();
             self.entries.push(NoticeView {
                 kind,
                 text,

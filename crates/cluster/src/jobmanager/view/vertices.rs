@@ -10,21 +10,21 @@ use streamkeeper_dataflow::graph::{ChainedOperator, JobGraph, Vertex};
 pub struct VertexDescription {
     /// 32 hexadecimal digits: always the same for an operator with the same uid at its head.
     pub id: String,
-    /// The same digits for all vertices that share slots.
+    /// An id that is equal for all vertices that share slots.
     pub slot_sharing_group: String,
     /// Its name.
     pub name: String,
     /// How many subtasks it has.
     pub parallelism: usize,
-    /// It reads from the outside.
+    /// Whether the vertex contains a source.
     pub is_source: bool,
-    /// What it reads has no end.
+    /// Whether the source is unbounded.
     pub is_unbounded: bool,
-    /// It writes to the outside.
+    /// Whether the vertex contains a sink.
     pub is_sink: bool,
     /// Uids of its operators.
     pub operators: Vec<String>,
-    /// The operators that its name names, in order.
+    /// The chained operators that appear in the vertex's name, in order.
     pub chain: Vec<OperatorDescription>,
     /// Its inputs: index of the vertex, name of the exchange.
     pub inputs: Vec<(usize, &'static str)>,
