@@ -40,7 +40,8 @@ impl Output<RecordBatch> for AggregationInput<'_> {
 
 /// Splits an aggregation into a window table function, and the aggregation of the windows that it appends.
 fn unsliced(spec: &WindowAggregateSpec) -> (WindowTableFunction, WindowAggregateSpec) {
-    let (width, mut input) = (spec.input.len(), spec.input.clone());
+    let width = spec.input.len();
+    let mut input = spec.input.clone();
     let appended = ["window_start", "window_end", "window_time"];
     input.extend(appended.map(|name| Field::new(name, TypeKind::Timestamp(3).into())));
     let assigner = WindowTableFunction::new(WindowTableFunctionSpec {
@@ -54,17 +55,19 @@ fn unsliced(spec: &WindowAggregateSpec) -> (WindowTableFunction, WindowAggregate
 }
 
 impl WindowAggregate {
-    /// The operator of `spec`.
+    /// Creates a single-phase window aggregation.
     pub fn new(spec: WindowAggregateSpec) -> Self {
         Self { spec, of_groups: false, time_zone: None, assigner: None, windows: None }
     }
 
-    /// The same of what [`LocalWindowAggregate`](super::LocalWindowAggregate) gives. `spec` is that of the whole aggregation, whose windows are not SESSION.
+    /// Creates the global phase, which merges the output of
+    /// [`LocalWindowAggregate`](super::LocalWindowAggregate). `spec` describes the whole aggregation, and
+    /// must not use SESSION windows.
     pub fn of_groups(spec: WindowAggregateSpec) -> Self {
         Self { of_groups: true, ..Self::new(spec) }
     }
 
-    /// Sets the time zone of attached windows, if they were made of a TIMESTAMP_LTZ.
+    /// Sets the time zone of attached windows that were derived from a TIMESTAMP_LTZ column.
     #[must_use]
     pub(crate) fn with_time_zone(self, time_zone: Option<String>) -> Self {
         Self { time_zone, ..self }

@@ -16,10 +16,10 @@ use crate::zone::Zone;
 pub(crate) struct Slices {
     /// Length of a slice, and distance between the ends of windows.
     pub(crate) step_ms: i64,
-    /// Length of a window; of the longest for CUMULATE.
+    /// The window size, or the maximum size for CUMULATE.
     pub(crate) size_ms: i64,
     pub(crate) offset_ms: i64,
-    /// Windows share their starts.
+    /// Whether consecutive windows share their start, as in CUMULATE.
     pub(crate) cumulate: bool,
 }
 
@@ -36,7 +36,8 @@ impl Slices {
         Ok(slices)
     }
 
-    /// The same for windows that rows are only told of: HOP's need not be a whole number of slices.
+    /// Like [`Self::new`], but the size need not be a multiple of the slide. This suffices for assigning
+    /// windows to rows without aggregating by slice.
     pub(crate) fn of_rows(kind: WindowKind) -> OperatorResult<Self> {
         let (step_ms, size_ms, offset_ms, cumulate) = match kind {
             WindowKind::Tumble { size_ms, offset_ms } => (size_ms, size_ms, offset_ms, false),
@@ -53,6 +54,7 @@ impl Slices {
                 "invalid window of {size_ms} ms every {step_ms} ms: both must be positive"
             )));
         }
+
         Ok(Self { step_ms, size_ms, offset_ms, cumulate })
     }
 
@@ -89,7 +91,7 @@ pub(crate) struct LocalClock {
 }
 
 impl LocalClock {
-    /// The clock of a zone; of none, event time itself.
+    /// Creates the clock of a time zone. Without a zone, local time equals event time.
     pub(crate) fn new(zone: Option<&str>) -> OperatorResult<Self> {
         let parse = |zone: &str| {
             zone.parse().map_err(|error| {
@@ -106,19 +108,20 @@ impl LocalClock {
                 "the event-time column `{name}` is NULL in a row; filter such rows out, or give them a time"
             )));
         }
+
         let times = millis(column, &format!("the event-time column `{name}`"))?;
         let Some(zone) = self.zone else { return Ok(times) };
         let offset = zone.offsets();
         Ok(times.iter().map(|time| time.saturating_add(offset(*time))).collect())
     }
 
-    /// The watermark at which all rows up to the local time `end - 1` have come.
+    /// The watermark at which all rows up to the local time `end - 1` have arrived.
     pub(crate) fn fires_at(&self, end: i64) -> Timestamp {
         self.to_instant(end - 1, true)
     }
 
-    /// The event time at a local time. Of a local time that there is twice, the later or the earlier instant; of one
-    /// that there never is, the instant at which the clock is put forward over it.
+    /// Converts a local time to event time. In a daylight saving overlap, `later` selects the instant. A time
+    /// in a gap maps to the instant of the transition.
     pub(crate) fn to_instant(self, local: i64, later: bool) -> Timestamp {
         let Some(zone) = self.zone else { return local };
         match zone.gap(local) {
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_of_a_zone_follow_its_clock() {
+    fn local_clock_resolves_daylight_saving_gaps_and_overlaps() {
         let clock = LocalClock::new(Some("America/Los_Angeles")).unwrap();
         // 2021-03-14 02:00 was skipped to 03:00 at 10:00 UTC; 2021-11-07 01:00..02:00 came twice.
         let gap = 1_615_716_000_000;

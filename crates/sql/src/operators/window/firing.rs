@@ -52,7 +52,7 @@ pub(crate) struct FiringSpec {
     pub(crate) aggregate: WindowAggregateSpec,
     /// The input columns `window_start` and `window_end`.
     pub(crate) bounds: [usize; 2],
-    /// The time zone of the windows, if they were made of a TIMESTAMP_LTZ.
+    /// The time zone of the windows, if they were derived from a TIMESTAMP_LTZ column.
     pub(crate) time_zone: Option<String>,
     pub(crate) firing: Firing,
     pub(crate) emit_update_before: bool,
@@ -74,7 +74,7 @@ pub(crate) struct FiringState {
     clock: Arc<dyn Clock>,
     metrics: Arc<TaskMetrics>,
     aggregation: GroupAggregateState,
-    /// By group id.
+    /// The firing state, indexed by group id.
     groups: Vec<Option<WindowGroup>>,
     /// The last emitted row of groups with a pending change.
     emitted: RowStore,
@@ -240,11 +240,13 @@ impl FiringState {
         used: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (keys, rows, mut ids) = (key_columns(&batch, &self.keys)?, batch.num_rows(), Vec::new());
+        let keys = key_columns(&batch, &self.keys)?;
+        let rows = batch.num_rows();
+        let mut ids = Vec::new();
         self.table().lookup(&keys, rows, &mut ids)?;
         ids.sort_unstable();
         ids.dedup();
-        // A job may be restored with other delays than it had.
+        // A job may be restored with different firing delays.
         let pending: Vec<u32> = ids.iter().copied().filter(|id| self.pending(*id).is_some()).collect();
         self.fire(&pending, used, out)?;
         if self.spec.aggregate.changelog {
@@ -298,7 +300,9 @@ impl FiringState {
         for ids in ids.chunks(OUTPUT_ROWS) {
             let changes = self.pending_changes(ids)?;
             if changes.num_rows() > 0 {
-                let (spec, schema, clock) = (&self.spec.aggregate, &self.output_schema, self.local_clock);
+                let spec = &self.spec.aggregate;
+                let schema = &self.output_schema;
+                let clock = self.local_clock;
                 WindowOutput { spec, schema, clock, out }.emit(changes)?;
             }
             let (filled, empty): (Vec<u32>, Vec<u32>) =
@@ -319,7 +323,8 @@ impl FiringState {
         const AFTER: usize = 1;
         let slots: Vec<u32> =
             ids.iter().map(|id| self.pending(*id).map_or(NO_ROW, |it| it.emitted)).collect();
-        let (before, after) = (self.emitted.gather(&slots)?, self.aggregation.results(ids)?);
+        let before = self.emitted.gather(&slots)?;
+        let after = self.aggregation.results(ids)?;
         let mut same = vec![true; ids.len()];
         for (before, after) in before.iter().zip(&after).skip(self.keys.len()) {
             keep_equal(before, after, &mut same)?;
@@ -358,7 +363,8 @@ fn due_groups(timers: &BTreeSet<(Timestamp, u32)>, time: Timestamp) -> Vec<u32> 
 
 impl KeyedLogic for FiringState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let (columns, keys) = (self.pending_columns(), (0..self.keys.len()).collect::<Vec<_>>());
+        let columns = self.pending_columns();
+        let keys = (0..self.keys.len()).collect::<Vec<_>>();
         let mut states = self.aggregation.states()?;
         states.push(KeyedStateDescriptor {
             name: PENDING_STATE,
@@ -400,7 +406,8 @@ impl KeyedLogic for FiringState {
         if state == GROUPS {
             return self.aggregation.rows(state, ids, owners);
         }
-        let (mut changed, mut pending) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut pending = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
             if let Some(change) = self.pending(*id) {
                 owners.push(owner);
@@ -424,11 +431,13 @@ impl KeyedLogic for FiringState {
             self.aggregation.add(state, rows.clone())?;
             return self.register_new(keys, rows.num_rows());
         }
-        let (ids, width) = (self.aggregation.intern(keys, rows.num_rows())?, self.columns.len());
-        let (has_emitted, is_delayed) =
-            (rows.column(width).as_boolean(), rows.column(width + 1).as_boolean());
+        let ids = self.aggregation.intern(keys, rows.num_rows())?;
+        let width = self.columns.len();
+        let has_emitted = rows.column(width).as_boolean();
+        let is_delayed = rows.column(width + 1).as_boolean();
         let emitted = filter_record_batch(&rows, has_emitted)?.columns()[..width].to_vec();
-        let (mut slots, now) = (self.store_emitted(emitted)?.into_iter(), self.clock.now_ms());
+        let mut slots = self.store_emitted(emitted)?.into_iter();
+        let now = self.clock.now_ms();
         for (row, (id, closes_at)) in ids.into_iter().zip(self.closing_times(keys)?).enumerate() {
             let emitted = if has_emitted.value(row) { slots.next() } else { None };
             let timer = is_delayed.value(row).then_some(now);

@@ -31,7 +31,7 @@ pub(crate) const OUTPUT_ROWS: usize = 8192;
 /// The configuration that all panes of an operator share. Indices refer to the columns that the operator
 /// retains.
 pub(crate) struct PaneConfig {
-    /// The columns of the input that are needed at all.
+    /// The input columns that the operator reads.
     pub(crate) needed: Vec<usize>,
     /// The key columns.
     pub(crate) keys: Vec<usize>,
@@ -42,36 +42,38 @@ pub(crate) struct PaneConfig {
     output: SchemaRef,
     output_fields: Vec<Field>,
     properties: Vec<WindowProperty>,
-    /// Of the state: three numbers that name the pane, the keys, the accumulators.
+    /// The state layout: the three pane id columns, the keys, and the accumulators.
     pub(crate) layout: Layout,
-    /// The key columns in it.
+    /// The indices of the key columns in a state row.
     pub(crate) state_keys: Vec<usize>,
 }
 
 impl PaneConfig {
-    /// `time` are the columns that tell the window.
+    /// `time` lists the input columns that determine a row's window.
     pub(crate) fn new(spec: &WindowAggregateSpec, time: &[usize]) -> OperatorResult<Self> {
         let mut needed = time.to_vec();
-        let mut place = |column: usize| {
+        let mut project = |column: usize| {
             needed.iter().position(|known| *known == column).unwrap_or_else(|| {
                 needed.push(column);
                 needed.len() - 1
             })
         };
-        let keys = spec.keys.iter().map(|key| place(*key)).collect::<Vec<_>>();
+        let keys = spec.keys.iter().map(|key| project(*key)).collect::<Vec<_>>();
         let calls = spec.aggregates.iter().map(|call| AggregateCall {
-            args: call.args.iter().map(|arg| place(*arg)).collect(),
-            filter: call.filter.map(&mut place),
+            args: call.args.iter().map(|arg| project(*arg)).collect(),
+            filter: call.filter.map(&mut project),
             ..call.clone()
         });
         let calls = calls.collect::<Vec<_>>();
-        let kinds = spec.changelog.then(|| place(spec.input.len()));
+        let kinds = spec.changelog.then(|| project(spec.input.len()));
+
         let key_types = spec.keys.iter().map(|key| spec.input[*key].data_type.to_arrow()).collect::<Vec<_>>();
         let mut state = ["$kind", "$a", "$b"].map(|n| ArrowField::new(n, ArrowType::Int64, true)).to_vec();
         let names = (0..).map(|i| format!("$key{i}"));
         state.extend(names.zip(&key_types).map(|(name, t)| ArrowField::new(name, t.clone(), true)));
         let head = format!("{:?} by {key_types:?}:", spec.window);
         let layout = Layout::new(head, state, &calls, spec.changelog)?;
+
         Ok(Self {
             needed,
             keys,
@@ -96,7 +98,7 @@ impl PaneConfig {
         SlidingAggregates::new(&self.calls, self.kinds.is_some())
     }
 
-    /// Adds rows of the needed columns to groups below `capacity`, or takes them back.
+    /// Accumulates or retracts rows that are projected to the needed columns. Group ids are below `capacity`.
     pub(crate) fn update(
         &self,
         aggregates: &mut Aggregates,
@@ -113,12 +115,12 @@ impl PaneConfig {
         }
     }
 
-    /// An empty table of the keys.
+    /// Creates an empty group table for the key types.
     pub(crate) fn table(&self) -> OperatorResult<GroupTable> {
         GroupTable::new(&self.key_types)
     }
 
-    /// The state columns of a pane that kind, `a` and `b` name.
+    /// The indices of the accumulator columns in a state row.
     pub(crate) fn state_columns(&self) -> std::ops::Range<usize> {
         PANE_ID_COLUMNS + self.key_types.len()..self.layout.schema.fields().len()
     }
@@ -140,9 +142,10 @@ impl PaneConfig {
             columns.push(property_column(*property, starts, ends, clock, field));
         }
         let rows = RecordBatch::try_new(self.output.clone(), columns)?;
+
         let Some(counts) = counts else { return Ok(rows) };
-        let is_there = counts.as_primitive::<Int64Type>().iter().map(|count| Some(count > Some(0)));
-        Ok(filter_record_batch(&rows, &is_there.collect())?)
+        let has_rows = counts.as_primitive::<Int64Type>().iter().map(|count| Some(count > Some(0)));
+        Ok(filter_record_batch(&rows, &has_rows.collect())?)
     }
 }
 
@@ -166,7 +169,7 @@ pub(crate) fn property_column(
 
 /// The groups of one slice or window.
 pub(crate) struct Pane {
-    kind: Arc<PaneConfig>,
+    config: Arc<PaneConfig>,
     pub(super) name: PaneId,
     table: GroupTable,
     aggregates: Aggregates,
@@ -177,12 +180,12 @@ pub(super) const ROWS: usize = 0;
 pub(super) const GROUPS: usize = 1;
 
 impl Pane {
-    /// It has to be [cleared](KeyedLogic::clear) before it takes anything.
-    pub(super) fn new(kind: &Arc<PaneConfig>, name: PaneId) -> Self {
-        Self { kind: kind.clone(), name, table: no_keys(), aggregates: Aggregates::default() }
+    /// Creates a pane, which must be initialized by [`KeyedLogic::clear`] before use.
+    pub(super) fn new(config: &Arc<PaneConfig>, name: PaneId) -> Self {
+        Self { config: config.clone(), name, table: no_keys(), aggregates: Aggregates::default() }
     }
 
-    /// The output rows of the window `[start, end)`.
+    /// Emits the results of the window `[start, end)`.
     pub(super) fn results(
         &self,
         (start, end): (i64, i64),
@@ -190,31 +193,33 @@ impl Pane {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         for ids in self.table.ids().chunks(OUTPUT_ROWS) {
-            let (starts, ends) = (vec![start; ids.len()], vec![end; ids.len()]);
+            let starts = vec![start; ids.len()];
+            let ends = vec![end; ids.len()];
             let keys = self.table.key_columns(ids)?;
-            out.emit(self.kind.rows(keys, self.aggregates.evaluate(ids)?, &starts, &ends, clock)?)?;
+            out.emit(self.config.rows(keys, self.aggregates.evaluate(ids)?, &starts, &ends, clock)?)?;
         }
         Ok(())
     }
 
     /// The state of all groups, with the ids that their keys get in `window`.
     pub(super) fn slice_state(&self, window: &mut GroupTable) -> OperatorResult<SliceState> {
-        let (ids, mut groups) = (self.table.ids(), Vec::new());
+        let ids = self.table.ids();
+        let mut groups = Vec::new();
         window.intern(&self.table.key_columns(&ids)?, ids.len(), &mut groups)?;
         Ok(SliceState { groups, columns: self.aggregates.state(&ids)? })
     }
 
-    /// What the state has of some groups before their aggregates: the name of the pane, and the keys.
-    fn heads(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+    /// The state columns that precede the accumulators: the pane id and the keys.
+    fn prefix_columns(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let name = |number| Arc::new(Int64Array::from(vec![number; ids.len()])) as ArrayRef;
         let mut columns = self.name.map(name).to_vec();
         columns.extend(self.table.key_columns(ids)?);
         Ok(columns)
     }
 
-    /// Adds groups, and gives their ids.
+    /// Merges state rows into their groups, and returns the group ids.
     fn merge(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
-        let (keys, state) = rows.columns().split_at(self.kind.state_columns().start);
+        let (keys, state) = rows.columns().split_at(self.config.state_columns().start);
         let mut ids = Vec::new();
         self.table.intern(&keys[PANE_ID_COLUMNS..], rows.num_rows(), &mut ids)?;
         self.aggregates.merge(self.table.capacity(), &ids, state)?;
@@ -224,18 +229,18 @@ impl Pane {
 
 impl KeyedLogic for Pane {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let layout = &self.kind.layout;
+        let layout = &self.config.layout;
         Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
-            keys: self.kind.state_keys.clone(),
+            keys: self.config.state_keys.clone(),
             schema: layout.schema.clone(),
             layout: None,
         }])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        (self.table, self.aggregates) = (self.kind.table()?, self.kind.aggregates()?);
+        (self.table, self.aggregates) = (self.config.table()?, self.config.aggregates()?);
         Ok(())
     }
 
@@ -248,7 +253,7 @@ impl KeyedLogic for Pane {
     }
 
     fn key_columns(&self, input: usize) -> &[usize] {
-        if input == ROWS { &self.kind.keys } else { &self.kind.state_keys }
+        if input == ROWS { &self.config.keys } else { &self.config.state_keys }
     }
 
     fn bytes(&self, more: usize) -> usize {
@@ -257,13 +262,13 @@ impl KeyedLogic for Pane {
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         owners.extend(0..ids.len() as u32);
-        let mut columns = self.heads(ids)?;
+        let mut columns = self.prefix_columns(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
     }
 
-    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        self.aggregates.split(room)
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        self.aggregates.split(budget)
     }
 
     fn wide_keys(&self) -> Vec<u32> {
@@ -271,7 +276,7 @@ impl KeyedLogic for Pane {
     }
 
     fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.kind.layout)
+        self.aggregates.wide_rows(ids, &self.prefix_columns(ids)?, &self.config.layout)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
@@ -293,16 +298,17 @@ impl KeyedLogic for Pane {
         &mut self,
         input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if input == GROUPS {
-            used.touch(0, &self.merge(&batch)?);
+            last_access.touch(0, &self.merge(&batch)?);
             return Ok(());
         }
+
         let mut ids = Vec::new();
-        self.table.intern(&key_columns(&batch, &self.kind.keys)?, batch.num_rows(), &mut ids)?;
-        used.touch(0, &ids);
-        self.kind.update(&mut self.aggregates, self.table.capacity(), &ids, &batch)
+        self.table.intern(&key_columns(&batch, &self.config.keys)?, batch.num_rows(), &mut ids)?;
+        last_access.touch(0, &ids);
+        self.config.update(&mut self.aggregates, self.table.capacity(), &ids, &batch)
     }
 }

@@ -60,9 +60,9 @@ impl SessionSet {
         self.slots as usize
     }
 
-    /// Puts `[start, end)` into the sessions of a key, and gives its slot; `None` when it is late and joins no open
-    /// session. Slots that became part of another are pushed to `merged` as `(from, into)`; they are free only after
-    /// [`SessionSet::release`].
+    /// Adds `[start, end)` to the sessions of a key, and returns its slot. Returns `None` if it is late and
+    /// joins no open session. Merged slots are pushed to `merged` as `(from, into)`, and can be reused only
+    /// after [`SessionSet::release`].
     pub(super) fn assign(
         &mut self,
         key: u32,
@@ -75,10 +75,12 @@ impl SessionSet {
             self.by_key.resize_with(key as usize + 1, VecDeque::new);
             self.timer_of.resize(key as usize + 1, 0);
         }
+
         let sessions = &mut self.by_key[key as usize];
         if sessions.len() == 1 && sessions[0].start <= start && end <= sessions[0].end {
             return Some(sessions[0].slot);
         }
+
         let first = sessions.partition_point(|session| {
             crate::work::count(1);
             session.end < start
@@ -87,11 +89,14 @@ impl SessionSet {
         if count == 0 && late {
             return None;
         }
+
         self.changes = self.changes.wrapping_add(1);
-        let mut all = Session { start, end, slot: 0, change: self.changes };
+        let mut combined = Session { start, end, slot: 0, change: self.changes };
         for session in sessions.range(first..first + count) {
-            (all.start, all.end) = (all.start.min(session.start), all.end.max(session.end));
+            (combined.start, combined.end) =
+                (combined.start.min(session.start), combined.end.max(session.end));
         }
+
         self.len = self.len + 1 - count;
         if count == 0 {
             let timer = &mut self.timer_of[key as usize];
@@ -99,11 +104,11 @@ impl SessionSet {
                 self.timers.remove(&(std::mem::replace(timer, end), key));
                 self.timers.insert((end, key));
             }
-            all.slot = self.free.pop().unwrap_or_else(|| {
+            combined.slot = self.free.pop().unwrap_or_else(|| {
                 self.slots += 1;
                 self.slots - 1
             });
-            sessions.insert(first, all);
+            sessions.insert(first, combined);
         } else {
             if count > 1 {
                 let mut touched = Vec::from_iter(sessions.range(first..first + count).copied());
@@ -112,27 +117,29 @@ impl SessionSet {
                 sessions.drain(first + 1..first + count);
                 sessions[first].slot = touched[0].slot;
             }
-            all.slot = sessions[first].slot;
-            sessions[first] = all;
+            combined.slot = sessions[first].slot;
+            sessions[first] = combined;
         }
-        Some(all.slot)
+        Some(combined.slot)
     }
 
-    /// Gives a slot out again.
+    /// Frees a slot for reuse.
     pub(super) fn release(&mut self, slot: u32) {
         self.free.push(slot);
     }
 
-    /// Keeps the sessions of keys that stay; the answer is what becomes of their slots.
+    /// Retains the sessions of the surviving keys, and returns the renumbering of their slots.
     pub(super) fn renumber(&mut self, keys: &Renumbering) -> Renumbering {
         keys.apply(&mut self.by_key);
         keys.apply(&mut self.timer_of);
-        let mut stays = vec![false; self.slots()];
-        self.by_key.iter().flatten().for_each(|session| stays[session.slot as usize] = true);
-        let slots = Renumbering::new(stays);
+
+        let mut is_retained = vec![false; self.slots()];
+        self.by_key.iter().flatten().for_each(|session| is_retained[session.slot as usize] = true);
+        let slots = Renumbering::new(is_retained);
         for session in self.by_key.iter_mut().flatten() {
             session.slot = slots.get(session.slot).unwrap_or(session.slot);
         }
+
         let timers = std::mem::take(&mut self.timers).into_iter();
         self.timers = timers.filter_map(|(timer, key)| Some((timer, keys.get(key)?))).collect();
         self.len = slots.len();
@@ -141,7 +148,8 @@ impl SessionSet {
         slots
     }
 
-    /// Takes the session that ends first, if it is due; also whether its key has no other.
+    /// Removes the session that ends first, if it is due. Returns its key, the session, and whether it was
+    /// the key's last one.
     pub(super) fn pop_due(&mut self, due: impl Fn(i64) -> bool) -> Option<(u32, Session, bool)> {
         loop {
             let (timer, key) = *self.timers.first().filter(|first| due(first.0))?;
@@ -171,7 +179,7 @@ impl SessionSet {
         Some(self.by_key.get(key as usize)?.front()?.end)
     }
 
-    /// Forgets the sessions of a key.
+    /// Removes and returns the sessions of a key.
     pub(super) fn forget(&mut self, key: u32) -> VecDeque<Session> {
         let sessions = self.by_key.get_mut(key as usize).map(std::mem::take).unwrap_or_default();
         if !sessions.is_empty() {
@@ -187,7 +195,7 @@ impl SessionSet {
         self.len
     }
 
-    /// About how much memory they take.
+    /// The approximate memory usage of the open sessions.
     pub(super) fn bytes(&self) -> usize {
         vector_bytes(&self.by_key, self.by_key.len())
             + vector_bytes(&self.timer_of, self.timer_of.len())
@@ -195,17 +203,19 @@ impl SessionSet {
     }
 }
 
-/// Follows merges to where a slot went.
+/// Replaces each slot with the one that it was finally merged into.
 pub(super) fn resolve(slots: &mut [u32], merged: &[(u32, u32)]) {
     if merged.is_empty() {
         return;
     }
+
     let mut into =
         merged.iter().copied().collect::<hashbrown::HashMap<u32, u32, foldhash::fast::RandomState>>();
     for (from, to) in merged.iter().rev() {
         let last = into.get(to).copied().unwrap_or(*to);
         into.insert(*from, last);
     }
+
     for slot in slots {
         if let Some(last) = into.get(slot) {
             *slot = *last;
@@ -215,7 +225,7 @@ pub(super) fn resolve(slots: &mut [u32], merged: &[(u32, u32)]) {
 
 /// Window aggregation by SESSION.
 pub(super) struct SessionAggregateState {
-    kind: PaneConfig,
+    config: PaneConfig,
     /// Key columns of the input.
     keys: Vec<usize>,
     gap_ms: i64,
@@ -239,7 +249,7 @@ impl SessionAggregateState {
             return Err(OperatorError::fatal("the gap of a session window must be positive"));
         }
         Ok(Self {
-            kind: PaneConfig::new(spec, &[column])?,
+            config: PaneConfig::new(spec, &[column])?,
             keys: spec.keys.clone(),
             gap_ms,
             clock: LocalClock::new(time_zone)?,
@@ -255,18 +265,18 @@ impl SessionAggregateState {
 
 impl KeyedLogic for SessionAggregateState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let layout = &self.kind.layout;
+        let layout = &self.config.layout;
         Ok(vec![KeyedStateDescriptor {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
-            keys: self.kind.state_keys.clone(),
+            keys: self.config.state_keys.clone(),
             schema: layout.schema.clone(),
             layout: Some(layout.clone()),
         }])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        (self.table, self.aggregates) = (self.kind.table()?, self.kind.aggregates()?);
+        (self.table, self.aggregates) = (self.config.table()?, self.config.aggregates()?);
         self.open = SessionSet::default();
         Ok(())
     }
@@ -298,6 +308,7 @@ impl KeyedLogic for SessionAggregateState {
         owners.extend(open.iter().map(|(owner, _)| *owner));
         let keys: Vec<u32> = open.iter().map(|(owner, _)| ids[*owner as usize]).collect();
         let slots: Vec<u32> = open.iter().map(|(_, session)| session.slot).collect();
+
         let column = |pick: fn(&Session) -> i64| -> ArrayRef {
             Arc::new(Int64Array::from_iter_values(open.iter().map(|(_, session)| pick(session))))
         };
@@ -309,7 +320,8 @@ impl KeyedLogic for SessionAggregateState {
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let mut ids = Vec::new();
-        self.table.intern(&key_columns(&rows, &self.kind.state_keys)?, rows.num_rows(), &mut ids)?;
+        self.table.intern(&key_columns(&rows, &self.config.state_keys)?, rows.num_rows(), &mut ids)?;
+
         let starts = rows.column(1).as_primitive::<Int64Type>().values();
         let ends = rows.column(2).as_primitive::<Int64Type>().values();
         let mut slots = Vec::with_capacity(ids.len());
@@ -317,7 +329,8 @@ impl KeyedLogic for SessionAggregateState {
             let slot = self.open.assign(*key, *start, *end, false, &mut Vec::new());
             slots.push(slot.ok_or_else(|| OperatorError::fatal("a restored session was late"))?);
         }
-        let state = &rows.columns()[self.kind.state_columns()];
+
+        let state = &rows.columns()[self.config.state_columns()];
         self.aggregates.merge(self.open.slots(), &slots, state)
     }
 
@@ -348,27 +361,31 @@ impl KeyedLogic for SessionAggregateState {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let mut batch = batch.project(&self.kind.needed)?;
+        let mut batch = batch.project(&self.config.needed)?;
         let times = self.clock.local_times(batch.column(0), &self.time_name)?;
         let mut ids = Vec::new();
-        self.table.intern(&key_columns(&batch, &self.kind.keys)?, batch.num_rows(), &mut ids)?;
-        used.touch(0, &ids);
-        let (mut merged, mut slots, mut kept) = (Vec::new(), Vec::new(), Vec::new());
+        self.table.intern(&key_columns(&batch, &self.config.keys)?, batch.num_rows(), &mut ids)?;
+        last_access.touch(0, &ids);
+
+        let mut merged = Vec::new();
+        let mut slots = Vec::new();
+        let mut accepted = Vec::new();
         for (row, (key, start)) in ids.iter().zip(&times).enumerate() {
             let end = start.saturating_add(self.gap_ms);
             let late = self.clock.fires_at(end) <= self.watermark;
             if let Some(slot) = self.open.assign(*key, *start, end, late, &mut merged) {
                 slots.push(slot);
-                kept.push(row as u32);
+                accepted.push(row as u32);
             }
         }
-        let late = times.len() - kept.len();
+
+        let late = times.len() - accepted.len();
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late as u64);
-            batch = take_record_batch(&batch, &UInt32Array::from(kept))?;
+            batch = take_record_batch(&batch, &UInt32Array::from(accepted))?;
             ids.sort_unstable();
             ids.dedup();
             for key in ids {
@@ -377,6 +394,7 @@ impl KeyedLogic for SessionAggregateState {
                 }
             }
         }
+
         let capacity = self.open.slots();
         self.aggregates.grow(capacity);
         for (from, into) in &merged {
@@ -384,8 +402,9 @@ impl KeyedLogic for SessionAggregateState {
             self.aggregates.merge(capacity, &[*into], &state)?;
             self.aggregates.reset(*from);
         }
+
         resolve(&mut slots, &merged);
-        self.kind.update(&mut self.aggregates, capacity, &slots, &batch)?;
+        self.config.update(&mut self.aggregates, capacity, &slots, &batch)?;
         merged.iter().for_each(|(from, _)| self.open.release(*from));
         Ok(())
     }
@@ -393,13 +412,16 @@ impl KeyedLogic for SessionAggregateState {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);
         loop {
-            let (mut keys, mut slots, mut starts, mut ends, mut gone) =
-                (vec![], vec![], vec![], vec![], vec![]);
+            let mut keys = vec![];
+            let mut slots = vec![];
+            let mut starts = vec![];
+            let mut ends = vec![];
+            let mut emptied_keys = vec![];
             while keys.len() < OUTPUT_ROWS
                 && let Some((key, session, last)) =
                     self.open.pop_due(|end| self.clock.fires_at(end) <= watermark)
@@ -409,21 +431,23 @@ impl KeyedLogic for SessionAggregateState {
                 starts.push(session.start);
                 ends.push(session.end);
                 if last {
-                    gone.push(key);
+                    emptied_keys.push(key);
                 }
             }
             if keys.is_empty() {
                 return Ok(());
             }
+
             let columns = self.table.key_columns(&keys)?;
             let results = self.aggregates.evaluate(&slots)?;
-            out.emit(self.kind.rows(columns, results, &starts, &ends, self.clock)?)?;
+            out.emit(self.config.rows(columns, results, &starts, &ends, self.clock)?)?;
+
             for slot in slots {
                 self.aggregates.reset(slot);
                 self.open.release(slot);
             }
-            used.touch(0, &keys);
-            gone.into_iter().for_each(|key| self.table.remove(key));
+            last_access.touch(0, &keys);
+            emptied_keys.into_iter().for_each(|key| self.table.remove(key));
         }
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct SessionRows {
     table: GroupTable,
     open: SessionSet,
     rows: RowStore,
-    /// By the slot of a session: the slots of its rows.
+    /// The row slots of each session, indexed by session slot.
     members: Vec<Vec<u32>>,
     watermark: Timestamp,
 }
@@ -95,7 +95,10 @@ impl SessionRows {
     ) -> OperatorResult<Vec<u32>> {
         let mut ids = Vec::new();
         self.table.intern(&key_columns(&batch, &self.keys)?, batch.num_rows(), &mut ids)?;
-        let (mut merged, mut sessions, mut accepted) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut merged = Vec::new();
+        let mut sessions = Vec::new();
+        let mut accepted = Vec::new();
         for (row, slot) in self.rows.add(batch)?.into_iter().enumerate() {
             match self.open.assign(ids[row], starts[row], ends[row], is_late(ends[row]), &mut merged) {
                 Some(session) => {
@@ -106,6 +109,7 @@ impl SessionRows {
             }
         }
         self.metrics.num_late_records_dropped.add((ids.len() - accepted.len()) as u64);
+
         resolve(&mut sessions, &merged);
         self.members.resize_with(self.open.slots(), Vec::new);
         for (from, into) in merged {
@@ -113,6 +117,7 @@ impl SessionRows {
             self.members[into as usize].extend(moved);
             self.open.release(from);
         }
+
         for (session, slot) in sessions.into_iter().zip(accepted) {
             self.members[session as usize].push(slot);
         }
@@ -168,6 +173,7 @@ impl KeyedLogic for SessionRows {
             }
             owners.resize(all.slots.len(), owner);
         }
+
         let mut columns = self.rows.gather(&all.slots)?;
         columns.extend([all.starts, all.ends].map(|bounds| Arc::new(Int64Array::from(bounds)) as ArrayRef));
         Ok(columns)
@@ -213,15 +219,17 @@ impl KeyedLogic for SessionRows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (batch, starts) = self.columns.timed_rows(batch)?;
         let ends: Vec<i64> = starts.iter().map(|start| start.saturating_add(self.gap_ms)).collect();
-        let (clock, watermark) = (self.columns.clock, self.watermark);
+        let clock = self.columns.clock;
+        let watermark = self.watermark;
         let mut ids = self.insert(batch, (&starts, &ends), |end| clock.fires_at(end) <= watermark)?;
-        used.touch(0, &ids);
-        // Keys that had only late rows.
+        last_access.touch(0, &ids);
+
+        // Remove the keys that had only late rows.
         ids.retain(|id| self.open.first_end(*id).is_none());
         ids.sort_unstable();
         ids.dedup();
@@ -232,12 +240,15 @@ impl KeyedLogic for SessionRows {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.watermark = self.watermark.max(watermark);
-        let (clock, batch_rows) = (self.columns.clock, rows_per_batch(self.rows.bytes(), self.rows.len()));
-        let (mut closed, mut keys, mut emptied) = (SessionMembers::default(), Vec::new(), Vec::new());
+        let clock = self.columns.clock;
+        let batch_rows = rows_per_batch(self.rows.bytes(), self.rows.len());
+        let mut closed = SessionMembers::default();
+        let mut keys = Vec::new();
+        let mut emptied = Vec::new();
         while let Some((key, session, is_last)) = self.open.pop_due(|end| clock.fires_at(end) <= watermark) {
             closed.extend(
                 &std::mem::take(&mut self.members[session.slot as usize]),
@@ -248,8 +259,10 @@ impl KeyedLogic for SessionRows {
             keys.push(key);
             emptied.extend(is_last.then_some(key));
         }
-        used.touch(0, &keys);
+
+        last_access.touch(0, &keys);
         emptied.into_iter().for_each(|key| self.table.remove(key));
+
         let bounds = closed.starts.chunks(batch_rows).zip(closed.ends.chunks(batch_rows));
         for (slots, (starts, ends)) in closed.slots.chunks(batch_rows).zip(bounds) {
             out.emit(self.columns.append(self.rows.gather(slots)?, starts, ends)?)?;

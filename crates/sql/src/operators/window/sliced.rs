@@ -1,8 +1,28 @@
 //! Window aggregation by slicing: each row is aggregated into one slice, and slices are merged when a window
 //! fires.
 //!
+//! For example, `SUM(v)` of one key over a HOP with size 10 and slide 5 uses slices of length 5:
+//!
+//! ```text
+//! input           slice [0, 5)   slice [5, 10)   output
+//! t=1, v=2        2
+//! t=7, v=4        2              4
+//! watermark 4     2              4               window [-5, 5): 2
+//! t=3, v=1        3              4
+//! watermark 9     dropped        4               window [0, 10): 7
+//! t=2, v=8                       4               none: the row is late
+//! watermark 14                   dropped         window [5, 15): 4
+//! ```
+//!
+//! The row at `t=3` misses its first window, but counts in its second. A row is dropped as late only when all
+//! of its windows have fired.
+//!
+//! A TUMBLE window is a single slice. CUMULATE merges each slice into a running pane, which it emits at every
+//! step. A HOP with many slices per window is maintained incrementally by a [`SlidingWindow`]. Rows that
+//! already carry their window bounds (*attached* windows) are aggregated in one pane per window.
+//!
 //! Invariant: a slice is retained until its last window has fired. No window fires twice: the fired windows
-//! are exactly those whose end the watermark has reached.
+//! are exactly those whose last millisecond, `end - 1`, the watermark has reached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +52,11 @@ use crate::operators::keyed::{KeyedLogic, PaneId, Panes, TieredState};
 use crate::operators::keys::{HashKeys, key_columns};
 use crate::plan::spec::{WindowAggregateSpec, WindowInput};
 
+/// The pane kind of a slice. Its id is `[SLICE, start, 0]`.
 const SLICE: i64 = 0;
+/// The pane kind of a running CUMULATE aggregate. Its id is `[RUNNING, start, last fired end]`.
 const RUNNING: i64 = 1;
+/// The pane kind of an attached window. Its id is `[WINDOW, end, start]`.
 const WINDOW: i64 = 2;
 
 /// How rows are assigned to windows.
@@ -45,24 +68,23 @@ enum Assigner {
 /// Window aggregation by TUMBLE, HOP, CUMULATE or windows that the rows carry.
 pub(super) struct SlicedAggregate {
     share: KeyedShare,
-    kind: Arc<PaneConfig>,
+    config: Arc<PaneConfig>,
     assigner: Assigner,
-    /// By a kind and two times: slices by their start; the groups of a CUMULATE so far by the window's start and the end that fired last; attached windows by
-    /// end and start.
+    /// The open panes, ordered by kind and then by time.
     panes: Panes<Pane>,
     /// The HOP window that fired last, if the next one can be derived from it.
     sliding: Option<SlidingWindow>,
     /// The end of the HOP window that fired last.
-    fired: i64,
+    last_fired_end: i64,
     watermark: Timestamp,
-    /// Counts rows that are late; `None`: whether they are is for others to say.
+    /// Counts late rows. It is `None` in the local phase, which leaves late rows to the global phase.
     metrics: Option<Arc<TaskMetrics>>,
-    /// What comes in are groups of another [`SlicedAggregate`].
-    of_groups: bool,
+    /// Whether the input consists of partial aggregates from the local phase.
+    merges_partials: bool,
 }
 
 impl SlicedAggregate {
-    pub(super) fn new(spec: &WindowAggregateSpec, of_groups: bool) -> OperatorResult<Self> {
+    pub(super) fn new(spec: &WindowAggregateSpec, merges_partials: bool) -> OperatorResult<Self> {
         let (assigner, time) = match &spec.window {
             WindowInput::TimeColumn { column, time_zone, kind } => {
                 let clock = LocalClock::new(time_zone.as_deref())?;
@@ -73,16 +95,17 @@ impl SlicedAggregate {
                 (Assigner::Attached(LocalClock::default()), vec![*start, *end])
             }
         };
+
         Ok(Self {
             share: KeyedShare::default(),
-            kind: Arc::new(PaneConfig::new(spec, &time)?),
+            config: Arc::new(PaneConfig::new(spec, &time)?),
             assigner,
             panes: Panes::default(),
             sliding: None,
-            fired: i64::MIN,
+            last_fired_end: i64::MIN,
             watermark: MIN_WATERMARK,
             metrics: None,
-            of_groups,
+            merges_partials,
         })
     }
 
@@ -101,7 +124,7 @@ impl SlicedAggregate {
             .range([kind, i64::MIN, i64::MIN]..)
             .next()
             .map(|(name, _)| *name)
-            .filter(|of| of[0] == kind)
+            .filter(|id| id[0] == kind)
     }
 
     /// Whether a window with rows fires at this watermark.
@@ -113,12 +136,12 @@ impl SlicedAggregate {
         })
     }
 
-    /// The memory that the groups in all slices take.
+    /// The memory usage of all panes.
     pub(super) fn bytes(&self) -> usize {
         self.panes.all.values().map(|pane| pane.state.bytes(0)).sum()
     }
 
-    /// Hands out all slices as rows of state, and forgets them.
+    /// Emits all panes as state rows, and drops them.
     pub(super) fn take_groups(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         for pane in std::mem::take(&mut self.panes.all).into_values() {
             pane.read(|rows| {
@@ -131,58 +154,64 @@ impl SlicedAggregate {
         Ok(())
     }
 
-    /// Rows of a pane, or groups.
-    fn hold(&mut self, name: PaneId, input: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let metrics = self.metrics.as_ref();
-        if let Some(metrics) = metrics.filter(|_| self.fires_at(self.last_end(name)) <= self.watermark) {
+    /// Adds input rows or partial aggregates to a pane. They are dropped as late if its last window has
+    /// fired.
+    fn add_to_pane(&mut self, name: PaneId, input: usize, rows: RecordBatch) -> OperatorResult<()> {
+        if let Some(metrics) = &self.metrics
+            && self.fires_at(self.last_end(name)) <= self.watermark
+        {
             metrics.num_late_records_dropped.add(rows.num_rows() as u64);
             return Ok(());
         }
+
         if let Some(sliding) = &mut self.sliding {
             sliding.invalidate(name[1]);
         }
-        // A pane gives no rows by itself.
+        // A pane emits nothing while it accumulates.
         self.panes.update(
             name,
-            || Pane::new(&self.kind, name),
+            || Pane::new(&self.config, name),
             |pane| pane.on_batch(input, rows, &mut Vec::new()),
         )
     }
 
-    /// Takes in groups of a checkpoint. With `watermarks`, those by key group at which it was taken, groups that were over by then are passed over.
+    /// Restores groups from a checkpoint. `watermarks` holds the checkpoint's watermark per key group, or is
+    /// empty. Groups whose last window had fired by that watermark are skipped.
     fn restore_groups(
         &mut self,
         rows: &RecordBatch,
         watermarks: &BTreeMap<u16, Timestamp>,
     ) -> OperatorResult<()> {
-        for (name, mut rows) in by_pane(rows) {
+        for (name, mut rows) in split_by_pane(rows) {
             if !(SLICE..=WINDOW).contains(&name[0]) {
                 let kind = name[0];
                 return Err(OperatorError::fatal(format!("corrupt window state: unknown pane kind {kind}")));
             }
+
             let fires_at =
                 if watermarks.is_empty() { Timestamp::MAX } else { self.fires_at(self.last_end(name)) };
             if watermarks.values().any(|watermark| fires_at <= *watermark) {
                 let mut hashes = Vec::new();
-                HashKeys::new(self.kind.state_keys.clone()).hash(&rows, &mut hashes)?;
+                HashKeys::new(self.config.state_keys.clone()).hash(&rows, &mut hashes)?;
                 let is_open = |hash: &u64| {
-                    let of_group = watermarks.get(&key_group(*hash, self.share.max_parallelism()));
-                    Some(of_group.is_none_or(|watermark| fires_at > *watermark))
+                    let group_watermark = watermarks.get(&key_group(*hash, self.share.max_parallelism()));
+                    Some(group_watermark.is_none_or(|watermark| fires_at > *watermark))
                 };
                 rows = filter_record_batch(&rows, &hashes.iter().map(is_open).collect())?;
             }
+
             if rows.num_rows() > 0 {
-                self.panes.update(name, || Pane::new(&self.kind, name), |pane| pane.add(0, rows))?;
+                self.panes.update(name, || Pane::new(&self.config, name), |pane| pane.add(0, rows))?;
             }
         }
         self.panes.make_room()
     }
 
-    /// Forgets the groups of which these are rows of state.
-    fn forget_groups(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
-        for (name, rows) in by_pane(rows) {
+    /// Removes the groups that these state rows belong to.
+    fn remove_groups(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        for (name, rows) in split_by_pane(rows) {
             if let Some(pane) = self.panes.all.get_mut(&name) {
-                pane.forget(&key_columns(&rows, &self.kind.state_keys)?)?;
+                pane.forget(&key_columns(&rows, &self.config.state_keys)?)?;
             }
         }
         Ok(())
@@ -192,18 +221,21 @@ impl SlicedAggregate {
         if batch.num_rows() == 0 {
             return Ok(());
         }
-        let batch = batch.project(&self.kind.needed)?;
+
+        let batch = batch.project(&self.config.needed)?;
         let names = match &self.assigner {
             Assigner::Time { slices, clock, name } => {
                 let mut times = clock.local_times(batch.column(0), name)?;
-                let (mut least, mut most) = (times[0], times[0]);
+                let mut min_time = times[0];
+                let mut max_time = times[0];
                 for time in &times {
-                    least = least.min(*time);
-                    most = most.max(*time);
+                    min_time = min_time.min(*time);
+                    max_time = max_time.max(*time);
                 }
-                let first = slices.slice_start(least);
-                if most < slices.first_end(first) {
-                    return self.hold([SLICE, first, 0], ROWS, batch);
+
+                let first = slices.slice_start(min_time);
+                if max_time < slices.first_end(first) {
+                    return self.add_to_pane([SLICE, first, 0], ROWS, batch);
                 }
                 times.iter_mut().for_each(|time| *time = slices.slice_start(*time));
                 times.into_iter().map(|start| [SLICE, start, 0]).collect::<Vec<_>>()
@@ -216,11 +248,13 @@ impl SlicedAggregate {
                         OperatorError::fatal("a window column must contain a non-NULL timestamp in every row")
                     })
                 };
-                let (starts, ends) = (column(batch.column(0))?, column(batch.column(1))?);
+                let starts = column(batch.column(0))?;
+                let ends = column(batch.column(1))?;
                 ends.into_iter().zip(starts).map(|(end, start)| [WINDOW, end, start]).collect()
             }
         };
-        let mut found: HashMap<PaneId, u32, foldhash::fast::RandomState> = HashMap::default();
+
+        let mut pane_indices: HashMap<PaneId, u32, foldhash::fast::RandomState> = HashMap::default();
         let mut order = Vec::new();
         let mut targets = Vec::with_capacity(names.len());
         for name in names {
@@ -231,20 +265,21 @@ impl SlicedAggregate {
                 targets.push(target);
                 continue;
             }
-            targets.push(*found.entry(name).or_insert_with(|| {
+            targets.push(*pane_indices.entry(name).or_insert_with(|| {
                 order.push(name);
                 order.len() as u32 - 1
             }));
         }
+
         for (name, part) in order.iter().zip(batch.partition(&targets, order.len())) {
             if let Some(part) = part {
-                self.hold(*name, ROWS, part)?;
+                self.add_to_pane(*name, ROWS, part)?;
             }
         }
         Ok(())
     }
 
-    /// End of the last window that needs a slice, or of an attached one.
+    /// The end of the last window that contains a slice, or the end of an attached window.
     fn last_end(&self, [_, time, _]: PaneId) -> i64 {
         match &self.assigner {
             Assigner::Time { slices, .. } => slices.last_end(time),
@@ -258,8 +293,8 @@ impl SlicedAggregate {
         }
     }
 
-    /// Gives the window `[start, end)`, whose groups are in this pane.
-    fn give(
+    /// Emits the results of the window `[start, end)` from its pane, including spilled groups.
+    fn emit_window(
         &self,
         pane: &TieredState<Pane>,
         window: (i64, i64),
@@ -267,7 +302,7 @@ impl SlicedAggregate {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         pane.state.results(window, clock, out)?;
-        let mut part = Pane::new(&self.kind, pane.state.name);
+        let mut part = Pane::new(&self.config, pane.state.name);
         pane.read_disk(|rows| {
             part.clear()?;
             part.add(0, rows)?;
@@ -283,12 +318,12 @@ impl SlicedAggregate {
     ) -> OperatorResult<()> {
         while let Some(name) = self.first(WINDOW).filter(|[_, end, _]| clock.fires_at(*end) <= watermark) {
             let Some(pane) = self.panes.all.remove(&name) else { break };
-            self.give(&pane, (name[2], name[1]), clock, out)?;
+            self.emit_window(&pane, (name[2], name[1]), clock, out)?;
         }
         Ok(())
     }
 
-    /// TUMBLE is HOP with windows of one slice.
+    /// Fires the HOP windows that are due. TUMBLE is handled as a HOP with one slice per window.
     fn fire_hop(
         &mut self,
         slices: Slices,
@@ -298,14 +333,15 @@ impl SlicedAggregate {
     ) -> OperatorResult<()> {
         while let Some(name) = self.first(SLICE) {
             let first = name[1];
-            let mut end = slices.first_end(first).max(self.fired.saturating_add(slices.step_ms));
+            let mut end = slices.first_end(first).max(self.last_fired_end.saturating_add(slices.step_ms));
             while clock.fires_at(end) <= self.watermark {
                 end += slices.step_ms;
             }
             if clock.fires_at(end) > watermark {
                 break;
             }
-            self.fired = end;
+
+            self.last_fired_end = end;
             let start = slices.window_start(end);
             let is_last = slices.last_end(first) <= end;
             if slices.size_ms / slices.step_ms >= MIN_SLIDING_SLICES
@@ -316,24 +352,26 @@ impl SlicedAggregate {
                 }
                 continue;
             }
-            // The first slice is in no later window: the others go into it.
+
+            // If no later window needs the first slice, the others are merged into it in place.
             let first = if is_last { self.panes.all.remove(&name) } else { None };
             let mut merged = match first {
                 Some(first) => first,
-                None => self.panes.new_pane(Pane::new(&self.kind, name))?,
+                None => self.panes.new_pane(Pane::new(&self.config, name))?,
             };
             for (_, pane) in self.panes.all.range([SLICE, start, i64::MIN]..[SLICE, end, i64::MIN]) {
                 merge(&mut merged, pane)?;
             }
-            self.give(&merged, (start, end), clock, out)?;
+            self.emit_window(&merged, (start, end), clock, out)?;
         }
+
         if self.panes.all.is_empty() {
             self.sliding = None;
         }
         Ok(())
     }
 
-    /// Emits a HOP window incrementally. False: its slices are spilled, or memory has no room for that.
+    /// Emits a HOP window incrementally. Returns `false` if its slices are spilled or memory is insufficient.
     fn slide(
         &mut self,
         (start, end): (i64, i64),
@@ -343,26 +381,28 @@ impl SlicedAggregate {
         let slices_from = |time: i64| self.panes.all.range([SLICE, time, i64::MIN]..[SLICE, end, i64::MIN]);
         let window = match (self.sliding.take().filter(SlidingWindow::fits), self.panes.share()) {
             (None, Some(share)) => SlidingWindow::new(
-                &self.kind,
+                &self.config,
                 share,
                 slices_from(start).map(|(_, pane)| pane.state.bytes(0)).sum(),
             )?,
             (window, _) => window,
         };
         let Some(mut window) = window else { return Ok(false) };
+
         let (changed, first_new) = window.begin(start)?;
         let changed = changed.into_iter().filter_map(|time| self.panes.all.get_key_value(&[SLICE, time, 0]));
         let entering: Vec<_> = changed.chain(slices_from(first_new)).collect();
         if !entering.iter().all(|(_, pane)| is_cacheable(pane)) {
             return Ok(false);
         }
+
         entering.into_iter().try_for_each(|(name, pane)| window.put(name[1], &pane.state))?;
         window.emit((start, end), clock, out)?;
         self.sliding = Some(window);
         Ok(true)
     }
 
-    /// Frees memory if there is too little, first that of the sliding window.
+    /// Frees memory under pressure, dropping the sliding window before spilling panes.
     fn make_room(&mut self) -> OperatorResult<()> {
         self.sliding.take_if(|window| !window.fits());
         self.panes.make_room()
@@ -376,38 +416,42 @@ impl SlicedAggregate {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         loop {
-            let of_slices = self.first(SLICE).map(|[_, first, _]| {
+            let next_from_slices = self.first(SLICE).map(|[_, first, _]| {
                 let mut end = slices.first_end(first);
                 while clock.fires_at(end) <= self.watermark {
                     end += slices.step_ms;
                 }
                 (slices.window_start(end), end)
             });
-            let of_running = self.first(RUNNING).map(|[_, start, end]| (start, end + slices.step_ms));
-            let Some((start, end)) = [of_slices, of_running].into_iter().flatten().min() else { break };
+            let next_from_running = self.first(RUNNING).map(|[_, start, end]| (start, end + slices.step_ms));
+            let Some((start, end)) = [next_from_slices, next_from_running].into_iter().flatten().min() else {
+                break;
+            };
             if clock.fires_at(end) > watermark {
                 break;
             }
+
             let name = [RUNNING, start, end];
             let mut pane = match self.panes.all.remove(&[RUNNING, start, end - slices.step_ms]) {
-                Some(mut so_far) if so_far.is_in_memory() => {
-                    so_far.state.name = name;
-                    so_far
+                Some(mut running) if running.is_in_memory() => {
+                    running.state.name = name;
+                    running
                 }
-                so_far => {
-                    let mut pane = self.panes.new_pane(Pane::new(&self.kind, name))?;
-                    so_far.iter().try_for_each(|so_far| merge(&mut pane, so_far))?;
+                running => {
+                    let mut pane = self.panes.new_pane(Pane::new(&self.config, name))?;
+                    running.iter().try_for_each(|running| merge(&mut pane, running))?;
                     pane
                 }
             };
             while let Some(slice) = self.first(SLICE).filter(|[_, slice, _]| *slice < end) {
                 self.panes.all.remove(&slice).iter().try_for_each(|slice| merge(&mut pane, slice))?;
             }
-            self.give(&pane, (start, end), clock, out)?;
+
+            self.emit_window(&pane, (start, end), clock, out)?;
             if end < start + slices.size_ms {
-                // Of subtasks that were not equally far, some may have been here before.
+                // The pane may already exist after restoring from subtasks with different watermarks.
                 if let Some(others) = self.panes.all.insert(name, pane) {
-                    self.panes.update(name, || Pane::new(&self.kind, name), |pane| merge(pane, &others))?;
+                    self.panes.update(name, || Pane::new(&self.config, name), |pane| merge(pane, &others))?;
                 }
             }
         }
@@ -415,16 +459,17 @@ impl SlicedAggregate {
     }
 }
 
-/// Adds the groups of another pane.
+/// Merges the groups of `other` into `pane`.
 fn merge(pane: &mut TieredState<Pane>, other: &TieredState<Pane>) -> OperatorResult<()> {
     other.read(|rows| pane.on_batch(GROUPS, rows, &mut Vec::new()))
 }
 
-/// Rows of state, pane after pane.
-fn by_pane(rows: &RecordBatch) -> Vec<(PaneId, RecordBatch)> {
+/// Splits state rows into consecutive runs with the same pane id.
+fn split_by_pane(rows: &RecordBatch) -> Vec<(PaneId, RecordBatch)> {
     let numbers = [0, 1, 2].map(|at| rows.column(at).as_primitive::<Int64Type>().values());
     let name = |row: usize| numbers.map(|numbers| numbers[row]);
-    let (mut parts, mut start) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
     while start < rows.num_rows() {
         let next = (start + 1..rows.num_rows()).find(|row| name(*row) != name(start));
         let end = next.unwrap_or(rows.num_rows());
@@ -440,16 +485,17 @@ impl KeyedStore for SlicedAggregate {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        (self.sliding, self.fired) = (None, i64::MIN);
-        let kind = self.kind.clone();
-        let is_layered = restored.layers().next().is_some();
-        let watermarks = if is_layered { watermarks(restored)? } else { BTreeMap::new() };
+        (self.sliding, self.last_fired_end) = (None, i64::MIN);
+        let config = self.config.clone();
+        let is_incremental = restored.layers().next().is_some();
+        let watermarks = if is_incremental { watermarks(restored)? } else { BTreeMap::new() };
+
         for (at, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
-            // What a layer has of a group, in one row or in several, takes the place of all that there was.
+            // A delta's rows for a group, of which there can be several, replace all its earlier state.
             if at > 0 {
-                kind.layout.read(layer, STATE)?.try_for_each(|rows| self.forget_groups(&rows?))?;
+                config.layout.read(layer, STATE)?.try_for_each(|rows| self.remove_groups(&rows?))?;
             }
-            for rows in kind.layout.read(layer, STATE)? {
+            for rows in config.layout.read(layer, STATE)? {
                 self.restore_groups(&rows?, &watermarks)?;
             }
         }
@@ -469,12 +515,14 @@ impl KeyedStore for SlicedAggregate {
         for pane in self.panes.all.values() {
             rows.extend(pane.rows(0, since)?);
         }
-        let in_memory = captured(STATE, self.kind.layout.fingerprint.clone(), &self.kind.state_keys, rows);
+
+        let in_memory =
+            captured(STATE, self.config.layout.fingerprint.clone(), &self.config.state_keys, rows);
         Ok([in_memory].into_iter().chain(self.panes.rows_on_disk()?).collect())
     }
 
     fn history(&mut self) -> Option<IncrementHistory> {
-        self.panes.end(STATE, (0..self.kind.state_columns().start).collect())
+        self.panes.end(STATE, (0..self.config.state_columns().start).collect())
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -507,8 +555,10 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         batch: RecordBatch,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.of_groups {
-            by_pane(&batch).into_iter().try_for_each(|(name, groups)| self.hold(name, GROUPS, groups))?;
+        if self.merges_partials {
+            split_by_pane(&batch)
+                .into_iter()
+                .try_for_each(|(name, groups)| self.add_to_pane(name, GROUPS, groups))?;
         } else {
             self.add(&batch)?;
         }
@@ -523,10 +573,12 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
         if watermark <= self.watermark {
             return Ok(watermark);
         }
+
         match &self.assigner {
             Assigner::Attached(clock) => self.fire_attached(*clock, watermark, out)?,
             Assigner::Time { slices, clock, .. } => {
-                let (slices, clock) = (*slices, *clock);
+                let slices = *slices;
+                let clock = *clock;
                 if slices.cumulate {
                     self.fire_cumulate(slices, clock, watermark, out)?;
                 } else {
@@ -534,6 +586,7 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
                 }
             }
         }
+
         self.watermark = watermark;
         self.make_room()?;
         Ok(watermark)
@@ -544,9 +597,10 @@ impl Operator<RecordBatch, RecordBatch> for SlicedAggregate {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        // The groups of a CUMULATE get another name with each window. What has no key is small.
+        // CUMULATE needs full snapshots, because its pane id changes with each window. State without a key is
+        // too small to benefit from deltas.
         let cumulates = matches!(&self.assigner, Assigner::Time { slices, .. } if slices.cumulate);
-        self.panes.begin(checkpoint, !cumulates && !self.kind.keys.is_empty())?;
+        self.panes.begin(checkpoint, !cumulates && !self.config.keys.is_empty())?;
         KeyedShare::snapshot(self)
     }
 }

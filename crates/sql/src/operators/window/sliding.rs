@@ -41,7 +41,7 @@ pub(super) struct SlidingWindow {
     /// The number of slices that have each group.
     occurrences: Vec<u32>,
     aggregates: SlidingAggregates,
-    /// By their start.
+    /// The cached slices, keyed by start time.
     slices: BTreeMap<i64, SliceState>,
     slice_bytes: usize,
     /// The end of the window.
@@ -59,7 +59,8 @@ pub(super) fn is_cacheable(pane: &TieredState<Pane>) -> bool {
 
 /// The memory that a cache may take, of which it has `charged` already.
 fn allowance(share: &MemoryShare, charged: usize) -> usize {
-    let (limit, others) = (share.memory().limit(), share.memory().used().saturating_sub(charged));
+    let limit = share.memory().limit();
+    let others = share.memory().used().saturating_sub(charged);
     (limit / 4 * 3).saturating_sub(others).max(limit / GUARANTEED_DIVISOR)
 }
 
@@ -93,7 +94,7 @@ impl SlidingWindow {
         }))
     }
 
-    /// Whether memory still has room for it.
+    /// Whether the cache still fits its memory allowance.
     pub(super) fn fits(&self) -> bool {
         self.charged <= allowance(&self.share, self.charged)
     }
@@ -153,8 +154,10 @@ impl SlidingWindow {
         self.charged = groups + self.aggregates.bytes() + self.slice_bytes;
         self.share.is_too_large(self.charged);
         for ids in self.table.ids().chunks(OUTPUT_ROWS) {
-            let (starts, ends) = (vec![start; ids.len()], vec![end; ids.len()]);
-            let (keys, results) = (self.table.key_columns(ids)?, self.aggregates.evaluate(ids)?);
+            let starts = vec![start; ids.len()];
+            let ends = vec![end; ids.len()];
+            let keys = self.table.key_columns(ids)?;
+            let results = self.aggregates.evaluate(ids)?;
             out.emit(self.config.rows(keys, results, &starts, &ends, clock)?)?;
         }
         Ok(())

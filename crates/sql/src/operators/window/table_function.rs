@@ -32,7 +32,7 @@ enum Windows {
 }
 
 impl WindowTableFunction {
-    /// The operator of `spec`.
+    /// Creates the operator for a window table function.
     pub fn new(spec: WindowTableFunctionSpec) -> Self {
         Self { spec, windows: None }
     }
@@ -60,6 +60,7 @@ fn emit_aligned(
         let mut offsets = (0..all.num_rows()).step_by(OUTPUT_ROWS);
         return offsets.try_for_each(|at| out.emit(all.slice(at, OUTPUT_ROWS.min(all.num_rows() - at))));
     }
+
     // A row may be in millions of windows, so its copies are emitted as they are made.
     let batch_rows = rows_per_batch(batch.num_bytes(), batch.num_rows());
     let mut emit = |copies: &mut Vec<(u32, i64, i64)>| {
@@ -67,6 +68,7 @@ fn emit_aligned(
         let rows = take_record_batch(&batch, &UInt32Array::from(rows))?;
         out.emit(columns.append(rows.columns().to_vec(), &starts, &ends)?)
     };
+
     let mut copies = Vec::new();
     for (row, time) in (0u32..).zip(times) {
         let mut copy = |start: i64, end: i64| {
@@ -75,13 +77,15 @@ fn emit_aligned(
         };
         let slice = slices.slice_start(time);
         if slices.cumulate {
-            let (mut end, last) = (slices.first_end(slice), slices.last_end(slice));
+            let mut end = slices.first_end(slice);
+            let last = slices.last_end(slice);
             while end <= last {
                 copy(slices.window_start(end), end)?;
                 end += slices.step_ms;
             }
             continue;
         }
+
         // The latest window first, as in Flink.
         let mut start = slice;
         while start + slices.size_ms > time {

@@ -17,8 +17,9 @@ use crate::plan::spec::WindowAggregateSpec;
 /// Maximum number of rows that the local phase consumes before it flushes its partial results.
 const MAX_LOCAL_ROWS: usize = 1 << 18;
 
-/// Aggregates by key and slice before the exchange. Its output is made for [`WindowAggregate::of_groups`](super::WindowAggregate::of_groups) alone, and is
-/// partitioned by the columns [`LocalWindowAggregate::output_keys`].
+/// Pre-aggregates by key and slice before the shuffle. Only
+/// [`WindowAggregate::of_groups`](super::WindowAggregate::of_groups) can consume its output, which is
+/// partitioned by [`LocalWindowAggregate::output_keys`].
 pub struct LocalWindowAggregate {
     spec: WindowAggregateSpec,
     slices: Option<SlicedAggregate>,
@@ -27,7 +28,7 @@ pub struct LocalWindowAggregate {
 }
 
 impl LocalWindowAggregate {
-    /// The local side of `spec`, whose windows are not SESSION.
+    /// Creates the local phase of `spec`, which must not use SESSION windows.
     pub fn new(spec: WindowAggregateSpec) -> Self {
         Self { spec, slices: None, rows: 0, share: None }
     }
@@ -62,9 +63,10 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.rows += batch.num_rows();
-        // Which rows are late is for the global side to say.
+        // The global phase decides which rows are late.
         let slices = self.slices.as_mut().ok_or_else(not_open)?;
         slices.add(&batch)?;
+
         // Emitting early is this operator's way to spill.
         let is_too_large = self.share.as_mut().ok_or_else(not_open)?.is_too_large(slices.bytes());
         if is_too_large || self.rows >= MAX_LOCAL_ROWS { self.flush(out) } else { Ok(()) }

@@ -18,7 +18,7 @@ pub(super) struct WindowColumns {
     time_column: usize,
     input_width: usize,
     output: Vec<Field>,
-    /// Without and with row kinds.
+    /// The output schema without and with the row kind column.
     schemas: [SchemaRef; 2],
 }
 

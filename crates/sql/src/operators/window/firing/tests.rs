@@ -22,7 +22,8 @@ fn input() -> Vec<Field> {
 
 /// Counts by key and window.
 fn open(firing: Firing, changelog: bool, memory: usize, state: &[StateSegment]) -> Harness {
-    let (input, count) = (input(), count_call());
+    let input = input();
+    let count = count_call();
     let output = vec![input[0].clone(), Field::new("n", count.data_type.clone()), input[2].clone()];
     let aggregate = WindowAggregateSpec {
         input,
@@ -73,13 +74,16 @@ fn simulate(firing: Firing, changelog: bool, memory: usize, mut seed: u64) {
         (seed >> 33) as i64 % bound
     };
     let mut operator = open(firing, changelog, memory, &[]);
-    let (mut model, mut shown, mut watermark) = (Counts::new(), Counts::new(), 2 * SIZE_MS);
+    let mut model = Counts::new();
+    let mut shown = Counts::new();
+    let mut watermark = 2 * SIZE_MS;
     operator.watermark(watermark).unwrap();
     for step in 0..60 {
         let mut lines = Vec::new();
         for _ in 0..=below(5) {
-            let (end, key, retracts) =
-                (watermark / SIZE_MS - 1 + below(5), below(12), changelog && below(3) == 0);
+            let end = watermark / SIZE_MS - 1 + below(5);
+            let key = below(12);
+            let retracts = changelog && below(3) == 0;
             lines.push(line(
                 if retracts {
                     "-D|"
@@ -144,7 +148,8 @@ fn each_trigger_shows_the_results_that_are_due_across_restores_and_spills() {
 #[test]
 fn a_pending_change_survives_a_restore_with_another_delay() {
     let firing = Firing { early_delay_ms: Some(DELAY_MS), late_delay_ms: 0, lateness_ms: 0 };
-    let (mut operator, row) = (open(firing, false, usize::MAX, &[]), [line("", 7, 1)]);
+    let mut operator = open(firing, false, usize::MAX, &[]);
+    let row = [line("", 7, 1)];
     push(&mut operator, false, &row);
     assert_eq!((operator.take().len(), operator.next_processing_time()), (0, Some(DELAY_MS)));
     operator.processing_time(DELAY_MS).unwrap();
