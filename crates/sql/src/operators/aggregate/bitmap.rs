@@ -18,11 +18,11 @@ use crate::expr::functions::bitmap::{read, write};
 /// The set operation that combines the bitmaps: OR, AND or XOR.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BitmapOperation {
-    /// Those in any row.
+    /// OR: the integers that occur in any row.
     Any,
-    /// Those in all rows.
+    /// AND: the integers that occur in all rows.
     All,
-    /// Those in an odd count of rows.
+    /// XOR: the integers that occur in an odd number of rows.
     Odd,
 }
 
@@ -36,16 +36,16 @@ struct BitmapGroup {
 }
 
 pub(super) struct BitmapAccumulator {
-    holds: BitmapOperation,
-    only_count: bool,
+    operation: BitmapOperation,
+    returns_cardinality: bool,
     groups: Vec<BitmapGroup>,
-    /// How many numbers all groups have.
+    /// The total number of entries in all groups.
     entries: usize,
 }
 
 impl BitmapAccumulator {
-    pub(super) fn new(holds: BitmapOperation, only_count: bool) -> Self {
-        Self { holds, only_count, groups: Vec::new(), entries: 0 }
+    pub(super) fn new(operation: BitmapOperation, returns_cardinality: bool) -> Self {
+        Self { operation, returns_cardinality, groups: Vec::new(), entries: 0 }
     }
 
     /// Adds each row `times` times, and calls `after` with its group.
@@ -63,6 +63,7 @@ impl BitmapAccumulator {
             ArrowType::Int32 => Ok(values.as_primitive::<Int32Type>().value(row)),
             other => Err(OperatorError::fatal(format!("a bitmap cannot hold values of type {other}"))),
         };
+
         for (row, id) in groups.iter().enumerate() {
             interrupt::check()?;
             let count = times(row);
@@ -70,6 +71,7 @@ impl BitmapAccumulator {
                 after(self, *id);
                 continue;
             }
+
             let group = &mut self.groups[*id as usize];
             self.entries -= group.numbers.len();
             group.rows += count;
@@ -87,8 +89,9 @@ impl BitmapAccumulator {
     }
 
     fn cardinality(&self, id: u32) -> Option<i64> {
-        let (numbers, group) = (self.numbers(id)?, &self.groups[id as usize]);
-        Some(match self.holds {
+        let numbers = self.numbers(id)?;
+        let group = &self.groups[id as usize];
+        Some(match self.operation {
             BitmapOperation::Any => group.positive,
             BitmapOperation::Odd => group.odd,
             BitmapOperation::All => numbers.count() as i64,
@@ -97,13 +100,14 @@ impl BitmapAccumulator {
 
     fn numbers(&self, group: u32) -> Option<impl Iterator<Item = u32>> {
         let BitmapGroup { rows, numbers, .. } = &self.groups[group as usize];
-        let holds = |count: i64| match self.holds {
+        let is_in_result = |count: i64| match self.operation {
             BitmapOperation::Any => count > 0,
             BitmapOperation::All => count == *rows,
             BitmapOperation::Odd => count % 2 != 0,
         };
-        (*rows > 0)
-            .then(|| numbers.iter().filter(move |(_, count)| holds(**count)).map(|(number, _)| *number))
+        (*rows > 0).then(|| {
+            numbers.iter().filter(move |(_, count)| is_in_result(**count)).map(|(number, _)| *number)
+        })
     }
 }
 
@@ -140,9 +144,10 @@ impl Accumulator for BitmapAccumulator {
         args: &[ArrayRef],
         steps: Option<&[i8]>,
     ) -> OperatorResult<ArrayRef> {
-        if !self.only_count {
+        if !self.returns_cardinality {
             return row_by_row(self, groups, args, steps);
         }
+
         let mut results = Vec::with_capacity(groups.len());
         let times = |row: usize| steps.map_or(1, |steps| steps[row].into());
         self.add(groups, &args[0], times, |this, group| results.push(this.cardinality(group)))?;
@@ -164,10 +169,11 @@ impl Accumulator for BitmapAccumulator {
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        if self.only_count {
+        if self.returns_cardinality {
             let counts = groups.iter().map(|group| self.cardinality(*group));
             return Ok(Arc::new(counts.collect::<Int64Array>()));
         }
+
         let bytes = |group: &u32| {
             let bitmap = self.numbers(*group).map(|numbers| numbers.collect::<RoaringBitmap>());
             bitmap.map(|bitmap| write(&bitmap).map_err(|e| OperatorError::fatal(e.0))).transpose()
@@ -181,13 +187,13 @@ impl Accumulator for BitmapAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        let of = |group: &u32| &self.groups[*group as usize];
-        let lengths = || groups.iter().map(|group| of(group).numbers.len());
-        let entries = || groups.iter().flat_map(|group| &of(group).numbers);
+        let group_state = |group: &u32| &self.groups[*group as usize];
+        let lengths = || groups.iter().map(|group| group_state(group).numbers.len());
+        let entries = || groups.iter().flat_map(|group| &group_state(group).numbers);
         let numbers = Int32Array::from_iter_values(entries().map(|entry| entry.0.cast_signed()));
         let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
         Ok(vec![
-            Arc::new(Int64Array::from_iter_values(groups.iter().map(|group| of(group).rows))),
+            Arc::new(Int64Array::from_iter_values(groups.iter().map(|group| group_state(group).rows))),
             list(Arc::new(numbers), lengths())?,
             list(Arc::new(counts), lengths())?,
         ])
@@ -197,9 +203,11 @@ impl Accumulator for BitmapAccumulator {
         for (group, rows) in groups.iter().zip(state[0].as_primitive::<Int64Type>().values()) {
             self.groups[*group as usize].rows += rows;
         }
+
         let (numbers, owners) = unlist(&state[1], groups)?;
         let (counts, _) = unlist(&state[2], groups)?;
-        let (numbers, counts) = (numbers.as_primitive::<Int32Type>(), counts.as_primitive::<Int64Type>());
+        let numbers = numbers.as_primitive::<Int32Type>();
+        let counts = counts.as_primitive::<Int64Type>();
         for ((group, number), count) in owners.iter().zip(numbers.values()).zip(counts.values()) {
             let group = &mut self.groups[*group as usize];
             self.entries -= group.numbers.len();

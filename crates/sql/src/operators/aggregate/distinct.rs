@@ -29,26 +29,26 @@ pub(super) struct DistinctValues {
     args: Vec<ArrowType>,
     /// Pairs of a group and the values of the arguments.
     pairs: GroupTable,
-    /// How often each pair occurs, call by call.
+    /// The occurrence counts, indexed by `pair * calls + call`.
     counts: Vec<i64>,
     calls: usize,
     /// Set if values [expire](super::expiry).
     clock: Option<Arc<dyn Clock>>,
-    /// By pair: when it last occurred. Empty unless values expire.
+    /// The time of each pair's last occurrence. Empty unless values expire.
     write_times: Vec<Timestamp>,
     by_group: GroupLists,
     groups: usize,
-    /// The pairs of the rows that are being taken in.
+    /// The pair id of each row in the current batch.
     rows: Vec<u32>,
     pub(super) wide: WideKeyStore,
 }
 
 /// The distinct values of selected groups, stored group by group.
 pub(super) struct GroupedDistinctValues {
-    /// Where those of each group end.
+    /// The end offset of each group's values.
     pub(super) ends: Vec<usize>,
     pub(super) args: Vec<ArrayRef>,
-    /// How often each occurs, call by call.
+    /// The occurrence counts, indexed by `value * calls + call`.
     pub(super) counts: Vec<i64>,
     pub(super) calls: usize,
     /// When each last occurred, if values expire.
@@ -59,7 +59,7 @@ impl DistinctValues {
     pub(super) fn new(args: &[ArrowType]) -> OperatorResult<Self> {
         Ok(Self {
             args: args.to_vec(),
-            pairs: pairs_of(args)?,
+            pairs: new_pair_table(args)?,
             counts: Vec::new(),
             calls: 0,
             clock: None,
@@ -71,7 +71,7 @@ impl DistinctValues {
         })
     }
 
-    /// One more call, before there are rows; its number.
+    /// Registers a call and returns its index. There must be no values yet.
     pub(super) fn add_call(&mut self) -> usize {
         self.calls += 1;
         self.calls - 1
@@ -86,7 +86,7 @@ impl DistinctValues {
         self.groups = self.groups.max(groups);
     }
 
-    /// How much memory so many groups take, if each new one has a value.
+    /// The memory usage with `groups` groups, assuming one value per new group.
     pub(super) fn bytes(&self, groups: usize) -> usize {
         let more = groups.saturating_sub(self.groups);
         let pairs = self.pairs.capacity_with(more);
@@ -97,11 +97,13 @@ impl DistinctValues {
             + self.wide.bytes()
     }
 
-    /// Takes in rows, which are then [counted](Self::count) by each call and [let go](Self::forget).
+    /// Interns the values of a batch, reloading spilled ones. Each call then [counts](Self::count) them, and
+    /// [`Self::forget`] cleans up.
     pub(super) fn take_in(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
         let mut rows = std::mem::take(&mut self.rows);
         self.intern(groups, args, &mut rows)?;
         self.rows = rows;
+
         if !self.wide.is_empty() {
             let mut hashes = Vec::new();
             hash_columns(args, groups.len(), &mut hashes)?;
@@ -118,7 +120,7 @@ impl DistinctValues {
         Ok(())
     }
 
-    /// Sets the write times of the rows that were just taken in.
+    /// Sets the write times of the current batch.
     pub(super) fn restore_write_times(&mut self, times: &[Timestamp]) {
         for (pair, time) in self.rows.iter().zip(times) {
             self.write_times[*pair as usize] = *time;
@@ -185,23 +187,26 @@ impl DistinctValues {
         Ok(())
     }
 
-    /// How its values are written to disk.
+    /// The encoding of spilled values.
     pub(super) fn format(&self) -> OperatorResult<SpilledValueFormat> {
         SpilledValueFormat::new(&self.args, self.calls, self.clock.is_some())
     }
 
-    /// Puts the values of wide groups on disk, if they are a good part of all. Their order is lost by that.
-    pub(super) fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+    /// Spills the values of wide groups if they are a significant share of the state. Spilling loses their
+    /// order.
+    pub(super) fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         let is_wide = |group: &u32| {
-            self.wide.has(*group) || self.by_group.of(*group).nth(room.least_entries() - 1).is_some()
+            self.wide.has(*group) || self.by_group.of(*group).nth(budget.least_entries() - 1).is_some()
         };
         let groups = (0..self.groups as u32).filter(is_wide);
         let mut pairs: Vec<u32> = groups.flat_map(|group| self.by_group.of(group)).collect();
         if !is_good_part(pairs.len(), self.pairs.len() + self.groups) {
             return Ok(false);
         }
+
         pairs.sort_unstable();
-        let (mut entries, mut hashes) = (Vec::with_capacity(pairs.len()), Vec::new());
+        let mut entries = Vec::with_capacity(pairs.len());
+        let mut hashes = Vec::new();
         for pairs in pairs.chunks(RENUMBER_CHUNK_PAIRS) {
             let keys = self.pairs.key_columns(pairs)?;
             hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
@@ -210,8 +215,11 @@ impl DistinctValues {
                 groups.zip(&hashes).zip(pairs).map(|((group, hash), pair)| (*group as u32, *hash, *pair)),
             );
         }
-        let (format, calls, mut header) = (self.format()?, self.calls, Vec::new());
-        self.wide.prepare(room);
+
+        let format = self.format()?;
+        let calls = self.calls;
+        let mut header = Vec::new();
+        self.wide.prepare(budget);
         self.wide.put(entries, |pairs, out| {
             let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
             for (pair, value) in pairs.iter().zip(&values) {
@@ -221,11 +229,13 @@ impl DistinctValues {
             }
             Ok(())
         })?;
+
         self.drop_all(pairs);
         Ok(true)
     }
 
-    /// Counts the rows for a call: `picked` of those taken in, or all. What each does to its group: with 1 a value comes, with -1 it goes.
+    /// Updates a call's counts with the `picked` rows of the current batch, or with all rows. Returns a step
+    /// per row: 1 if the value enters its group, -1 if it leaves, and otherwise 0.
     pub(super) fn count(
         &mut self,
         call: usize,
@@ -247,7 +257,7 @@ impl DistinctValues {
         groups.iter().enumerate().map(step).collect()
     }
 
-    /// Drops those of the rows' values that do not occur any more.
+    /// Drops the values of the current batch whose counts are all zero.
     pub(super) fn forget(&mut self) {
         let mut rows = std::mem::take(&mut self.rows);
         self.drop_unused(&mut rows);
@@ -283,31 +293,35 @@ impl DistinctValues {
 
     pub(super) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         self.wide.renumber(groups);
-        // A pair begins with its group, so that those that stay become other pairs.
-        let mut pairs = pairs_of(&self.args)?;
+        // The group id is part of a pair's key, so the surviving pairs must be interned again.
+        let mut pairs = new_pair_table(&self.args)?;
         let mut by_group = GroupLists::default();
-        let (mut counts, mut new) = (Vec::new(), Vec::new());
+        let mut counts = Vec::new();
+        let mut new = Vec::new();
         let mut write_times = Vec::new();
-        // In the order of their groups, so that those of a group stay in theirs.
+
+        // Iterating group by group preserves the order of each group's values.
         let ids = (0..self.groups as u32).flat_map(|group| self.by_group.of(group)).collect::<Vec<_>>();
         for ids in ids.chunks(RENUMBER_CHUNK_PAIRS) {
             let mut keys = self.pairs.key_columns(ids)?;
             let owners = keys[0].as_primitive::<Int64Type>().values().iter();
             let owners = owners.map(|owner| groups.get(*owner as u32)).collect::<Vec<_>>();
-            let stays = (0u32..).zip(&owners).filter(|(_, owner)| owner.is_some()).map(|(row, _)| row);
-            let stays = stays.collect::<Vec<_>>();
-            stays.iter().for_each(|row| counts.extend_from_slice(self.occurrences(ids[*row as usize])));
+            let retained = (0u32..).zip(&owners).filter(|(_, owner)| owner.is_some()).map(|(row, _)| row);
+            let retained = retained.collect::<Vec<_>>();
+            retained.iter().for_each(|row| counts.extend_from_slice(self.occurrences(ids[*row as usize])));
             if self.clock.is_some() {
-                write_times.extend(stays.iter().map(|row| self.write_times[ids[*row as usize] as usize]));
+                write_times.extend(retained.iter().map(|row| self.write_times[ids[*row as usize] as usize]));
             }
+
             let owners = owners.into_iter().flatten().collect::<Vec<_>>();
             let owner_keys: ArrayRef = Arc::new(owners.iter().map(|o| i64::from(*o)).collect::<Int64Array>());
-            let args = take_all(&keys.split_off(1), stays)?;
+            let args = take_all(&keys.split_off(1), retained)?;
             let keys = std::iter::once(owner_keys).chain(args).collect::<Vec<_>>();
             pairs.intern(&keys, owners.len(), &mut new)?;
             by_group.grow(groups.len(), pairs.capacity());
             owners.iter().zip(&new).for_each(|(owner, pair)| by_group.add(*owner, *pair));
         }
+
         self.write_times = write_times;
         (self.pairs, self.counts, self.by_group, self.groups) = (pairs, counts, by_group, groups.len());
         Ok(())
@@ -322,8 +336,8 @@ impl DistinctValues {
         types
     }
 
-    /// The values of some groups, for the states of all calls: they are looked up once.
-    pub(super) fn held(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
+    /// Looks up the values of `groups` once, for use in the state of all calls.
+    pub(super) fn grouped_values(&self, groups: &[u32]) -> OperatorResult<GroupedDistinctValues> {
         let (pairs, ends) = self.by_group.of_all(groups);
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
@@ -339,20 +353,24 @@ impl DistinctValues {
 }
 
 impl GroupedDistinctValues {
-    /// The values of the groups for a call, and how often each occurs.
+    /// The state columns of a call: the values of each group and their occurrence counts.
     pub(super) fn state(&self, call: usize) -> OperatorResult<Vec<ArrayRef>> {
         let count = |row: usize| self.counts[row * self.calls + call];
-        let (mut rows, mut lengths, mut begin) = (Vec::new(), Vec::with_capacity(self.ends.len()), 0);
+        let mut rows = Vec::new();
+        let mut lengths = Vec::with_capacity(self.ends.len());
+        let mut begin = 0;
         for end in &self.ends {
             let before = rows.len();
             rows.extend((begin..*end).filter(|row| count(*row) != 0).map(|row| row as u32));
             begin = *end;
             lengths.push(rows.len() - before);
         }
+
         let counts = rows.iter().map(|row| count(*row as usize)).collect::<Int64Array>();
         let write_times: Option<Int64Array> =
             self.write_times.as_ref().map(|times| rows.iter().map(|row| times[*row as usize]).collect());
         let args = if rows.len() == begin { self.args.clone() } else { take_all(&self.args, rows)? };
+
         let mut columns = Vec::with_capacity(args.len() + 1);
         for values in args {
             columns.push(list(values, lengths.iter().copied())?);
@@ -365,12 +383,12 @@ impl GroupedDistinctValues {
     }
 }
 
-fn pairs_of(args: &[ArrowType]) -> OperatorResult<GroupTable> {
+fn new_pair_table(args: &[ArrowType]) -> OperatorResult<GroupTable> {
     let types = std::iter::once(&ArrowType::Int64).chain(args).cloned().collect::<Vec<_>>();
     GroupTable::new(&types)
 }
 
-/// What [`GroupedDistinctValues::state`] gave for `groups`: for each value its group, itself, and how often it occurs.
+/// Decodes the output of [`GroupedDistinctValues::state`] into group ids, values and occurrence counts.
 pub(super) fn read(
     groups: &[u32],
     state: &[ArrayRef],

@@ -16,7 +16,7 @@ struct AccumulatorArgs {
     function: F,
     arguments: Vec<ArrowType>,
     result: ArrowType,
-    /// Rows may be taken back.
+    /// Whether the input can contain retractions.
     retract: bool,
 }
 
@@ -28,7 +28,7 @@ impl AccumulatorArgs {
     }
 }
 
-/// The accumulator of a call, without what DISTINCT puts before it.
+/// Creates the accumulator of a call. The caller deduplicates the input of DISTINCT calls.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
     if let Some(function) = &call.of_user {
         return Ok(Box::new(super::user_defined::UdfAccumulator::new(
@@ -39,37 +39,38 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
     if retract && call.origin.starts_with(EXACT_ORIGIN_PREFIX) {
         return Ok(Box::new(ExactFloatAccumulator::new(call.function, call.data_type.to_arrow())));
     }
+
     let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
-    let new =
+    let args =
         &AccumulatorArgs { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
-    match new.function {
+    match args.function {
         F::Count => Ok(Box::new(sum::Count::default())),
-        F::Sum => sum::sum(new.argument()?, new.result.clone(), false),
-        F::Sum0 => sum::sum(new.argument()?, new.result.clone(), true),
-        F::Avg => sum::avg(new.argument()?, new.result.clone()),
+        F::Sum => sum::sum(args.argument()?, args.result.clone(), false),
+        F::Sum0 => sum::sum(args.argument()?, args.result.clone(), true),
+        F::Avg => sum::avg(args.argument()?, args.result.clone()),
         F::Min => {
-            if new.retract {
-                by_counts(new, by_count::ValueCountResult::Min)
+            if args.retract {
+                by_counts(args, by_count::ValueCountResult::Min)
             } else {
-                min_max::extreme(new.argument()?, false)
+                min_max::extreme(args.argument()?, false)
             }
         }
         F::Max => {
-            if new.retract {
-                by_counts(new, by_count::ValueCountResult::Max)
+            if args.retract {
+                by_counts(args, by_count::ValueCountResult::Max)
             } else {
-                min_max::extreme(new.argument()?, true)
+                min_max::extreme(args.argument()?, true)
             }
         }
-        F::FirstValue => picked(new, ordered::OrderedResult::First),
-        F::LastValue => picked(new, ordered::OrderedResult::Last),
-        F::ListAgg => in_order(new, ordered::OrderedResult::Joined),
-        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => spread(new),
-        F::Collect => by_counts(new, by_count::ValueCountResult::All(new.result.clone())),
-        F::ArrayAgg => in_order(new, ordered::OrderedResult::All),
-        F::JsonArrayAgg => in_order(new, ordered::OrderedResult::JsonArray),
-        F::JsonObjectAgg => in_order(new, ordered::OrderedResult::JsonObject),
-        F::Percentile => Ok(Box::new(percentile::Percentile::new(&new.result)?)),
+        F::FirstValue => first_or_last(args, ordered::OrderedResult::First),
+        F::LastValue => first_or_last(args, ordered::OrderedResult::Last),
+        F::ListAgg => in_order(args, ordered::OrderedResult::Joined),
+        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => variance_accumulator(args),
+        F::Collect => by_counts(args, by_count::ValueCountResult::All(args.result.clone())),
+        F::ArrayAgg => in_order(args, ordered::OrderedResult::All),
+        F::JsonArrayAgg => in_order(args, ordered::OrderedResult::JsonArray),
+        F::JsonObjectAgg => in_order(args, ordered::OrderedResult::JsonObject),
+        F::Percentile => Ok(Box::new(percentile::Percentile::new(&args.result)?)),
         F::BitmapBuild => Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, false))),
         F::BitmapBuildCardinality => {
             Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Any, true)))
@@ -86,10 +87,10 @@ pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult
         F::BitmapXorCardinality => {
             Ok(Box::new(bitmap::BitmapAccumulator::new(bitmap::BitmapOperation::Odd, true)))
         }
-        F::SingleValue => in_order(new, ordered::OrderedResult::Only { can_retract: retract }),
-        F::RowNumber | F::Rank | F::DenseRank => numbered(new),
-        F::Lag => Ok(Box::new(lag::LagAccumulator::new(new.argument()?)?)),
-        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(new),
+        F::SingleValue => in_order(args, ordered::OrderedResult::Only { can_retract: retract }),
+        F::RowNumber | F::Rank | F::DenseRank => ranking_accumulator(args),
+        F::Lag => Ok(Box::new(lag::LagAccumulator::new(args.argument()?)?)),
+        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(args),
     }
 }
 
@@ -102,38 +103,41 @@ pub(super) fn for_frames(call: &AggregateCall) -> Option<Box<dyn Accumulator>> {
     Some(Box::new(SlidingMinMax::new(&call.arg_types.first()?.to_arrow(), call.function == F::Max)?))
 }
 
-/// Where rows are numbered as they come, each number is a count: see [`crate::operators::over`].
-fn numbered(_: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+/// Ranking functions over rows in arrival order are computed as counts: see [`crate::operators::over`].
+fn ranking_accumulator(_: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(Box::new(sum::Count::default()))
 }
 
-fn whole_partition(new: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+fn whole_partition(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
     Err(OperatorError::fatal(format!(
         "{} can only be computed over a complete partition",
-        new.function.sql_name()
+        args.function.sql_name()
     )))
 }
 
 fn by_counts(
-    new: &AccumulatorArgs,
-    give: by_count::ValueCountResult,
+    args: &AccumulatorArgs,
+    result: by_count::ValueCountResult,
 ) -> OperatorResult<Box<dyn Accumulator>> {
-    Ok(Box::new(by_count::ValueCountAccumulator::new(new.argument()?, give)?))
+    Ok(Box::new(by_count::ValueCountAccumulator::new(args.argument()?, result)?))
 }
 
-fn in_order(new: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
-    Ok(Box::new(ordered::OrderedAccumulator::new(new.argument()?, pick)?))
+fn in_order(args: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(ordered::OrderedAccumulator::new(args.argument()?, pick)?))
 }
 
-fn picked(new: &AccumulatorArgs, pick: ordered::OrderedResult) -> OperatorResult<Box<dyn Accumulator>> {
-    let argument = new.argument()?;
-    Ok(if new.retract {
+fn first_or_last(
+    args: &AccumulatorArgs,
+    pick: ordered::OrderedResult,
+) -> OperatorResult<Box<dyn Accumulator>> {
+    let argument = args.argument()?;
+    Ok(if args.retract {
         Box::new(ordered::OrderedAccumulator::new(argument, pick)?)
     } else {
         Box::new(ordered::FirstLastAccumulator::new(argument, pick)?)
     })
 }
 
-fn spread(new: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
-    Ok(Box::new(variance::Variance::new(new.function, new.result.clone())))
+fn variance_accumulator(args: &AccumulatorArgs) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(variance::Variance::new(args.function, args.result.clone())))
 }

@@ -13,20 +13,20 @@ const CONCURRENT_LISTS: usize = 16;
 /// One doubly linked list of entries per group.
 #[derive(Default)]
 pub(super) struct GroupLists {
-    /// By group: its first and its last entry.
+    /// The head and the tail of each group's list.
     ends: Vec<(u32, u32)>,
-    /// By entry.
+    /// The links, indexed by entry.
     links: Vec<Link>,
 }
 
 #[derive(Clone, Copy)]
 struct Link {
     group: u32,
-    before: u32,
-    behind: u32,
+    previous: u32,
+    next: u32,
 }
 
-const FREE: Link = Link { group: NONE, before: NONE, behind: NONE };
+const FREE: Link = Link { group: NONE, previous: NONE, next: NONE };
 
 impl GroupLists {
     /// Makes room for groups and entries below these numbers.
@@ -35,43 +35,45 @@ impl GroupLists {
         self.links.resize(entries.max(self.links.len()), FREE);
     }
 
-    /// How much memory so many groups and entries take.
+    /// The memory usage with this many groups and entries.
     pub(super) fn bytes(&self, groups: usize, entries: usize) -> usize {
         vector_bytes(&self.ends, groups) + vector_bytes(&self.links, entries)
     }
 
-    /// Puts an entry at the end of a group's, unless it is there.
+    /// Appends an entry to a group's list, unless it is already linked.
     pub(super) fn add(&mut self, group: u32, entry: u32) {
         if self.links[entry as usize].group != NONE {
             return;
         }
+
         let (first, last) = &mut self.ends[group as usize];
-        let before = std::mem::replace(last, entry);
-        match self.links.get_mut(before as usize) {
-            Some(before) => before.behind = entry,
+        let previous = std::mem::replace(last, entry);
+        match self.links.get_mut(previous as usize) {
+            Some(previous) => previous.next = entry,
             None => *first = entry,
         }
-        self.links[entry as usize] = Link { group, before, behind: NONE };
+        self.links[entry as usize] = Link { group, previous, next: NONE };
     }
 
-    /// Takes an entry out of its group.
+    /// Unlinks an entry from its group.
     pub(super) fn remove(&mut self, entry: u32) {
-        let Link { group, before, behind } = std::mem::replace(&mut self.links[entry as usize], FREE);
+        let Link { group, previous, next } = std::mem::replace(&mut self.links[entry as usize], FREE);
         let Some((first, last)) = self.ends.get_mut(group as usize) else { return };
-        match self.links.get_mut(before as usize) {
-            Some(link) => link.behind = behind,
-            None => *first = behind,
+        match self.links.get_mut(previous as usize) {
+            Some(link) => link.next = next,
+            None => *first = next,
         }
-        match self.links.get_mut(behind as usize) {
-            Some(link) => link.before = before,
-            None => *last = before,
+        match self.links.get_mut(next as usize) {
+            Some(link) => link.previous = previous,
+            None => *last = previous,
         }
     }
 
     /// The entries of each of `groups` in turn, and where those of each group end. Several lists are followed
     /// at once, so that their cache misses overlap.
     pub(super) fn of_all(&self, groups: &[u32]) -> (Vec<u32>, Vec<usize>) {
-        let (mut entries, mut ends) = (Vec::new(), Vec::with_capacity(groups.len()));
+        let mut entries = Vec::new();
+        let mut ends = Vec::with_capacity(groups.len());
         let mut lists: [Vec<u32>; CONCURRENT_LISTS] = Default::default();
         let mut cursors = Vec::with_capacity(CONCURRENT_LISTS);
         for groups in groups.chunks(CONCURRENT_LISTS) {
@@ -80,7 +82,7 @@ impl GroupLists {
             while !cursors.is_empty() {
                 cursors.retain_mut(|(list, entry)| {
                     lists[*list].push(*entry);
-                    *entry = self.links[*entry as usize].behind;
+                    *entry = self.links[*entry as usize].next;
                     *entry != NONE
                 });
             }
@@ -96,7 +98,7 @@ impl GroupLists {
     pub(super) fn of(&self, group: u32) -> impl Iterator<Item = u32> {
         let first = self.ends.get(group as usize).map_or(NONE, |(first, _)| *first);
         let present = |entry: u32| (entry != NONE).then_some(entry);
-        std::iter::successors(present(first), move |entry| present(self.links[*entry as usize].behind))
+        std::iter::successors(present(first), move |entry| present(self.links[*entry as usize].next))
     }
 }
 
@@ -105,23 +107,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_stay_in_order_when_others_go() {
-        let mut owned = GroupLists::default();
-        owned.grow(2, 6);
+    fn removal_preserves_the_order_of_other_entries() {
+        let mut lists = GroupLists::default();
+        lists.grow(2, 6);
         for (group, entry) in [(0, 4), (1, 3), (0, 1), (0, 2), (0, 1), (1, 5)] {
-            owned.add(group, entry);
+            lists.add(group, entry);
         }
-        let of = |owned: &GroupLists, group| owned.of(group).collect::<Vec<_>>();
-        assert_eq!((of(&owned, 0), of(&owned, 1)), (vec![4, 1, 2], vec![3, 5]));
-        assert_eq!(owned.of_all(&[1, 7, 0]), (vec![3, 5, 4, 1, 2], vec![2, 2, 5]));
-        owned.remove(1);
-        owned.remove(3);
-        owned.remove(3);
-        assert_eq!((of(&owned, 0), of(&owned, 1)), (vec![4, 2], vec![5]));
-        owned.remove(4);
-        owned.remove(2);
-        owned.add(1, 4);
-        owned.add(0, 2);
-        assert_eq!((of(&owned, 0), of(&owned, 1)), (vec![2], vec![5, 4]));
+        let of = |lists: &GroupLists, group| lists.of(group).collect::<Vec<_>>();
+        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![4, 1, 2], vec![3, 5]));
+        assert_eq!(lists.of_all(&[1, 7, 0]), (vec![3, 5, 4, 1, 2], vec![2, 2, 5]));
+        lists.remove(1);
+        lists.remove(3);
+        lists.remove(3);
+        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![4, 2], vec![5]));
+        lists.remove(4);
+        lists.remove(2);
+        lists.add(1, 4);
+        lists.add(0, 2);
+        assert_eq!((of(&lists, 0), of(&lists, 1)), (vec![2], vec![5, 4]));
     }
 }

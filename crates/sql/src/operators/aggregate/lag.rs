@@ -18,14 +18,14 @@ use super::{Accumulator, BOX_OVERHEAD_BYTES};
 pub(super) struct LagAccumulator {
     codec: ValueCodec,
     groups: Vec<LagGroup>,
-    /// Bytes that the values have on the heap.
+    /// The heap memory of the values, in bytes.
     heap: usize,
 }
 
 #[derive(Clone, Default)]
 struct LagGroup {
     values: VecDeque<Box<[u8]>>,
-    /// What there is before the first row.
+    /// The result when the offset reaches before the first row.
     default: Option<Box<[u8]>>,
     /// The offset of the latest row.
     offset: usize,
@@ -33,12 +33,11 @@ struct LagGroup {
 
 impl LagGroup {
     fn heap(&self) -> usize {
-        self.values.iter().chain(&self.default).map(|value| heap_of(value)).sum()
+        self.values.iter().chain(&self.default).map(|value| heap_bytes(value)).sum()
     }
 }
 
-/// Bytes that a value has on the heap.
-fn heap_of(value: &[u8]) -> usize {
+fn heap_bytes(value: &[u8]) -> usize {
     value.len() + 2 * BOX_OVERHEAD_BYTES
 }
 
@@ -50,19 +49,20 @@ impl LagAccumulator {
     fn set_default(&mut self, group: u32, value: &[u8]) {
         let default = &mut self.groups[group as usize].default;
         if default.as_deref() != Some(value) {
-            self.heap += heap_of(value);
-            self.heap -= default.replace(value.into()).map_or(0, |value| heap_of(&value));
+            self.heap += heap_bytes(value);
+            self.heap -= default.replace(value.into()).map_or(0, |value| heap_bytes(&value));
         }
     }
 
     fn push(&mut self, group: u32, value: &[u8], offset: usize) {
         self.groups[group as usize].offset = offset;
-        let (values, mut oldest) = (&mut self.groups[group as usize].values, None);
+        let values = &mut self.groups[group as usize].values;
+        let mut oldest = None;
         while values.len() > offset {
             oldest = values.pop_front();
-            self.heap -= oldest.as_deref().map_or(0, heap_of);
+            self.heap -= oldest.as_deref().map_or(0, heap_bytes);
         }
-        self.heap += heap_of(value);
+        self.heap += heap_bytes(value);
         values.push_back(match oldest.filter(|oldest| oldest.len() == value.len()) {
             Some(mut reused) => {
                 reused.copy_from_slice(value);
@@ -117,7 +117,7 @@ impl Accumulator for LagAccumulator {
         self.add(groups, args, |_| true, |_, _| Ok(()))
     }
 
-    /// The rows that leave a frame are the oldest, and no more than those are kept anyway.
+    /// Does nothing: the rows that leave a frame are the oldest, and old values are discarded anyway.
     fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
         Err(OperatorError::fatal("LAG was planned for insert-only input, but a row was retracted"))
     }

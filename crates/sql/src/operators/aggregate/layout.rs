@@ -32,18 +32,18 @@ pub(crate) type Batches<'a> = Box<dyn Iterator<Item = OperatorResult<RecordBatch
 
 #[derive(Clone)]
 pub(crate) struct Layout {
-    /// What is aggregated how, without the functions.
+    /// The part of the fingerprint that describes the grouping, without the functions.
     head: String,
-    /// Written with the state.
+    /// The description that is stored with the state, and checked on restore.
     pub(crate) fingerprint: String,
-    /// All columns.
+    /// The schema of a state row.
     pub(crate) schema: SchemaRef,
     /// The columns of each call, not counting those of expiry, and its whole state for an empty group.
     calls: Vec<(Range<usize>, Vec<ArrayRef>)>,
 }
 
 impl Layout {
-    /// Of the columns `before` and then the state of `calls`.
+    /// Creates a layout with the columns `before`, followed by the state of `calls`.
     pub(crate) fn new(
         head: String,
         mut before: Vec<arrow::datatypes::Field>,
@@ -60,13 +60,14 @@ impl Layout {
         });
         let ranges = ranges.collect::<Vec<_>>();
         before.extend(aggregates.state_fields());
+
         let mut text = format!("{head}{}", fingerprint(calls));
         if calls.iter().all(|call| !call.origin.is_empty()) {
-            let of = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
+            let describe = |(call, (columns, _)): (&AggregateCall, &(Range<usize>, _))| {
                 format!("{}:{}", call.origin.trim_start_matches(EXACT_ORIGIN_PREFIX), columns.len())
             };
             text.push_str(FROM);
-            text.push_str(&calls.iter().zip(&ranges).map(of).collect::<Vec<_>>().join(" "));
+            text.push_str(&calls.iter().zip(&ranges).map(describe).collect::<Vec<_>>().join(" "));
         }
         Ok(Self { head, fingerprint: text, schema: Arc::new(Schema::new(before)), calls: ranges })
     }
@@ -90,13 +91,15 @@ impl Layout {
         })
     }
 
-    /// The rows of the state `name`, as this layout has them.
+    /// Reads the state `name`, and converts its rows to this layout.
     pub(crate) fn read<'a>(&self, restored: &'a RestoredState, name: &str) -> OperatorResult<Batches<'a>> {
         let Some(written) = restored.written_as(name, StateKind::Keyed) else {
             return Ok(Box::new(std::iter::empty()));
         };
+
         let layout = self.clone();
-        let ((theirs, their_calls), (ours, our_calls)) = (parts(written), parts(&self.fingerprint));
+        let ((theirs, their_calls), (ours, our_calls)) =
+            (parse_fingerprint(written), parse_fingerprint(&self.fingerprint));
         let known = their_calls.is_some() && our_calls.is_some();
         if theirs == ours && (!known || their_calls == our_calls) {
             let found: Vec<_> = self.calls.iter().map(|(columns, _)| Some(columns.clone())).collect();
@@ -104,13 +107,15 @@ impl Layout {
                 restored.rows(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
             ));
         }
+
         let same_groups = theirs.starts_with(&without_positions(&self.head));
         let (Some(their_calls), Some(our_calls), true) = (their_calls, our_calls, same_groups) else {
-            // That refuses it.
+            // Reading with the current fingerprint rejects the incompatible state.
             return Ok(Box::new(restored.rows(name, &self.fingerprint)?));
         };
+
         let found: Vec<Option<Range<usize>>> =
-            our_calls.iter().map(|call| find(&their_calls, call, self.before())).collect();
+            our_calls.iter().map(|call| find_call_columns(&their_calls, call, self.before())).collect();
         Ok(Box::new(
             restored.rows::<RecordBatch>(name, written)?.map(move |rows| layout.adapt_stored(&rows?, &found)),
         ))
@@ -141,7 +146,8 @@ impl Layout {
         self.adapt(rows.columns(), &stored)
     }
 
-    /// Rows of another layout; `found` are the columns there of each call, of which a new one begins empty.
+    /// Converts rows from another layout. `found` has each call's columns in that layout, or `None` for a new
+    /// call, which starts empty.
     pub(super) fn adapt(
         &self,
         rows: &[ArrayRef],
@@ -159,6 +165,7 @@ impl Layout {
                      results, restore with the same plan version and a very long TTL",
                 );
             }
+
             for (at, empty) in empty.iter().enumerate() {
                 columns.push(match known.get(at) {
                     Some(column) => Arc::clone(column),
@@ -172,8 +179,8 @@ impl Layout {
     }
 }
 
-/// The description without positions, and what the functions are computed from, if it says so.
-fn parts(fingerprint: &str) -> (String, Option<Vec<&str>>) {
+/// Splits a fingerprint into its description without column positions, and its list of calls, if it has one.
+fn parse_fingerprint(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     let fingerprint = untimed_fingerprint(fingerprint);
     match fingerprint.rsplit_once(FROM) {
         Some((text, calls)) => (without_positions(text), Some(calls.split_whitespace().collect())),
@@ -181,9 +188,9 @@ fn parts(fingerprint: &str) -> (String, Option<Vec<&str>>) {
     }
 }
 
-/// The columns of a call, `id:number`, in a layout of `calls` behind `before` columns. The number may differ:
-/// exact floating-point state has one more column than that of earlier plan versions.
-fn find(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
+/// Finds the columns of a call, written as `id:column count`, where `calls` follow `before` other columns.
+/// The count may differ: exact floating-point state has one more column than that of earlier plan versions.
+fn find_call_columns(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
     let (id, _) = call.rsplit_once(':')?;
     let mut at = before;
     for known in calls {
@@ -197,8 +204,8 @@ fn find(calls: &[&str], call: &str, before: usize) -> Option<Range<usize>> {
     None
 }
 
-/// The description of a state without the positions of the columns that tell the window: these change when the query reads another column,
-/// and nothing in the state depends on them.
+/// Removes the positions of the window columns from a fingerprint. They change when the query reads another
+/// column, and the state does not depend on them.
 fn without_positions(fingerprint: &str) -> String {
     let mut text = fingerprint.to_owned();
     for name in ["column: ", "start: ", "end: "] {
@@ -215,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_are_no_part_of_a_state() {
+    fn fingerprint_comparison_ignores_column_positions() {
         let text = |column: usize| {
             format!("TimeColumn {{ column: {column}, kind: Tumble {{ size_ms: 5 }} }} by [Int64]: Count()")
         };
@@ -229,16 +236,18 @@ mod tests {
     }
 
     #[test]
-    fn a_function_is_found_where_it_was() {
-        let (text, Some(calls)) = parts("groups by [Int64]: Count() Avg(BIGINT); from a:1 b:2 c:1") else {
+    fn call_columns_are_located_from_the_fingerprint() {
+        let (text, Some(calls)) =
+            parse_fingerprint("groups by [Int64]: Count() Avg(BIGINT); from a:1 b:2 c:1")
+        else {
             panic!("functions are named")
         };
         assert_eq!(text, "groups by [Int64]: Count() Avg(BIGINT)");
         assert_eq!(
-            ["a:1", "b:2", "c:1", "d:1"].map(|call| find(&calls, call, 3)),
+            ["a:1", "b:2", "c:1", "d:1"].map(|call| find_call_columns(&calls, call, 3)),
             [Some(3..4), Some(4..6), Some(6..7), None]
         );
-        assert_eq!(parts("groups by []: Count()").1, None);
-        assert_eq!(parts("groups by []:; from ").1, Some(vec![]));
+        assert_eq!(parse_fingerprint("groups by []: Count()").1, None);
+        assert_eq!(parse_fingerprint("groups by []:; from ").1, Some(vec![]));
     }
 }

@@ -16,28 +16,35 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::rows::RowCodec;
 use super::{Accumulator, BOX_OVERHEAD_BYTES, ResultSize};
 
-/// The accumulator of MIN, or MAX (`greatest`), over a column of type `argument`.
-pub(super) fn extreme(argument: &ArrowType, greatest: bool) -> OperatorResult<Box<dyn Accumulator>> {
-    fn of<T: ArrowPrimitiveType>(data_type: &ArrowType, greatest: bool) -> Box<dyn Accumulator> {
+/// Creates the accumulator of MIN, or of MAX if `is_max` is set, for a column of type `argument`.
+pub(super) fn extreme(argument: &ArrowType, is_max: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    fn primitive<T: ArrowPrimitiveType>(data_type: &ArrowType, is_max: bool) -> Box<dyn Accumulator> {
         let data_type = data_type.clone();
-        Box::new(MinMaxAccumulator::<T> { values: Vec::new(), present: Vec::new(), data_type, greatest })
+        Box::new(MinMaxAccumulator::<T> { values: Vec::new(), present: Vec::new(), data_type, is_max })
     }
+
     Ok(match argument {
-        ArrowType::Int8 => of::<Int8Type>(argument, greatest),
-        ArrowType::Int16 => of::<Int16Type>(argument, greatest),
-        ArrowType::Int32 => of::<Int32Type>(argument, greatest),
-        ArrowType::Int64 => of::<Int64Type>(argument, greatest),
-        ArrowType::Float32 => of::<Float32Type>(argument, greatest),
-        ArrowType::Float64 => of::<Float64Type>(argument, greatest),
-        ArrowType::Decimal128(..) => of::<Decimal128Type>(argument, greatest),
-        ArrowType::Date32 => of::<Date32Type>(argument, greatest),
-        ArrowType::Time32(TimeUnit::Millisecond) => of::<Time32MillisecondType>(argument, greatest),
-        ArrowType::Timestamp(TimeUnit::Millisecond, _) => of::<TimestampMillisecondType>(argument, greatest),
-        ArrowType::Timestamp(TimeUnit::Microsecond, _) => of::<TimestampMicrosecondType>(argument, greatest),
-        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => of::<TimestampNanosecondType>(argument, greatest),
+        ArrowType::Int8 => primitive::<Int8Type>(argument, is_max),
+        ArrowType::Int16 => primitive::<Int16Type>(argument, is_max),
+        ArrowType::Int32 => primitive::<Int32Type>(argument, is_max),
+        ArrowType::Int64 => primitive::<Int64Type>(argument, is_max),
+        ArrowType::Float32 => primitive::<Float32Type>(argument, is_max),
+        ArrowType::Float64 => primitive::<Float64Type>(argument, is_max),
+        ArrowType::Decimal128(..) => primitive::<Decimal128Type>(argument, is_max),
+        ArrowType::Date32 => primitive::<Date32Type>(argument, is_max),
+        ArrowType::Time32(TimeUnit::Millisecond) => primitive::<Time32MillisecondType>(argument, is_max),
+        ArrowType::Timestamp(TimeUnit::Millisecond, _) => {
+            primitive::<TimestampMillisecondType>(argument, is_max)
+        }
+        ArrowType::Timestamp(TimeUnit::Microsecond, _) => {
+            primitive::<TimestampMicrosecondType>(argument, is_max)
+        }
+        ArrowType::Timestamp(TimeUnit::Nanosecond, _) => {
+            primitive::<TimestampNanosecondType>(argument, is_max)
+        }
         other => {
             let codec = RowCodec::new(other)?;
-            Box::new(EncodedMinMaxAccumulator { codec, values: Vec::new(), heap: 0, greatest })
+            Box::new(EncodedMinMaxAccumulator { codec, values: Vec::new(), heap_bytes: 0, is_max })
         }
     })
 }
@@ -46,15 +53,15 @@ struct MinMaxAccumulator<T: ArrowPrimitiveType> {
     values: Vec<T::Native>,
     present: Vec<bool>,
     data_type: ArrowType,
-    greatest: bool,
+    is_max: bool,
 }
 
 impl<T: ArrowPrimitiveType> MinMaxAccumulator<T> {
     #[inline]
     fn step(&mut self, group: u32, value: T::Native) {
         let group = group as usize;
-        let held = self.values[group];
-        let better = if self.greatest { value > held } else { value < held };
+        let current = self.values[group];
+        let better = if self.is_max { value > current } else { value < current };
         if better || !self.present[group] {
             self.values[group] = value;
             self.present[group] = true;
@@ -138,6 +145,7 @@ impl<T: ArrowPrimitiveType> Accumulator for MinMaxAccumulator<T> {
         if steps.is_some_and(|steps| steps.contains(&-1)) {
             self.retract(groups, args)?;
         }
+
         let column = args[0].as_primitive::<T>();
         let mut values = Vec::with_capacity(groups.len());
         let mut present = Vec::with_capacity(groups.len());
@@ -157,19 +165,21 @@ struct EncodedMinMaxAccumulator {
     codec: RowCodec,
     /// Shared with the results after each row.
     values: Vec<Option<Arc<[u8]>>>,
-    /// Bytes that the values have there.
-    heap: usize,
-    greatest: bool,
+    /// The heap memory of `values`.
+    heap_bytes: usize,
+    is_max: bool,
 }
 
 impl EncodedMinMaxAccumulator {
     fn step(&mut self, group: u32, value: &[u8]) {
-        let held = &mut self.values[group as usize];
-        let better =
-            held.as_deref().is_none_or(|held| if self.greatest { value > held } else { value < held });
+        let current = &mut self.values[group as usize];
+        let better = current
+            .as_deref()
+            .is_none_or(|current| if self.is_max { value > current } else { value < current });
         if better {
-            self.heap += 2 * BOX_OVERHEAD_BYTES + value.len();
-            self.heap -= held.replace(value.into()).map_or(0, |held| 2 * BOX_OVERHEAD_BYTES + held.len());
+            self.heap_bytes += 2 * BOX_OVERHEAD_BYTES + value.len();
+            self.heap_bytes -=
+                current.replace(value.into()).map_or(0, |current| 2 * BOX_OVERHEAD_BYTES + current.len());
         }
     }
 }
@@ -196,17 +206,19 @@ impl Accumulator for EncodedMinMaxAccumulator {
     }
 
     fn reset(&mut self, group: u32) {
-        self.heap -= self.values[group as usize].take().map_or(0, |held| 2 * BOX_OVERHEAD_BYTES + held.len());
+        self.heap_bytes -=
+            self.values[group as usize].take().map_or(0, |current| 2 * BOX_OVERHEAD_BYTES + current.len());
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.values);
-        self.heap = self.values.iter().flatten().map(|held| 2 * BOX_OVERHEAD_BYTES + held.len()).sum();
+        self.heap_bytes =
+            self.values.iter().flatten().map(|current| 2 * BOX_OVERHEAD_BYTES + current.len()).sum();
         Ok(())
     }
 
     fn bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.values, groups) + self.heap
+        vector_bytes(&self.values, groups) + self.heap_bytes
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
@@ -244,6 +256,7 @@ impl Accumulator for EncodedMinMaxAccumulator {
         if steps.is_some_and(|steps| steps.contains(&-1)) {
             self.retract(groups, args)?;
         }
+
         let rows = self.codec.encode(&args[0])?;
         let mut results = Vec::with_capacity(groups.len());
         for (row, group) in groups.iter().enumerate() {

@@ -82,10 +82,10 @@ pub(crate) trait Accumulator: Send {
     /// Makes room for the groups `0..groups`; new ones are empty.
     fn grow(&mut self, groups: usize);
 
-    /// Row `i` of `args` is added to `groups[i]`.
+    /// Accumulates row `i` of `args` into `groups[i]`.
     fn update(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
 
-    /// Row `i` of `args` is taken back from `groups[i]`.
+    /// Retracts row `i` of `args` from `groups[i]`.
     fn retract(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()>;
 
     /// Empties a group.
@@ -97,24 +97,24 @@ pub(crate) trait Accumulator: Send {
         Ok(())
     }
 
-    /// Keeps the groups that stay, under their new ids.
+    /// Moves the surviving groups to their new ids, and drops the others.
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()>;
 
-    /// How much memory so many groups take, with what their values have on the heap.
+    /// The memory usage with `groups` groups, including heap-allocated values.
     fn bytes(&self, groups: usize) -> usize;
 
-    /// Puts values of wide groups on disk, if they are a good part of all; false: they are not.
-    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        let _ = room;
+    /// Spills the values of wide groups if they are a significant share of the state. Returns whether it did.
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let _ = budget;
         Ok(false)
     }
 
-    /// What is on disk by that, and no part of [`Accumulator::state`].
+    /// The values that [`Accumulator::split`] has spilled, which [`Accumulator::state`] omits.
     fn wide(&self) -> Option<(&WideKeyStore, wide::SpilledValueFormat)> {
         None
     }
 
-    /// The results of some groups.
+    /// Returns one result per group.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
     /// Makes a group without a valid result evaluate to a provisional one, since the caller checks
@@ -142,14 +142,14 @@ pub(crate) trait Accumulator: Send {
     /// Types of the columns of [`Accumulator::state`].
     fn state_types(&self) -> Vec<ArrowType>;
 
-    /// The state of some groups, a row each.
+    /// Returns one state row per group.
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>>;
 
-    /// Row `i` of another accumulator's `state` is added to `groups[i]`.
+    /// Merges row `i` of another accumulator's `state` into `groups[i]`.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()>;
 
-    /// Adds (`steps[i]` is 1), passes over (0) or takes back (-1) row after row; without `steps` it adds all. The result of `groups[i]`
-    /// after each.
+    /// Applies the rows in order, and returns the result of `groups[i]` after each row `i`. A step of 1
+    /// accumulates the row, 0 skips it, and -1 retracts it. Without `steps`, all rows are accumulated.
     fn running(
         &mut self,
         groups: &[u32],
@@ -160,7 +160,7 @@ pub(crate) trait Accumulator: Send {
     }
 }
 
-/// [`Accumulator::running`] of any accumulator, slowly.
+/// The slow, generic implementation of [`Accumulator::running`].
 fn row_by_row<A: Accumulator + ?Sized>(
     accumulator: &mut A,
     groups: &[u32],
@@ -182,6 +182,7 @@ fn row_by_row<A: Accumulator + ?Sized>(
         growth.add(array_bytes(&result))?;
         results.push(result);
     }
+
     if results.is_empty() {
         return accumulator.evaluate(&[]);
     }
@@ -192,23 +193,23 @@ fn row_by_row<A: Accumulator + ?Sized>(
 #[derive(Default)]
 pub(crate) struct Aggregates {
     calls: Vec<Call>,
-    /// The BOOLEAN columns by which calls filter, each once; `None`: by none.
+    /// The distinct FILTER columns of the calls. `None` stands for calls without a FILTER.
     filters: Vec<Option<usize>>,
-    /// What the calls with DISTINCT have seen.
+    /// The value sets of the DISTINCT calls.
     distinct: Vec<SharedDistinct>,
 }
 
 struct Call {
     accumulator: Box<dyn Accumulator>,
     args: Vec<usize>,
-    /// Which of the filters.
+    /// An index into [`Aggregates::filters`].
     filter: usize,
-    /// DISTINCT: which of the values, and the number of the call there.
+    /// For a DISTINCT call, the index of its value set and its index among the calls that share the set.
     distinct: Option<(usize, usize)>,
     state_columns: usize,
     /// The number of further state columns if its values [expire](expiry).
     expiry_columns: usize,
-    /// It counts rows, or values that are not NULL.
+    /// Whether the function is COUNT.
     counts: bool,
 }
 
@@ -216,23 +217,23 @@ struct Call {
 struct SharedDistinct {
     values: DistinctValues,
     args: Vec<usize>,
-    /// Which of the filters lets rows in. The calls take these rows, or fewer.
+    /// The index of the filter that selects this set's rows. Each call uses all or a subset of them.
     filter: usize,
-    /// They are for COUNT.
-    counted: bool,
+    /// Whether the set belongs to COUNT calls, and so can be shared.
+    is_for_count: bool,
 }
 
 /// The results of all calls before and after each row of a batch.
 pub(crate) struct RunningResults {
-    /// Of each call: its results, and which of the `places` tell the rows'.
+    /// For each call, its results and the index of the entry in `places` that maps rows to them.
     pub(crate) results: Vec<(ArrayRef, usize)>,
     pub(crate) places: Vec<ResultIndices>,
-    /// No row can leave all results as they were.
+    /// Whether there is an unfiltered `COUNT(*)`, so that every row changes a result.
     pub(crate) counts_every_row: bool,
 }
 
 impl Aggregates {
-    /// Empty accumulators; `retract` if rows may be taken back.
+    /// Creates empty accumulators, which support retractions if `retract` is set.
     pub(crate) fn new(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
         let mut filters: Vec<Option<usize>> = Vec::new();
         for call in calls {
@@ -241,15 +242,18 @@ impl Aggregates {
             }
         }
         let mut all = Self { calls: Vec::with_capacity(calls.len()), filters, distinct: Vec::new() };
+
         // Calls without a filter come first, since others can use their values.
-        let (open, filtered) = (0..calls.len()).partition::<Vec<_>, _>(|at| calls[*at].filter.is_none());
+        let (unfiltered, filtered) =
+            (0..calls.len()).partition::<Vec<_>, _>(|at| calls[*at].filter.is_none());
         let mut distinct = vec![None; calls.len()];
-        for at in open.into_iter().chain(filtered).filter(|at| calls[*at].distinct) {
-            distinct[at] = Some(all.values_of(&calls[at])?);
+        for at in unfiltered.into_iter().chain(filtered).filter(|at| calls[*at].distinct) {
+            distinct[at] = Some(all.register_distinct(&calls[at])?);
         }
+
         for (call, distinct) in calls.iter().zip(distinct) {
             let accumulator = factory::accumulator(call, retract)?;
-            let filter = all.filter_of(call);
+            let filter = all.filter_index(call);
             let state_columns = match distinct {
                 None => accumulator.state_types().len(),
                 Some((values, _)) => all.distinct[values].values.state_types().len(),
@@ -269,7 +273,7 @@ impl Aggregates {
         Ok(all)
     }
 
-    /// The same for frames, whose rows are retracted in the order in which they were added.
+    /// Creates accumulators for OVER frames, whose rows are retracted in the order in which they were added.
     pub(crate) fn of_frames(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
         let mut all = Self::new(calls, retract)?;
         for (built, call) in all.calls.iter_mut().zip(calls).filter(|_| retract) {
@@ -280,28 +284,31 @@ impl Aggregates {
         Ok(all)
     }
 
-    /// Which of the filters is the call's: each has been noted.
-    fn filter_of(&self, call: &AggregateCall) -> usize {
+    /// The index of a call's filter. The constructor has registered all filters.
+    fn filter_index(&self, call: &AggregateCall) -> usize {
         self.filters.iter().position(|filter| *filter == call.filter).unwrap_or(0)
     }
 
-    /// Where a call with DISTINCT finds its values. Only a COUNT shares those of another call: it does not depend on their order.
-    fn values_of(&mut self, call: &AggregateCall) -> OperatorResult<(usize, usize)> {
+    /// Registers a DISTINCT call with a value set. Only COUNT calls share a set, because they do not depend
+    /// on the order of its values.
+    fn register_distinct(&mut self, call: &AggregateCall) -> OperatorResult<(usize, usize)> {
         let shared = |known: &SharedDistinct| {
             let filter = self.filters[known.filter];
-            known.counted && known.args == call.args && (filter.is_none() || filter == call.filter)
+            known.is_for_count && known.args == call.args && (filter.is_none() || filter == call.filter)
         };
-        let counted = call.function == AggregateFunction::Count;
-        let at = match self.distinct.iter().position(|known| counted && shared(known)) {
+        let is_for_count = call.function == AggregateFunction::Count;
+        let at = match self.distinct.iter().position(|known| is_for_count && shared(known)) {
             Some(at) => at,
             None => {
                 let types = call.arg_types.iter().map(|t| t.to_arrow()).collect::<Vec<_>>();
-                let (values, args, filter) =
-                    (DistinctValues::new(&types)?, call.args.clone(), self.filter_of(call));
-                self.distinct.push(SharedDistinct { values, args, filter, counted });
+                let values = DistinctValues::new(&types)?;
+                let args = call.args.clone();
+                let filter = self.filter_index(call);
+                self.distinct.push(SharedDistinct { values, args, filter, is_for_count });
                 self.distinct.len() - 1
             }
         };
+
         Ok((at, self.distinct[at].values.add_call()))
     }
 
@@ -315,7 +322,7 @@ impl Aggregates {
         self.apply(capacity, groups, batch, false)
     }
 
-    /// Adds the new rows of a batch of changes, and takes back the others.
+    /// Applies a changelog batch: first all additions, then all retractions.
     pub(crate) fn update_changes(
         &mut self,
         capacity: usize,
@@ -324,8 +331,9 @@ impl Aggregates {
         kinds: &Int8Array,
     ) -> OperatorResult<()> {
         for retract in [false, true] {
-            let is_of = |row: &u32| matches!(kinds.value(*row as usize), UPDATE_BEFORE | DELETE) == retract;
-            let rows: Vec<u32> = (0..groups.len() as u32).filter(is_of).collect();
+            let is_selected =
+                |row: &u32| matches!(kinds.value(*row as usize), UPDATE_BEFORE | DELETE) == retract;
+            let rows: Vec<u32> = (0..groups.len() as u32).filter(is_selected).collect();
             if !rows.is_empty() {
                 let groups: Vec<u32> = rows.iter().map(|row| groups[*row as usize]).collect();
                 self.apply(capacity, &groups, &take_record_batch(batch, &UInt32Array::from(rows))?, retract)?;
@@ -344,9 +352,11 @@ impl Aggregates {
         // Windows and OVER frames can aggregate the same rows many times without emitting.
         interrupt::check()?;
         crate::work::count(groups.len());
+
         self.grow(capacity);
         let selections = self.select(groups, batch, None);
         self.take_in(&selections, batch)?;
+
         for call in &mut self.calls {
             let selection = &selections[call.filter];
             let args = call.arguments(selection, batch)?;
@@ -360,11 +370,12 @@ impl Aggregates {
                 call.accumulator.update(&selection.groups, &args)?;
             }
         }
+
         self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
         Ok(())
     }
 
-    /// What each filter lets through.
+    /// Selects the rows that pass each filter.
     fn select<'a>(
         &self,
         groups: &'a [u32],
@@ -382,7 +393,7 @@ impl Aggregates {
         Ok(())
     }
 
-    /// Adds (or takes back) row after row, and tells each result before and after.
+    /// Accumulates or retracts the rows in order, and returns the results before and after each row.
     pub(crate) fn changes(
         &mut self,
         capacity: usize,
@@ -393,8 +404,10 @@ impl Aggregates {
         self.grow(capacity);
         let (touched, positions) = distinct_groups(groups, capacity);
         let initial = self.evaluate(&touched)?;
+
         let selections = self.select(groups, batch, retract);
         let running = self.run(&selections, batch)?;
+
         let results = initial.iter().zip(&running).zip(&self.calls);
         let results =
             results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
@@ -408,7 +421,8 @@ impl Aggregates {
         })
     }
 
-    /// Adds (or takes back) row after row; the result of its group after each, a column per call. FILTER is not for this.
+    /// Accumulates or retracts the rows in order, and returns the result after each row, in one column per
+    /// call. FILTER is not supported.
     pub(crate) fn running(
         &mut self,
         capacity: usize,
@@ -420,9 +434,10 @@ impl Aggregates {
         self.run(&self.select(groups, batch, retract), batch)
     }
 
-    /// The results after each row that a call takes, a column per call.
+    /// Returns the result after each selected row, in one column per call.
     fn run(&mut self, selections: &[Selection<'_>], batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
         self.take_in(selections, batch)?;
+
         let mut results = Vec::with_capacity(self.calls.len());
         for call in &mut self.calls {
             let selection = &selections[call.filter];
@@ -437,6 +452,7 @@ impl Aggregates {
                 }
             });
         }
+
         self.distinct.iter_mut().for_each(|distinct| distinct.values.forget());
         Ok(results)
     }
@@ -447,7 +463,7 @@ impl Aggregates {
         self.distinct.iter_mut().for_each(|distinct| distinct.values.grow(capacity));
     }
 
-    /// How much memory so many groups take.
+    /// The memory usage with `groups` groups.
     pub(crate) fn bytes(&self, groups: usize) -> usize {
         let of_calls = self.calls.iter().map(|call| call.accumulator.bytes(groups)).sum::<usize>();
         of_calls + self.distinct.iter().map(|distinct| distinct.values.bytes(groups)).sum::<usize>()
@@ -459,13 +475,13 @@ impl Aggregates {
         self.distinct.iter_mut().for_each(|distinct| distinct.values.reset(group));
     }
 
-    /// Keeps the groups that stay, under their new ids.
+    /// Moves the surviving groups to their new ids, and drops the others.
     pub(crate) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         self.calls.iter_mut().try_for_each(|call| call.accumulator.renumber(groups))?;
         self.distinct.iter_mut().try_for_each(|distinct| distinct.values.renumber(groups))
     }
 
-    /// The results of some groups, a column per call.
+    /// Returns the results of `groups`, in one column per call.
     pub(crate) fn evaluate(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         self.calls.iter().map(|call| call.accumulator.evaluate(groups)).collect()
     }
@@ -484,24 +500,26 @@ impl Aggregates {
         self.calls.iter().find_map(|call| call.accumulator.error(group))
     }
 
-    /// The state of some groups.
+    /// Returns one state row per group.
     pub(crate) fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         Ok(self.states(groups)?.into_iter().flatten().collect())
     }
 
-    /// The same, call by call.
+    /// Returns the state columns of `groups` separately for each call.
     fn states(&self, groups: &[u32]) -> OperatorResult<Vec<Vec<ArrayRef>>> {
-        let held = self.distinct.iter().map(|distinct| distinct.values.held(groups));
-        let held = held.collect::<OperatorResult<Vec<_>>>()?;
+        let grouped_values = self.distinct.iter().map(|distinct| distinct.values.grouped_values(groups));
+        let grouped_values = grouped_values.collect::<OperatorResult<Vec<_>>>()?;
         let state = |call: &Call| match call.distinct {
             None => call.accumulator.state(groups),
-            Some((at, number)) if call.expiry_columns == 0 => held[at].state(number),
-            Some((at, number)) => Ok([held[at].state(number)?, call.accumulator.state(groups)?].concat()),
+            Some((at, number)) if call.expiry_columns == 0 => grouped_values[at].state(number),
+            Some((at, number)) => {
+                Ok([grouped_values[at].state(number)?, call.accumulator.state(groups)?].concat())
+            }
         };
         self.calls.iter().map(state).collect()
     }
 
-    /// Adds rows of state to groups below `capacity`.
+    /// Merges state rows into groups, whose ids are below `capacity`.
     pub(crate) fn merge(
         &mut self,
         capacity: usize,
@@ -511,6 +529,7 @@ impl Aggregates {
         interrupt::check()?;
         crate::work::count(groups.len());
         self.grow(capacity);
+
         let mut at = 0;
         for call in &mut self.calls {
             let columns = state.get(at..at + call.state_columns + call.expiry_columns);
@@ -541,26 +560,28 @@ impl Aggregates {
 }
 
 impl Call {
-    /// The selected rows of its arguments. COUNT needs none without NULLs: it counts the rows then.
+    /// The call's arguments for the selected rows. They are omitted for a COUNT without NULLs, which just
+    /// counts rows.
     fn arguments(&self, selection: &Selection<'_>, batch: &RecordBatch) -> OperatorResult<Vec<ArrayRef>> {
-        let full = |arg: &usize| batch.column(*arg).logical_null_count() == 0;
-        if self.counts && self.args.iter().all(full) {
+        let has_no_nulls = |arg: &usize| batch.column(*arg).logical_null_count() == 0;
+        if self.counts && self.args.iter().all(has_no_nulls) {
             return Ok(Vec::new());
         }
         selection.columns(batch, &self.args)
     }
 
-    /// Adds the rows where a value comes, and takes back those where one goes.
+    /// Accumulates the rows whose step is 1, and retracts those whose step is -1.
     fn step(&mut self, groups: &[u32], args: &[ArrayRef], steps: &[i8]) -> OperatorResult<()> {
-        for wanted in [1, -1] {
-            let rows = (0u32..).zip(steps).filter(|(_, step)| **step == wanted);
+        for direction in [1, -1] {
+            let rows = (0u32..).zip(steps).filter(|(_, step)| **step == direction);
             let rows = rows.map(|(row, _)| row).collect::<Vec<_>>();
             if rows.is_empty() {
                 continue;
             }
+
             let groups = rows.iter().map(|row| groups[*row as usize]).collect::<Vec<_>>();
             let args = take_all(args, rows)?;
-            if wanted == 1 {
+            if direction == 1 {
                 self.accumulator.update(&groups, &args)?;
             } else {
                 self.accumulator.retract(&groups, &args)?;
@@ -579,12 +600,12 @@ impl SharedDistinct {
         selection: &Selection<'_>,
         times: impl Fn(usize) -> i64,
     ) -> Vec<i8> {
-        let picked = selection.rows.as_deref().filter(|_| filter != self.filter);
+        let picked = if filter == self.filter { None } else { selection.rows.as_deref() };
         self.values.count(call, &selection.groups, picked, times)
     }
 }
 
-/// Clears the marks of rows whose values differ; NULLs are equal.
+/// Clears `same[i]` if the values in row `i` differ. NULLs compare equal.
 pub(crate) fn keep_equal(before: &ArrayRef, after: &ArrayRef, same: &mut [bool]) -> OperatorResult<()> {
     if before.data_type().is_nested() {
         let compare = make_comparator(before, after, SortOptions::default())?;
@@ -593,6 +614,7 @@ pub(crate) fn keep_equal(before: &ArrayRef, after: &ArrayRef, same: &mut [bool])
         }
         return Ok(());
     }
+
     let equal = not_distinct(before, after)?;
     same.iter_mut().zip(equal.values()).for_each(|(same, equal)| *same &= equal);
     Ok(())
@@ -603,7 +625,7 @@ fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef
     columns.iter().map(|column| Ok(take(column, &rows, None)?)).collect()
 }
 
-/// Describes calls: state written under another description is refused.
+/// Describes the calls, so that state written for different calls is rejected.
 fn fingerprint(calls: &[AggregateCall]) -> String {
     let mut text = String::new();
     for call in calls {

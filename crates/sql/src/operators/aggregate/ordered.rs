@@ -19,19 +19,19 @@ const MORE_THAN_ONE_ROW: &str = "a scalar subquery returned more than one row";
 /// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderedResult {
-    /// The first.
+    /// FIRST_VALUE.
     First,
-    /// The last.
+    /// LAST_VALUE.
     Last,
-    /// The only one. A second value is an error at once, unless values can be retracted.
+    /// SINGLE_VALUE. A second value is an immediate error, unless values can be retracted.
     Only { can_retract: bool },
-    /// All texts, joined by the separator.
+    /// LISTAGG: all strings, joined by the separator.
     Joined,
-    /// All values, as a list; NULL of none.
+    /// ARRAY_AGG: all values as a list, or NULL for an empty group.
     All,
-    /// Texts that are JSON, as a JSON array.
+    /// JSON_ARRAYAGG of serialized JSON values.
     JsonArray,
-    /// Texts `"key":value`, as a JSON object in the order of its keys.
+    /// JSON_OBJECTAGG of serialized `"key":value` entries, sorted by key.
     JsonObject,
 }
 
@@ -39,27 +39,27 @@ pub(super) enum OrderedResult {
 pub(super) struct FirstLastAccumulator {
     codec: ValueCodec,
     values: Vec<Option<Box<[u8]>>>,
-    /// Bytes that the values have on the heap.
+    /// The heap memory of the values, in bytes.
     heap: usize,
-    pick: OrderedResult,
+    result_kind: OrderedResult,
 }
 
-fn heap_of(value: &[u8]) -> usize {
+fn heap_bytes(value: &[u8]) -> usize {
     value.len() + BOX_OVERHEAD_BYTES
 }
 
 impl FirstLastAccumulator {
-    pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
-        Ok(Self { codec: ValueCodec::new(argument)?, values: Vec::new(), heap: 0, pick })
+    pub(super) fn new(argument: &ArrowType, result_kind: OrderedResult) -> OperatorResult<Self> {
+        Ok(Self { codec: ValueCodec::new(argument)?, values: Vec::new(), heap: 0, result_kind })
     }
 
     fn add(&mut self, group: u32, value: &[u8]) {
         match &mut self.values[group as usize] {
-            Some(_) if self.pick == OrderedResult::First => {}
-            Some(held) if held.len() == value.len() => held.copy_from_slice(value),
-            held => {
-                self.heap += heap_of(value);
-                self.heap -= held.replace(value.into()).map_or(0, |held| heap_of(&held));
+            Some(_) if self.result_kind == OrderedResult::First => {}
+            Some(current) if current.len() == value.len() => current.copy_from_slice(value),
+            current => {
+                self.heap += heap_bytes(value);
+                self.heap -= current.replace(value.into()).map_or(0, |current| heap_bytes(&current));
             }
         }
     }
@@ -87,12 +87,12 @@ impl Accumulator for FirstLastAccumulator {
     }
 
     fn reset(&mut self, group: u32) {
-        self.heap -= self.values[group as usize].take().map_or(0, |held| heap_of(&held));
+        self.heap -= self.values[group as usize].take().map_or(0, |current| heap_bytes(&current));
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.values);
-        self.heap = self.values.iter().flatten().map(|value| heap_of(value)).sum();
+        self.heap = self.values.iter().flatten().map(|value| heap_bytes(value)).sum();
         Ok(())
     }
 
@@ -135,7 +135,9 @@ impl Accumulator for FirstLastAccumulator {
         if steps.is_some_and(|steps| steps.contains(&-1)) {
             self.retract(groups, args)?;
         }
-        let (values, mut results) = (self.codec.encode(&args[0])?, ResultBuffer::default());
+
+        let values = self.codec.encode(&args[0])?;
+        let mut results = ResultBuffer::default();
         for (row, group) in groups.iter().enumerate() {
             if args[0].is_valid(row) && steps.is_none_or(|steps| steps[row] != 0) {
                 self.add(*group, values.get(row));
@@ -150,9 +152,9 @@ impl Accumulator for FirstLastAccumulator {
 pub(super) struct OrderedAccumulator {
     codec: ValueCodec,
     groups: Vec<ValueList>,
-    /// Bytes that the values have on the heap.
+    /// The heap memory of the values, in bytes.
     heap: usize,
-    pick: OrderedResult,
+    result_kind: OrderedResult,
     separator: String,
     defers_errors: bool,
 }
@@ -167,9 +169,16 @@ struct OrderedResults {
 }
 
 impl OrderedAccumulator {
-    pub(super) fn new(argument: &ArrowType, pick: OrderedResult) -> OperatorResult<Self> {
+    pub(super) fn new(argument: &ArrowType, result_kind: OrderedResult) -> OperatorResult<Self> {
         let codec = ValueCodec::new(argument)?;
-        Ok(Self { codec, groups: Vec::new(), heap: 0, pick, separator: ",".into(), defers_errors: false })
+        Ok(Self {
+            codec,
+            groups: Vec::new(),
+            heap: 0,
+            result_kind,
+            separator: ",".into(),
+            defers_errors: false,
+        })
     }
 
     /// Adds (step 1) or retracts (step -1) each row, and calls `after` with its group.
@@ -182,7 +191,8 @@ impl OrderedAccumulator {
     ) -> OperatorResult<()> {
         self.learn_separator(args);
         let values = self.codec.encode(&args[0])?;
-        let counts_nulls = matches!(self.pick, OrderedResult::Only { .. } | OrderedResult::All);
+        let counts_nulls = matches!(self.result_kind, OrderedResult::Only { .. } | OrderedResult::All);
+
         for (row, group) in groups.iter().enumerate() {
             let list = &mut self.groups[*group as usize];
             self.heap -= list.heap();
@@ -193,7 +203,7 @@ impl OrderedAccumulator {
                 _ => {}
             }
             self.heap += list.heap();
-            if self.pick == (OrderedResult::Only { can_retract: false }) && list.len() > 1 {
+            if self.result_kind == (OrderedResult::Only { can_retract: false }) && list.len() > 1 {
                 return Err(OperatorError::fatal(MORE_THAN_ONE_ROW));
             }
             after(self, *group)?;
@@ -204,7 +214,7 @@ impl OrderedAccumulator {
     /// The result of a group, unless the result is made of all values.
     fn picked(&self, group: u32) -> Option<&[u8]> {
         let mut values = self.groups[group as usize].iter();
-        if self.pick == OrderedResult::Last { values.next_back() } else { values.next() }
+        if self.result_kind == OrderedResult::Last { values.next_back() } else { values.next() }
     }
 
     /// The approximate size of all values of a group with separators between them.
@@ -214,7 +224,7 @@ impl OrderedAccumulator {
     }
 
     fn has_too_many_rows(&self, group: u32) -> bool {
-        matches!(self.pick, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1
+        matches!(self.result_kind, OrderedResult::Only { .. }) && self.groups[group as usize].len() > 1
     }
 
     /// Appends the current result of a group.
@@ -225,17 +235,19 @@ impl OrderedAccumulator {
         if self.result_size() != ResultSize::AllValues {
             return results.values.push(self.picked(group));
         }
+
         interrupt::check()?;
-        let (list, bytes, out) =
-            (&self.groups[group as usize], self.joined_bytes(group), &mut results.values);
-        match self.pick {
+        let list = &self.groups[group as usize];
+        let bytes = self.joined_bytes(group);
+        let out = &mut results.values;
+        match self.result_kind {
             OrderedResult::All => {
                 results.lengths.push(list.len());
                 list.iter().try_for_each(|value| out.push(Some(value)))
             }
             OrderedResult::JsonArray => out.push_with(bytes, |out| join(list.iter(), ["[", ",", "]"], out)),
             OrderedResult::JsonObject => {
-                let entries = in_order_of_keys(list.iter(), self.defers_errors)?;
+                let entries = sort_json_entries(list.iter(), self.defers_errors)?;
                 out.push_with(bytes, |out| join(entries.into_iter(), ["{", ",", "}"], out))
             }
             _ if list.len() == 0 => out.push(None),
@@ -245,7 +257,11 @@ impl OrderedAccumulator {
 
     fn finish(&self, OrderedResults { values, lengths }: OrderedResults) -> OperatorResult<ArrayRef> {
         let values = self.codec.finish(values)?;
-        if self.pick == OrderedResult::All { list_or_null(values, lengths.into_iter()) } else { Ok(values) }
+        if self.result_kind == OrderedResult::All {
+            list_or_null(values, lengths.into_iter())
+        } else {
+            Ok(values)
+        }
     }
 
     fn learn_separator(&mut self, args: &[ArrayRef]) {
@@ -306,18 +322,18 @@ impl Accumulator for OrderedAccumulator {
 
     fn defer_errors(&mut self) -> bool {
         self.defers_errors = true;
-        matches!(self.pick, OrderedResult::Only { .. } | OrderedResult::JsonObject)
+        matches!(self.result_kind, OrderedResult::Only { .. } | OrderedResult::JsonObject)
     }
 
     fn error(&self, group: u32) -> Option<OperatorError> {
-        if self.pick == OrderedResult::JsonObject {
-            return in_order_of_keys(self.groups[group as usize].iter(), false).err();
+        if self.result_kind == OrderedResult::JsonObject {
+            return sort_json_entries(self.groups[group as usize].iter(), false).err();
         }
         self.has_too_many_rows(group).then(|| OperatorError::fatal(MORE_THAN_ONE_ROW))
     }
 
     fn result_size(&self) -> ResultSize {
-        match self.pick {
+        match self.result_kind {
             OrderedResult::First | OrderedResult::Last | OrderedResult::Only { .. } => {
                 ResultSize::one_of(&self.codec.data_type)
             }
@@ -337,8 +353,8 @@ impl Accumulator for OrderedAccumulator {
     }
 
     fn state_types(&self) -> Vec<ArrowType> {
-        // The separator is a literal of the plan, but partial results and restored groups may be asked for before a
-        // row brings it.
+        // The separator is a literal, but arrives only with input rows. It is stored because merged or
+        // restored groups may be evaluated before any row arrives.
         vec![list_type(&self.codec.data_type), ArrowType::Utf8]
     }
 
@@ -374,7 +390,7 @@ fn join<'a>(
 }
 
 /// Orders texts `"key":value` by their keys. A duplicate key is dropped, or else an error.
-fn in_order_of_keys<'a>(
+fn sort_json_entries<'a>(
     entries: impl Iterator<Item = &'a [u8]>,
     drops_duplicates: bool,
 ) -> OperatorResult<Vec<&'a [u8]>> {
@@ -386,14 +402,15 @@ fn in_order_of_keys<'a>(
             _ => return Err(OperatorError::fatal("an entry of JSON_OBJECTAGG has no key")),
         }
     }
+
     keys.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
     if drops_duplicates {
         keys.dedup_by(|a, b| a.0 == b.0);
     }
-    if let Some(twice) = keys.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+    if let Some(duplicate) = keys.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         return Err(OperatorError::fatal(format!(
             "duplicate key '{}' in JSON_OBJECTAGG; keys must be unique within a group",
-            twice[0].0
+            duplicate[0].0
         )));
     }
     Ok(keys.into_iter().map(|(_, entry)| entry).collect())

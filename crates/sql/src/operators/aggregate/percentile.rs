@@ -33,7 +33,7 @@ struct SortedValues {
 /// A position among sorted values.
 #[derive(Clone, Copy)]
 struct Cursor {
-    /// It need not occur.
+    /// The value at the cursor, which need not occur in the group.
     value: i64,
     /// The total count of the smaller values.
     before: i64,
@@ -59,17 +59,20 @@ impl SortedValues {
             .for_each(|cursor| cursor.before += count);
     }
 
-    /// The value with this share of all others before it, interpolated between two, and its position. The
-    /// search starts at cursor `index`.
-    fn percentile(&self, index: usize, share: f64) -> Option<(f64, Cursor)> {
+    /// Returns the linearly interpolated percentile and its position. The search starts at cursor `index`.
+    fn percentile(&self, index: usize, percentage: f64) -> Option<(f64, Cursor)> {
         if self.total <= 0 {
             return None;
         }
-        let position = share * (self.total - 1) as f64 + 1.0;
-        let (lower, higher) = (position.floor(), position.ceil());
+
+        let position = percentage * (self.total - 1) as f64 + 1.0;
+        let lower = position.floor();
+        let higher = position.ceil();
         // With negative counts, several values can reach the position, and the first counts.
         let mut start = Cursor::START;
-        if let Some(cursor) = self.cursors.get(index).filter(|_| self.negative_counts == 0) {
+        if let Some(cursor) = self.cursors.get(index)
+            && self.negative_counts == 0
+        {
             start = *cursor;
             let mut smaller = self.counts.range(..start.value);
             while start.before as f64 >= lower {
@@ -78,6 +81,7 @@ impl SortedValues {
                 start = Cursor { value: *value, before: start.before - count };
             }
         }
+
         let mut reached = start.before;
         let larger = self.counts.range((Bound::Included(start.value), Bound::Unbounded));
         let mut values = larger.map(|(value, count)| {
@@ -86,6 +90,7 @@ impl SortedValues {
             reached += count;
             (f64::from_bits(ordered(*value).cast_unsigned()), reached as f64, cursor)
         });
+
         let (value, reaches, cursor) = values.find(|(_, reaches, _)| *reaches >= lower)?;
         if reaches >= higher {
             return Some((value, cursor));
@@ -97,36 +102,39 @@ impl SortedValues {
 
 pub(super) struct Percentile {
     groups: Vec<SortedValues>,
-    /// How many values all groups have.
+    /// The total number of entries in all groups.
     entries: usize,
-    /// Literals of the plan; but restored groups may be asked for before a row brings them.
-    shares: Vec<f64>,
-    several: bool,
+    /// The percentage literals. They are part of the state, because restored groups may be evaluated before
+    /// any input row supplies them.
+    percentages: Vec<f64>,
+    returns_list: bool,
 }
 
-/// An integer that compares as `f64::total_cmp` does, and back.
+/// Maps the bits of a double to an integer that compares as `f64::total_cmp` does. It is its own inverse.
 fn ordered(bits: i64) -> i64 {
     bits ^ (((bits >> 63).cast_unsigned() >> 1).cast_signed())
 }
 
 impl Percentile {
     pub(super) fn new(result: &ArrowType) -> OperatorResult<Self> {
-        let several = matches!(result, ArrowType::List(_));
-        Ok(Self { groups: Vec::new(), entries: 0, shares: Vec::new(), several })
+        let returns_list = matches!(result, ArrowType::List(_));
+        Ok(Self { groups: Vec::new(), entries: 0, percentages: Vec::new(), returns_list })
     }
 
-    fn learn_shares(&mut self, shares: &ArrayRef) -> OperatorResult<()> {
-        if !self.shares.is_empty() || shares.is_empty() {
+    fn init_percentages(&mut self, percentages: &ArrayRef) -> OperatorResult<()> {
+        if !self.percentages.is_empty() || percentages.is_empty() {
             return Ok(());
         }
-        let first = if self.several { shares.as_list::<i32>().value(0) } else { shares.slice(0, 1) };
+
+        let first =
+            if self.returns_list { percentages.as_list::<i32>().value(0) } else { percentages.slice(0, 1) };
         let first: Vec<f64> = first.as_primitive::<Float64Type>().iter().flatten().collect();
-        if let Some(wrong) = first.iter().find(|share| !(0.0..=1.0).contains(*share)) {
+        if let Some(wrong) = first.iter().find(|percentage| !(0.0..=1.0).contains(*percentage)) {
             return Err(OperatorError::fatal(format!(
                 "the percentage {wrong} of PERCENTILE is not between 0 and 1"
             )));
         }
-        self.shares = first;
+        self.percentages = first;
         Ok(())
     }
 
@@ -138,7 +146,7 @@ impl Percentile {
         step: impl Fn(usize) -> i8,
         mut after: impl FnMut(&mut Self, u32) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.learn_shares(&args[1])?;
+        self.init_percentages(&args[1])?;
         let values = args[0].as_primitive::<Float64Type>();
         let frequencies = args.get(2).map(|frequencies| frequencies.as_primitive::<Int64Type>());
         for (row, group) in groups.iter().enumerate() {
@@ -153,38 +161,39 @@ impl Percentile {
     }
 
     fn count(&mut self, group: u32, value: i64, count: i64) {
-        let held = &mut self.groups[group as usize];
-        self.entries -= held.counts.len();
-        held.add(value, count);
-        self.entries += held.counts.len();
+        let sorted = &mut self.groups[group as usize];
+        self.entries -= sorted.counts.len();
+        sorted.add(value, count);
+        self.entries += sorted.counts.len();
     }
 
     /// The percentages of the results. Without a list there is always one.
-    fn wanted(&self) -> &[f64] {
-        if self.shares.is_empty() && !self.several { &[0.0] } else { &self.shares }
+    fn result_percentages(&self) -> &[f64] {
+        if self.percentages.is_empty() && !self.returns_list { &[0.0] } else { &self.percentages }
     }
 
     /// Appends the results of a group, and moves its cursors to them.
     fn seek(&mut self, group: u32, results: &mut Results) {
-        let shares = self.wanted().len();
-        let held = &mut self.groups[group as usize];
-        if held.cursors.is_empty() && held.counts.len() > MAX_SCANNED_VALUES {
-            held.cursors = vec![Cursor::START; shares].into();
+        let percentages = self.result_percentages().len();
+        let sorted = &mut self.groups[group as usize];
+        if sorted.cursors.is_empty() && sorted.counts.len() > MAX_SCANNED_VALUES {
+            sorted.cursors = vec![Cursor::START; percentages].into();
         }
+
         let start = results.values.len();
-        for index in 0..shares {
-            let share = self.wanted()[index];
-            let held = &mut self.groups[group as usize];
-            if let Some((value, cursor)) = held.percentile(index, share) {
+        for index in 0..percentages {
+            let percentage = self.result_percentages()[index];
+            let sorted = &mut self.groups[group as usize];
+            if let Some((value, cursor)) = sorted.percentile(index, percentage) {
                 results.values.push(value);
-                held.cursors.get_mut(index).into_iter().for_each(|known| *known = cursor);
+                sorted.cursors.get_mut(index).into_iter().for_each(|known| *known = cursor);
             }
         }
         results.lengths.push(results.values.len() - start);
     }
 
     fn finish(&self, Results { values, lengths }: Results) -> OperatorResult<ArrayRef> {
-        if self.several {
+        if self.returns_list {
             return list_or_null(Arc::new(Float64Array::from(values)), lengths.into_iter());
         }
         let mut values = values.into_iter();
@@ -221,7 +230,8 @@ impl Accumulator for Percentile {
         args: &[ArrayRef],
         steps: Option<&[i8]>,
     ) -> OperatorResult<ArrayRef> {
-        let (mut results, mut growth) = (Results::default(), GrowthGuard::default());
+        let mut results = Results::default();
+        let mut growth = GrowthGuard::default();
         self.add(
             groups,
             args,
@@ -229,7 +239,7 @@ impl Accumulator for Percentile {
             |this, group| {
                 interrupt::check()?;
                 this.seek(group, &mut results);
-                growth.add(size_of_val(this.wanted()))
+                growth.add(size_of_val(this.result_percentages()))
             },
         )?;
         self.finish(results)
@@ -252,9 +262,13 @@ impl Accumulator for Percentile {
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
         let mut results = Results::default();
         for group in groups {
-            let (held, start) = (&self.groups[*group as usize], results.values.len());
-            let found =
-                self.wanted().iter().enumerate().filter_map(|(index, share)| held.percentile(index, *share));
+            let sorted = &self.groups[*group as usize];
+            let start = results.values.len();
+            let found = self
+                .result_percentages()
+                .iter()
+                .enumerate()
+                .filter_map(|(index, percentage)| sorted.percentile(index, *percentage));
             results.values.extend(found.map(|(value, _)| value));
             results.lengths.push(results.values.len() - start);
         }
@@ -270,23 +284,28 @@ impl Accumulator for Percentile {
         let entries = || groups.iter().flat_map(|group| &self.groups[*group as usize].counts);
         let values = entries().map(|entry| f64::from_bits(ordered(*entry.0).cast_unsigned()));
         let counts = Int64Array::from_iter_values(entries().map(|entry| *entry.1));
-        let shares = groups.iter().flat_map(|_| self.shares.iter().copied());
+        let percentages = groups.iter().flat_map(|_| self.percentages.iter().copied());
         Ok(vec![
             list(Arc::new(Float64Array::from_iter_values(values)), lengths())?,
             list(Arc::new(counts), lengths())?,
-            list(Arc::new(Float64Array::from_iter_values(shares)), groups.iter().map(|_| self.shares.len()))?,
+            list(
+                Arc::new(Float64Array::from_iter_values(percentages)),
+                groups.iter().map(|_| self.percentages.len()),
+            )?,
         ])
     }
 
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let (values, owners) = unlist(&state[0], groups)?;
         let (counts, _) = unlist(&state[1], groups)?;
-        let (shares, _) = unlist(&state[2], groups)?;
-        if self.shares.is_empty() && !groups.is_empty() {
-            let count = shares.len() / groups.len();
-            self.shares = shares.as_primitive::<Float64Type>().values()[..count].to_vec();
+        let (percentages, _) = unlist(&state[2], groups)?;
+        if self.percentages.is_empty() && !groups.is_empty() {
+            let count = percentages.len() / groups.len();
+            self.percentages = percentages.as_primitive::<Float64Type>().values()[..count].to_vec();
         }
-        let (values, counts) = (values.as_primitive::<Float64Type>(), counts.as_primitive::<Int64Type>());
+
+        let values = values.as_primitive::<Float64Type>();
+        let counts = counts.as_primitive::<Int64Type>();
         for ((group, value), count) in owners.iter().zip(values.values()).zip(counts.values()) {
             self.count(*group, ordered(value.to_bits().cast_signed()), *count);
         }

@@ -57,7 +57,7 @@ pub(super) fn list(items: ArrayRef, lengths: impl Iterator<Item = usize>) -> Ope
     Ok(Arc::new(ListArray::try_new(field, OffsetBuffer::from_lengths(lengths), items, None)?))
 }
 
-/// The same, with NULL in place of an empty list.
+/// Like [`list`], but an empty list becomes NULL.
 pub(super) fn list_or_null(
     items: ArrayRef,
     lengths: impl Iterator<Item = usize> + Clone,
@@ -73,7 +73,8 @@ pub(super) fn unlist(column: &ArrayRef, groups: &[u32]) -> OperatorResult<(Array
         .as_list_opt::<i32>()
         .ok_or_else(|| OperatorError::fatal("a list was expected in a state column"))?;
     let offsets = lists.value_offsets();
-    let (first, last) = (offsets[0], offsets[lists.len()]);
+    let first = offsets[0];
+    let last = offsets[lists.len()];
     let mut owners = Vec::with_capacity((last - first) as usize);
     for (row, group) in groups.iter().enumerate() {
         owners.extend(std::iter::repeat_n(*group, lists.value_length(row) as usize));

@@ -10,18 +10,18 @@ use streamkeeper_dataflow::OperatorResult;
 
 use super::take_all;
 
-/// The rows of a batch that a FILTER lets through.
+/// The rows of a batch that pass a FILTER.
 pub(super) struct Selection<'a> {
-    /// `None`: all.
+    /// The selected row indices, or `None` if all rows are selected.
     pub(super) rows: Option<Vec<u32>>,
-    /// Their groups.
+    /// The group of each selected row.
     pub(super) groups: Cow<'a, [u32]>,
-    /// Of each, 1 if it is added and -1 if it is taken back; `None`: all are added.
+    /// For each selected row, 1 to accumulate or -1 to retract it. `None` accumulates all rows.
     pub(super) steps: Option<Vec<i8>>,
 }
 
 impl<'a> Selection<'a> {
-    /// By the BOOLEAN column `filter`.
+    /// Selects the rows in which the BOOLEAN column `filter` is true.
     pub(super) fn new(
         filter: Option<usize>,
         groups: &'a [u32],
@@ -33,6 +33,7 @@ impl<'a> Selection<'a> {
             let steps = retract.map(|retract| retract.iter().map(step).collect());
             return Self { rows: None, groups: Cow::Borrowed(groups), steps };
         };
+
         let filter = batch.column(filter).as_boolean();
         let is_true = filter.nulls().map_or(filter.values().clone(), |valid| filter.values() & valid.inner());
         let rows: Vec<u32> = is_true.set_indices().map(|row| row as u32).collect();
@@ -56,12 +57,12 @@ impl<'a> Selection<'a> {
 pub(crate) struct ResultIndices {
     /// `before[i]`: the result of row `i`'s group before that row.
     pub(crate) before: Vec<u32>,
-    /// `after[i]`: the same after that row.
+    /// `after[i]`: the result of row `i`'s group after that row.
     pub(crate) after: Vec<u32>,
 }
 
 impl ResultIndices {
-    /// `positions[i]` is the place of row `i`'s group among the `touched` ones.
+    /// `positions[i]` is the index of row `i`'s group among the `touched` groups.
     pub(super) fn new(selection: &Selection<'_>, touched: usize, positions: &[u32]) -> Self {
         let mut current = (0..touched as u32).collect::<Vec<_>>();
         // First the results of the selected rows; the others leave their groups as they were.
@@ -70,6 +71,7 @@ impl ResultIndices {
             Some(rows) => rows.iter().zip(touched as u32..).for_each(|(row, at)| after[*row as usize] = at),
             None => after.iter_mut().zip(touched as u32..).for_each(|(after, at)| *after = at),
         }
+
         let step = |(position, after): (&u32, &mut u32)| {
             let current = &mut current[*position as usize];
             *after = (*after).max(*current);
@@ -83,25 +85,27 @@ impl ResultIndices {
 /// The distinct values of `groups`, which are below `end`, in order of first occurrence; and the position of
 /// each of `groups` among them.
 pub(crate) fn distinct_groups(groups: &[u32], end: usize) -> (Vec<u32>, Vec<u32>) {
-    // A hash table for the batch: a vector by group would be in none of the processor's caches.
+    // A small hash table fits in the CPU cache, unlike a vector indexed by group id.
     let bits = (4 * groups.len().min(end)).next_power_of_two().max(2).ilog2();
-    let (mut slots, mut different) = (vec![u32::MAX; 1 << bits], Vec::new());
+    let mut slots = vec![u32::MAX; 1 << bits];
+    let mut distinct = Vec::new();
     let position = |group: &u32| {
         let mut at = (u64::from(*group).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - bits)) as usize;
         loop {
-            match different.get(slots[at] as usize) {
+            match distinct.get(slots[at] as usize) {
                 Some(known) if known == group => return slots[at],
                 Some(_) => at = (at + 1) & (slots.len() - 1),
                 None => {
-                    slots[at] = different.len() as u32;
-                    different.push(*group);
+                    slots[at] = distinct.len() as u32;
+                    distinct.push(*group);
                     return slots[at];
                 }
             }
         }
     };
+
     let positions = groups.iter().map(position).collect();
-    (different, positions)
+    (distinct, positions)
 }
 
 #[cfg(test)]
@@ -109,11 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_told_once_in_the_order_in_which_they_come() {
+    fn distinct_groups_are_in_order_of_first_occurrence() {
         assert_eq!(distinct_groups(&[7, 0, 7, 900, 0], 901), (vec![7, 0, 900], vec![0, 1, 0, 2, 1]));
         assert_eq!(distinct_groups(&[], 0), (vec![], vec![]));
         let squares: Vec<u32> = (0..3000).map(|n| (n % 1000) * (n % 1000)).collect();
-        let (different, positions) = distinct_groups(&squares, 1 << 20);
-        assert!(different == squares[..1000] && positions.into_iter().eq((0..1000).cycle().take(3000)));
+        let (distinct, positions) = distinct_groups(&squares, 1 << 20);
+        assert!(distinct == squares[..1000] && positions.into_iter().eq((0..1000).cycle().take(3000)));
     }
 }

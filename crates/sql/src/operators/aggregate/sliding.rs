@@ -27,7 +27,7 @@ pub(crate) struct SliceState {
     pub(crate) columns: Vec<ArrayRef>,
 }
 
-/// How a function follows the window.
+/// How a function's state is updated when the window slides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Strategy {
     /// The state consists of sums and counts, so a slice leaves by merging its negation.
@@ -43,9 +43,9 @@ struct SlidingCall {
     strategy: Strategy,
     /// Its columns in [`SliceState::columns`].
     columns: Range<usize>,
-    /// Has this call only.
+    /// The accumulators of this call alone.
     aggregates: Aggregates,
-    /// It must be rebuilt from the slices.
+    /// Whether the accumulators must be rebuilt from the slices.
     is_stale: bool,
 }
 
@@ -77,10 +77,12 @@ fn strategy(call: &AggregateCall, retract: bool) -> Strategy {
 impl SlidingAggregates {
     /// `retract`: the slices aggregate a changelog.
     pub(crate) fn new(calls: &[AggregateCall], retract: bool) -> OperatorResult<Self> {
-        let (mut sliding, mut start) = (Vec::new(), 0);
+        let mut sliding = Vec::new();
+        let mut start = 0;
         for call in calls {
             let end = start + Aggregates::new(std::slice::from_ref(call), retract)?.state_fields().len();
-            let (strategy, aggregates) = (strategy(call, retract), Aggregates::default());
+            let strategy = strategy(call, retract);
+            let aggregates = Aggregates::default();
             let mut call = SlidingCall {
                 call: call.clone(),
                 strategy,

@@ -126,7 +126,7 @@ impl SlidingMinMax {
         }
     }
 
-    /// Adds (step 1) or retracts (step -1) each row, and shows `after` the frame that results.
+    /// Adds (step 1) or retracts (step -1) each row, and calls `after` with the resulting frame.
     fn apply(
         &mut self,
         groups: &[u32],
@@ -195,7 +195,7 @@ impl Accumulator for SlidingMinMax {
         Ok(vec![list(self.array(&values), lengths())?, list(Arc::new(Int64Array::from(counts)), lengths())?])
     }
 
-    /// Only into groups without other values than restored ones.
+    /// Merges only into groups that contain nothing but restored values.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let ((values, owners), (counts, _)) = (unlist(&state[0], groups)?, unlist(&state[1], groups)?);
         if counts.len() != owners.len() {
@@ -253,7 +253,8 @@ mod tests {
                 both.iter_mut().for_each(|accumulator| accumulator.grow(1));
                 both
             };
-            let (mut both, mut frame) = (new(), VecDeque::new());
+            let mut both = new();
+            let mut frame = VecDeque::new();
             for (action, value) in steps {
                 if action == 0 {
                     let states = both.each_ref().map(|accumulator| accumulator.state(&[0]).unwrap());

@@ -123,16 +123,16 @@ impl Accumulator for Count {
 pub(super) fn sum(
     argument: &ArrowType,
     result: ArrowType,
-    zero: bool,
+    zero_if_empty: bool,
 ) -> OperatorResult<Box<dyn Accumulator>> {
     Ok(match argument {
-        ArrowType::Int8 => Box::new(Sum::<Int8Type>::new(result, zero)),
-        ArrowType::Int16 => Box::new(Sum::<Int16Type>::new(result, zero)),
-        ArrowType::Int32 => Box::new(Sum::<Int32Type>::new(result, zero)),
-        ArrowType::Int64 => Box::new(Sum::<Int64Type>::new(result, zero)),
-        ArrowType::Float32 => Box::new(Sum::<Float32Type>::new(result, zero)),
-        ArrowType::Float64 => Box::new(Sum::<Float64Type>::new(result, zero)),
-        ArrowType::Decimal128(..) => Box::new(Sum::<Decimal128Type>::new(result, zero)),
+        ArrowType::Int8 => Box::new(Sum::<Int8Type>::new(result, zero_if_empty)),
+        ArrowType::Int16 => Box::new(Sum::<Int16Type>::new(result, zero_if_empty)),
+        ArrowType::Int32 => Box::new(Sum::<Int32Type>::new(result, zero_if_empty)),
+        ArrowType::Int64 => Box::new(Sum::<Int64Type>::new(result, zero_if_empty)),
+        ArrowType::Float32 => Box::new(Sum::<Float32Type>::new(result, zero_if_empty)),
+        ArrowType::Float64 => Box::new(Sum::<Float64Type>::new(result, zero_if_empty)),
+        ArrowType::Decimal128(..) => Box::new(Sum::<Decimal128Type>::new(result, zero_if_empty)),
         other => {
             return Err(OperatorError::fatal(format!("SUM does not take an argument of Arrow type {other}")));
         }
@@ -141,11 +141,11 @@ pub(super) fn sum(
 
 struct Sum<T: ArrowPrimitiveType> {
     sums: Vec<T::Native>,
-    /// Values added so far, NULLs apart.
+    /// The number of non-NULL values in each group.
     counts: Vec<i64>,
     data_type: ArrowType,
-    /// 0 instead of NULL of no values.
-    zero: bool,
+    /// Whether an empty group evaluates to 0 instead of NULL, as in `$SUM0`.
+    zero_if_empty: bool,
     initial: T::Native,
 }
 
@@ -153,16 +153,17 @@ impl<T: ArrowPrimitiveType> Sum<T>
 where
     T::Native: ArrowNativeTypeOp,
 {
-    fn new(data_type: ArrowType, zero: bool) -> Self {
-        // Adding to -0.0 leaves every double as it is, 0.0 would turn -0.0 into 0.0.
-        let initial = if zero { T::Native::ZERO } else { T::Native::ZERO.neg_wrapping() };
-        Self { sums: Vec::new(), counts: Vec::new(), data_type, zero, initial }
+    fn new(data_type: ArrowType, zero_if_empty: bool) -> Self {
+        // The additive identity of floats is -0.0: starting from 0.0 would turn a sum of -0.0 into 0.0.
+        let initial = if zero_if_empty { T::Native::ZERO } else { T::Native::ZERO.neg_wrapping() };
+        Self { sums: Vec::new(), counts: Vec::new(), data_type, zero_if_empty, initial }
     }
 
     #[inline]
     fn step(&mut self, group: u32, value: T::Native, count: i64, retract: bool) {
         let group = group as usize;
-        let (sum, total) = (self.sums[group], self.counts[group]);
+        let sum = self.sums[group];
+        let total = self.counts[group];
         if retract {
             self.sums[group] = sum.sub_wrapping(value);
             self.counts[group] = total - count;
@@ -188,14 +189,15 @@ where
                 }
             }
         }
-        self.check(groups)
+        self.check_overflow(groups)
     }
 
-    /// A decimal sum of more than 38 digits has no value.
-    fn check(&self, groups: &[u32]) -> OperatorResult<()> {
+    /// Fails if a decimal sum exceeds 38 digits.
+    fn check_overflow(&self, groups: &[u32]) -> OperatorResult<()> {
         if !matches!(self.data_type, ArrowType::Decimal128(..)) {
             return Ok(());
         }
+
         let sums: &dyn std::any::Any = &self.sums;
         let Some(sums) = sums.downcast_ref::<Vec<i128>>() else { return Ok(()) };
         const DECIMAL_OVERFLOW_LIMIT: u128 = 10u128.pow(38);
@@ -208,7 +210,7 @@ where
     }
 
     fn array(&self, sums: Vec<T::Native>, nulls: Option<NullBuffer>) -> ArrayRef {
-        let nulls = nulls.filter(|nulls| !self.zero && nulls.null_count() > 0);
+        let nulls = nulls.filter(|nulls| !self.zero_if_empty && nulls.null_count() > 0);
         Arc::new(
             PrimitiveArray::<T>::new(ScalarBuffer::from(sums), nulls).with_data_type(self.data_type.clone()),
         )
@@ -271,7 +273,7 @@ where
         for ((group, sum), count) in groups.iter().zip(sums).zip(counts) {
             self.step(*group, *sum, *count, false);
         }
-        self.check(groups)
+        self.check_overflow(groups)
     }
 
     fn running(
@@ -292,7 +294,8 @@ where
             sums.push(self.sums[*group as usize]);
             valid.push(self.counts[*group as usize] != 0);
         }
-        self.check(groups)?;
+
+        self.check_overflow(groups)?;
         Ok(self.array(sums, Some(NullBuffer::from(valid))))
     }
 }
@@ -334,19 +337,20 @@ fn divide_half_up(sum: i128, count: i64, shift: u8) -> i128 {
     if let Some(quotient) = decimal::divide((sum, 0), (count.into(), 0), shift.into()) {
         return quotient;
     }
+
     let scaled = i256::from_i128(sum).wrapping_mul(i256::from_i128(10i128.pow(u32::from(shift))));
     let count = i256::from_i128(i128::from(count));
     let quotient = scaled.wrapping_div(count);
-    let rest = scaled.wrapping_sub(quotient.wrapping_mul(count)).wrapping_abs();
-    let up = rest.wrapping_add(rest) >= count.wrapping_abs();
+    let remainder = scaled.wrapping_sub(quotient.wrapping_mul(count)).wrapping_abs();
+    let rounds_up = remainder.wrapping_add(remainder) >= count.wrapping_abs();
     let away = if (sum < 0) == (count < i256::ZERO) { i256::ONE } else { i256::MINUS_ONE };
-    (if up { quotient.wrapping_add(away) } else { quotient }).as_i128()
+    (if rounds_up { quotient.wrapping_add(away) } else { quotient }).as_i128()
 }
 
 type Divide<N> = Box<dyn Fn(N, i64) -> N + Send>;
 
 struct Avg<T: ArrowPrimitiveType> {
-    /// Over the argument widened to BIGINT or DOUBLE.
+    /// The sum of the argument, widened to BIGINT or DOUBLE.
     sum: Sum<T>,
     result: ArrowType,
     divide: Divide<T::Native>,
@@ -432,7 +436,8 @@ where
             }
             pairs.push((self.sum.sums[*group as usize], self.sum.counts[*group as usize]));
         }
-        self.sum.check(groups)?;
+
+        self.sum.check_overflow(groups)?;
         self.results(pairs.into_iter())
     }
 }

@@ -17,7 +17,7 @@ use crate::udf::{Accumulate, AccumulatorInput, UserFunction, task_failure};
 pub(super) struct UdfAccumulator {
     function: Arc<UserFunction>,
     result: ArrowType,
-    /// By group; `None`: it has had no row.
+    /// The serialized accumulator of each group, or `None` before its first row.
     accumulators: Vec<Option<Box<[u8]>>>,
     heap: usize,
 }
@@ -27,24 +27,24 @@ impl UdfAccumulator {
         Self { function, result, accumulators: Vec::new(), heap: 0 }
     }
 
-    fn ask<T>(&self, ask: impl FnOnce(&dyn Accumulate) -> Result<T, EvalError>) -> OperatorResult<T> {
+    fn invoke<T>(&self, invoke: impl FnOnce(&dyn Accumulate) -> Result<T, EvalError>) -> OperatorResult<T> {
         let none = || Err(EvalError("the function has no accumulators".into()));
-        let answer = self.function.evaluation.accumulation().map_or_else(none, ask);
-        answer.map_err(|error| task_failure(format!("{}: {error}", self.function.name)))
+        let outcome = self.function.evaluation.accumulation().map_or_else(none, invoke);
+        outcome.map_err(|error| task_failure(format!("{}: {error}", self.function.name)))
     }
 
-    fn of(&self, groups: &[u32]) -> ArrayRef {
+    fn serialized(&self, groups: &[u32]) -> ArrayRef {
         Arc::new(BinaryArray::from_iter(
             groups.iter().map(|group| self.accumulators[*group as usize].as_deref()),
         ))
     }
 
     fn set(&mut self, group: u32, bytes: Option<&[u8]>) {
-        let kept = &mut self.accumulators[group as usize];
-        self.heap = self.heap + on_heap(bytes) - on_heap(kept.as_deref());
-        match (kept.as_deref_mut(), bytes) {
-            (Some(kept), Some(bytes)) if kept.len() == bytes.len() => kept.copy_from_slice(bytes),
-            _ => *kept = bytes.map(Box::from),
+        let stored = &mut self.accumulators[group as usize];
+        self.heap = self.heap + heap_bytes(bytes) - heap_bytes(stored.as_deref());
+        match (stored.as_deref_mut(), bytes) {
+            (Some(stored), Some(bytes)) if stored.len() == bytes.len() => stored.copy_from_slice(bytes),
+            _ => *stored = bytes.map(Box::from),
         }
     }
 
@@ -59,19 +59,22 @@ impl UdfAccumulator {
             return Ok(new_empty_array(&self.result));
         };
         reject_null_keys(args, "the argument of a UDF").map_err(OperatorError::fatal)?;
+
         let mut touched = groups.to_vec();
         touched.sort_unstable();
         touched.dedup();
-        let place = |group: &u32| touched.partition_point(|other| other < group) as u32;
-        let steps: Vec<_> = groups.iter().enumerate().map(|(row, group)| (place(group), step(row))).collect();
+        let position = |group: &u32| touched.partition_point(|other| other < group) as u32;
+        let steps: Vec<_> =
+            groups.iter().enumerate().map(|(row, group)| (position(group), step(row))).collect();
+
         let rows = AccumulatorInput { args, steps: &steps, gives_values };
-        let [changed, values] = self.ask(|function| function.change(self.of(&touched), rows))?;
+        let [changed, values] = self.invoke(|function| function.change(self.serialized(&touched), rows))?;
         touched.iter().zip(changed.as_binary::<i32>()).for_each(|(group, bytes)| self.set(*group, bytes));
         Ok(values)
     }
 }
 
-fn on_heap(bytes: Option<&[u8]>) -> usize {
+fn heap_bytes(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(0, |bytes| bytes.len() + BOX_OVERHEAD_BYTES)
 }
 
@@ -94,7 +97,7 @@ impl Accumulator for UdfAccumulator {
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.accumulators);
-        self.heap = self.accumulators.iter().map(|bytes| on_heap(bytes.as_deref())).sum();
+        self.heap = self.accumulators.iter().map(|bytes| heap_bytes(bytes.as_deref())).sum();
         Ok(())
     }
 
@@ -106,7 +109,7 @@ impl Accumulator for UdfAccumulator {
         if groups.is_empty() {
             return Ok(new_empty_array(&self.result));
         }
-        self.ask(|function| function.values(self.of(groups)))
+        self.invoke(|function| function.values(self.serialized(groups)))
     }
 
     fn state_types(&self) -> Vec<ArrowType> {
@@ -114,19 +117,23 @@ impl Accumulator for UdfAccumulator {
     }
 
     fn state(&self, groups: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-        Ok(vec![self.of(groups)])
+        Ok(vec![self.serialized(groups)])
     }
 
-    /// Only into groups that are empty: a function need not know how to merge, and is planned only where that is enough.
+    /// Merges only into empty groups. A UDF need not implement merging, so the planner uses it only where
+    /// this suffices.
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
-        let wrong = |what| OperatorError::fatal(format!("the accumulators of {} {what}", self.function.name));
+        let state_error =
+            |what| OperatorError::fatal(format!("the accumulators of {} {what}", self.function.name));
         let state = state.first().and_then(|state| state.as_binary_opt::<i32>());
-        let state = state.ok_or_else(|| wrong("are corrupt"))?;
-        let is_taken =
+        let state = state.ok_or_else(|| state_error("are corrupt"))?;
+
+        let is_occupied =
             |(row, group): (usize, &u32)| state.is_valid(row) && self.accumulators[*group as usize].is_some();
-        if groups.iter().enumerate().any(is_taken) {
-            return Err(wrong("cannot be merged"));
+        if groups.iter().enumerate().any(is_occupied) {
+            return Err(state_error("cannot be merged"));
         }
+
         for (group, bytes) in groups.iter().zip(state).filter(|(_, bytes)| bytes.is_some()) {
             self.set(*group, bytes);
         }

@@ -31,11 +31,9 @@ use crate::operators::keys::EncodedSortKey;
 
 /// The result to compute from the value counts.
 pub(super) enum ValueCountResult {
-    /// The smallest.
     Min,
-    /// The greatest.
     Max,
-    /// All, as a MULTISET of this Arrow type.
+    /// All values, as a MULTISET of this Arrow type.
     All(ArrowType),
 }
 
@@ -49,12 +47,13 @@ pub(super) struct ValueCountAccumulator<T = ()> {
     groups: Vec<CountedValues<T>>,
     /// Set if values have write times.
     clock: Option<Arc<dyn Clock>>,
-    /// Bytes that the values have on the heap.
+    /// The heap memory of the values, in bytes.
     heap: usize,
-    give: ValueCountResult,
+    result_kind: ValueCountResult,
     wide: WideKeyStore,
     format: SpilledValueFormat,
-    /// Of wide groups: no value on disk that occurs is nearer to the extreme than this.
+    /// For each partially spilled group, a bound on its spilled values with positive counts: a lower bound
+    /// for MIN, and an upper bound for MAX.
     bounds: BTreeMap<u32, Box<[u8]>>,
 }
 
@@ -62,13 +61,13 @@ pub(super) struct ValueCountAccumulator<T = ()> {
 /// those closest to the minimum or maximum.
 const RESIDENT_DIVISOR: usize = 8;
 
-fn heap_of(value: &[u8]) -> usize {
+fn heap_bytes(value: &[u8]) -> usize {
     value.len() + BOX_OVERHEAD_BYTES + TREE_ENTRY_BYTES
 }
 
 impl ValueCountAccumulator {
-    pub(super) fn new(argument: &ArrowType, give: ValueCountResult) -> OperatorResult<Self> {
-        Self::empty(argument, give, None)
+    pub(super) fn new(argument: &ArrowType, result_kind: ValueCountResult) -> OperatorResult<Self> {
+        Self::empty(argument, result_kind, None)
     }
 }
 
@@ -76,24 +75,24 @@ impl ValueCountAccumulator<Timestamp> {
     /// An accumulator whose values can [expire](Accumulator::expire).
     pub(super) fn with_write_times(
         argument: &ArrowType,
-        give: ValueCountResult,
+        result_kind: ValueCountResult,
         clock: &Arc<dyn Clock>,
     ) -> OperatorResult<Self> {
-        Self::empty(argument, give, Some(Arc::clone(clock)))
+        Self::empty(argument, result_kind, Some(Arc::clone(clock)))
     }
 }
 
 impl<T: WriteTime> ValueCountAccumulator<T> {
     fn empty(
         argument: &ArrowType,
-        give: ValueCountResult,
+        result_kind: ValueCountResult,
         clock: Option<Arc<dyn Clock>>,
     ) -> OperatorResult<Self> {
         Ok(Self {
             codec: RowCodec::new(argument)?,
             groups: Vec::new(),
             heap: 0,
-            give,
+            result_kind,
             wide: WideKeyStore::default(),
             format: SpilledValueFormat::new(std::slice::from_ref(argument), 1, clock.is_some())?,
             clock,
@@ -106,22 +105,26 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
         self.clock.as_ref().map_or(0, |clock| clock.now_ms())
     }
 
-    /// Encodes values, and has in memory how often their groups have them.
+    /// Encodes values, and reloads their counts if they are spilled.
     fn prepare(&mut self, groups: &[u32], values: &ArrayRef) -> OperatorResult<Rows> {
         let rows = self.codec.encode(&in_order(values)?)?;
         if !self.wide.is_empty() {
-            self.bring(groups.iter().zip(&rows).map(|(group, value)| (*group, hash_bytes(value.data()))))?;
+            self.reload(groups.iter().zip(&rows).map(|(group, value)| (*group, hash_bytes(value.data()))))?;
         }
         Ok(rows)
     }
 
-    /// Brings back values by their groups and hashes.
-    fn bring(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
-        self.reload(wanted, Timestamp::MIN)
+    /// Reloads spilled values by group and hash.
+    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
+        self.reload_unexpired(wanted, Timestamp::MIN)
     }
 
-    /// As [`Self::bring`], but drops the values that were written before `cutoff`.
-    fn reload(&mut self, wanted: impl Iterator<Item = (u32, u64)>, cutoff: Timestamp) -> OperatorResult<()> {
+    /// Like [`Self::reload`], but drops the values that were written before `cutoff`.
+    fn reload_unexpired(
+        &mut self,
+        wanted: impl Iterator<Item = (u32, u64)>,
+        cutoff: Timestamp,
+    ) -> OperatorResult<()> {
         let (owners, entries) = self.wide.take(wanted)?;
         for (group, entry) in owners.into_iter().zip(entries.iter()) {
             let (counts, value) = self.format.parts(entry);
@@ -134,39 +137,44 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
     }
 
     /// The order in which values become the result.
-    fn nearness(&self, one: &[u8], other: &[u8]) -> Ordering {
-        if matches!(self.give, ValueCountResult::Max) { other.cmp(one) } else { one.cmp(other) }
+    fn result_order(&self, one: &[u8], other: &[u8]) -> Ordering {
+        if matches!(self.result_kind, ValueCountResult::Max) { other.cmp(one) } else { one.cmp(other) }
     }
 
-    /// Brings back the values of a group that are next to the extreme, if its result may be among them.
+    /// Reloads the spilled values closest to the minimum or maximum, if the group's result may be among them.
     fn refill(&mut self, group: u32) -> OperatorResult<()> {
         let (Some(bound), Some(extreme)) = (self.bounds.get(&group), self.extreme()) else { return Ok(()) };
-        if extreme(self, group).is_some_and(|result| self.nearness(result, bound).is_le()) {
+        if extreme(self, group).is_some_and(|result| self.result_order(result, bound).is_le()) {
             return Ok(());
         }
-        let most = (self.wide.count(group).min(self.wide.room() / heap_of(bound)) / RESIDENT_DIVISOR).max(1);
-        let mut near: Vec<Box<[u8]>> = Vec::new();
-        let cut = |near: &mut Vec<Box<[u8]>>| {
-            near.sort_unstable_by(|one, other| self.nearness(one, other));
-            near.truncate(most);
-            near.last().cloned()
+
+        let limit =
+            (self.wide.count(group).min(self.wide.room() / heap_bytes(bound)) / RESIDENT_DIVISOR).max(1);
+        let mut candidates: Vec<Box<[u8]>> = Vec::new();
+        let keep_best = |candidates: &mut Vec<Box<[u8]>>| {
+            candidates.sort_unstable_by(|one, other| self.result_order(one, other));
+            candidates.truncate(limit);
+            candidates.last().cloned()
         };
+
         let mut last: Option<Box<[u8]>> = None;
         self.wide.read(group, |entry| {
             let (counts, value) = self.format.parts(entry);
-            if counts.sum::<i64>() > 0 && last.as_ref().is_none_or(|last| self.nearness(value, last).is_lt())
+            if counts.sum::<i64>() > 0
+                && last.as_ref().is_none_or(|last| self.result_order(value, last).is_lt())
             {
-                near.push(value.into());
+                candidates.push(value.into());
             }
-            if near.len() == 2 * most {
-                last = cut(&mut near);
+            if candidates.len() == 2 * limit {
+                last = keep_best(&mut candidates);
             }
         })?;
-        match cut(&mut near) {
+
+        match keep_best(&mut candidates) {
             Some(bound) => self.bounds.insert(group, bound),
             None => self.bounds.remove(&group),
         };
-        self.bring(near.iter().map(|value| (group, hash_bytes(value))))
+        self.reload(candidates.iter().map(|value| (group, hash_bytes(value))))
     }
 
     fn add(
@@ -189,14 +197,14 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
 
     fn step(&mut self, group: u32, value: &[u8], count: i64, time: Timestamp) {
         let change = self.groups[group as usize].add(value, count, time);
-        self.heap = self.heap.saturating_add_signed(change * heap_of(value) as isize);
+        self.heap = self.heap.saturating_add_signed(change * heap_bytes(value) as isize);
     }
 
-    /// The value that MIN or MAX gives; `None` where all are asked for.
+    /// The function that finds the result of MIN or MAX. `None` for COLLECT.
     fn extreme(&self) -> Option<FindExtreme<T>> {
-        match self.give {
-            ValueCountResult::Min => Some(|held, group| held.present(group).next().map(|entry| entry.0)),
-            ValueCountResult::Max => Some(|held, group| held.present(group).next_back().map(|entry| entry.0)),
+        match self.result_kind {
+            ValueCountResult::Min => Some(|this, group| this.present(group).next().map(|entry| entry.0)),
+            ValueCountResult::Max => Some(|this, group| this.present(group).next_back().map(|entry| entry.0)),
             ValueCountResult::All(_) => None,
         }
     }
@@ -217,7 +225,7 @@ impl<T: WriteTime> ValueCountAccumulator<T> {
     }
 
     fn finish_multisets(&self, results: Multisets) -> OperatorResult<ArrayRef> {
-        let ValueCountResult::All(ArrowType::Map(entries, sorted)) = &self.give else {
+        let ValueCountResult::All(ArrowType::Map(entries, sorted)) = &self.result_kind else {
             return Err(OperatorError::fatal("the result type of COLLECT must be a MULTISET"));
         };
         let ArrowType::Struct(fields) = entries.data_type() else {
@@ -257,8 +265,8 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
     fn reset(&mut self, group: u32) {
         self.wide.forget(group);
         self.bounds.remove(&group);
-        let gone = std::mem::take(&mut self.groups[group as usize]);
-        self.heap -= gone.iter().map(|(value, _)| heap_of(value)).sum::<usize>();
+        let removed = std::mem::take(&mut self.groups[group as usize]);
+        self.heap -= removed.iter().map(|(value, _)| heap_bytes(value)).sum::<usize>();
     }
 
     fn expire(&mut self, group: u32, cutoff: Timestamp) -> OperatorResult<()> {
@@ -273,7 +281,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
                 *time = T::from_timestamp(cutoff);
                 return true;
             }
-            self.heap -= heap_of(value);
+            self.heap -= heap_bytes(value);
             false
         });
 
@@ -282,7 +290,10 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         }
         let format = self.format.clone();
         format.read_expired(self.wide.snapshot(&[group]), cutoff, |expired| {
-            self.reload(expired.iter().map(|entry| (group, hash_bytes(format.parts(entry).1))), cutoff)
+            self.reload_unexpired(
+                expired.iter().map(|entry| (group, hash_bytes(format.parts(entry).1))),
+                cutoff,
+            )
         })
     }
 
@@ -291,7 +302,8 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         self.wide.renumber(groups);
         let bounds = std::mem::take(&mut self.bounds).into_iter();
         self.bounds = bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
-        self.heap = self.groups.iter().flat_map(CountedValues::iter).map(|(value, _)| heap_of(value)).sum();
+        self.heap =
+            self.groups.iter().flat_map(CountedValues::iter).map(|(value, _)| heap_bytes(value)).sum();
         Ok(())
     }
 
@@ -299,36 +311,43 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         vector_bytes(&self.groups, groups) + self.heap + self.wide.bytes()
     }
 
-    fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+    fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
         if self.extreme().is_none() {
             return Ok(false);
         }
-        let (mut entries, mut cuts, mut all) = (Vec::new(), Vec::new(), self.groups.len());
-        for (group, held) in (0u32..).zip(&self.groups) {
-            all += held.len();
-            if held.len() < room.least_entries() {
+
+        let mut entries = Vec::new();
+        let mut cuts = Vec::new();
+        let mut total_entries = self.groups.len();
+        for (group, group_values) in (0u32..).zip(&self.groups) {
+            total_entries += group_values.len();
+            if group_values.len() < budget.least_entries() {
                 continue;
             }
-            // The last value that stays.
-            let (present, stay) =
-                (held.iter().filter(|(_, count)| *count > 0), held.len().div_ceil(RESIDENT_DIVISOR));
-            let last = match self.give {
-                ValueCountResult::Max => present.rev().take(stay).last(),
-                _ => present.take(stay).last(),
+
+            // Find the last value that stays in memory.
+            let present = group_values.iter().filter(|(_, count)| *count > 0);
+            let resident_count = group_values.len().div_ceil(RESIDENT_DIVISOR);
+            let last = match self.result_kind {
+                ValueCountResult::Max => present.rev().take(resident_count).last(),
+                _ => present.take(resident_count).last(),
             };
             let Some((last, _)) = last else { continue };
-            let far = held
+
+            let to_spill = group_values
                 .iter()
-                .zip(held.write_times())
-                .filter(|((value, _), _)| self.nearness(value, last).is_gt());
-            entries
-                .extend(far.map(|((value, count), time)| (group, hash_bytes(value), (value, count, time))));
+                .zip(group_values.write_times())
+                .filter(|((value, _), _)| self.result_order(value, last).is_gt());
+            entries.extend(
+                to_spill.map(|((value, count), time)| (group, hash_bytes(value), (value, count, time))),
+            );
             cuts.push((group, Box::<[u8]>::from(last)));
         }
-        if !is_good_part(entries.len(), all) {
+        if !is_good_part(entries.len(), total_entries) {
             return Ok(false);
         }
-        self.wide.prepare(room);
+
+        self.wide.prepare(budget);
         self.wide.put(entries, |values, out| {
             let mut header = Vec::new();
             for (value, count, time) in values {
@@ -337,16 +356,17 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
             }
             Ok(())
         })?;
+
         for (group, last) in cuts {
-            let mut held = std::mem::take(&mut self.groups[group as usize]);
+            let mut group_values = std::mem::take(&mut self.groups[group as usize]);
             let mut freed = 0;
-            held.retain(|value, _| {
-                let stays = self.nearness(value, &last).is_le();
-                freed += if stays { 0 } else { heap_of(value) };
-                stays
+            group_values.retain(|value, _| {
+                let is_resident = self.result_order(value, &last).is_le();
+                freed += if is_resident { 0 } else { heap_bytes(value) };
+                is_resident
             });
-            (self.groups[group as usize], self.heap) = (held, self.heap - freed);
-            if self.bounds.get(&group).is_none_or(|bound| self.nearness(&last, bound).is_lt()) {
+            (self.groups[group as usize], self.heap) = (group_values, self.heap - freed);
+            if self.bounds.get(&group).is_none_or(|bound| self.result_order(&last, bound).is_lt()) {
                 self.bounds.insert(group, last);
             }
         }
@@ -413,6 +433,7 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
                 "corrupt aggregate state: the numbers of values and counts differ",
             ));
         }
+
         let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };
         let times = match state.get(2) {
             Some(column) => read_write_times(column, groups, owners.len())?,
@@ -427,10 +448,13 @@ impl<T: WriteTime> Accumulator for ValueCountAccumulator<T> {
         args: &[ArrayRef],
         steps: Option<&[i8]>,
     ) -> OperatorResult<ArrayRef> {
-        let (values, extreme) = (&args[0], self.extreme());
+        let values = &args[0];
+        let extreme = self.extreme();
         let rows = self.prepare(groups, values)?;
         let now = self.now();
-        let (mut results, mut multisets) = (ResultBuffer::default(), Multisets::default());
+        let mut results = ResultBuffer::default();
+        let mut multisets = Multisets::default();
+
         for (row, group) in groups.iter().enumerate() {
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {

@@ -138,6 +138,7 @@ impl ResultBuffer {
             }
             self.bytes.retain(|byte| *byte != NULL_TEXT[0]);
         }
+
         let nulls = Some(NullBuffer::from(self.valid)).filter(|nulls| nulls.null_count() > 0);
         Ok(Arc::new(StringArray::try_new(
             OffsetBuffer::from_lengths(self.lengths),
@@ -194,12 +195,12 @@ impl ValueList {
 
     /// Removes the earliest equal value, if there is one.
     pub(super) fn remove(&mut self, value: &[u8]) {
-        let is_it = |other: &Option<Box<[u8]>>| {
+        let is_equal = |other: &Option<Box<[u8]>>| {
             work::count(1);
             other.as_deref() == Some(value)
         };
         if self.index.is_none() {
-            if let Some(at) = self.values.iter().take(MAX_SCANNED_VALUES).position(is_it) {
+            if let Some(at) = self.values.iter().take(MAX_SCANNED_VALUES).position(is_equal) {
                 self.values.remove(at);
                 self.bytes -= value.len();
                 return;
@@ -208,20 +209,24 @@ impl ValueList {
                 return;
             }
         }
+
         let values = &mut self.values;
         let index = self.index.get_or_insert_with(|| {
             work::count(values.len());
             let entries = values.iter().flatten().map(|value| hash_bytes(value)).zip(0..).collect();
             Box::new(ValueIndex { first: 0, entries })
         });
+
         let hash = hash_bytes(value);
         let mut candidates = index.entries.range((hash, 0)..=(hash, usize::MAX));
-        let Some(&entry) = candidates.find(|(_, number)| is_it(&values[number - index.first])) else {
+        let Some(&entry) = candidates.find(|(_, number)| is_equal(&values[number - index.first])) else {
             return;
         };
+
         index.entries.remove(&entry);
         values[entry.1 - index.first] = None;
         self.bytes -= value.len();
+
         while values.back().is_some_and(Option::is_none) {
             values.pop_back();
         }
@@ -229,6 +234,7 @@ impl ValueList {
             values.pop_front();
             index.first += 1;
         }
+
         if values.len() >= 2 * index.entries.len() {
             values.retain(Option::is_some);
             self.index = None;
@@ -250,7 +256,8 @@ mod tests {
             first in prop::collection::vec(0u8..60, 0..150),
             steps in prop::collection::vec((0u8..3, 0u8..60), 0..400),
         ) {
-            let (mut list, mut model) = (ValueList::default(), Vec::<Vec<u8>>::new());
+            let mut list = ValueList::default();
+            let mut model = Vec::<Vec<u8>>::new();
             for (action, value) in first.into_iter().map(|value| (0, value)).chain(steps) {
                 let value = vec![value; usize::from(value % 3)];
                 if action == 0 {

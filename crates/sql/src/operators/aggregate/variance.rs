@@ -149,7 +149,7 @@ impl Accumulator for Variance {
             let m = &mut self.groups[*group as usize];
             let count = m.count + counts[row];
             if m.count == 0.0 {
-                // As it was, which the formula gives but for the rounding.
+                // Copy the moments, because the merge formula would add rounding errors.
                 *m = Moments { count, mean: means[row], squares: squares[row] };
             } else if counts[row] > 0.0 {
                 let delta = means[row] - m.mean;

@@ -74,7 +74,7 @@ impl SpilledValueFormat {
         })
     }
 
-    /// The values of entries, and their counts, call by call.
+    /// Decodes entries into their values and their counts, with one count per entry and call.
     pub(super) fn read(&self, entries: &RowBytes) -> OperatorResult<(Vec<ArrayRef>, Vec<i64>)> {
         let parser = self.converter.parser();
         let args =
@@ -82,33 +82,35 @@ impl SpilledValueFormat {
         Ok((args, entries.iter().flat_map(|entry| self.parts(entry).0).collect()))
     }
 
-    /// What some groups have on disk, in parts. A part has a row for each of some of them: its place among `groups`, and the state of each call.
+    /// Reads the spilled values of `groups` in chunks. Each row of a chunk has an index into `groups`, and
+    /// the state of each call.
     fn states(
         &self,
         wide: &WideKeyStore,
         groups: &[u32],
     ) -> Option<ChunkReader<(UInt32Array, Vec<ArrayRef>)>> {
-        let (format, snapshot) = (self.clone(), wide.snapshot(groups)?);
+        let format = self.clone();
+        let snapshot = wide.snapshot(groups)?;
         Some(Box::new(move |each| {
             snapshot.read(|owners, entries| {
                 let (args, counts) = format.read(entries)?;
-                let of_groups = || owners.chunk_by(|one, other| one == other);
-                let ends = of_groups().scan(0, |end, values| {
+                let group_runs = || owners.chunk_by(|one, other| one == other);
+                let ends = group_runs().scan(0, |end, values| {
                     *end += values.len();
                     Some(*end)
                 });
                 let times = entries.iter().map(|entry| format.write_time(entry));
                 let write_times = format.has_write_times.then(|| times.collect());
-                let held = GroupedDistinctValues {
+                let grouped = GroupedDistinctValues {
                     ends: ends.collect(),
                     args,
                     counts,
                     write_times,
                     calls: format.calls,
                 };
-                let states = (0..format.calls).map(|call| held.state(call));
+                let states = (0..format.calls).map(|call| grouped.state(call));
                 let states = states.collect::<OperatorResult<Vec<_>>>()?.concat();
-                each((of_groups().map(|owners| owners[0]).collect(), states))
+                each((group_runs().map(|owners| owners[0]).collect(), states))
             })
         }))
     }
@@ -116,38 +118,38 @@ impl SpilledValueFormat {
 
 impl Aggregates {
     /// See [`KeyedLogic::split`](crate::operators::keyed::KeyedLogic::split).
-    pub(crate) fn split(&mut self, room: &WideKeyBudget<'_>) -> OperatorResult<bool> {
-        let room = WideKeyBudget { bytes: room.bytes / self.calls.len().max(1), ..*room };
-        let mut any = false;
-        // Other functions than COUNT may depend on the order of their values, and are made of these when they are restored.
-        for distinct in self.distinct.iter_mut().filter(|distinct| distinct.counted) {
-            any |= distinct.values.split(&room)?;
+    pub(crate) fn split(&mut self, budget: &WideKeyBudget<'_>) -> OperatorResult<bool> {
+        let budget = WideKeyBudget { bytes: budget.bytes / self.calls.len().max(1), ..*budget };
+        let mut has_spilled = false;
+        // Functions other than COUNT are rebuilt from their values on restore, and may depend on their order.
+        for distinct in self.distinct.iter_mut().filter(|distinct| distinct.is_for_count) {
+            has_spilled |= distinct.values.split(&budget)?;
         }
         for call in self.calls.iter_mut().filter(|call| call.distinct.is_none()) {
-            any |= call.accumulator.split(&room)?;
+            has_spilled |= call.accumulator.split(&budget)?;
         }
-        Ok(any)
+        Ok(has_spilled)
     }
 
-    /// The groups that have values on disk, maybe more than once.
+    /// The groups with spilled values, possibly with duplicates.
     pub(crate) fn wide_groups(&self) -> Vec<u32> {
-        let of_calls = self.calls.iter().filter_map(|call| Some(call.accumulator.wide()?.0));
-        of_calls
+        let call_stores = self.calls.iter().filter_map(|call| Some(call.accumulator.wide()?.0));
+        call_stores
             .chain(self.distinct.iter().map(|distinct| &distinct.values.wide))
             .flat_map(WideKeyStore::keys)
             .collect()
     }
 
-    /// What some groups have on disk, as more rows of their state, in which all other functions are empty. `before` are the columns that the `layout` has
-    /// before those of the functions, with a row for each group.
+    /// Reads the spilled values of `groups` as additional state rows, in which all other functions are empty.
+    /// `before` has the layout's leading columns, with one row per group.
     pub(crate) fn wide_rows(
         &self,
         groups: &[u32],
         before: &[ArrayRef],
         layout: &Layout,
     ) -> OperatorResult<Vec<ChunkReader<RecordBatch>>> {
-        let mut all: Vec<ChunkReader<RecordBatch>> = Vec::new();
-        // `number`: of a call among those that have these values, if it is one of them.
+        let mut readers: Vec<ChunkReader<RecordBatch>> = Vec::new();
+        // `number` maps a call to its index among the calls that share these values, if it is one of them.
         let mut add =
             |wide: &WideKeyStore, format: SpilledValueFormat, number: &dyn Fn(usize) -> Option<usize>| {
                 let Some(parts) = format.states(wide, groups) else { return };
@@ -157,8 +159,9 @@ impl Aggregates {
                     Some(first..first + width)
                 };
                 let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
-                let (before, layout) = (before.to_vec(), layout.clone());
-                all.push(Box::new(move |each| {
+                let before = before.to_vec();
+                let layout = layout.clone();
+                readers.push(Box::new(move |each| {
                     parts(&mut |(rows, states)| {
                         let mut columns = before
                             .iter()
@@ -169,9 +172,11 @@ impl Aggregates {
                     })
                 }));
             };
+
         for (at, distinct) in self.distinct.iter().enumerate() {
-            let number =
-                |call: usize| self.calls[call].distinct.filter(|(of, _)| *of == at).map(|(_, number)| number);
+            let number = |call: usize| {
+                self.calls[call].distinct.filter(|(set, _)| *set == at).map(|(_, number)| number)
+            };
             add(&distinct.values.wide, distinct.values.format()?, &number);
         }
         for (at, call) in self.calls.iter().enumerate() {
@@ -179,6 +184,6 @@ impl Aggregates {
                 add(wide, format, &|call| (call == at).then_some(0));
             }
         }
-        Ok(all)
+        Ok(readers)
     }
 }
