@@ -44,15 +44,15 @@ impl KeyStorage for ByteKeys {
         read_ahead(&self.buffer, read_ahead::places(ids).map(start));
     }
 
-    fn bytes(&self, held: usize, more: usize, ids: usize) -> usize {
-        let length = (self.buffer.len() - self.holes) / held.max(1);
+    fn bytes(&self, live: usize, more: usize, ids: usize) -> usize {
+        let length = (self.buffer.len() - self.holes) / live.max(1);
         vector_bytes(&self.ranges, ids) + vector_bytes(&self.buffer, self.buffer.len() + more * length)
     }
 
     fn renumber(&mut self, ids: &Renumbering) {
         ids.apply(&mut self.ranges);
-        let held = self.ranges.iter().map(|(start, end)| end - start).sum::<usize>();
-        self.holes = self.buffer.len() - held;
+        let live = self.ranges.iter().map(|(start, end)| end - start).sum::<usize>();
+        self.holes = self.buffer.len() - live;
         if self.holes > self.buffer.len() / 2 {
             self.rewrite();
         }
@@ -72,16 +72,18 @@ impl ByteKeys {
         if i32::try_from(length).is_err() {
             return Err(OperatorError::fatal("the keys of one batch exceed 2 GiB"));
         }
+
         let mut bytes = Vec::with_capacity(length);
-        // Keys that came one after the other are copied together.
-        for together in ranges.chunk_by(|one, next| one.1 == next.0) {
-            bytes.extend_from_slice(&self.buffer[together[0].0..together[together.len() - 1].1]);
+        // Adjacent keys are copied in one piece.
+        for run in ranges.chunk_by(|one, next| one.1 == next.0) {
+            bytes.extend_from_slice(&self.buffer[run[0].0..run[run.len() - 1].1]);
         }
+
         let ends = OffsetBuffer::from_lengths(ranges.iter().map(|(start, end)| end - start));
         Ok(BinaryArray::try_new(ends, bytes.into(), nulls)?)
     }
 
-    /// Gives the room of a string back.
+    /// Frees the bytes of a string, leaving a hole.
     pub(super) fn release(&mut self, id: u32) {
         let (start, end) = std::mem::take(&mut self.ranges[id as usize]);
         self.holes += end - start;
@@ -90,7 +92,7 @@ impl ByteKeys {
         }
     }
 
-    /// Closes the holes if they are more than a few.
+    /// Compacts the buffer if holes fill more than a quarter of it.
     pub(super) fn compact(&mut self) {
         if self.holes > self.buffer.len() / 4 {
             self.rewrite();

@@ -25,20 +25,20 @@ use crate::integer_columns::{is_integer_like, narrow, widen};
 pub const NO_GROUP: u32 = u32::MAX;
 
 /// Number of keys that are hashed at a time.
-const HASHED_KEYS: usize = 1 << 16;
+const HASH_CHUNK_KEYS: usize = 1 << 16;
 
 /// Maps distinct keys to dense ids starting at 0, and ids back to keys.
 #[derive(Debug)]
 pub struct GroupTable {
     types: Vec<ArrowType>,
     store: Store,
-    /// Ids whose keys were removed; they are given out again first.
+    /// The ids of removed keys, which are reused first.
     free: Vec<u32>,
-    /// One past the highest id that was ever given out.
+    /// One past the highest id that was ever allocated.
     end: u32,
-    /// Ids whose keys were removed and are still known, where anybody asks for them.
+    /// Tombstones: the ids of removed keys that can still be decoded. `None` unless removals are tracked.
     gone: Option<Vec<u32>>,
-    /// That of them whose key is NULL.
+    /// The tombstone whose key is NULL.
     gone_null: Option<u32>,
 }
 
@@ -51,7 +51,7 @@ enum Store {
     Unit { present: bool },
     /// One integer-like column.
     One { numbered: KeyInterner<Vec<i64>>, null: Option<u32> },
-    /// Two integer-like columns; keys with a NULL stand apart, by key and by id, to keep the common ones small.
+    /// Two integer-like columns. Keys with a NULL are stored in separate maps, so that the others stay small.
     Two {
         numbered: KeyInterner<Vec<(i64, i64)>>,
         nulls: HashMap<OptionalPair, u32, RandomState>,
@@ -59,7 +59,8 @@ enum Store {
     },
     /// One text or binary column.
     Bytes { numbered: KeyInterner<ByteKeys>, null: Option<u32> },
-    /// Anything else, by its row encoding. Maps are found with their entries in order, and kept as they were `given` as well.
+    /// Any other key, in Arrow's row format. MAP values are compared with their entries sorted, and `given`
+    /// preserves their original order.
     Rows { converter: RowConverter, numbered: KeyInterner<ByteKeys>, given: Option<ByteKeys> },
 }
 
@@ -89,7 +90,7 @@ impl GroupTable {
         Ok(Self { types: types.to_vec(), store, free: Vec::new(), end: 0, gone: None, gone_null: None })
     }
 
-    /// One past the highest id given out so far: the length that per-group vectors need.
+    /// One past the highest id allocated so far: the length that per-group vectors need.
     pub fn capacity(&self) -> usize {
         self.end as usize
     }
@@ -103,7 +104,8 @@ impl GroupTable {
         self.gone.as_deref().unwrap_or_default()
     }
 
-    /// Whether keys that are removed from now on are remembered, until [`GroupTable::take_gone`]. What was remembered stays.
+    /// Sets whether removed keys leave tombstones for [`GroupTable::take_gone`]. Enabling this again
+    /// preserves existing tombstones, and disabling it frees them.
     pub(crate) fn remember_gone(&mut self, remember: bool) {
         if remember {
             self.gone.get_or_insert_default();
@@ -112,12 +114,12 @@ impl GroupTable {
         }
     }
 
-    /// How many keys are remembered.
+    /// The number of tombstones.
     pub(crate) fn count_gone(&self) -> usize {
         self.gone().len()
     }
 
-    /// The columns of the keys that were removed, which are forgotten.
+    /// Returns the columns of the removed keys, and frees their tombstones.
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
@@ -126,6 +128,7 @@ impl GroupTable {
         if gone.is_empty() {
             return Ok(None);
         }
+
         let columns = self.key_columns(&gone)?;
         gone.into_iter().for_each(|id| self.release(id));
         Ok(Some(columns))
@@ -136,15 +139,15 @@ impl GroupTable {
         self.len() == 0
     }
 
-    /// How many ids there are once `more` keys were added.
+    /// The capacity after adding `more` keys.
     pub(crate) fn capacity_with(&self, more: usize) -> usize {
         self.capacity() + more.saturating_sub(self.free.len())
     }
 
-    /// How much memory the table takes then.
+    /// The memory usage after adding `more` keys.
     pub(crate) fn bytes(&self, more: usize) -> usize {
         let ids = self.capacity_with(more);
-        let of_store = match &self.store {
+        let store_bytes = match &self.store {
             Store::Unit { .. } => 0,
             Store::One { numbered, .. } => numbered.bytes(more, ids),
             Store::Two { numbered, nulls, with_null } => {
@@ -156,7 +159,7 @@ impl GroupTable {
                     + given.as_ref().map_or(0, |given| given.bytes(self.len(), more, ids))
             }
         };
-        of_store + self.free.capacity() * size_of::<u32>()
+        store_bytes + self.free.capacity() * size_of::<u32>()
     }
 
     /// Ids of all keys held, ascending.
@@ -164,11 +167,12 @@ impl GroupTable {
         if self.free.is_empty() && self.gone().is_empty() {
             return (0..self.end).collect();
         }
-        let mut held = vec![true; self.end as usize];
+
+        let mut is_live = vec![true; self.end as usize];
         for id in self.free.iter().chain(self.gone()) {
-            held[*id as usize] = false;
+            is_live[*id as usize] = false;
         }
-        (0..self.end).filter(|id| held[*id as usize]).collect()
+        (0..self.end).filter(|id| is_live[*id as usize]).collect()
     }
 
     /// Replaces `ids` by the id of each of `rows` rows, numbering keys that are new.
@@ -177,12 +181,13 @@ impl GroupTable {
     /// When the columns are not of the table's types, or there are 2^32 keys.
     pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         crate::work::count(rows);
-        self.check(keys)?;
+        self.check_types(keys)?;
         if self.end as usize + rows >= NO_GROUP as usize {
             return Err(OperatorError::fatal(
                 "more than 4 billion keys in one subtask; raise the parallelism",
             ));
         }
+
         ids.clear();
         ids.resize(rows, 0);
         let next = &mut IdAllocator { free: &mut self.free, end: &mut self.end };
@@ -194,32 +199,42 @@ impl GroupTable {
                 }
             }
             Store::One { numbered, null } => {
-                let of_null = |_, keys: &mut Vec<i64>, next: &mut IdAllocator<'_>| {
-                    *null.get_or_insert_with(|| number(keys, 0, next))
+                let null_key_id = |_, keys: &mut Vec<i64>, next: &mut IdAllocator<'_>| {
+                    *null.get_or_insert_with(|| store_unindexed(keys, 0, next))
                 };
-                numbered.intern(integers(&keys[0]), of_null, next, ids);
+                numbered.intern(integers(&keys[0]), null_key_id, next, ids);
             }
             Store::Two { numbered, nulls, with_null } => {
-                let (left, right) = (integers(&keys[0]), integers(&keys[1]));
-                let of_null = |row, keys: &mut Vec<(i64, i64)>, next: &mut IdAllocator<'_>| {
+                let left = integers(&keys[0]);
+                let right = integers(&keys[1]);
+                let null_key_id = |row, keys: &mut Vec<(i64, i64)>, next: &mut IdAllocator<'_>| {
                     let key = (left(row), right(row));
                     *nulls.entry(key).or_insert_with(|| {
-                        let id = number(keys, (key.0.unwrap_or_default(), key.1.unwrap_or_default()), next);
+                        let id = store_unindexed(
+                            keys,
+                            (key.0.unwrap_or_default(), key.1.unwrap_or_default()),
+                            next,
+                        );
                         with_null.insert(id, key);
                         id
                     })
                 };
-                numbered.intern(|row| left(row).zip(right(row)), of_null, next, ids);
+                numbered.intern(|row| left(row).zip(right(row)), null_key_id, next, ids);
             }
             Store::Bytes { numbered, null } => {
                 let column = as_bytes(&keys[0]);
-                let of_null = |_, keys: &mut ByteKeys, next: &mut IdAllocator<'_>| {
-                    *null.get_or_insert_with(|| number(keys, b"", next))
+                let null_key_id = |_, keys: &mut ByteKeys, next: &mut IdAllocator<'_>| {
+                    *null.get_or_insert_with(|| store_unindexed(keys, b"", next))
                 };
-                numbered.intern(|row| column.is_valid(row).then(|| column.value(row)), of_null, next, ids);
+                numbered.intern(
+                    |row| column.is_valid(row).then(|| column.value(row)),
+                    null_key_id,
+                    next,
+                    ids,
+                );
             }
             Store::Rows { converter, numbered, given } => {
-                let encoded = converter.convert_columns(&keys_in_order(keys)?)?;
+                let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
                 numbered.intern(|row| Some(encoded.row(row).data()), |_, _, _| NO_GROUP, next, ids);
                 if let Some(given) = given {
                     for (id, key) in ids.iter().zip(&converter.convert_columns(keys)?) {
@@ -238,30 +253,32 @@ impl GroupTable {
     /// # Errors
     /// When the columns are not of the table's types.
     pub fn lookup(&self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
-        self.check(keys)?;
+        self.check_types(keys)?;
         ids.clear();
         ids.resize(rows, 0);
+
         match &self.store {
             Store::Unit { present } => ids.fill(if *present { 0 } else { NO_GROUP }),
             Store::One { numbered, null } => numbered.lookup(integers(&keys[0]), |_| *null, ids),
             Store::Two { numbered, nulls, .. } => {
-                let (left, right) = (integers(&keys[0]), integers(&keys[1]));
-                let of_null = |row| nulls.get(&(left(row), right(row))).copied();
-                numbered.lookup(|row| left(row).zip(right(row)), of_null, ids);
+                let left = integers(&keys[0]);
+                let right = integers(&keys[1]);
+                let null_key_id = |row| nulls.get(&(left(row), right(row))).copied();
+                numbered.lookup(|row| left(row).zip(right(row)), null_key_id, ids);
             }
             Store::Bytes { numbered, null } => {
                 let column = as_bytes(&keys[0]);
                 numbered.lookup(|row| column.is_valid(row).then(|| column.value(row)), |_| *null, ids);
             }
             Store::Rows { converter, numbered, .. } => {
-                let encoded = converter.convert_columns(&keys_in_order(keys)?)?;
+                let encoded = converter.convert_columns(&sort_map_entries(keys)?)?;
                 numbered.lookup(|row| Some(encoded.row(row).data()), |_| None, ids);
             }
         }
         Ok(())
     }
 
-    /// Forgets a key; its id may be given to another. `id` must be held.
+    /// Removes a key, so that its id can be reused. `id` must be in the table.
     pub fn remove(&mut self, id: u32) {
         match &mut self.store {
             Store::Unit { .. } => {}
@@ -272,7 +289,7 @@ impl GroupTable {
         self.remove_hidden(id);
     }
 
-    /// The same of many, in a part of the time.
+    /// Removes many keys, faster than repeated calls to [`Self::remove`].
     pub(crate) fn remove_all(&mut self, ids: &[u32]) {
         match &mut self.store {
             Store::Unit { .. } => {}
@@ -297,8 +314,9 @@ impl GroupTable {
             }
             Store::Rows { .. } => {}
         }
+
         match &mut self.gone {
-            // It is enough to know once that NULL is gone.
+            // One tombstone for the NULL key is enough.
             Some(gone) if !is_null || self.gone_null.is_none() => {
                 gone.push(id);
                 if is_null {
@@ -309,7 +327,7 @@ impl GroupTable {
         }
     }
 
-    /// Lets go of a key that cannot be found any more.
+    /// Frees the id and the storage of a key that is no longer indexed.
     fn release(&mut self, id: u32) {
         match &mut self.store {
             Store::Unit { .. } | Store::One { .. } => {}
@@ -322,38 +340,40 @@ impl GroupTable {
                 given.iter_mut().for_each(|given| given.release(id));
             }
         }
+
         self.gone_null.take_if(|null| *null == id);
         self.free.push(id);
     }
 
-    /// Lets other keys have the room of those that were removed.
+    /// Reclaims the storage of removed keys.
     pub(crate) fn compact(&mut self) {
         if let Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } = &mut self.store {
             numbered.keys.compact();
         }
     }
 
-    /// Keeps the keys of some key groups, numbered anew in their order.
+    /// Retains the keys of the given key groups, and renumbers them in order.
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
     pub fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<Renumbering> {
         self.remember_gone(false);
-        let mut stays = vec![false; self.capacity()];
+        let mut is_retained = vec![false; self.capacity()];
         let mut hashes = Vec::new();
-        for ids in self.ids().chunks(HASHED_KEYS) {
+        for ids in self.ids().chunks(HASH_CHUNK_KEYS) {
             hash_columns(&self.key_columns(ids)?, ids.len(), &mut hashes)?;
             for (id, hash) in ids.iter().zip(&hashes) {
-                stays[*id as usize] = kept.keeps(*hash);
+                is_retained[*id as usize] = kept.keeps(*hash);
             }
         }
-        let ids = Renumbering::new(stays);
-        let of = |null: &mut Option<u32>| *null = null.and_then(|id| ids.get(id));
+
+        let ids = Renumbering::new(is_retained);
+        let renumber_null = |null: &mut Option<u32>| *null = null.and_then(|id| ids.get(id));
         match &mut self.store {
             Store::Unit { present } => *present = !ids.is_empty(),
             Store::One { numbered, null } => {
                 numbered.renumber(&ids);
-                of(null);
+                renumber_null(null);
             }
             Store::Two { numbered, nulls, with_null } => {
                 numbered.renumber(&ids);
@@ -362,13 +382,14 @@ impl GroupTable {
             }
             Store::Bytes { numbered, null } => {
                 numbered.renumber(&ids);
-                of(null);
+                renumber_null(null);
             }
             Store::Rows { numbered, given, .. } => {
                 numbered.renumber(&ids);
                 given.iter_mut().for_each(|given| given.renumber(&ids));
             }
         }
+
         self.free = Vec::new();
         self.end = ids.len() as u32;
         Ok(ids)
@@ -382,7 +403,7 @@ impl GroupTable {
         self.key_columns_from(0, ids)
     }
 
-    /// Those from the column `first` on.
+    /// Like [`Self::key_columns`], but skips the columns before `first`.
     ///
     /// # Errors
     /// When a stored key cannot be decoded.
@@ -416,26 +437,28 @@ impl GroupTable {
                 self.types.iter().map(|t| new_null_array(t, 0)).collect()
             }
             Store::Rows { converter, numbered, given } => {
-                let (parser, bytes) = (converter.parser(), given.as_ref().unwrap_or(&numbered.keys));
+                let parser = converter.parser();
+                let bytes = given.as_ref().unwrap_or(&numbered.keys);
                 converter.convert_rows(ids.iter().map(|id| parser.parse(bytes.get(*id))))?
             }
         };
         Ok(columns.split_off(first))
     }
 
-    /// Which of some ids of a key of one column are NULL, if any is.
+    /// The null buffer of a single-column key, or `None` if none of `ids` is the NULL key.
     fn nulls(&self, null: Option<u32>, ids: &[u32]) -> Option<NullBuffer> {
         let is_null = |id: &u32| Some(*id) == null || Some(*id) == self.gone_null;
         let any = (null.is_some() || self.gone_null.is_some()) && ids.iter().any(is_null);
         any.then(|| ids.iter().map(|id| !is_null(id)).collect())
     }
 
-    fn check(&self, keys: &[ArrayRef]) -> OperatorResult<()> {
+    fn check_types(&self, keys: &[ArrayRef]) -> OperatorResult<()> {
         let same = keys.len() == self.types.len()
             && keys.iter().zip(&self.types).all(|(key, expected)| key.data_type() == expected);
         if same {
             return Ok(());
         }
+
         let found = keys.iter().map(|key| key.data_type().to_string()).collect::<Vec<_>>();
         Err(OperatorError::fatal(format!(
             "the key columns have types {found:?}, but the plan expects {:?}",
@@ -444,7 +467,7 @@ impl GroupTable {
     }
 }
 
-fn keys_in_order(keys: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
+fn sort_map_entries(keys: &[ArrayRef]) -> OperatorResult<Vec<ArrayRef>> {
     Ok(keys.iter().map(in_order).collect::<Result<_, _>>()?)
 }
 
@@ -452,8 +475,8 @@ fn either<T>(at: usize, (left, right): (T, T)) -> T {
     if at == 0 { left } else { right }
 }
 
-/// Gives an id to a key that is found in another way than the others.
-fn number<K: KeyStorage>(keys: &mut K, key: K::Key<'_>, next: &mut IdAllocator<'_>) -> u32 {
+/// Allocates an id for a key that bypasses the hash index because it contains a NULL.
+fn store_unindexed<K: KeyStorage>(keys: &mut K, key: K::Key<'_>, next: &mut IdAllocator<'_>) -> u32 {
     let id = next.take();
     keys.set(id, key);
     id
@@ -479,7 +502,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_keys_share_an_id_and_come_back_as_they_were() {
+    fn equal_keys_share_an_id_and_round_trip() {
         for keys in tables() {
             let types = keys.iter().map(|k| k.data_type().clone()).collect::<Vec<_>>();
             let mut table = GroupTable::new(&types).unwrap();
@@ -504,8 +527,8 @@ mod tests {
     }
 
     #[test]
-    fn new_keys_have_the_room_of_those_that_were_removed() {
-        // As many as fill a hash table.
+    fn new_keys_reuse_the_memory_of_removed_keys() {
+        // Enough keys to fill the hash table.
         let full = 6 << 10;
         for data_type in [ArrowType::Int64, ArrowType::Utf8] {
             let keys = |range: std::ops::Range<i64>| -> [arrow::array::ArrayRef; 1] {
@@ -519,7 +542,9 @@ mod tests {
                 }
             };
             let mut table = GroupTable::new(std::slice::from_ref(&data_type)).unwrap();
-            let (mut ids, mut found, half) = (Vec::new(), Vec::new(), full as usize / 2);
+            let mut ids = Vec::new();
+            let mut found = Vec::new();
+            let half = full as usize / 2;
             table.intern(&keys(0..full), 2 * half, &mut ids).unwrap();
             table.remove_all(&ids[..half]);
             let before = table.bytes(0);
@@ -531,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_kept_key_groups_stay_and_the_others_are_unknown() {
+    fn retain_drops_the_keys_of_other_key_groups() {
         for keys in tables() {
             let types = keys.iter().map(|k| k.data_type().clone()).collect::<Vec<_>>();
             let mut hashes = Vec::new();
@@ -540,7 +565,7 @@ mod tests {
                 let mut table = GroupTable::new(&types).unwrap();
                 let mut ids = Vec::new();
                 table.intern(&keys, 5, &mut ids).unwrap();
-                // A hole among the ids, and then only the others of the first three.
+                // Leave a gap in the ids, so that only the other two keys are retained.
                 table.remove(ids[gone]);
                 let kept = KeptKeyGroups::new(0..128, 128);
                 assert_eq!(table.retain(&kept).unwrap().len(), 2);

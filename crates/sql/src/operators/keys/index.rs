@@ -46,7 +46,7 @@ impl Bucket {
         self.hashes.into_iter().zip(self.ids).take(self.len())
     }
 
-    /// It is not full.
+    /// Appends an entry. The bucket must not be full.
     #[inline]
     fn push(&mut self, (hash, id): (u32, u32)) {
         let slot = self.len();
@@ -54,7 +54,8 @@ impl Bucket {
     }
 
     fn take(&mut self, slot: usize) -> (u32, u32) {
-        let (entry, last) = ((self.hashes[slot], self.ids[slot]), self.len() - 1);
+        let entry = (self.hashes[slot], self.ids[slot]);
+        let last = self.len() - 1;
         (self.hashes[slot], self.ids[slot]) = (self.hashes[last], self.ids[last]);
         (self.hashes[last], self.ids[last]) = (0, NO_GROUP);
         entry
@@ -64,12 +65,12 @@ impl Bucket {
 /// A bit for each slot that has this value.
 #[inline]
 fn slots_of(values: &[u32; SLOTS], value: u32) -> u32 {
-    // The compiler makes a few instructions for four slots each of this, on any processor.
+    // This form is auto-vectorized, four slots at a time, on any CPU.
     const BITS: [u32; SLOTS] = [1, 2, 4, 8, 16, 32, 64, 128];
-    values.iter().zip(BITS).map(|(held, bit)| u32::from(*held == value).wrapping_neg() & bit).sum()
+    values.iter().zip(BITS).map(|(stored, bit)| u32::from(*stored == value).wrapping_neg() & bit).sum()
 }
 
-/// The first of them; [`SLOTS`]: there is none.
+/// The first slot that has this value, or [`SLOTS`] if there is none.
 #[inline]
 fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
     (slots_of(values, value) | 1 << SLOTS).trailing_zeros() as usize
@@ -78,14 +79,14 @@ fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
 /// A hash table from 32-bit key hashes to ids.
 #[derive(Debug)]
 pub(super) struct Index {
-    /// A power of two.
+    /// The number of buckets is a power of two.
     buckets: Vec<Bucket>,
     len: usize,
 }
 
 impl Index {
-    /// One that need not grow for so many entries.
-    pub(super) fn with_room(entries: usize) -> Self {
+    /// Creates an index that holds `entries` entries without growing.
+    pub(super) fn with_capacity(entries: usize) -> Self {
         Self {
             buckets: vec![Bucket::EMPTY; entries.div_ceil(MAX_LOAD_PER_BUCKET).next_power_of_two()],
             len: 0,
@@ -96,12 +97,12 @@ impl Index {
         self.len
     }
 
-    /// How much memory it takes once there are `more` entries.
+    /// The memory usage after adding `more` entries.
     pub(super) fn bytes(&self, more: usize) -> usize {
         table_bytes(size_of_val(&self.buckets[..]), self.buckets.len() * MAX_LOAD_PER_BUCKET, self.len + more)
     }
 
-    /// The bucket that a hash names.
+    /// The bucket at which probing for a hash starts.
     #[inline]
     fn home(&self, hash: u32) -> usize {
         ((u64::from(hash) * self.buckets.len() as u64) >> 32) as usize
@@ -112,39 +113,40 @@ impl Index {
         at & (self.buckets.len() - 1)
     }
 
-    /// Whether to read ahead is worth it.
+    /// Whether the index is large enough to benefit from prefetching.
     pub(super) fn is_large(&self) -> bool {
         is_large(&self.buckets)
     }
 
-    /// Prepares for these hashes: their buckets, and those behind the full ones.
+    /// Prefetches the home bucket of each hash, and the next bucket if it is full.
     #[inline]
     pub(super) fn read_ahead(&self, hashes: &[u32]) {
         let homes = || hashes.iter().map(|hash| self.home(*hash));
         read_ahead_by(&self.buckets, homes(), Bucket::is_full);
-        let behind = homes().map(|home| home + usize::from(self.buckets[home].is_full()));
-        read_ahead_by(&self.buckets, behind, Bucket::is_full);
+        let overflow = homes().map(|home| home + usize::from(self.buckets[home].is_full()));
+        read_ahead_by(&self.buckets, overflow, Bucket::is_full);
     }
 
-    /// Mostly the id with this hash. Else any other that is here; [`NO_GROUP`] only if none has the hash.
+    /// Returns a candidate id for a hash, which the caller must verify. Returns [`NO_GROUP`] only if no entry
+    /// has the hash.
     #[inline]
     pub(super) fn guess(&self, hash: u32) -> u32 {
         let Bucket { hashes, ids } = &self.buckets[self.home(hash)];
-        // Without a match that of the last slot, which is free unless the bucket is full.
+        // Without a match, this returns the id in the last slot, which is free unless the bucket is full.
         let first = |id, slot: usize| select_unpredictable(hashes[slot] == hash, ids[slot], id);
         (0..SLOTS - 1).rfold(ids[SLOTS - 1], first)
     }
 
-    /// The id with this hash that `is_it` accepts; [`NO_GROUP`]: there is none.
+    /// The id with this hash that `is_match` accepts, or [`NO_GROUP`].
     #[inline]
-    pub(super) fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> u32 {
+    pub(super) fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> u32 {
         let mut at = self.home(hash);
         loop {
             let bucket = &self.buckets[at];
             let mut slots = slots_of(&bucket.hashes, hash);
             while slots != 0 {
                 let id = bucket.ids[slots.trailing_zeros() as usize];
-                if id == NO_GROUP || is_it(id) {
+                if id == NO_GROUP || is_match(id) {
                     return id;
                 }
                 slots &= slots - 1;
@@ -156,11 +158,10 @@ impl Index {
         }
     }
 
-    /// Adds an id.
     #[inline]
     pub(super) fn insert(&mut self, hash: u32, id: u32) {
         if self.len == self.buckets.len() * MAX_LOAD_PER_BUCKET {
-            self.refill(self.len + 1, Some);
+            self.rebuild(self.len + 1, Some);
         }
         self.put(hash, id);
     }
@@ -175,17 +176,18 @@ impl Index {
         self.len += 1;
     }
 
-    /// Takes an id out, if it is there.
+    /// Removes an id if it is present.
     pub(super) fn remove(&mut self, hash: u32, id: u32) {
         let mut at = self.home(hash);
         loop {
             let bucket = &mut self.buckets[at];
-            let (slot, was_full) = (slot_of(&bucket.ids, id), bucket.is_full());
+            let slot = slot_of(&bucket.ids, id);
+            let was_full = bucket.is_full();
             if slot < SLOTS {
                 bucket.take(slot);
                 self.len -= 1;
                 return if was_full {
-                    self.fill_up(at)
+                    self.shift_back(at)
                 };
             }
             if !was_full {
@@ -195,18 +197,19 @@ impl Index {
         }
     }
 
-    /// A bucket that was full has room: an entry that had to pass it comes back, and so on.
-    fn fill_up(&mut self, mut with_room: usize) {
-        let mut at = with_room;
+    /// Backward-shift deletion: fills the gap in a formerly full bucket with an entry that had probed past
+    /// it, and repeats this for the new gap.
+    fn shift_back(&mut self, mut gap: usize) {
+        let mut at = gap;
         loop {
             at = self.wrapped(at + 1);
             let distance = |from: usize| self.wrapped(at.wrapping_sub(from));
-            let has_passed = |(hash, _)| distance(self.home(hash)) >= distance(with_room);
-            let (slot, was_full) =
-                (self.buckets[at].entries().position(has_passed), self.buckets[at].is_full());
+            let has_passed = |(hash, _)| distance(self.home(hash)) >= distance(gap);
+            let slot = self.buckets[at].entries().position(has_passed);
+            let was_full = self.buckets[at].is_full();
             if let Some(slot) = slot {
                 let entry = self.buckets[at].take(slot);
-                self.buckets[std::mem::replace(&mut with_room, at)].push(entry);
+                self.buckets[std::mem::replace(&mut gap, at)].push(entry);
             }
             if !was_full {
                 return;
@@ -214,15 +217,15 @@ impl Index {
         }
     }
 
-    /// Keeps the ids that stay, under their new numbers.
+    /// Renumbers the surviving ids, and drops the others.
     pub(super) fn renumber(&mut self, ids: &Renumbering) {
-        self.refill(ids.len(), |id| ids.get(id));
+        self.rebuild(ids.len(), |id| ids.get(id));
     }
 
-    /// Makes the table anew for at most so many entries.
+    /// Rebuilds the table with capacity for `entries` entries.
     #[cold]
-    fn refill(&mut self, entries: usize, new_id: impl Fn(u32) -> Option<u32>) {
-        let old = std::mem::replace(self, Self::with_room(entries));
+    fn rebuild(&mut self, entries: usize, new_id: impl Fn(u32) -> Option<u32>) {
+        let old = std::mem::replace(self, Self::with_capacity(entries));
         for (hash, id) in old.buckets.iter().flat_map(Bucket::entries) {
             new_id(id).into_iter().for_each(|id| self.put(hash, id));
         }
@@ -240,10 +243,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(streamkeeper_test_rounds::count(64, 1000) as u32))]
 
-        /// Few hashes, also at the end of the table: entries crowd one another, and wrap around.
+        /// Uses few distinct hashes near the end of the table, to force collisions and wraparound.
         #[test]
         fn ids_are_found_until_they_are_removed(steps in prop::collection::vec((0..200u32, 0..12u32), 0..600)) {
-            let (mut index, mut model) = (Index::with_room(0), BTreeMap::new());
+            let mut index = Index::with_capacity(0);
+            let mut model = BTreeMap::new();
             for (id, hash) in steps {
                 let hash = (hash << 27).wrapping_neg();
                 match model.remove(&id) {

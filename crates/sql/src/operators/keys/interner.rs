@@ -4,7 +4,7 @@
 
 use std::hash::{BuildHasher, Hash};
 
-// Not the faster one: of numbers that follow one another its hashes may crowd.
+// The faster hasher can cluster consecutive integers.
 use foldhash::quality::RandomState;
 use streamkeeper_dataflow::read_ahead::{self, PREFETCH_ROWS, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
@@ -19,18 +19,19 @@ pub(super) trait KeyStorage: Default {
 
     fn get(&self, id: u32) -> Self::Key<'_>;
 
-    /// Whether an id has this key; false of one that was never given out.
+    /// Whether an id has this key. It is `false` for an id that was never allocated.
     fn is(&self, id: u32, key: Self::Key<'_>) -> bool;
 
     fn set(&mut self, id: u32, key: Self::Key<'_>);
 
-    /// Prepares for the keys of these ids.
+    /// Prefetches the keys of these ids.
     fn read_ahead(&self, ids: &[u32]);
 
-    /// How much memory they take once there are `more` like the `held` ones; ids are below `ids` then.
-    fn bytes(&self, held: usize, more: usize, ids: usize) -> usize;
+    /// The memory usage with an id capacity of `ids`, after adding `more` keys of the same average size as
+    /// the `live` ones.
+    fn bytes(&self, live: usize, more: usize, ids: usize) -> usize;
 
-    /// Keeps those of ids that stay, under their new ids.
+    /// Moves the surviving keys to their new ids, and drops the others.
     fn renumber(&mut self, ids: &Renumbering);
 }
 
@@ -47,7 +48,7 @@ impl<T: Copy + Default + Eq + Hash> KeyStorage for Vec<T> {
 
     fn set(&mut self, id: u32, key: T) {
         match self.get_mut(id as usize) {
-            Some(held) => *held = key,
+            Some(live) => *live = key,
             None => {
                 self.resize(id as usize, T::default());
                 self.push(key);
@@ -59,7 +60,7 @@ impl<T: Copy + Default + Eq + Hash> KeyStorage for Vec<T> {
         read_ahead(self, read_ahead::places(ids));
     }
 
-    fn bytes(&self, _held: usize, _more: usize, ids: usize) -> usize {
+    fn bytes(&self, _live: usize, _more: usize, ids: usize) -> usize {
         vector_bytes(self, ids)
     }
 
@@ -86,7 +87,7 @@ impl IdAllocator<'_> {
 /// Maps keys of one type to ids.
 #[derive(Debug)]
 pub(super) struct KeyInterner<K> {
-    /// Also of ids that cannot be found here: those of keys with a NULL, and of keys that are hidden.
+    /// All keys, including those that are not indexed: keys with a NULL, and hidden keys.
     pub(super) keys: K,
     index: Index,
     hasher: RandomState,
@@ -94,12 +95,12 @@ pub(super) struct KeyInterner<K> {
 
 impl<K: KeyStorage> Default for KeyInterner<K> {
     fn default() -> Self {
-        Self { keys: K::default(), index: Index::with_room(0), hasher: RandomState::default() }
+        Self { keys: K::default(), index: Index::with_capacity(0), hasher: RandomState::default() }
     }
 }
 
 impl<K: KeyStorage> KeyInterner<K> {
-    /// How much memory it takes once there are `more` keys; ids are below `ids` then.
+    /// The memory usage with an id capacity of `ids`, after adding `more` keys.
     pub(super) fn bytes(&self, more: usize, ids: usize) -> usize {
         self.index.bytes(more) + self.keys.bytes(self.index.len(), more, ids)
     }
@@ -109,8 +110,8 @@ impl<K: KeyStorage> KeyInterner<K> {
         (self.hasher.hash_one(key) >> 32) as u32
     }
 
-    /// Fills in the hashes of the rows from `first` on. In a large table, which is the answer, also the ids that most of them have; with [`NO_GROUP`] a key
-    /// is not here. What these lead to is in the caches then.
+    /// Hashes the rows from `first` on. For a large table, it also fills `ids` with candidates, prefetches
+    /// their keys, and returns `true`. The candidate [`NO_GROUP`] means that the key is absent.
     #[inline]
     fn guess<'a>(
         &self,
@@ -125,6 +126,7 @@ impl<K: KeyStorage> KeyInterner<K> {
         if !self.index.is_large() {
             return false;
         }
+
         self.index.read_ahead(hashes);
         for (id, hash) in ids.iter_mut().zip(&*hashes) {
             *id = self.index.guess(*hash);
@@ -133,11 +135,12 @@ impl<K: KeyStorage> KeyInterner<K> {
         true
     }
 
-    /// Fills in the id of each row, and numbers keys that are new. Where `key` gives none, `other` tells the id.
+    /// Fills in the id of each row, allocating ids for new keys. If `key` returns `None`, `null_key_id`
+    /// supplies the id.
     pub(super) fn intern<'a>(
         &mut self,
         key: impl Fn(usize) -> Option<K::Key<'a>>,
-        mut other: impl FnMut(usize, &mut K, &mut IdAllocator<'_>) -> u32,
+        mut null_key_id: impl FnMut(usize, &mut K, &mut IdAllocator<'_>) -> u32,
         next: &mut IdAllocator<'_>,
         ids: &mut [u32],
     ) {
@@ -148,7 +151,7 @@ impl<K: KeyStorage> KeyInterner<K> {
                 match key(row) {
                     Some(key) if is_guessed && self.keys.is(*id, key) => {}
                     Some(key) => *id = self.intern_one(key, *hash, next),
-                    None => *id = other(row, &mut self.keys, next),
+                    None => *id = null_key_id(row, &mut self.keys, next),
                 }
             }
         }
@@ -165,11 +168,11 @@ impl<K: KeyStorage> KeyInterner<K> {
         id
     }
 
-    /// The same without numbering any: a key that is not there has [`NO_GROUP`].
+    /// Fills in the id of each row, or [`NO_GROUP`] if its key is absent.
     pub(super) fn lookup<'a>(
         &self,
         key: impl Fn(usize) -> Option<K::Key<'a>>,
-        other: impl Fn(usize) -> Option<u32>,
+        null_key_id: impl Fn(usize) -> Option<u32>,
         ids: &mut [u32],
     ) {
         let mut hashes = [0; PREFETCH_ROWS];
@@ -179,18 +182,18 @@ impl<K: KeyStorage> KeyInterner<K> {
                 match key(row) {
                     Some(key) if is_guessed && (*id == NO_GROUP || self.keys.is(*id, key)) => {}
                     Some(key) => *id = self.index.find(*hash, |id| self.keys.is(id, key)),
-                    None => *id = other(row).unwrap_or(NO_GROUP),
+                    None => *id = null_key_id(row).unwrap_or(NO_GROUP),
                 }
             }
         }
     }
 
-    /// The key of an id is not found any more, if it was.
+    /// Removes an id from the index. Its key remains in storage.
     pub(super) fn hide(&mut self, id: u32) {
         self.index.remove(self.hash(self.keys.get(id)), id);
     }
 
-    /// The same of many.
+    /// Hides many ids, with prefetching.
     pub(super) fn hide_all(&mut self, ids: &[u32]) {
         let mut hashes = Vec::with_capacity(ids.len().min(PREFETCH_ROWS));
         for ids in ids.chunks(PREFETCH_ROWS) {
@@ -202,7 +205,7 @@ impl<K: KeyStorage> KeyInterner<K> {
         }
     }
 
-    /// Keeps the keys of ids that stay, under their new ids.
+    /// Moves the surviving keys to their new ids, and drops the others.
     pub(super) fn renumber(&mut self, ids: &Renumbering) {
         self.index.renumber(ids);
         self.keys.renumber(ids);
@@ -222,13 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn keys_with_the_same_hash_are_told_apart() {
-        let (mut numbered, mut ids) = (KeyInterner::<Vec<CollidingKey>>::default(), [0; 2 * PREFETCH_ROWS]);
+    fn colliding_keys_get_distinct_ids() {
+        let mut interner = KeyInterner::<Vec<CollidingKey>>::default();
+        let mut ids = [0; 2 * PREFETCH_ROWS];
         let next = &mut IdAllocator { free: &mut Vec::new(), end: &mut 0 };
-        numbered.intern(|row| Some(CollidingKey(row % 7)), |_, _, _| NO_GROUP, next, &mut ids);
+        interner.intern(|row| Some(CollidingKey(row % 7)), |_, _, _| NO_GROUP, next, &mut ids);
         assert!(ids.iter().copied().eq((0..7).cycle().take(2 * PREFETCH_ROWS)));
-        numbered.hide_all(&[0, 4]);
-        numbered.lookup(|row| Some(CollidingKey(row)), |_| None, &mut ids[..8]);
+        interner.hide_all(&[0, 4]);
+        interner.lookup(|row| Some(CollidingKey(row)), |_| None, &mut ids[..8]);
         assert_eq!(ids[..8], [NO_GROUP, 1, 2, 3, NO_GROUP, 5, 6, NO_GROUP]);
     }
 }

@@ -76,6 +76,7 @@ fn hash_column(column: &ArrayRef, hashes: &mut [u64]) -> OperatorResult<()> {
         fold_with(column, hashes, |row| key_group::hash_i64(values[row]));
         return Ok(());
     }
+
     match column.data_type() {
         ArrowType::Utf8 => {
             let values = column.as_string::<i32>();
@@ -99,7 +100,7 @@ fn hash_column(column: &ArrayRef, hashes: &mut [u64]) -> OperatorResult<()> {
         }
         ArrowType::List(_) => {
             let lists = column.as_list::<i32>();
-            let (parts, at) = hash_parts(lists.values(), lists.value_offsets())?;
+            let (parts, at) = hash_elements(lists.values(), lists.value_offsets())?;
             fold_with(column, hashes, |row| key_group::hash_array(&parts[at(row)]));
         }
         ArrowType::Struct(_) => {
@@ -109,7 +110,7 @@ fn hash_column(column: &ArrayRef, hashes: &mut [u64]) -> OperatorResult<()> {
         ArrowType::Map(..) => {
             let maps = column.as_map();
             let entries: ArrayRef = Arc::new(maps.entries().clone());
-            let (parts, at) = hash_parts(&entries, maps.value_offsets())?;
+            let (parts, at) = hash_elements(&entries, maps.value_offsets())?;
             fold_with(column, hashes, |row| key_group::hash_map(&parts[at(row)]));
         }
         ArrowType::Null => hashes.iter_mut().for_each(|hash| *hash = key_group::fold(*hash, 0)),
@@ -126,8 +127,9 @@ fn hash_fields(rows: &StructArray) -> OperatorResult<Vec<u64>> {
     Ok(hashes)
 }
 
-/// The hashes of all that lies between the first and the last of `offsets`, and where the parts of a row are among them.
-fn hash_parts<'a>(
+/// Hashes the elements that `offsets` spans. Also returns a function that maps a row to the range of its
+/// elements' hashes.
+fn hash_elements<'a>(
     parts: &ArrayRef,
     offsets: &'a [i32],
 ) -> OperatorResult<(Vec<u64>, impl Fn(usize) -> Range<usize> + 'a)> {
@@ -141,13 +143,13 @@ fn hash_parts<'a>(
 fn fold_with(column: &ArrayRef, hashes: &mut [u64], hash: impl Fn(usize) -> u64) {
     match column.nulls().filter(|nulls| nulls.null_count() > 0) {
         None => {
-            for (row, so_far) in hashes.iter_mut().enumerate() {
-                *so_far = key_group::fold(*so_far, hash(row));
+            for (row, row_hash) in hashes.iter_mut().enumerate() {
+                *row_hash = key_group::fold(*row_hash, hash(row));
             }
         }
         Some(nulls) => {
-            for (row, so_far) in hashes.iter_mut().enumerate() {
-                *so_far = key_group::fold(*so_far, if nulls.is_null(row) { 0 } else { hash(row) });
+            for (row, row_hash) in hashes.iter_mut().enumerate() {
+                *row_hash = key_group::fold(*row_hash, if nulls.is_null(row) { 0 } else { hash(row) });
             }
         }
     }
@@ -162,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// Columns of one to two key columns, whose first three rows are distinct keys and whose last two repeat two of them.
+    /// Sample key columns. The first three rows are distinct, and the last two repeat the first two.
     pub(super) fn tables() -> Vec<Vec<ArrayRef>> {
         let ints: ArrayRef = Arc::new(Int32Array::from(vec![Some(7), None, Some(-1), Some(7), None]));
         let longs: ArrayRef = Arc::new(Int64Array::from(vec![Some(1), Some(2), None, Some(1), Some(2)]));
@@ -180,8 +182,8 @@ mod tests {
     fn nested() -> [ArrayRef; 3] {
         let numbers = [Some(vec![Some(1), None]), None, Some(vec![]), Some(vec![Some(1), None]), None];
         let lists: ArrayRef = Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>(numbers));
-        let (a, b) =
-            (Field::new("a", lists.data_type().clone(), true), Field::new("b", ArrowType::Utf8, true));
+        let a = Field::new("a", lists.data_type().clone(), true);
+        let b = Field::new("b", ArrowType::Utf8, true);
         let text: ArrayRef = Arc::new(StringArray::from(vec![None, Some("x"), Some("x"), None, Some("x")]));
         let rows: ArrayRef = Arc::new(StructArray::new(vec![a, b].into(), vec![lists.clone(), text], None));
         let mut maps = MapBuilder::new(None, StringBuilder::new(), Int32Builder::new());
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_follow_the_table_of_key_group() {
+    fn hashes_match_the_key_group_specification() {
         let keys = tables();
         let mut hashes = Vec::new();
         hash_columns(&keys[0], 5, &mut hashes).unwrap();

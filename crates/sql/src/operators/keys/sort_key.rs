@@ -5,7 +5,7 @@ use std::ops::Deref;
 /// Values in Arrow's row format, whose bytes compare as the values do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EncodedSortKey {
-    /// That of one or two numbers or times.
+    /// An inline key with its length. One or two numbers or timestamps fit.
     Short(u8, [u8; INLINE_KEY_BYTES]),
     Long(Box<[u8]>),
 }
