@@ -41,7 +41,8 @@ pub(super) fn aggregate(
     let mut count = rows.num_rows();
     let mut leaves = Aggregates::new(std::slice::from_ref(call), false)?;
     leaves.update(count, &ids(count), rows)?;
-    let (mut levels, mut level_starts) = (vec![leaves.state(&ids(count))?], vec![0]);
+    let mut levels = vec![leaves.state(&ids(count))?];
+    let mut level_starts = vec![0];
     let widest = frames.iter().map(Range::len).filter(|rows| *rows > sequential_rows).max().unwrap_or(0);
     for level in 0..widest.checked_ilog(FANOUT).unwrap_or(0) as usize {
         let parents: Vec<u32> = (0..count).map(|node| (node / FANOUT) as u32).collect();
@@ -53,7 +54,10 @@ pub(super) fn aggregate(
         |column: usize| concat(&levels.iter().map(|level| level[column].as_ref()).collect::<Vec<_>>());
     let states = (0..levels[0].len()).map(column).collect::<Result<Vec<_>, _>>()?;
 
-    let (mut results, mut nodes, mut groups, mut count) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    let mut results = Vec::new();
+    let mut nodes = Vec::new();
+    let mut groups = Vec::new();
+    let mut count = 0;
     for (row, frame) in frames.iter().enumerate() {
         let depth = if frame.len() > sequential_rows { level_starts.len() } else { 1 };
         cover(frame.clone(), &level_starts[..depth], &mut nodes);

@@ -32,11 +32,11 @@ use crate::plan::spec::{AggregateCall, Frame, SortKey};
 pub struct OverSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// Rows with equal values there see each other.
+    /// The PARTITION BY columns.
     pub partition: Vec<usize>,
-    /// Their order; `None`: that in which they arrive.
+    /// The ORDER BY key, or `None` for arrival order.
     pub order: Option<SortKey>,
-    /// Which of them are aggregated for a row.
+    /// The frame of rows that are aggregated for each row.
     pub frame: Frame,
     /// The aggregates.
     pub aggregates: Vec<AggregateCall>,

@@ -159,7 +159,8 @@ impl<'a> Neighborhoods<'a> {
     }
 
     fn take_margin(&mut self, rows: impl Iterator<Item = SortedRow<'a>>) {
-        let (mut taken, mut previous) = (0, None);
+        let mut taken = 0;
+        let mut previous = None;
         for row in rows {
             let order = &row.1.0;
             taken += usize::from(!self.is_running || previous.replace(order) != Some(order));

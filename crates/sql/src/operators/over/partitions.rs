@@ -56,7 +56,8 @@ impl<'a> SortedPartitions<'a> {
         let rows = batches.iter().map(RecordBatch::num_rows).sum();
         let keys = encode_keys(batches, &grouped_by(spec.partition.iter().copied()))?;
         let partitions: Vec<_> = equal_ranges(keys.as_ref(), 0..rows).collect();
-        let (keys, mut equals) = (encode_keys(batches, order)?, Vec::with_capacity(rows));
+        let keys = encode_keys(batches, order)?;
+        let mut equals = Vec::with_capacity(rows);
         for peers in partitions.iter().flat_map(|partition| equal_ranges(keys.as_ref(), partition.clone())) {
             equals.resize(peers.end, peers);
         }
@@ -79,11 +80,13 @@ impl<'a> SortedPartitions<'a> {
 
     /// The frame of each row.
     fn frames(&self) -> OperatorResult<Vec<Range<usize>>> {
-        let (frame, keys) = (self.spec.frame, self.range_keys()?);
+        let frame = self.spec.frame;
+        let keys = self.range_keys()?;
         let mut frames = Vec::with_capacity(self.equals.len());
         for partition in &self.partitions {
             let measurable = keys.as_ref().map_or(0..0, |keys| keys.measurable(partition.clone()));
-            let (mut first, mut last) = (measurable.start, measurable.start);
+            let mut first = measurable.start;
+            let mut last = measurable.start;
             for row in partition.clone() {
                 let moved = |offset: i64| {
                     let at = (row as i64).saturating_add(offset);
@@ -181,9 +184,10 @@ impl<'a> SortedPartitions<'a> {
                 let shares = shares
                     .ok_or_else(|| OperatorError::fatal("NTILE requires a positive number of buckets"))?;
                 let number = by_partition(&|partition, row| {
-                    let (least, larger, at) =
-                        (partition.len() / shares, partition.len() % shares, row - partition.start);
-                    // The first shares have one row more than the others.
+                    let least = partition.len() / shares;
+                    let larger = partition.len() % shares;
+                    let at = row - partition.start;
+                    // The first buckets have one more row than the others.
                     let in_larger = larger * (least + 1);
                     let share = if at < in_larger {
                         at / (least + 1)
@@ -247,8 +251,10 @@ impl<'a> SortedPartitions<'a> {
         args: &[ArrayRef],
         frames: &[Range<usize>],
     ) -> OperatorResult<ArrayRef> {
-        let (mut rows, mut groups, mut leaves) = (Vec::new(), Vec::new(), Vec::new());
-        // The place of each row's result; none: that of an empty frame.
+        let mut rows = Vec::new();
+        let mut groups = Vec::new();
+        let mut leaves = Vec::new();
+        // The index of each row's result, or `None` for an empty frame.
         let mut ends: Vec<Option<u32>> = Vec::with_capacity(frames.len());
         for (group, partition) in (0u32..).zip(&self.partitions) {
             let mut held = partition.start..partition.start;

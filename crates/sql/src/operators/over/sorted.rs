@@ -64,13 +64,13 @@ pub struct SortedOverState {
     reach: Option<Reach>,
     changelog: bool,
     keys: GroupTable,
-    held: KeyedRows,
-    /// By key.
+    store: KeyedRows,
+    /// The sorted rows of each partition, indexed by key id.
     sorted: Vec<Partition>,
     /// The content hash and the sequence number of each row, so that a retraction need not search its peers.
     /// Empty for insert-only input.
     by_content: BTreeSet<(u128, i64)>,
-    /// Of all rows of each key.
+    /// The running aggregates over all rows of each partition.
     aggregates: Aggregates,
     converter: Option<RowConverter>,
     arrivals: i64,
@@ -109,12 +109,13 @@ impl Input {
 }
 
 impl SortedOver {
-    /// The operator of `spec`, whose frames go from the first row to the current one, and `order`. `changelog`: the input has row kinds.
+    /// Creates the operator for frames from UNBOUNDED PRECEDING to CURRENT ROW. Set `changelog` if the input
+    /// has row kinds.
     pub fn new(spec: &OverSpec, order: SortKey, changelog: bool) -> Self {
         Self::running(spec, &[order], changelog)
     }
 
-    /// The same for any order.
+    /// Like [`Self::new`], for any number of sort keys.
     pub(crate) fn running(spec: &OverSpec, order: &[SortKey], changelog: bool) -> Self {
         Self::of(SortedOverState::new(spec, order.to_vec(), changelog))
     }
@@ -161,7 +162,7 @@ impl SortedOverState {
             rows_clause: spec.frame.rows,
             changelog,
             keys: no_keys(),
-            held: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
+            store: KeyedRows::new(ROWS, &spec.input, &spec.partition, false, changelog, true),
             sorted: Vec::new(),
             by_content: BTreeSet::new(),
             aggregates: Aggregates::default(),
@@ -179,16 +180,18 @@ impl SortedOverState {
         if let Some(reach) = &mut self.reach {
             reach.observe(rows);
         }
+
         let mut keys = Vec::new();
-        self.keys.intern(&key_columns(rows, &self.held.keys)?, rows.num_rows(), &mut keys)?;
+        self.keys.intern(&key_columns(rows, &self.store.keys)?, rows.num_rows(), &mut keys)?;
         self.sorted.resize_with(self.keys.capacity().max(self.sorted.len()), BTreeMap::new);
         Ok(keys)
     }
 
-    fn order_of(&self, rows: &RecordBatch) -> OperatorResult<SortKeys> {
+    fn sort_keys(&self, rows: &RecordBatch) -> OperatorResult<SortKeys> {
         if self.order.is_empty() {
             return Ok(SortKeys(None));
         }
+
         let converter =
             self.converter.as_ref().ok_or_else(|| OperatorError::fatal("the operator was not opened"))?;
         let columns: Vec<ArrayRef> =
@@ -196,14 +199,15 @@ impl SortedOverState {
         Ok(SortKeys(Some(converter.convert_columns(&columns)?)))
     }
 
-    /// The results of rows in order, which `aggregates` have not seen; their groups are `keys`.
+    /// Computes the results of sorted rows, which must not have been added to `aggregates` yet.
     fn results(&self, aggregates: &mut Aggregates, rows: &[SortedRow<'_>]) -> OperatorResult<Results> {
         let slots: Vec<u32> = rows.iter().map(|(_, _, slot)| *slot).collect();
         if slots.is_empty() {
             return Ok(Results::default());
         }
-        let schema = streamkeeper_types::schema::to_arrow_schema(&self.held.columns);
-        let batch = RecordBatch::try_new(schema, self.held.rows.gather(&slots)?)?;
+
+        let schema = streamkeeper_types::schema::to_arrow_schema(&self.store.columns);
+        let batch = RecordBatch::try_new(schema, self.store.rows.gather(&slots)?)?;
         let mut ends: Vec<u32> = (0..slots.len() as u32).collect();
         if let Some(RecomputedWindow { spec, frame_scale }) = &self.recomputed {
             let batches = [batch];
@@ -214,10 +218,11 @@ impl SortedOverState {
             let values = spec.aggregates.iter().map(|call| partitions.results(call));
             return Ok(Results { slots, ends, values: values.collect::<OperatorResult<_>>()? });
         }
+
         let keys: Vec<u32> = rows.iter().map(|(key, _, _)| *key).collect();
         let values = aggregates.running(self.keys.capacity(), &keys, &batch, None)?;
         if !self.rows_clause {
-            // Equal rows are in one frame.
+            // Peers share a frame.
             for at in (0..rows.len() - 1).rev() {
                 let ((key, (order, _), _), (next, (next_order, _), _)) = (&rows[at], &rows[at + 1]);
                 if key == next && order == next_order {
@@ -238,12 +243,13 @@ impl SortedOverState {
     }
 
     fn decode(&mut self, batch: &RecordBatch) -> OperatorResult<Input> {
-        let width = self.held.columns.len();
+        let width = self.store.columns.len();
         let kinds = || batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let kinds = self.changelog.then(|| kinds().ok_or_else(|| missing_row_kind("an OVER aggregation")));
         let rows = batch.project(&(0..width).collect::<Vec<_>>())?;
-        let (keys, order, content) =
-            (self.register(&rows)?, self.order_of(&rows)?, self.held.content(&rows)?);
+        let keys = self.register(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.store.content(&rows)?;
         Ok(Input { rows, kinds: kinds.transpose()?.cloned(), keys, order, content })
     }
 
@@ -253,9 +259,12 @@ impl SortedOverState {
         let applied = (0..input.keys.len()).filter(|row| !skipped(*row));
         let inserted = applied.clone().filter(|row| input.is_insert(*row)).map(|row| row as u32);
         let inserted = take_record_batch(&input.rows, &UInt32Array::from_iter_values(inserted))?;
-        let (mut slots, mut edits) = (self.held.rows.add(inserted)?.into_iter(), Vec::new());
+        let mut slots = self.store.rows.add(inserted)?.into_iter();
+        let mut edits = Vec::new();
+
         for row in applied {
-            let (key, order) = (input.keys[row], EncodedSortKey::from(input.order.of(row)));
+            let key = input.keys[row];
+            let order = EncodedSortKey::from(input.order.of(row));
             let content = input.content.get(row).copied().unwrap_or_default();
             let partition = &mut self.sorted[key as usize];
             if input.is_insert(row) {
@@ -267,6 +276,7 @@ impl SortedOverState {
                 edits.push(Edit { key, position, slot, is_insert: true });
                 continue;
             }
+
             let oldest = self.by_content.range((content, i64::MIN)..=(content, i64::MAX)).next().copied();
             if let Some((position, (slot, _))) =
                 oldest.and_then(|(_, arrival)| partition.remove_entry(&(order, arrival)))
@@ -274,9 +284,10 @@ impl SortedOverState {
                 self.by_content.remove(&(content, position.1));
                 edits.push(Edit { key, position, slot, is_insert: false });
             } else {
-                self.held.unmatched_retractions += 1;
+                self.store.unmatched_retractions += 1;
             }
         }
+
         edits.sort_unstable();
         Ok(edits)
     }
@@ -296,7 +307,8 @@ impl SortedOverState {
     /// Applies a batch. Returns the old and the new results of the rows that it may affect, and appends the slots
     /// of the removed rows to `removed`.
     fn apply(&mut self, input: &Input, removed: &mut Vec<u32>) -> OperatorResult<[Results; 2]> {
-        let (recomputed, mut scratch) = (self.recomputed_keys(input), Aggregates::new(&self.calls, false)?);
+        let recomputed = self.recomputed_keys(input);
+        let mut scratch = Aggregates::new(&self.calls, false)?;
         let whole = if self.reach.is_none() { recomputed.as_slice() } else { &[] };
         let mut before = self.results(&mut scratch, &self.rows_of(whole))?;
         let edits = self.edit(input, |_| false)?;
@@ -310,13 +322,14 @@ impl SortedOverState {
         whole.iter().for_each(|key| aggregates.reset(*key));
         let mut rows = self.rows_of(whole);
         if let Some(reach) = &self.reach {
-            let mut near = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
+            let mut neighborhoods = Neighborhoods::new(reach.margin(), self.recomputed.is_none());
             for edits in changed {
                 aggregates.reset(edits[0].key);
-                near.add(&self.sorted[edits[0].key as usize], edits);
+                neighborhoods.add(&self.sorted[edits[0].key as usize], edits);
             }
-            (before, rows) = (self.results(&mut scratch, &near.before)?, near.after);
+            (before, rows) = (self.results(&mut scratch, &neighborhoods.before)?, neighborhoods.after);
         }
+
         let mut peers = StoredPeers::default();
         for edits in appended {
             if !self.rows_clause {
@@ -324,6 +337,7 @@ impl SortedOverState {
             }
             rows.extend(edits.iter().map(|edit| (edit.key, &edit.position, edit.slot)));
         }
+
         peers.add_old_results(&aggregates, &mut before)?;
         let mut after = self.results(&mut aggregates, &rows)?;
         peers.add_new_results(&mut after);
@@ -339,20 +353,26 @@ impl SortedOverState {
         removed: &mut Vec<u32>,
     ) -> OperatorResult<[Results; 2]> {
         // By key: its groups in `old`, and whether they fill all ranks.
-        let (mut old, mut partitions) = (Vec::new(), HashMap::default());
+        let mut old = Vec::new();
+        let mut partitions = HashMap::default();
         let is_beyond = |(row, key): (usize, &u32)| {
             let (groups, is_full): &(Range<usize>, bool) = partitions.entry(*key).or_insert_with(|| {
-                let (start, is_full) = (old.len(), top.groups(&self.sorted[*key as usize], &mut old));
+                let start = old.len();
+                let is_full = top.groups(&self.sorted[*key as usize], &mut old);
                 (start..old.len(), is_full)
             });
             *is_full && old[groups.clone()].last().is_none_or(|(last, _)| input.order.of(row) > &**last)
         };
         let is_beyond: Vec<bool> = input.keys.iter().enumerate().map(is_beyond).collect();
+
         // Without retractions, a row beyond the last rank can never move up.
-        let (evicts, first_arrival) = (!self.changelog, self.arrivals + 1);
+        let evicts = !self.changelog;
+        let first_arrival = self.arrivals + 1;
         let edits = self.edit(input, |row| evicts && is_beyond[row])?;
         removed.extend(edits.iter().filter(|edit| !edit.is_insert).map(|edit| edit.slot));
-        let (mut changes, mut new) = (RankChanges::default(), Vec::new());
+
+        let mut changes = RankChanges::default();
+        let mut new = Vec::new();
         for edits in edits.chunk_by(|a, b| a.key == b.key) {
             let partition = &mut self.sorted[edits[0].key as usize];
             new.clear();
@@ -370,6 +390,7 @@ impl SortedOverState {
         if self.recomputed.is_some() {
             return Ok(());
         }
+
         keys.sort_unstable();
         keys.dedup();
         let mut aggregates = std::mem::replace(&mut self.aggregates, Aggregates::new(&self.calls, false)?);
@@ -392,13 +413,13 @@ impl SortedOverState {
         let PendingOverOutput { kinds, slots, results } = changes(before, after)?;
         for start in (0..kinds.len()).step_by(OUTPUT_ROWS) {
             let rows = start..kinds.len().min(start + OUTPUT_ROWS);
-            let mut columns = self.held.rows.gather(&slots[rows.clone()])?;
+            let mut columns = self.store.rows.gather(&slots[rows.clone()])?;
             for (call, value) in after.values.iter().enumerate() {
                 let old = before.values.get(call).unwrap_or(value);
                 columns.push(interleave(&[old.as_ref(), value.as_ref()], &results[rows.clone()])?);
             }
             if after.values.is_empty() {
-                // All rows are gone.
+                // All rows were deleted.
                 for value in &before.values {
                     columns.push(interleave(&[value.as_ref()], &results[rows.clone()])?);
                 }
@@ -411,16 +432,16 @@ impl SortedOverState {
 
     /// Drops the rows of a partition that were written before `cutoff`. Returns whether there were any.
     fn expire_rows(&mut self, key: u32, cutoff: Timestamp) -> bool {
-        let rows_before = self.held.rows.len();
+        let rows_before = self.store.rows.len();
         self.sorted[key as usize].retain(|(_, arrival), (slot, content)| {
-            let is_expired = self.held.rows.is_expired(*slot, cutoff);
+            let is_expired = self.store.rows.is_expired(*slot, cutoff);
             if is_expired {
-                self.held.rows.remove(*slot);
+                self.store.rows.remove(*slot);
                 self.by_content.remove(&(*content, *arrival));
             }
             !is_expired
         });
-        self.held.rows.len() < rows_before
+        self.store.rows.len() < rows_before
     }
 
     fn forget_empty_partitions(&mut self, keys: &[u32]) {
@@ -437,21 +458,21 @@ fn sorted_distinct(mut keys: Vec<u32>) -> Vec<u32> {
 
 impl KeyedLogic for SortedOverState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        Ok(vec![self.held.descriptor()])
+        Ok(vec![self.store.descriptor()])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.keys = GroupTable::new(&key_types(&self.held.columns, &self.held.keys))?;
+        self.keys = GroupTable::new(&key_types(&self.store.columns, &self.store.keys))?;
         (self.sorted, self.by_content) = Default::default();
         self.aggregates = Aggregates::new(&self.calls, false)?;
         if self.converter.is_none() {
             let fields = self.order.iter().map(|&SortKey { column, descending, nulls_first }| {
-                let data_type = self.held.columns[column].data_type.to_arrow();
+                let data_type = self.store.columns[column].data_type.to_arrow();
                 SortField::new_with_options(data_type, SortOptions { descending, nulls_first })
             });
             self.converter = Some(RowConverter::new(fields.collect())?);
         }
-        self.held.clear()
+        self.store.clear()
     }
 
     fn table(&self) -> &GroupTable {
@@ -463,53 +484,55 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.held.keys
+        &self.store.keys
     }
 
     fn rows_kept(&self) -> usize {
-        self.held.rows.len()
+        self.store.rows.len()
     }
 
     fn bytes(&self, more: usize) -> usize {
         let keys = self.keys.capacity_with(more);
         self.keys.bytes(more)
             + vector_bytes(&self.sorted, keys)
-            + self.held.bytes()
-            + self.held.rows.len() * SORTED_ENTRY_BYTES
+            + self.store.bytes()
+            + self.store.rows.len() * SORTED_ENTRY_BYTES
             + self.by_content.len() * CONTENT_ENTRY_BYTES
             + self.aggregates.bytes(keys)
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let (mut slots, mut all) = (Vec::new(), Vec::new());
+        let mut slots = Vec::new();
+        let mut all = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
             let sorted = &self.sorted[*id as usize];
             slots.extend(sorted.values().map(|(slot, _)| *slot));
             all.extend(numbers(sorted.keys()));
             owners.resize(slots.len(), owner);
         }
-        self.held.stored_rows(&slots, || all)
+        self.store.stored_rows(&slots, || all)
     }
 
     fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
-        let mut all = vec![0i32; self.held.rows.capacity()];
+        let mut all = vec![0i32; self.store.rows.capacity()];
         for sorted in &self.sorted {
             for ((slot, _), number) in sorted.values().zip(numbers(sorted.keys())) {
                 all[*slot as usize] = number;
             }
         }
-        Some(self.held.captured(Some(&all)))
+        Some(self.store.captured(Some(&all)))
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let LoadedRows { rows, slots, numbers: places } = self.held.load(rows)?;
-        let (keys, order) = (self.register(&rows)?, self.order_of(&rows)?);
-        let content = self.held.content(&rows)?;
+        let LoadedRows { rows, slots, numbers: sequence_numbers } = self.store.load(rows)?;
+        let keys = self.register(&rows)?;
+        let order = self.sort_keys(&rows)?;
+        let content = self.store.content(&rows)?;
         for (row, slot) in slots.into_iter().enumerate() {
-            let place = (order.of(row).into(), i64::from(places[row]));
+            let position = (order.of(row).into(), i64::from(sequence_numbers[row]));
             let content = content.get(row).copied().unwrap_or_default();
-            self.sorted[keys[row] as usize].insert(place, (slot, content));
-            self.by_content.extend(self.changelog.then_some((content, i64::from(places[row]))));
+            self.sorted[keys[row] as usize].insert(position, (slot, content));
+            self.by_content.extend(self.changelog.then_some((content, i64::from(sequence_numbers[row]))));
         }
         self.rebuild_aggregates(keys)
     }
@@ -519,7 +542,7 @@ impl KeyedLogic for SortedOverState {
         for id in ids {
             let rows = std::mem::take(&mut self.sorted[*id as usize]);
             for ((_, arrival), (slot, content)) in rows {
-                self.held.rows.remove(slot);
+                self.store.rows.remove(slot);
                 self.by_content.remove(&(content, arrival));
             }
             self.aggregates.reset(*id);
@@ -528,7 +551,7 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn compact(&mut self) -> OperatorResult<()> {
-        self.held.rows.compact()
+        self.store.rows.compact()
     }
 
     fn is_passive(&self) -> bool {
@@ -540,7 +563,7 @@ impl KeyedLogic for SortedOverState {
         if self.top_ranks.is_none() && self.reach.is_none() {
             return false;
         }
-        self.held.track_write_times(clock);
+        self.store.track_write_times(clock);
         true
     }
 
@@ -575,7 +598,7 @@ impl KeyedLogic for SortedOverState {
     }
 
     fn take_unmatched_retractions(&mut self) -> u64 {
-        std::mem::take(&mut self.held.unmatched_retractions)
+        std::mem::take(&mut self.store.unmatched_retractions)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -585,25 +608,28 @@ impl KeyedLogic for SortedOverState {
         let rows = self.sorted.iter().filter(|_| self.changelog).flatten();
         self.by_content = rows.map(|((_, arrival), (_, content))| (*content, *arrival)).collect();
         let slots = self.sorted.iter_mut().flat_map(BTreeMap::values_mut).map(|(slot, _)| slot);
-        self.held.rows.keep(slots).map(drop)
+        self.store.rows.keep(slots).map(drop)
     }
 
     fn on_batch(
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (input, mut removed) = (self.decode(&batch)?, Vec::new());
-        used.touch(0, &input.keys);
+        let input = self.decode(&batch)?;
+        let mut removed = Vec::new();
+        last_access.touch(0, &input.keys);
+
         let [before, after] = match self.top_ranks {
             Some(top) => self.apply_to_top_ranks(top, &input, &mut removed)?,
             None => self.apply(&input, &mut removed)?,
         };
+
         self.forget_empty_partitions(&input.keys);
         self.emit(&before, &after, out)?;
-        removed.into_iter().for_each(|slot| self.held.rows.remove(slot));
+        removed.into_iter().for_each(|slot| self.store.rows.remove(slot));
         Ok(())
     }
 }

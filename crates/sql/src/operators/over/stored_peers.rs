@@ -55,7 +55,9 @@ impl StoredPeers {
 
     /// Inserts each peer group before its appended row, with the result of that row.
     pub(super) fn add_new_results(&self, after: &mut Results) {
-        let (mut slots, mut ends, mut next) = (Vec::new(), Vec::new(), 0);
+        let mut slots = Vec::new();
+        let mut ends = Vec::new();
+        let mut next = 0;
         for (row, peers) in &self.groups {
             slots.extend(after.slots[next..*row].iter().chain(&self.slots[peers.clone()]));
             ends.extend(&after.ends[next..*row]);

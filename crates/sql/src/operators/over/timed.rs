@@ -43,11 +43,11 @@ pub type TimedOver = KeyedOperator<TimedOverState>;
 /// How far back a frame extends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FrameExtent {
-    /// To the first row. `equals`: rows of the same time are in one frame.
+    /// UNBOUNDED PRECEDING. If `equals` is set, peers (rows with the same time) share a frame.
     All { equals: bool },
-    /// So many rows before.
+    /// This many preceding rows.
     Rows(usize),
-    /// So many milliseconds before.
+    /// This many preceding milliseconds.
     Time(i64),
 }
 
@@ -55,25 +55,26 @@ enum FrameExtent {
 pub struct TimedOverState {
     spec: OverSpec,
     schema: SchemaRef,
-    /// The column of the time by which rows wait; `None`: they do not.
+    /// The time column by which rows are buffered. With `None`, rows are processed immediately.
     time: Option<usize>,
-    /// The time is that of arrival, in a column of its own behind those of the input.
-    stamps: bool,
+    /// Whether the operator appends a column with each row's arrival time, and uses it as the time column.
+    appends_arrival_time: bool,
     clock: Option<Arc<dyn Clock>>,
     metrics: Arc<TaskMetrics>,
-    reach: FrameExtent,
+    extent: FrameExtent,
     columns: Vec<Field>,
     keys: GroupTable,
     aggregates: Aggregates,
     rows: RowStore,
     /// The slots of the rows that are not due yet.
     pending: PendingRows<u32>,
-    /// By partition, unless frames go back to the first row.
+    /// The frame of each partition. Empty if frames are unbounded.
     frames: Vec<FrameRows>,
-    /// When partitions are forgotten.
+    /// Cleanup timers: the time at which each partition is evicted.
     expiring: BTreeSet<(Timestamp, u32)>,
-    /// Rows that were added and have no place yet: their number, time, partition and slot.
-    added: Vec<(i32, Timestamp, u32, u32)>,
+    /// Restored or reloaded rows that await [`KeyedLogic::settle`]: sequence number, time, partition and
+    /// slot.
+    loaded_rows: Vec<(i32, Timestamp, u32, u32)>,
     watermark: Timestamp,
 }
 
@@ -97,10 +98,10 @@ struct FrameUpdates {
     slots: Vec<u32>,
     keys: Vec<u32>,
     leaves: Vec<bool>,
-    /// The places in this list of a row that is given, and of the last row in its frame.
-    given: Vec<(u32, u32)>,
-    /// Slots of rows that nobody needs any more.
-    dead: Vec<u32>,
+    /// For each output row, its position in this sequence and that of the last row in its frame.
+    output_rows: Vec<(u32, u32)>,
+    /// The slots to free after these updates.
+    freed_slots: Vec<u32>,
     /// A buffer for the position of each partition's last row of one time.
     last_peers: foldhash::HashMap<u32, u32>,
 }
@@ -111,36 +112,38 @@ impl FrameUpdates {
         self.keys.push(key);
         self.leaves.push(leaves);
         if leaves {
-            self.dead.push(slot);
+            self.freed_slots.push(slot);
         }
         self.slots.len() as u32 - 1
     }
 }
 
 impl TimedOver {
-    /// The operator of `spec`, whose frame ends with the current row and whose order is an event time or none.
+    /// Creates the operator. The frame must end at the current row, and the order must be event time or
+    /// absent.
     pub fn new(spec: OverSpec) -> Self {
         let by_distance = !spec.frame.rows && spec.frame.start != Bound::Unbounded;
-        let stamps = spec.order.is_none() && by_distance;
-        let reach = match spec.frame.start {
-            // In the order of arrival no row has an equal.
+        let appends_arrival_time = spec.order.is_none() && by_distance;
+        let extent = match spec.frame.start {
+            // In arrival order, no row has peers.
             Bound::Unbounded => FrameExtent::All { equals: !spec.frame.rows && spec.order.is_some() },
             Bound::Offset(offset) if spec.frame.rows => {
                 FrameExtent::Rows(usize::try_from(offset.saturating_neg()).unwrap_or(0))
             }
             Bound::Offset(offset) => FrameExtent::Time(offset.saturating_neg()),
         };
+
         let mut columns = spec.input.clone();
-        if stamps {
+        if appends_arrival_time {
             columns.push(Field::new("$arrival", DataType::from(TypeKind::TimestampLtz(3)).not_null()));
         }
         Self::of(TimedOverState {
             schema: to_arrow_schema(&spec.output),
-            time: spec.order.map(|key| key.column).or(stamps.then_some(spec.input.len())),
-            stamps,
+            time: spec.order.map(|key| key.column).or(appends_arrival_time.then_some(spec.input.len())),
+            appends_arrival_time,
             clock: None,
             metrics: Arc::default(),
-            reach,
+            extent,
             keys: no_keys(),
             aggregates: Aggregates::default(),
             rows: RowStore::new(&to_arrow_schema(&columns)),
@@ -148,7 +151,7 @@ impl TimedOver {
             pending: PendingRows::new(),
             frames: Vec::new(),
             expiring: BTreeSet::new(),
-            added: Vec::new(),
+            loaded_rows: Vec::new(),
             watermark: MIN_WATERMARK,
             spec,
         })
@@ -158,7 +161,7 @@ impl TimedOver {
     /// time interval, whose rows are dropped when the interval has passed.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
-        if matches!(self.tiers.state.reach, FrameExtent::Time(_)) {
+        if matches!(self.tiers.state.extent, FrameExtent::Time(_)) {
             self
         } else {
             self.with_state_ttls([ttl])
@@ -167,60 +170,69 @@ impl TimedOver {
 }
 
 impl TimedOverState {
-    /// Frames have an end on the left, so that rows leave them.
+    /// Whether frames have a lower bound, so that rows leave them.
     fn slides(&self) -> bool {
-        !matches!(self.reach, FrameExtent::All { .. })
+        !matches!(self.extent, FrameExtent::All { .. })
     }
 
-    /// Gives the rows that are due at `now`, and forgets what is over by then.
+    /// Emits the rows that are due at `now`, and evicts expired partitions.
     fn advance(
         &mut self,
         now: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (mut turn, mut rows) = (FrameUpdates::default(), Vec::new());
+        let mut updates = FrameUpdates::default();
+        let mut rows = Vec::new();
         while let Some(time) = self.pending.pop_due(now, &mut rows) {
-            self.enter(time, &rows, &mut turn);
-            if turn.slots.len() >= OUTPUT_ROWS {
-                self.emit(&mut turn, used, out)?;
+            self.enter(time, &rows, &mut updates);
+            if updates.slots.len() >= OUTPUT_ROWS {
+                self.emit(&mut updates, last_access, out)?;
             }
         }
-        self.emit(&mut turn, used, out)?;
+
+        self.emit(&mut updates, last_access, out)?;
         self.drop_past_frames(now);
         Ok(())
     }
 
-    /// Takes in rows; the answer is how many were late.
-    fn hold(&mut self, mut batch: RecordBatch, time: usize, used: &mut LastAccess) -> OperatorResult<u64> {
+    /// Buffers rows until they are due. Returns the number of late rows, which are dropped.
+    fn buffer(
+        &mut self,
+        mut batch: RecordBatch,
+        time: usize,
+        last_access: &mut LastAccess,
+    ) -> OperatorResult<u64> {
         let mut times = millis(batch.column(time), "the time attribute of the OVER window")?;
-        let mut keys = self.keys_of(&batch)?;
-        used.touch(0, &keys);
-        let is_late = |(time, key): (&Timestamp, &u32)| match self.reach {
+        let mut keys = self.intern_keys(&batch)?;
+        last_access.touch(0, &keys);
+
+        let is_late = |(time, key): (&Timestamp, &u32)| match self.extent {
             FrameExtent::All { .. } => *time <= self.watermark,
             _ => *time <= self.frames[*key as usize].last,
         };
         let late: Vec<bool> = times.iter().zip(&keys).map(is_late).collect();
         let count = late.iter().filter(|late| **late).count();
         if count > 0 {
-            let kept = (0u32..).zip(&late).filter(|(_, late)| !**late).map(|(row, _)| row);
-            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(kept))?;
+            let on_time = (0u32..).zip(&late).filter(|(_, late)| !**late).map(|(row, _)| row);
+            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(on_time))?;
             let mut late_rows = late.iter();
             times.retain(|_| late_rows.next() == Some(&false));
             let mut late_rows = late.iter();
             keys.retain(|_| late_rows.next() == Some(&false));
         }
+
         let slots = self.rows.add(batch)?;
         for ((time, key), slot) in times.into_iter().zip(keys).zip(slots) {
             self.pending.push(time, key, slot);
-            if let FrameExtent::Time(reach) = self.reach {
-                self.keep_until(key, time, reach);
+            if let FrameExtent::Time(extent) = self.extent {
+                self.postpone_cleanup(key, time, extent);
             }
         }
         Ok(count as u64)
     }
 
-    fn keys_of(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
+    fn intern_keys(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(batch, &self.spec.partition)?, batch.num_rows(), &mut keys)?;
         self.reserve();
@@ -236,76 +248,81 @@ impl TimedOverState {
         }
     }
 
-    /// A partition with a row of this time stays for as long as Flink keeps it.
-    fn keep_until(&mut self, key: u32, time: Timestamp, reach: i64) {
-        let held = &mut self.frames[key as usize];
-        let needed = time.saturating_add(reach).saturating_add(1);
-        if held.expires < needed {
-            self.expiring.remove(&(held.expires, key));
-            held.expires = needed.saturating_add(reach / 2);
-            self.expiring.insert((held.expires, key));
+    /// Postpones a partition's cleanup for a row at `time`, by the same rule as Flink.
+    fn postpone_cleanup(&mut self, key: u32, time: Timestamp, extent: i64) {
+        let frame = &mut self.frames[key as usize];
+        let needed = time.saturating_add(extent).saturating_add(1);
+        if frame.expires < needed {
+            self.expiring.remove(&(frame.expires, key));
+            frame.expires = needed.saturating_add(extent / 2);
+            self.expiring.insert((frame.expires, key));
         }
     }
 
     /// Rows of the same time enter the frames of their partitions.
-    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], turn: &mut FrameUpdates) {
-        let equals = matches!(self.reach, FrameExtent::All { equals: true } | FrameExtent::Time(_));
-        let first = turn.given.len();
+    fn enter(&mut self, time: Timestamp, rows: &[(u32, u32)], updates: &mut FrameUpdates) {
+        let equals = matches!(self.extent, FrameExtent::All { equals: true } | FrameExtent::Time(_));
+        let first = updates.output_rows.len();
         for (key, slot) in rows {
-            if let Some(held) = self.frames.get_mut(*key as usize) {
-                let is_out = |held: &FrameRows| match self.reach {
-                    FrameExtent::Rows(before) => held.rows.len() > before,
-                    FrameExtent::Time(reach) => {
-                        held.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > reach)
+            if let Some(frame) = self.frames.get_mut(*key as usize) {
+                let front_is_outside = |frame: &FrameRows| match self.extent {
+                    FrameExtent::Rows(before) => frame.rows.len() > before,
+                    FrameExtent::Time(extent) => {
+                        frame.rows.front().is_some_and(|(row, _)| time.saturating_sub(*row) > extent)
                     }
                     FrameExtent::All { .. } => false,
                 };
-                while is_out(held)
-                    && let Some((_, left)) = held.rows.pop_front()
+                while front_is_outside(frame)
+                    && let Some((_, left)) = frame.rows.pop_front()
                 {
-                    turn.push(*key, left, true);
+                    updates.push(*key, left, true);
                 }
-                held.rows.push_back((time, *slot));
-                held.last = time;
+                frame.rows.push_back((time, *slot));
+                frame.last = time;
             }
-            let at = turn.push(*key, *slot, false);
-            if matches!(self.reach, FrameExtent::All { .. }) {
-                turn.dead.push(*slot);
+
+            let at = updates.push(*key, *slot, false);
+            if matches!(self.extent, FrameExtent::All { .. }) {
+                updates.freed_slots.push(*slot);
             }
-            turn.given.push((at, at));
+            updates.output_rows.push((at, at));
         }
+
         if equals && rows.len() > 1 {
-            for (row, end) in turn.given[first..].iter_mut().rev() {
-                *end = *turn.last_peers.entry(turn.keys[*row as usize]).or_insert(*end);
+            for (row, end) in updates.output_rows[first..].iter_mut().rev() {
+                *end = *updates.last_peers.entry(updates.keys[*row as usize]).or_insert(*end);
             }
             // Clearing takes time in proportion to the capacity.
-            turn.last_peers.clear();
-            turn.last_peers.shrink_to(4 * rows.len());
+            updates.last_peers.clear();
+            updates.last_peers.shrink_to(4 * rows.len());
         }
     }
 
     fn emit(
         &mut self,
-        turn: &mut FrameUpdates,
-        used: &mut LastAccess,
+        updates: &mut FrameUpdates,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let turn = std::mem::take(turn);
-        if turn.given.is_empty() {
+        let updates = std::mem::take(updates);
+        if updates.output_rows.is_empty() {
             return Ok(());
         }
-        used.touch(0, &turn.keys);
+
+        last_access.touch(0, &updates.keys);
         let schema = &self.schema;
-        let batch = RecordBatch::try_new(to_arrow_schema(&self.columns), self.rows.gather(&turn.slots)?)?;
-        let leaves = turn.leaves.contains(&true).then_some(turn.leaves.as_slice());
-        let results = self.aggregates.running(self.keys.capacity(), &turn.keys, &batch, leaves)?;
-        turn.dead.iter().for_each(|slot| self.rows.remove(*slot));
+        let batch = RecordBatch::try_new(to_arrow_schema(&self.columns), self.rows.gather(&updates.slots)?)?;
+        let leaves = updates.leaves.contains(&true).then_some(updates.leaves.as_slice());
+        let results = self.aggregates.running(self.keys.capacity(), &updates.keys, &batch, leaves)?;
+        updates.freed_slots.iter().for_each(|slot| self.rows.remove(*slot));
+
         let width = schema.fields().len() - results.len();
-        for given in turn.given.chunks(OUTPUT_ROWS) {
-            let (rows, ends): (Vec<u32>, Vec<u32>) = given.iter().copied().unzip();
-            let (rows, ends) = (UInt32Array::from(rows), UInt32Array::from(ends));
-            let own = batch.columns()[..width].iter().map(|column| take(column, &rows, None));
-            let columns = own.chain(results.iter().map(|result| take(result, &ends, None)));
+        for output_rows in updates.output_rows.chunks(OUTPUT_ROWS) {
+            let (rows, ends): (Vec<u32>, Vec<u32>) = output_rows.iter().copied().unzip();
+            let rows = UInt32Array::from(rows);
+            let ends = UInt32Array::from(ends);
+            let input_columns = batch.columns()[..width].iter().map(|column| take(column, &rows, None));
+            let columns = input_columns.chain(results.iter().map(|result| take(result, &ends, None)));
             out.emit(RecordBatch::try_new(Arc::clone(schema), columns.collect::<Result<_, _>>()?)?)?;
         }
         Ok(())
@@ -314,18 +331,19 @@ impl TimedOverState {
     fn drop_past_frames(&mut self, now: Timestamp) {
         while let Some((_, key)) = self.expiring.first().copied().filter(|(time, _)| *time <= now) {
             self.expiring.pop_first();
-            let held = std::mem::take(&mut self.frames[key as usize]);
-            held.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
+            let frame = std::mem::take(&mut self.frames[key as usize]);
+            frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
             self.aggregates.reset(key);
             self.keys.remove(key);
         }
     }
 
-    /// All rows, each with a number by which it is put in order again: those in frames below 0, those that wait from 0 on.
+    /// All rows with sequence numbers that restore their order: negative for rows in frames, and non-negative
+    /// for pending rows.
     fn numbered(&self) -> impl Iterator<Item = (i32, (u32, u32))> {
-        let held = (0u32..).zip(&self.frames);
-        let held = held.flat_map(|(key, held)| held.rows.iter().map(move |(_, slot)| (key, *slot)));
-        (i32::MIN..0).zip(held).chain((0..).zip(self.pending.iter()))
+        let frame = (0u32..).zip(&self.frames);
+        let frame = frame.flat_map(|(key, frame)| frame.rows.iter().map(move |(_, slot)| (key, *slot)));
+        (i32::MIN..0).zip(frame).chain((0..).zip(self.pending.iter()))
     }
 
     fn add_results(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
@@ -333,13 +351,14 @@ impl TimedOverState {
         let mut keys = Vec::new();
         self.keys.intern(&rows.columns()[..width], rows.num_rows(), &mut keys)?;
         self.reserve();
+
         let number = |at: usize| rows.column(at).as_primitive::<Int64Type>();
         if self.slides() {
             for (row, key) in keys.iter().enumerate() {
-                let held = &mut self.frames[*key as usize];
-                (held.last, held.expires) = (number(width).value(row), number(width + 1).value(row));
-                if held.expires > MIN_WATERMARK {
-                    self.expiring.insert((held.expires, *key));
+                let frame = &mut self.frames[*key as usize];
+                (frame.last, frame.expires) = (number(width).value(row), number(width + 1).value(row));
+                if frame.expires > MIN_WATERMARK {
+                    self.expiring.insert((frame.expires, *key));
                 }
             }
         }
@@ -354,7 +373,7 @@ impl KeyedLogic for TimedOverState {
         let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
         let mut state: Vec<_> = keys.map(|(name, t)| ArrowField::new(name, t.clone(), true)).collect();
         state.extend(["$last", "$expires"].map(|name| ArrowField::new(name, ArrowType::Int64, true)));
-        let head = format!("over {:?} by {types:?}:", self.reach);
+        let head = format!("over {:?} by {types:?}:", self.extent);
         let layout = Layout::new(head, state, aggregates, self.slides())?;
         let results = KeyedStateDescriptor {
             name: RESULTS,
@@ -363,6 +382,7 @@ impl KeyedLogic for TimedOverState {
             schema: layout.schema.clone(),
             layout: Some(layout),
         };
+
         let rows = KeyedStateDescriptor {
             name: ROWS,
             fingerprint: fingerprint(&self.columns, partition),
@@ -412,18 +432,19 @@ impl KeyedLogic for TimedOverState {
         if state == 0 {
             owners.extend(0..ids.len() as u32);
             let mut columns = self.keys.key_columns(ids)?;
-            let of = |pick: fn(&FrameRows) -> Timestamp| -> ArrayRef {
+            let time_column = |pick: fn(&FrameRows) -> Timestamp| -> ArrayRef {
                 let value = |id: &u32| self.frames.get(*id as usize).map_or(MIN_WATERMARK, pick);
                 Arc::new(Int64Array::from_iter_values(ids.iter().map(value)))
             };
-            columns.extend([of(|held| held.last), of(|held| held.expires)]);
+            columns.extend([time_column(|frame| frame.last), time_column(|frame| frame.expires)]);
             columns.extend(self.aggregates.state(ids)?);
             return Ok(columns);
         }
+
         let mut all: Vec<(u32, i32, u32)> = Vec::new();
         for (owner, id) in (0..).zip(ids) {
-            if let Some(held) = self.frames.get(*id as usize) {
-                all.extend((i32::MIN..0).zip(&held.rows).map(|(number, (_, slot))| (owner, number, *slot)));
+            if let Some(frame) = self.frames.get(*id as usize) {
+                all.extend((i32::MIN..0).zip(&frame.rows).map(|(number, (_, slot))| (owner, number, *slot)));
             }
             all.extend(self.pending.of_key(*id).iter().map(|pending| (owner, pending.position, pending.row)));
         }
@@ -433,7 +454,7 @@ impl KeyedLogic for TimedOverState {
     fn captured(&self, state: usize) -> Option<Vec<CapturedChunk>> {
         let mut numbers = vec![0; if state == 1 { self.rows.capacity() } else { 0 }];
         self.numbered().for_each(|(number, (_, slot))| {
-            numbers.get_mut(slot as usize).into_iter().for_each(|place| *place = number);
+            numbers.get_mut(slot as usize).into_iter().for_each(|entry| *entry = number);
         });
         (state == 1).then(|| self.rows.capture(Some(&|slot| numbers[slot as usize])))
     }
@@ -442,24 +463,25 @@ impl KeyedLogic for TimedOverState {
         if state == 0 {
             return self.add_results(&rows);
         }
+
         let (rows, numbers) = split_extra(&rows)?;
         let times = match self.time {
             Some(time) => millis(rows.column(time), "the time attribute of the OVER window")?,
             None => vec![0; rows.num_rows()],
         };
-        let keys = self.keys_of(&rows)?;
+        let keys = self.intern_keys(&rows)?;
         let slots = self.rows.add(rows)?;
         let parts = numbers.iter().zip(times).zip(keys).zip(slots);
-        self.added.extend(parts.map(|(((number, time), key), slot)| (*number, time, key, slot)));
+        self.loaded_rows.extend(parts.map(|(((number, time), key), slot)| (*number, time, key, slot)));
         Ok(())
     }
 
     fn settle(&mut self) -> OperatorResult<()> {
-        let mut added = std::mem::take(&mut self.added);
-        added.sort_unstable();
-        for (number, time, key, slot) in added {
+        let mut loaded_rows = std::mem::take(&mut self.loaded_rows);
+        loaded_rows.sort_unstable();
+        for (number, time, key, slot) in loaded_rows {
             match self.frames.get_mut(key as usize).filter(|_| number < 0) {
-                Some(held) => held.rows.push_back((time, slot)),
+                Some(frame) => frame.rows.push_back((time, slot)),
                 None => self.pending.push(time, key, slot),
             }
         }
@@ -467,16 +489,16 @@ impl KeyedLogic for TimedOverState {
     }
 
     fn is_settled(&self) -> bool {
-        self.added.is_empty()
+        self.loaded_rows.is_empty()
     }
 
     fn forget(&mut self, ids: &[u32]) {
         self.aggregates.grow(self.keys.capacity());
         self.pending.remove_keys(ids, |slot| self.rows.remove(slot));
         for id in ids {
-            if let Some(held) = self.frames.get_mut(*id as usize).map(std::mem::take) {
-                self.expiring.remove(&(held.expires, *id));
-                held.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
+            if let Some(frame) = self.frames.get_mut(*id as usize).map(std::mem::take) {
+                self.expiring.remove(&(frame.expires, *id));
+                frame.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
             }
             self.aggregates.reset(*id);
         }
@@ -491,13 +513,13 @@ impl KeyedLogic for TimedOverState {
         self.pending.count(id) > 0
     }
 
-    /// By processing time nobody wakes what is to be forgotten.
+    /// Processing-time partitions stay in memory, because their timers would not reload them for cleanup.
     fn is_bound(&self, id: u32) -> bool {
-        self.stamps || self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
+        self.appends_arrival_time || self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
     }
 
     fn due(&self, id: u32) -> Timestamp {
-        let expires = self.frames.get(id as usize).map_or(MIN_WATERMARK, |held| held.expires);
+        let expires = self.frames.get(id as usize).map_or(MIN_WATERMARK, |frame| frame.expires);
         self.pending.first_time_of(id).min(if expires > MIN_WATERMARK { expires } else { Timestamp::MAX })
     }
 
@@ -508,8 +530,8 @@ impl KeyedLogic for TimedOverState {
         keys.apply(&mut self.frames);
         let expiring = std::mem::take(&mut self.expiring).into_iter();
         self.expiring = expiring.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
-        let held = self.frames.iter_mut().flat_map(|held| &mut held.rows).map(|(_, slot)| slot);
-        self.rows.keep(held.chain(self.pending.rows_mut())).map(drop)
+        let frame = self.frames.iter_mut().flat_map(|frame| &mut frame.rows).map(|(_, slot)| slot);
+        self.rows.keep(frame.chain(self.pending.rows_mut())).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -525,68 +547,74 @@ impl KeyedLogic for TimedOverState {
         &mut self,
         _input: usize,
         mut batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.stamps {
+        if self.appends_arrival_time {
             let now = self.clock.as_ref().map_or(0, |clock| clock.now_ms());
-            let stamps = TimestampMillisecondArray::from(vec![now; batch.num_rows()]);
+            let arrival_times = TimestampMillisecondArray::from(vec![now; batch.num_rows()]);
             let mut columns = batch.columns().to_vec();
             let schema = to_arrow_schema(&self.columns);
             let zone = match schema.field(columns.len()).data_type() {
                 ArrowType::Timestamp(_, zone) => zone.clone(),
                 _ => None,
             };
-            columns.push(Arc::new(stamps.with_timezone_opt(zone)));
+            columns.push(Arc::new(arrival_times.with_timezone_opt(zone)));
             batch = RecordBatch::try_new(schema, columns)?;
         }
+
         if let Some(time) = self.time {
-            let late = self.hold(batch, time, used)?;
+            let late = self.buffer(batch, time, last_access)?;
             if late > 0 {
                 self.metrics.num_late_records_dropped.add(late);
             }
             return Ok(());
         }
-        let keys = self.keys_of(&batch)?;
+
+        let keys = self.intern_keys(&batch)?;
         let slots = self.rows.add(batch)?;
-        let mut turn = FrameUpdates::default();
+        let mut updates = FrameUpdates::default();
         for row in keys.into_iter().zip(slots) {
-            self.enter(0, &[row], &mut turn);
+            self.enter(0, &[row], &mut updates);
         }
-        self.emit(&mut turn, used, out)
+        self.emit(&mut updates, last_access, out)
     }
 
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.spec.order.is_some() {
-            self.advance(watermark, used, out)?;
+            self.advance(watermark, last_access, out)?;
             self.watermark = self.watermark.max(watermark);
         }
         Ok(())
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        // Rows of the same millisecond see each other.
+        // Wait for the millisecond to end, because its rows are peers.
         let rows = self.pending.first_time().map(|time| time.saturating_add(1));
         let expiring = self.expiring.first().map(|(time, _)| time.saturating_add(1));
-        [rows, expiring].into_iter().flatten().min().filter(|_| self.stamps)
+        [rows, expiring].into_iter().flatten().min().filter(|_| self.appends_arrival_time)
     }
 
     fn on_processing_time(
         &mut self,
         now: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.stamps { self.advance(now - 1, used, out) } else { Ok(()) }
+        if self.appends_arrival_time { self.advance(now - 1, last_access, out) } else { Ok(()) }
     }
 
-    fn finish(&mut self, used: &mut LastAccess, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.advance(Timestamp::MAX, used, out)
+    fn finish(
+        &mut self,
+        last_access: &mut LastAccess,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.advance(Timestamp::MAX, last_access, out)
     }
 }
 

@@ -25,7 +25,8 @@ pub(super) struct TopRanks {
 impl TopRanks {
     /// Appends the groups up to the last rank. Returns whether a group after them would be beyond it.
     pub(super) fn groups(self, partition: &Partition, groups: &mut Vec<RankedGroup>) -> bool {
-        let (mut rank, mut rows) = (1, partition.range(..).peekable());
+        let mut rank = 1;
+        let mut rows = partition.range(..).peekable();
         while rank <= self.last {
             let Some(((order, _), _)) = rows.next() else { return false };
             groups.push((order.clone(), rank));

@@ -29,7 +29,7 @@ use crate::plan::spec::SortKey;
 
 const ROWS: &str = "over-whole";
 
-/// What evaluation takes for each row beside copies of its values: peers, frames and positions.
+/// The memory that evaluation needs per row for peers, frames and positions, excluding copies of values.
 const EVALUATION_BYTES_PER_ROW: usize = 96;
 
 /// The copies that evaluation makes of an argument: concatenated, entering and leaving the frame, and the
@@ -42,13 +42,13 @@ pub struct BatchOver {
     order: Vec<SortKey>,
     frame_scale: u8,
     schema: SchemaRef,
-    /// From when the operator is opened.
+    /// Set when the operator is opened.
     sort: Option<ExternalSort>,
     share: KeyedShare,
 }
 
 impl BatchOver {
-    /// The operator of `spec`, whose rows are in `order`.
+    /// Creates the operator, which sorts each partition by `order`.
     pub fn new(spec: OverSpec, order: Vec<SortKey>) -> Self {
         let schema = to_arrow_schema(&spec.output);
         Self { spec, order, frame_scale: 0, schema, sort: None, share: KeyedShare::default() }
@@ -108,23 +108,25 @@ impl Evaluator<'_> {
     fn push(&mut self, batch: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let by_partition = grouped_by(self.spec.partition.iter().copied());
         let Some(keys) = encode_keys(std::slice::from_ref(&batch), &by_partition)? else {
-            return self.hold(batch);
+            return self.buffer(batch);
         };
+
         let rows = batch.num_rows();
         let last = keys.row(rows - 1);
         if last.data() == self.last_key {
-            return self.hold(batch);
+            return self.buffer(batch);
         }
+
         last.data().clone_into(&mut self.last_key);
         let complete = (0..rows).rfind(|row| keys.row(*row) != last).map_or(0, |row| row + 1);
         if complete > 0 {
-            self.hold(batch.slice(0, complete))?;
+            self.buffer(batch.slice(0, complete))?;
         }
         self.flush(out)?;
-        self.hold(batch.slice(complete, rows - complete))
+        self.buffer(batch.slice(complete, rows - complete))
     }
 
-    fn hold(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+    fn buffer(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let keys = self.spec.partition.iter().copied().chain(self.order.iter().map(|key| key.column));
         let arguments = self.spec.aggregates.iter().flat_map(|call| call.args.iter().copied());
         let pending = &mut self.pending;
@@ -134,6 +136,7 @@ impl Evaluator<'_> {
             + batch.project(&keys.collect::<Vec<_>>())?.num_bytes()
             + batch.project(&arguments.collect::<Vec<_>>())?.num_bytes() * ARGUMENT_COPIES;
         pending.batches.push(batch);
+
         // A partition cannot spill, but other operators make room for it.
         self.share.is_too_large(pending.bytes + pending.evaluation_bytes);
         self.share.check_growth(pending.evaluation_bytes).map_err(|error| {
@@ -151,9 +154,11 @@ impl Evaluator<'_> {
         if batches.is_empty() {
             return Ok(());
         }
+
         let partitions = SortedPartitions::new(self.spec, self.order, self.frame_scale, &batches)?;
         let results = self.spec.aggregates.iter().map(|call| partitions.results(call));
         let results = results.collect::<OperatorResult<Vec<_>>>()?;
+
         let mut offset = 0;
         for batch in batches {
             let mut columns = batch.columns().to_vec();
@@ -205,7 +210,7 @@ impl Operator<RecordBatch, RecordBatch> for BatchOver {
         self.sort()?.push(batch)
     }
 
-    /// Others wait for the rows, which are given with the last watermark.
+    /// Holds the watermark back until the final one, at which all rows are emitted.
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
