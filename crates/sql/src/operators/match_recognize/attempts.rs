@@ -25,12 +25,12 @@ impl PartialMatchQueue {
         }
     }
 
-    /// How many there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -40,22 +40,22 @@ impl PartialMatchQueue {
         self.0.first()
     }
 
-    /// Takes out the entry that began first.
+    /// Removes and returns the entry that started first.
     pub fn pop(&mut self) -> Option<PartialMatch> {
         if self.0.is_empty() {
             return None;
         }
         let first = self.0.swap_remove(0);
-        self.sink(0);
+        self.sift_down(0);
         Some(first)
     }
 
-    /// Keeps some entries.
+    /// Retains the entries for which `keep` returns `true`.
     pub fn retain(&mut self, keep: impl Fn(&PartialMatch) -> bool) {
         let before = self.0.len();
         self.0.retain(keep);
         if self.0.len() < before {
-            (0..self.0.len() / 2).rev().for_each(|at| self.sink(at));
+            (0..self.0.len() / 2).rev().for_each(|at| self.sift_down(at));
         }
     }
 
@@ -69,9 +69,10 @@ impl PartialMatchQueue {
         self.0.iter()
     }
 
-    fn sink(&mut self, mut at: usize) {
+    fn sift_down(&mut self, mut at: usize) {
         while at < self.0.len() / 2 {
-            let (left, right) = (2 * at + 1, 2 * at + 2);
+            let left = 2 * at + 1;
+            let right = 2 * at + 2;
             let is_right = right < self.0.len() && self.0[left].start > self.0[right].start;
             let child = if is_right { right } else { left };
             if self.0[at].start <= self.0[child].start {

@@ -31,7 +31,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use self::pattern::{Nfa, NfaState, PartialMatch};
 use self::row_condition::RowCondition;
-use self::stored::damaged;
+use self::stored::corrupt_state;
 use self::values::{MatchExpr, MatchView};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, no_keys};
@@ -54,11 +54,11 @@ const MAX_ATTEMPTS: usize = 100_000;
 /// The DEFINE condition of a pattern variable.
 #[derive(Clone)]
 pub enum Condition {
-    /// All.
+    /// Accepts every row.
     Any,
-    /// Those for which this BOOLEAN column of the input is true.
+    /// Accepts the rows in which this BOOLEAN input column is true.
     Column(usize),
-    /// Those for which this is true, as the last row of the variable.
+    /// Accepts a row if this expression is true with that row as the variable's last.
     Computed(MatchExpr),
 }
 
@@ -67,9 +67,9 @@ pub enum Condition {
 pub struct MatchSpec {
     /// Columns of the input.
     pub input: Vec<Field>,
-    /// Rows with equal values there are searched together.
+    /// The PARTITION BY columns.
     pub partition: Vec<usize>,
-    /// The event-time column; `None`: rows are searched in the order in which they arrive.
+    /// The event-time column. With `None`, rows are matched in arrival order.
     pub time: Option<usize>,
     /// The order of rows of the same time.
     pub order: Vec<SortKey>,
@@ -77,11 +77,11 @@ pub struct MatchSpec {
     pub elements: Vec<PatternElement>,
     /// Which rows each of its variables accepts.
     pub conditions: Vec<Condition>,
-    /// Where the search goes on behind a match.
+    /// The AFTER MATCH SKIP strategy.
     pub skip: SkipStrategy,
-    /// A match takes less than this.
+    /// The WITHIN interval: an exclusive upper bound on the duration of a match.
     pub within_ms: Option<i64>,
-    /// What is told of a match.
+    /// The MEASURES expressions.
     pub measures: Vec<MatchExpr>,
     /// Columns of the output.
     pub output: Vec<Field>,
@@ -119,13 +119,13 @@ impl Events {
 struct Partition {
     events: Events,
     search: NfaState,
-    /// Attempts that are counted in [`MatchRecognizeState::attempts`].
+    /// This partition's contribution to [`MatchRecognizeState::attempts`].
     counted: usize,
 }
 
 impl Partition {
-    fn new(graph: &Nfa) -> Self {
-        Self { events: Events::default(), search: NfaState::new(graph), counted: 0 }
+    fn new(nfa: &Nfa) -> Self {
+        Self { events: Events::default(), search: NfaState::new(nfa), counted: 0 }
     }
 }
 
@@ -137,38 +137,40 @@ pub struct MatchRecognizeState {
     schema: SchemaRef,
     clock: Option<Arc<dyn Clock>>,
     metrics: Arc<TaskMetrics>,
-    most_attempts: usize,
+    max_attempts: usize,
     spec: MatchSpec,
     /// By variable: a faster form of its [`Condition::Computed`], if there is one.
     row_conditions: Vec<Option<RowCondition>>,
-    graph: Nfa,
+    nfa: Nfa,
     keys: GroupTable,
     rows: RowStore,
     converter: Option<RowConverter>,
     /// The rows that are not due yet.
     pending: PendingRows<Event>,
     partitions: Vec<Partition>,
-    /// Of all partitions, as they were when last [tidied](Self::tidy).
+    /// The number of partial matches in all partitions, as of their last [pruning](Self::prune).
     attempts: usize,
-    /// When the first attempt of a partition has taken too long. Of one that ended before, the time is left.
+    /// When the oldest partial match of each partition times out. The entry remains if the match ends
+    /// earlier.
     deadlines: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
-    /// Rows, each with its number, and attempts that were added and have no place yet.
+    /// Restored or reloaded rows, with their sequence numbers, and partial matches that await
+    /// [`KeyedLogic::settle`].
     added: (Vec<(i32, u32, Event)>, Vec<RestoredPartialMatch>),
-    /// Matches that were found, by partition, with the time.
+    /// Complete matches that await emission, each with its partition and time.
     found: Vec<(u32, PartialMatch, Timestamp)>,
 }
 
 impl MatchRecognize {
-    /// The operator of `spec`.
+    /// Creates a MATCH_RECOGNIZE operator.
     pub fn new(spec: MatchSpec) -> Self {
         Self::of(MatchRecognizeState {
             schema: to_arrow_schema(&spec.output),
             clock: None,
             metrics: Arc::default(),
-            most_attempts: MAX_ATTEMPTS,
+            max_attempts: MAX_ATTEMPTS,
             row_conditions: Vec::new(),
-            graph: Nfa::new(&spec.elements),
+            nfa: Nfa::new(&spec.elements),
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
             converter: None,
@@ -183,10 +185,10 @@ impl MatchRecognize {
         })
     }
 
-    /// The same, which follows no more than `most` unfinished matches in one partition.
+    /// Sets the maximum number of partial matches per partition. Exceeding it fails the job.
     #[must_use]
     pub fn with_most_attempts(mut self, most: usize) -> Self {
-        self.tiers.state.most_attempts = most;
+        self.tiers.state.max_attempts = most;
         self
     }
 
@@ -202,11 +204,13 @@ impl MatchRecognizeState {
         self.clock.as_ref().map_or(0, |clock| clock.now_ms())
     }
 
-    /// The rows of a batch as events, each with its partition. `times`: theirs.
+    /// Stores the rows of a batch, and returns the partition and the event of each. `times` has one time per
+    /// row.
     fn events(&mut self, batch: RecordBatch, times: &[Timestamp]) -> OperatorResult<Vec<(u32, Event)>> {
         let mut keys = Vec::new();
         self.keys.intern(&key_columns(&batch, &self.spec.partition)?, batch.num_rows(), &mut keys)?;
         self.reserve();
+
         let mut accepted = vec![0u64; batch.num_rows()];
         for (variable, condition) in self.spec.conditions.iter().enumerate() {
             let bit = 1 << variable;
@@ -223,6 +227,7 @@ impl MatchRecognizeState {
                 Condition::Computed(_) => {}
             }
         }
+
         let slots = self.rows.add(batch)?;
         let parts = keys.into_iter().zip(times).zip(slots).zip(accepted);
         Ok(parts
@@ -232,19 +237,23 @@ impl MatchRecognizeState {
 
     fn reserve(&mut self) {
         let partitions = self.keys.capacity().max(self.partitions.len());
-        self.partitions.resize_with(partitions, || Partition::new(&self.graph));
+        self.partitions.resize_with(partitions, || Partition::new(&self.nfa));
         self.pending.reserve_keys(partitions);
     }
 
-    /// Searches on with the next row of a partition.
+    /// Advances the NFA of a partition by one row.
     fn search(&mut self, key: u32, event: Event) -> OperatorResult<()> {
         streamkeeper_dataflow::interrupt::check()?;
-        self.give_up(key, event.time);
-        let (spec, rows, row_conditions) = (&self.spec, &self.rows, &self.row_conditions);
+        self.time_out(key, event.time);
+
+        let spec = &self.spec;
+        let rows = &self.rows;
+        let row_conditions = &self.row_conditions;
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
         let number = events.first + events.rows.len() as u64;
         events.rows.push_back(event);
         let events = &*events;
+
         let accepts = |attempt: &PartialMatch, variable: usize| match &spec.conditions[variable] {
             Condition::Computed(condition) => {
                 let found = MatchView { events, rows: attempt, time: event.time };
@@ -255,24 +264,28 @@ impl MatchRecognizeState {
             }
             _ => Ok(event.accepted & (1 << variable) != 0),
         };
-        let found = search.step(&self.graph, spec.skip, number, accepts)?;
-        if search.size() > self.most_attempts {
+        let found = search.step(&self.nfa, spec.skip, number, accepts)?;
+
+        if search.size() > self.max_attempts {
             return Err(OperatorError::fatal(format!(
                 "MATCH_RECOGNIZE has more than {} partial matches in one partition: add a WITHIN \
                  clause to the pattern, or use more selective conditions",
-                self.most_attempts
+                self.max_attempts
             )));
         }
-        self.check(&found)?;
+
+        self.check_skip_target(&found)?;
         self.found.extend(found.into_iter().map(|rows| (key, rows, event.time)));
         Ok(())
     }
 
-    /// Refuses to go on at the row where a match began, which would find it again.
-    fn check(&self, found: &[PartialMatch]) -> OperatorResult<()> {
+    /// Fails if the target of AFTER MATCH SKIP TO is missing, or is the match's first row, which would find
+    /// the same match again.
+    fn check_skip_target(&self, found: &[PartialMatch]) -> OperatorResult<()> {
         let (SkipStrategy::ToFirst(variable) | SkipStrategy::ToLast(variable)) = self.spec.skip else {
             return Ok(());
         };
+
         for found in found {
             let rows = found.rows_of(Some(variable));
             let next = if matches!(self.spec.skip, SkipStrategy::ToFirst(_)) {
@@ -291,8 +304,8 @@ impl MatchRecognizeState {
         Ok(())
     }
 
-    /// Ends the attempts of a partition that have taken too long at `now`.
-    fn give_up(&mut self, key: u32, now: Timestamp) {
+    /// Drops the partial matches of a partition that have exceeded WITHIN at `now`.
+    fn time_out(&mut self, key: u32, now: Timestamp) {
         let Some(within_ms) = self.spec.within_ms else { return };
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
         let is_over =
@@ -304,8 +317,8 @@ impl MatchRecognizeState {
         self.found.extend(found.into_iter().map(|rows| (key, rows, now)));
     }
 
-    /// Forgets the rows of a partition that no match can contain any more, and the partition with them.
-    fn tidy(&mut self, key: u32) {
+    /// Drops the rows that no match can contain any more, and the partition itself if it becomes empty.
+    fn prune(&mut self, key: u32) {
         let Partition { events, search, .. } = &mut self.partitions[key as usize];
         let first = search.first_row().unwrap_or(u64::MAX);
         while events.first < first
@@ -314,57 +327,64 @@ impl MatchRecognizeState {
             self.rows.remove(event.slot);
             events.first += 1;
         }
+
         let partition = &mut self.partitions[key as usize];
         let is_over = partition.events.rows.is_empty() && self.pending.count(key) == 0;
         let attempts = if is_over { 0 } else { partition.search.size() };
         self.attempts = self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
         if is_over {
-            self.partitions[key as usize] = Partition::new(&self.graph);
+            self.partitions[key as usize] = Partition::new(&self.nfa);
             self.keys.remove(key);
             return;
         }
         self.deadlines.extend(self.deadline(key).map(|deadline| (deadline, key)));
     }
 
-    /// When the first attempt of a partition has taken too long.
+    /// When the oldest partial match of a partition times out.
     fn deadline(&self, key: u32) -> Option<Timestamp> {
         let Partition { events, search, .. } = self.partitions.get(key as usize)?;
-        // By processing time, attempts end when the partition's next row comes, as in Flink.
+        // In processing time, partial matches time out only at the partition's next row, as in Flink.
         let within_ms = self.spec.within_ms.filter(|_| self.spec.time.is_some())?;
         Some(events.get(search.first_attempt()?)?.time.saturating_add(within_ms))
     }
 
-    /// Searches the rows that are due; the answer is the partitions in which something may have changed.
+    /// Matches the rows that are due, and returns the partitions that may have changed.
     fn advance(&mut self, now: Timestamp) -> OperatorResult<Vec<u32>> {
-        let (mut touched, mut events) = (Vec::new(), Vec::new());
+        let mut touched = Vec::new();
+        let mut events = Vec::new();
         while self.pending.pop_due(now, &mut events).is_some() {
-            if let Some(converter) = self.converter.as_ref().filter(|_| events.len() > 1) {
+            if let Some(converter) = &self.converter
+                && events.len() > 1
+            {
                 let slots: Vec<u32> = events.iter().map(|(_, event)| event.slot).collect();
                 let keys = self.spec.order.iter().map(|key| self.rows.column(key.column, &slots));
                 let order = converter.convert_columns(&keys.collect::<OperatorResult<Vec<_>>>()?)?;
-                let mut places: Vec<usize> = (0..events.len()).collect();
-                places.sort_by(|a, b| order.row(*a).cmp(&order.row(*b)));
-                events = places.into_iter().map(|at| events[at]).collect();
+                let mut indices: Vec<usize> = (0..events.len()).collect();
+                indices.sort_by(|a, b| order.row(*a).cmp(&order.row(*b)));
+                events = indices.into_iter().map(|at| events[at]).collect();
             }
+
             for (key, event) in events.drain(..) {
                 self.search(key, event)?;
                 touched.push(key);
             }
         }
+
         while let Some((_, key)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
             self.deadlines.pop_first();
-            // What has no rows any more has ended before, and its number may be free.
+            // The deadline of a partition without rows is stale, and its key id may have been freed.
             if !self.partitions[key as usize].events.rows.is_empty() {
                 touched.push(key);
             }
         }
+
         touched.sort_unstable();
         touched.dedup();
-        touched.iter().for_each(|key| self.give_up(*key, now));
+        touched.iter().for_each(|key| self.time_out(*key, now));
         Ok(touched)
     }
 
-    /// Gives the matches that were found, and forgets what is not needed any more.
+    /// Evaluates the measures of the complete matches, and emits them.
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let found = std::mem::take(&mut self.found);
         for found in found.chunks(OUTPUT_ROWS) {
@@ -376,6 +396,7 @@ impl MatchRecognizeState {
                     time: *time,
                 })
                 .collect();
+
             let keys: Vec<u32> = found.iter().map(|(key, _, _)| *key).collect();
             let mut columns = self.keys.key_columns(&keys)?;
             for measure in &self.spec.measures {
@@ -390,7 +411,7 @@ impl MatchRecognizeState {
 impl KeyedLogic for MatchRecognizeState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
         let MatchSpec { input, partition, .. } = &self.spec;
-        let of = |name, keys, schema| KeyedStateDescriptor {
+        let descriptor = |name, keys, schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint(input, partition),
             keys,
@@ -399,8 +420,8 @@ impl KeyedLogic for MatchRecognizeState {
         };
         let rows = RowStore::stored_schema(&to_arrow_schema(input));
         Ok(vec![
-            of(ATTEMPTS, (0..partition.len()).collect(), self.attempts_schema()),
-            of(ROWS, partition.clone(), rows),
+            descriptor(ATTEMPTS, (0..partition.len()).collect(), self.attempts_schema()),
+            descriptor(ROWS, partition.clone(), rows),
         ])
     }
 
@@ -412,6 +433,7 @@ impl KeyedLogic for MatchRecognizeState {
         };
         let converter = || RowConverter::new(order.iter().map(field).collect());
         self.converter = (!order.is_empty()).then(converter).transpose()?;
+
         self.keys = GroupTable::new(&key_types(input, partition))?;
         self.rows = RowStore::new(&to_arrow_schema(input));
         self.pending = PendingRows::new();
@@ -460,6 +482,7 @@ impl KeyedLogic for MatchRecognizeState {
         if state == 0 {
             return self.add_attempts(&rows);
         }
+
         let (rows, numbers) = split_extra(&rows)?;
         let times = match self.spec.time {
             Some(time) => millis(rows.column(time), TIME)?,
@@ -484,17 +507,19 @@ impl KeyedLogic for MatchRecognizeState {
                 self.pending.push(event.time, key, event);
             }
         }
+
         attempts.sort_by_key(|(key, ..)| *key);
         for attempts in attempts.chunk_by(|one, next| one.0 == next.0) {
             let Partition { events, search, .. } = &mut self.partitions[attempts[0].0 as usize];
-            *search = NfaState::restored(&self.graph, attempts.iter().map(|(_, partial, _)| partial.clone()));
+            *search = NfaState::restored(&self.nfa, attempts.iter().map(|(_, partial, _)| partial.clone()));
             for (_, partial, time) in attempts {
                 if let Some(time) = time {
-                    events.rows.get_mut(partial.start as usize).ok_or_else(damaged)?.time = *time;
+                    events.rows.get_mut(partial.start as usize).ok_or_else(corrupt_state)?.time = *time;
                 }
             }
         }
-        touched.into_iter().for_each(|key| self.tidy(key));
+
+        touched.into_iter().for_each(|key| self.prune(key));
         Ok(())
     }
 
@@ -506,7 +531,7 @@ impl KeyedLogic for MatchRecognizeState {
         self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
         for id in ids {
             let partition = &mut self.partitions[*id as usize];
-            let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.graph));
+            let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.nfa));
             events.rows.iter().for_each(|event| self.rows.remove(event.slot));
             self.attempts -= counted;
         }
@@ -531,8 +556,8 @@ impl KeyedLogic for MatchRecognizeState {
         self.pending.renumber(keys);
         let deadlines = std::mem::take(&mut self.deadlines).into_iter();
         self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
-        let held = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
-        self.rows.keep(held.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
+        let retained = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
+        self.rows.keep(retained.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -547,31 +572,33 @@ impl KeyedLogic for MatchRecognizeState {
         &mut self,
         _input: usize,
         mut batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let Some(time) = self.spec.time else {
             let times = vec![self.now(); batch.num_rows()];
             let events = self.events(batch, &times)?;
             let keys: BTreeSet<u32> = events.iter().map(|(key, _)| *key).collect();
-            used.touch(0, &Vec::from_iter(keys.iter().copied()));
+            last_access.touch(0, &Vec::from_iter(keys.iter().copied()));
             for (key, event) in events {
                 self.search(key, event)?;
             }
             self.emit(out)?;
-            keys.into_iter().for_each(|key| self.tidy(key));
+            keys.into_iter().for_each(|key| self.prune(key));
             return Ok(());
         };
+
         let mut times = millis(batch.column(time), TIME)?;
         let late = times.iter().filter(|time| **time <= self.watermark).count();
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late as u64);
-            let kept = (0u32..).zip(&times).filter(|(_, time)| **time > self.watermark);
-            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(kept.map(|(row, _)| row)))?;
+            let on_time = (0u32..).zip(&times).filter(|(_, time)| **time > self.watermark);
+            batch = take_record_batch(&batch, &UInt32Array::from_iter_values(on_time.map(|(row, _)| row)))?;
             times.retain(|time| *time > self.watermark);
         }
+
         let events = self.events(batch, &times)?;
-        used.touch(0, &Vec::from_iter(events.iter().map(|(key, _)| *key)));
+        last_access.touch(0, &Vec::from_iter(events.iter().map(|(key, _)| *key)));
         events.into_iter().for_each(|(key, event)| self.pending.push(event.time, key, event));
         Ok(())
     }
@@ -579,14 +606,14 @@ impl KeyedLogic for MatchRecognizeState {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if self.spec.time.is_some() {
             let touched = self.advance(watermark)?;
             self.emit(out)?;
-            used.touch(0, &touched);
-            touched.into_iter().for_each(|key| self.tidy(key));
+            last_access.touch(0, &touched);
+            touched.into_iter().for_each(|key| self.prune(key));
             self.watermark = self.watermark.max(watermark);
         }
         Ok(())

@@ -16,16 +16,16 @@ pub use crate::plan::pattern::{PatternElement, SkipStrategy};
 /// A partial or complete match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartialMatch {
-    /// Which state it is in.
+    /// The index of the current NFA state.
     pub state: usize,
     /// The number of its first row in the partition.
     pub start: u64,
-    /// Rows of each variable.
+    /// The number of rows that each variable has matched.
     pub rows: Vec<u32>,
 }
 
 impl PartialMatch {
-    /// The rows of a variable; `None`: of all.
+    /// The row numbers that a variable has matched or, for `None`, those of the whole match.
     pub fn rows_of(&self, variable: Option<usize>) -> Range<u64> {
         let sum = |rows: &[u32]| rows.iter().map(|rows| u64::from(*rows)).sum::<u64>();
         match variable {
@@ -37,7 +37,7 @@ impl PartialMatch {
         }
     }
 
-    /// The same with one more row of a variable.
+    /// Adds a row to `variable`, and moves to `state`.
     fn with_row(mut self, variable: usize, state: usize) -> Self {
         self.rows[variable] += 1;
         Self { state, ..self }
@@ -46,10 +46,10 @@ impl PartialMatch {
 
 #[derive(Debug, Clone)]
 struct Edge {
-    /// Takes the row for this variable; `None`: goes on without a row.
+    /// The variable that consumes the row, or `None` for an epsilon transition.
     takes: Option<usize>,
     to: usize,
-    /// Variables that must accept the row, or (`false`) must not.
+    /// The guard: each variable must accept (`true`) or reject (`false`) the row.
     needs: Vec<(usize, bool)>,
 }
 
@@ -74,22 +74,25 @@ impl Nfa {
     }
 
     fn add(&mut self, variable: usize, element: &PatternElement, sink: usize) -> usize {
-        let (optional, least) = (element.least == 0, element.least.max(1));
+        let optional = element.least == 0;
+        let least = element.least.max(1);
         let Some(most) = element.most else {
             let looping = self.states.len();
-            self.states.push(vec![self.on(sink), self.take(variable, looping)]);
+            self.states.push(vec![self.epsilon(sink), self.take(variable, looping)]);
             if element.greedy {
-                self.leave_to(variable, sink);
+                self.make_greedy(variable, sink);
             }
             return self.times(variable, looping, sink, (least, least), optional);
         };
+
         if element.greedy && most > least {
-            self.leave_to(variable, sink);
+            self.make_greedy(variable, sink);
         }
         self.times(variable, sink, sink, (least, most.max(least)), optional)
     }
 
-    /// States that take so many rows, one after the other. Behind `least` of them, or before the first if it is `optional`, `proceed` is next.
+    /// Adds a chain of `most` states that each consume a row. The chain can exit to `proceed` after `least`
+    /// rows, and before the first row if it is `optional`.
     fn times(
         &mut self,
         variable: usize,
@@ -102,7 +105,7 @@ impl Nfa {
         for number in (0..most).rev() {
             let may_end = if number == 0 { optional } else { number >= least };
             let mut edges = vec![self.take(variable, next)];
-            edges.extend(may_end.then(|| self.on(proceed)));
+            edges.extend(may_end.then(|| self.epsilon(proceed)));
             next = self.states.len();
             self.states.push(edges);
         }
@@ -113,37 +116,37 @@ impl Nfa {
         Edge { takes: Some(variable), to, needs: vec![(variable, true)] }
     }
 
-    fn on(&self, to: usize) -> Edge {
+    fn epsilon(&self, to: usize) -> Edge {
         Edge { takes: None, to, needs: Vec::new() }
     }
 
-    /// A greedy variable has every row that it accepts: what follows gets only the others.
-    fn leave_to(&mut self, variable: usize, sink: usize) {
+    /// Makes a variable greedy: the edges out of `sink` apply only to rows that it rejects.
+    fn make_greedy(&mut self, variable: usize, sink: usize) {
         self.states[sink].iter_mut().for_each(|edge| edge.needs.push((variable, false)));
     }
 
-    /// What an attempt becomes with the next row. `accepts` says whether a variable takes it, as the last row of the given attempt.
-    /// `emit` gets the variable and the state of each successor.
+    /// Computes the successors of a partial match for the next row, and passes the variable and the state of
+    /// each to `emit`. `accepts` tests whether a variable accepts the last row of a partial match.
     fn next<E>(
         &self,
         partial: &mut PartialMatch,
         accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
         mut emit: impl FnMut(&PartialMatch, (usize, usize)),
     ) -> Result<(), E> {
-        // A state has at most one edge that takes no row.
+        // A state has at most one epsilon transition.
         let mut open = Some(partial.state);
         while let Some(state) = open.take() {
             for edge in &self.states[state] {
-                if !holds(edge, partial, accepts)? {
+                if !guard_holds(edge, partial, accepts)? {
                     continue;
                 }
                 let Some(variable) = edge.takes else {
                     open = Some(edge.to);
                     continue;
                 };
-                let ends = edge.to != FINAL && self.ends(edge.to, partial, accepts)?;
+                let reaches_final = edge.to != FINAL && self.reaches_final(edge.to, partial, accepts)?;
                 emit(partial, (variable, edge.to));
-                if ends {
+                if reaches_final {
                     emit(partial, (variable, FINAL));
                 }
             }
@@ -151,8 +154,8 @@ impl Nfa {
         Ok(())
     }
 
-    /// Whether nothing more is needed from this state on.
-    fn ends<E>(
+    /// Whether epsilon transitions lead from `state` to the final state.
+    fn reaches_final<E>(
         &self,
         mut state: usize,
         partial: &mut PartialMatch,
@@ -160,7 +163,7 @@ impl Nfa {
     ) -> Result<bool, E> {
         while state != FINAL {
             match self.states[state].iter().find(|edge| edge.takes.is_none()) {
-                Some(edge) if holds(edge, partial, accepts)? => state = edge.to,
+                Some(edge) if guard_holds(edge, partial, accepts)? => state = edge.to,
                 _ => return Ok(false),
             }
         }
@@ -169,7 +172,7 @@ impl Nfa {
 }
 
 /// Whether the next row satisfies the conditions of an edge. `partial` is changed only temporarily.
-fn holds<E>(
+fn guard_holds<E>(
     edge: &Edge,
     partial: &mut PartialMatch,
     accepts: &mut impl FnMut(&PartialMatch, usize) -> Result<bool, E>,
@@ -192,48 +195,51 @@ pub const NO_ROW: u64 = u64::MAX;
 /// The partial and complete matches of one partition.
 #[derive(Debug, Clone)]
 pub struct NfaState {
-    /// Attempts that are going on; one of them has yet to begin.
+    /// The partial matches, including an empty one from which new matches start.
     partial: PartialMatchQueue,
-    /// Matches that wait for attempts which began earlier.
+    /// Complete matches that wait for partial matches which started earlier.
     complete: PartialMatchQueue,
 }
 
 impl NfaState {
-    /// A search that has seen no row.
+    /// Creates the state of a partition without rows.
     pub fn new(graph: &Nfa) -> Self {
         let fresh = PartialMatch { state: graph.start, start: NO_ROW, rows: vec![0; graph.elements] };
         Self { partial: PartialMatchQueue::from_iter([fresh]), complete: PartialMatchQueue::default() }
     }
 
-    /// Goes on where another search was: see [`NfaState::all`]. Older checkpoints do not have the attempt that has yet to begin.
+    /// Restores the state from the output of [`NfaState::all`]. Older checkpoints lack the empty partial
+    /// match.
     pub fn restored(graph: &Nfa, all: impl Iterator<Item = PartialMatch> + Clone) -> Self {
         let has_fresh = all.clone().any(|partial| partial.start == NO_ROW);
         let mut search = Self::new(graph);
         if has_fresh {
             search.partial = PartialMatchQueue::default();
         }
+
         for partial in all {
             if partial.state == FINAL { &mut search.complete } else { &mut search.partial }.push(partial);
         }
         search
     }
 
-    /// All attempts and matches in their order, with the one that has yet to begin.
+    /// All partial and complete matches in queue order, including the empty partial match.
     pub fn all(&self) -> impl Iterator<Item = &PartialMatch> {
         self.partial.iter().chain(self.complete.iter())
     }
 
-    /// How many attempts are going on, and matches wait.
+    /// The number of partial and complete matches.
     pub fn size(&self) -> usize {
         self.partial.len() + self.complete.len()
     }
 
-    /// All attempts and matches that have rows.
+    /// All partial and complete matches that have rows.
     pub fn attempts(&self) -> impl Iterator<Item = &PartialMatch> {
         self.all().filter(|partial| partial.start != NO_ROW)
     }
 
-    /// Goes on with row `number`, which every attempt must take; the answer is the matches that are found.
+    /// Advances by row `number`, dropping the partial matches that cannot consume it. Returns the matches
+    /// that are ready to emit.
     ///
     /// # Errors
     /// Those of `accepts`.
@@ -250,6 +256,7 @@ impl NfaState {
             if is_fresh {
                 attempt.start = number;
             }
+
             let mut push = |attempt: PartialMatch, (variable, state)| {
                 let queue = if state == FINAL { &mut complete } else { &mut self.partial };
                 queue.push(attempt.with_row(variable, state));
@@ -266,46 +273,50 @@ impl NfaState {
                 push(attempt, last);
             }
         }
+
         complete.take().into_iter().for_each(|complete| self.complete.push(complete));
-        Ok(self.take_found(skip))
+        Ok(self.take_ready(skip))
     }
 
-    /// Gives up the attempts that began before row `first`; the answer is the matches that waited for them.
+    /// Drops the partial matches that started before row `first`, and returns the complete matches that
+    /// waited for them.
     pub fn give_up(&mut self, skip: SkipStrategy, first: u64) -> Vec<PartialMatch> {
         self.partial = self.partial.iter().filter(|partial| partial.start >= first).cloned().collect();
-        self.take_found(skip)
+        self.take_ready(skip)
     }
 
-    /// The first row of an attempt that is going on; `None`: none has begun.
+    /// The first row of the oldest partial match, if any has started.
     pub fn first_attempt(&self) -> Option<u64> {
         self.partial.first().map(|partial| partial.start).filter(|start| *start != NO_ROW)
     }
 
-    /// The first row that is still needed; `None`: none is.
+    /// The first row that is still needed, if any.
     pub fn first_row(&self) -> Option<u64> {
         let complete = self.complete.first().map(|complete| complete.start);
         self.first_attempt().into_iter().chain(complete).min()
     }
 
-    fn take_found(&mut self, skip: SkipStrategy) -> Vec<PartialMatch> {
+    fn take_ready(&mut self, skip: SkipStrategy) -> Vec<PartialMatch> {
         let mut found = Vec::new();
         while let Some(first) = self.complete.first()
             && self.partial.first().is_none_or(|partial| first.start <= partial.start)
             && let Some(complete) = self.complete.pop()
         {
-            // The search goes on at this row; where it is the next one, other attempts from the same row end as well.
+            // Matching resumes at this row. SKIP TO NEXT ROW drops only the other matches with the same first
+            // row.
             let next = match skip {
                 SkipStrategy::PastLastRow => complete.rows_of(None).end,
                 SkipStrategy::ToNextRow => complete.start + 1,
                 SkipStrategy::ToFirst(variable) => complete.rows_of(Some(variable)).start,
                 SkipStrategy::ToLast(variable) => complete.rows_of(Some(variable)).end.saturating_sub(1),
             };
-            let stays = |other: &PartialMatch| match skip {
+
+            let survives = |other: &PartialMatch| match skip {
                 SkipStrategy::ToNextRow => other.start != complete.start,
                 _ => other.start >= next,
             };
-            self.partial.retain(stays);
-            self.complete.retain(stays);
+            self.partial.retain(survives);
+            self.complete.retain(survives);
             found.push(complete);
         }
         found
@@ -334,7 +345,8 @@ mod tests {
 
     use super::*;
 
-    /// Matches of a pattern such as `a+ b*? c` in a text whose letters say which variables accept a row; upper case accepts all.
+    /// Matches a pattern such as `a+ b*? c`. Each letter of `rows` names the variable that accepts the row,
+    /// and all variables accept an uppercase letter.
     fn run(pattern: &str, skip: SkipStrategy, rows: &str) -> Vec<String> {
         let element = |text: &str| {
             let (quantifier, greedy) = match text[1..].strip_suffix('?') {
@@ -355,7 +367,8 @@ mod tests {
         };
         let elements: Vec<PatternElement> = pattern.split(' ').map(element).collect();
         let graph = Nfa::new(&elements);
-        let (mut search, mut found) = (NfaState::new(&graph), Vec::new());
+        let mut search = NfaState::new(&graph);
+        let mut found = Vec::new();
         for (number, row) in rows.chars().enumerate() {
             let accepts = |_: &PartialMatch, variable: usize| {
                 Ok::<_, Infallible>(row.is_uppercase() || elements[variable].name.starts_with(row))
@@ -367,10 +380,10 @@ mod tests {
     }
 
     #[test]
-    fn quantifiers_take_what_flinks_take() {
+    fn quantifiers_match_the_same_rows_as_in_flink() {
         let past = SkipStrategy::PastLastRow;
         assert_eq!(run("a b+ c", past, "abbbcab"), ["0:[1, 3, 1]"]);
-        // A greedy variable never gives a row back, a reluctant one takes the least.
+        // A greedy variable never backtracks, and a reluctant one consumes as few rows as possible.
         assert_eq!(run("a b* c", past, "aXc"), ["0:[1, 1, 1]"]);
         assert_eq!(run("a b* c", past, "aX"), Vec::<String>::new());
         assert_eq!(run("a b*? c", past, "aXXc"), ["0:[1, 0, 1]", "2:[1, 0, 1]"]);

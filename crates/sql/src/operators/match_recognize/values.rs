@@ -21,7 +21,7 @@ use crate::plan::spec::AggregateCall;
 pub struct MatchExpr {
     /// The expression.
     pub expr: ExprRef,
-    /// Its columns.
+    /// The reference that supplies each input column of the expression.
     pub reads: Vec<MatchReference>,
 }
 
@@ -52,10 +52,12 @@ impl MatchExpr {
         for reference in &self.reads {
             columns.push(read(reference, found, store)?);
         }
+
         let fields = columns.iter().map(|column| ArrowField::new("", column.data_type().clone(), true));
         let options = RecordBatchOptions::new().with_row_count(Some(found.len()));
         let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
         let batch = RecordBatch::try_new_with_options(schema, columns, &options)?;
+
         let value = self.expr.eval(&batch).map_err(crate::udf::task_failure)?;
         Ok(match value {
             ColumnarValue::Array(values) => values,
@@ -65,7 +67,7 @@ impl MatchExpr {
         })
     }
 
-    /// Whether the condition is true of a single attempt.
+    /// Whether the condition is true for one partial match.
     pub(super) fn is_true(&self, found: MatchView<'_>, store: &RowStore) -> OperatorResult<bool> {
         let value = self.eval(&[found], store)?;
         Ok(value.as_boolean_opt().is_some_and(|value| value.iter().next() == Some(Some(true))))
@@ -79,20 +81,23 @@ fn read(reference: &MatchReference, found: &[MatchView<'_>], store: &RowStore) -
             store.column(*column, &Vec::from_iter(found.iter().map(|found| found.slot(reference))))
         }
         MatchValue::Aggregate(call) => {
-            let (mut groups, mut slots) = (Vec::new(), Vec::new());
+            let mut groups = Vec::new();
+            let mut slots = Vec::new();
             for (group, found) in (0u32..).zip(found) {
                 for at in range(found) {
                     groups.push(group);
                     slots.push(found.events.slot(at));
                 }
             }
-            // The call's columns, one behind the other.
+
+            // Build a batch that has only the call's arguments.
             let args = call.args.iter().map(|column| store.column(*column, &slots));
             let args = args.collect::<OperatorResult<Vec<_>>>()?;
             let fields = args.iter().map(|arg| ArrowField::new("", arg.data_type().clone(), true));
             let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
             let options = RecordBatchOptions::new().with_row_count(Some(slots.len()));
             let batch = RecordBatch::try_new_with_options(schema, args, &options)?;
+
             let call = AggregateCall { args: (0..call.args.len()).collect(), ..call.clone() };
             let mut aggregates = Aggregates::new(&[call], false)?;
             aggregates.grow(found.len());
