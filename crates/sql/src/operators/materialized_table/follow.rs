@@ -34,12 +34,12 @@ pub(super) const SNAPSHOT_BEGIN: i64 = -1;
 /// Marker in the count column: the snapshot is complete.
 pub(super) const SNAPSHOT_END: i64 = -2;
 
-/// A batch that says one of these.
-pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch> {
+/// Creates a marker batch for [`SNAPSHOT_BEGIN`] or [`SNAPSHOT_END`].
+pub(super) fn mark(schema: &SchemaRef, marker: i64) -> OperatorResult<RecordBatch> {
     let mut columns: Vec<ArrayRef> =
         schema.fields().iter().map(|field| new_null_array(field.data_type(), 1)).collect();
     columns.pop();
-    columns.push(Arc::new(Int64Array::from_value(what, 1)));
+    columns.push(Arc::new(Int64Array::from_value(marker, 1)));
     Ok(RecordBatch::try_new(schema.clone(), columns)?)
 }
 
@@ -47,21 +47,21 @@ pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch>
 pub(crate) struct TableChangelogOperator {
     columns: Vec<Field>,
     key: Vec<usize>,
-    /// Of the changes: the first columns, and the row kind.
+    /// The changelog schema: the leading columns and the row kind.
     output: SchemaRef,
-    /// Tells whether rows are equal in these.
+    /// Hashes the output columns, to detect unchanged rows.
     contents: KeyedRows,
     rows: Option<KeyedOperator<TableRows>>,
 }
 
 impl TableChangelogOperator {
-    /// Of rows with these columns, of which the first so many are given.
-    pub(crate) fn new(columns: Vec<Field>, key: Vec<usize>, given: usize) -> Self {
-        let contents = KeyedRows::new("followed", &columns[..given], &[], false, true, false);
-        Self { output: changelog_schema(&columns[..given], true), contents, columns, key, rows: None }
+    /// Creates the operator, which emits the first `output_width` of `columns`.
+    pub(crate) fn new(columns: Vec<Field>, key: Vec<usize>, output_width: usize) -> Self {
+        let contents = KeyedRows::new("followed", &columns[..output_width], &[], false, true, false);
+        Self { output: changelog_schema(&columns[..output_width], true), contents, columns, key, rows: None }
     }
 
-    /// What its source gives.
+    /// The schema of the source's batches.
     pub(crate) fn input(columns: &[Field]) -> SchemaRef {
         to_arrow_schema(&counted(columns))
     }
@@ -71,27 +71,30 @@ impl TableChangelogOperator {
     }
 
     fn change(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let (keys, given) = (key_columns(&new, &self.key)?, self.output.fields().len() - 1);
+        let keys = key_columns(&new, &self.key)?;
+        let output_width = self.output.fields().len() - 1;
         let old = self.rows()?.find(&keys, new.num_rows())?;
         self.rows()?.on_batch(0, new.clone(), out)?;
-        let content = |rows: &RecordBatch| match given {
+        let content = |rows: &RecordBatch| match output_width {
             0 => Ok(vec![0; rows.num_rows()]),
-            _ => self.contents.content(&rows.project(&(0..given).collect::<Vec<_>>())?),
+            _ => self.contents.content(&rows.project(&(0..output_width).collect::<Vec<_>>())?),
         };
-        let (was, is) = (content(&old)?, content(&new)?);
-        let (before, after) = (marks(&old).0, new.column(self.columns.len()).as_primitive::<Int64Type>());
+        let old_content = content(&old)?;
+        let new_content = content(&new)?;
+        let before = marks(&old).0;
+        let after = new.column(self.columns.len()).as_primitive::<Int64Type>();
         let mut changes: Vec<(usize, usize, i8)> = Vec::new();
         let mut give = |changes: &mut Vec<(usize, usize, i8)>| {
             let places: Vec<_> = changes.iter().map(|(side, row, _)| (*side, *row)).collect();
-            let columns = (0..given).map(|at| interleave(&[old.column(at), new.column(at)], &places));
+            let columns = (0..output_width).map(|at| interleave(&[old.column(at), new.column(at)], &places));
             let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
             columns.push(Arc::new(Int8Array::from_iter_values(changes.drain(..).map(|(.., kind)| kind))));
             out.emit(RecordBatch::try_new(self.output.clone(), columns)?)
         };
         for row in 0..new.num_rows() {
-            let (before, after) =
-                (if before.is_valid(row) { before.value(row) } else { 0 }, after.value(row));
-            if before > 0 && after > 0 && was[row] != is[row] {
+            let before = if before.is_valid(row) { before.value(row) } else { 0 };
+            let after = after.value(row);
+            if before > 0 && after > 0 && old_content[row] != new_content[row] {
                 changes.extend([(0, row, UPDATE_BEFORE), (1, row, UPDATE_AFTER)]);
             }
             for _ in 0..before.abs_diff(after) {
@@ -104,9 +107,10 @@ impl TableChangelogOperator {
         if changes.is_empty() { Ok(()) } else { give(&mut changes) }
     }
 
-    /// Takes back the rows that were not told since [`SNAPSHOT_BEGIN`].
+    /// Retracts the rows that were not received again since [`SNAPSHOT_BEGIN`].
     fn sweep(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let (schema, width) = (Self::input(&self.columns), self.columns.len());
+        let schema = Self::input(&self.columns);
+        let width = self.columns.len();
         let (epoch, all) = self.rows().map(|rows| (rows.tiers.state.epoch, rows.snapshot_rows()))?;
         all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
             let gone = filter_record_batch(

@@ -85,7 +85,7 @@ impl EpochLog {
         self.batches.range(self.end_of(epoch - 1)..self.end_of(epoch)).map(|(_, batch)| batch)
     }
 
-    /// Forgets those up to an epoch.
+    /// Drops the batches up to and including epoch `last`.
     fn forget(&mut self, last: Epoch) {
         while self.batches.front().is_some_and(|(epoch, _)| *epoch <= last) {
             self.bytes -= self.batches.pop_front().map_or(0, |(_, batch)| batch.get_array_memory_size());
@@ -108,9 +108,9 @@ pub(super) struct History {
     /// When the index was last used, and the key columns of the rows.
     last_lookup: Option<(Instant, Vec<usize>)>,
     keys: EpochLog,
-    /// Up to this epoch it is not known any more which keys have changed.
-    forgotten: Epoch,
-    /// Up to which epoch each has heard of changes, by their numbers.
+    /// The last epoch whose changed keys have been evicted.
+    evicted_through: Epoch,
+    /// The last epoch that each follower has received, by follower id.
     followers: BTreeMap<u64, Epoch>,
 }
 
@@ -161,14 +161,14 @@ impl History {
         if self.replaced.bytes > self.retention_bytes {
             self.trim();
         }
-        if epoch > self.forgotten {
+        if epoch > self.evicted_through {
             self.keys.push(epoch, changed.keys);
         }
         while let Some((oldest, _)) =
             self.keys.batches.front().filter(|_| self.keys.bytes > MAX_KEY_LOG_BYTES)
         {
-            self.forgotten = *oldest;
-            self.keys.forget(self.forgotten);
+            self.evicted_through = *oldest;
+            self.keys.forget(self.evicted_through);
         }
         match self.last_lookup.as_ref().filter(|(at, _)| at.elapsed() < EAGER_INDEX_PERIOD) {
             Some((_, by)) => self.index.extend(epoch, self.replaced.of_epoch(epoch), by),
@@ -181,7 +181,7 @@ impl History {
         if self.pending.len() <= MAX_PENDING_BARRIERS {
             return Ok(());
         }
-        // Checkpoints fail one after the other: what only these would have shown goes.
+        // Checkpoints keep failing, so drop the oldest pending version.
         self.pending.pop_front();
         self.index = ReplacedRowIndex::default();
         let epochs: Vec<Epoch> =
@@ -195,7 +195,7 @@ impl History {
         Ok(())
     }
 
-    /// Shows the rows of a checkpoint from now on; false: it is none of those that may be shown next.
+    /// Publishes a checkpoint's version to readers. Returns `false` if the checkpoint is not pending.
     pub(super) fn complete(&mut self, checkpoint: CheckpointId) -> bool {
         let Some(at) = self.pending.iter().position(|barrier| barrier.checkpoint == checkpoint) else {
             return false;
@@ -237,7 +237,7 @@ impl History {
         self.index.find(epoch, keys, count)
     }
 
-    /// Somebody has the rows that are shown, and wants to hear what changes. Gives his number.
+    /// Registers a follower at the latest completed version, and returns its id.
     pub(super) fn follow(&mut self) -> u64 {
         let number = self.followers.last_key_value().map_or(0, |(last, _)| last + 1);
         self.followers.insert(number, self.shown().map_or(0, |shown| shown.epoch));
@@ -253,7 +253,7 @@ impl History {
             None => self.completed.back(),
         };
         let Some(next) = next else { return FollowerStep::UpToDate };
-        if from < self.forgotten {
+        if from < self.evicted_through {
             return FollowerStep::Lost;
         }
         *position = next.epoch;

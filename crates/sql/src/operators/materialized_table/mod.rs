@@ -36,18 +36,19 @@ pub use crate::catalog::materialized::Shape;
 const BATCH_ROWS: usize = 8192;
 
 impl Shape {
-    /// The columns by which rows are kept.
+    /// The key columns of the stored rows.
     pub(crate) fn kept_by(&self) -> Vec<usize> {
         if self.key.is_empty() { (0..self.columns.len()).collect() } else { self.key.clone() }
     }
 
     /// Whether a table of this shape can serve a reader of these columns of the `old` shape.
     pub(crate) fn serves(&self, old: &Self, columns: &[usize]) -> bool {
-        let (wanted, own) = (old.wanted(columns), self.wanted(&Vec::from_iter(0..self.columns.len())));
+        let wanted = old.wanted(columns);
+        let own = self.wanted(&Vec::from_iter(0..self.columns.len()));
         wanted.key == own.key && wanted.columns.iter().all(|column| own.columns.contains(column))
     }
 
-    /// What a reader of these columns asks for.
+    /// The schema that a reader of these columns expects.
     fn wanted(&self, columns: &[usize]) -> ExpectedSchema {
         let text = |at: &usize| format!("`{}` {}", self.columns[*at].name, self.columns[*at].data_type.kind);
         ExpectedSchema {

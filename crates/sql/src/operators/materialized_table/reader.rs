@@ -66,7 +66,7 @@ fn check_version(chosen: Option<&TableVersion>, head: &ShardHeader) -> Result<()
 }
 
 impl Reader {
-    /// Of the columns at these positions.
+    /// Creates a reader for the columns at these positions.
     pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
         let keys: Vec<Field> = shape.kept_by().into_iter().map(|at| shape.columns[at].clone()).collect();
         Self { name, wanted: shape.wanted(columns), keys: to_arrow_schema(&keys), snapshot: None }
@@ -91,7 +91,7 @@ impl Reader {
 
     /// The versions that all shards can serve. `None` means that a shard is of an earlier release.
     pub(super) fn versions(&self, goes_on: ShouldContinue<'_>) -> OperatorResult<Option<ShardDetails>> {
-        let listed = self.patiently(goes_on, |location| {
+        let listed = self.with_retries(goes_on, |location| {
             let mut all = Vec::new();
             for (_, answer) in location.ask_all(&ExpectedSchema::default(), &ShardQuery::Status)? {
                 all.push(answer.details().cloned());
@@ -100,7 +100,7 @@ impl Reader {
             Ok(all)
         });
         let listed = listed.map_err(|trouble| self.failure(&trouble))?;
-        // A shard that has not heard of the latest checkpoint yet does so with the next request.
+        // A shard that has missed the latest checkpoint learns of it from the next request.
         let retain_common = |mut first: ShardDetails, other: ShardDetails| {
             let oldest = other.versions.last().map(|oldest| oldest.version);
             first.versions.retain(|of| Some(of.version) >= oldest);
@@ -116,7 +116,7 @@ impl Reader {
         &self.name
     }
 
-    /// Says of which table it is.
+    /// Converts a shard error to an operator error that names the table.
     pub(super) fn failure(&self, trouble: &ShardError) -> OperatorError {
         let message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
         if matches!(trouble, ShardError::Unfit(_)) {
@@ -126,17 +126,19 @@ impl Reader {
         }
     }
 
-    /// Does something with the table, again if that may help.
-    fn patiently<T>(
+    /// Runs a request against the table, retrying transient errors with backoff.
+    fn with_retries<T>(
         &self,
         goes_on: ShouldContinue<'_>,
         work: impl Fn(&Arc<TableLocation>) -> Result<T, ShardError>,
     ) -> Result<T, ShardError> {
-        let (directory, began, mut pause) = (directory()?, Instant::now(), Duration::ZERO);
+        let directory = directory()?;
+        let started_at = Instant::now();
+        let mut pause = Duration::ZERO;
         let mut backoff = BACKOFF;
         loop {
             match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
-                Err(ShardError::Passing(_)) if began.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
+                Err(ShardError::Passing(_)) if started_at.elapsed() < UNAVAILABLE_TIMEOUT && goes_on() => {
                     std::thread::sleep(pause)
                 }
                 // A job that an ALTER has just replaced still serves the old columns.
@@ -147,8 +149,8 @@ impl Reader {
         }
     }
 
-    /// The rows that these keys have, each from the subtask that keeps it. `keys` are the columns of the table's key; `goes_on` is asked while the table is
-    /// waited for.
+    /// Looks up rows by key in the shards that own them. `keys` are the table's key columns. `goes_on` is
+    /// polled for cancellation while the table is unavailable.
     ///
     /// # Errors
     /// When the table is gone, has been altered, or does not answer in time.
@@ -159,7 +161,7 @@ impl Reader {
     ) -> OperatorResult<Vec<RecordBatch>> {
         let keys = distinct(RecordBatch::try_new(self.keys.clone(), keys)?)?;
         let version = self.chosen_version(goes_on)?;
-        let found = self.patiently(goes_on, |location| {
+        let found = self.with_retries(goes_on, |location| {
             let mut asked = Vec::new();
             for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
                 asked.extend(
@@ -191,19 +193,19 @@ impl Reader {
         Ok(rows)
     }
 
-    /// Gives all rows to `each`, on several threads, until that has had enough: false.
+    /// Passes all rows to `each`, on several threads, until it returns `false`.
     pub(super) fn scan(
         &self,
         goes_on: ShouldContinue<'_>,
         each: &(dyn Fn(RecordBatch) -> bool + Sync),
     ) -> OperatorResult<()> {
         let version = self.chosen_version(goes_on)?;
-        let answers = self.patiently(goes_on, |location| {
+        let answers = self.with_retries(goes_on, |location| {
             let answers = location.ask_all_at(&self.wanted, &ShardQuery::All, version.as_ref())?;
             answers.iter().try_for_each(|(head, _)| check_version(version.as_ref(), head))?;
             match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
                 true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
-                // Those that are behind hear of the checkpoint with the next question.
+                // Lagging shards learn of the checkpoint from the next request.
                 false => Err(ShardError::Passing("its subtasks are serving different checkpoints".into())),
             }
         });
@@ -214,12 +216,12 @@ impl Reader {
         answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
     }
 
-    /// Begins to follow the table: where it is, and what each shard says.
+    /// Subscribes to the table's changes. Returns its location and the response of each shard.
     pub(super) fn follow(
         &self,
         goes_on: ShouldContinue<'_>,
     ) -> Result<(Arc<TableLocation>, ShardResponses), ShardError> {
-        self.patiently(goes_on, |location| {
+        self.with_retries(goes_on, |location| {
             let answers = location.ask_all(&self.wanted, &ShardQuery::Follow)?;
             Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
         })
@@ -236,7 +238,8 @@ pub(super) struct ReceivedChunk<'a> {
     pub(super) has_ended: &'a dyn Fn() -> bool,
 }
 
-/// Gives `each` the chunks of all answers, on a thread for each, until it has had enough or anything fails.
+/// Passes the chunks of all responses to `each`, with one thread per response, until it stops the read or an
+/// error occurs.
 pub(super) fn read_all(
     answers: ShardResponses,
     each: &(dyn Fn(ReceivedChunk<'_>) -> Result<bool, ShardError> + Sync),
@@ -251,7 +254,7 @@ pub(super) fn read_all(
             ended.get().is_none()
         });
         if read.is_err() {
-            // The first one counts.
+            // Only the first outcome is reported.
             let _ = ended.set(read);
         }
     };
@@ -279,7 +282,7 @@ fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
     Ok(RecordBatch::try_new(keys.schema(), table.key_columns(&table.ids())?)?)
 }
 
-/// The keys that each shard has to be asked for.
+/// Partitions keys by the shard that owns them.
 fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, ShardError> {
     let shards = location.shards.len();
     if shards == 1 {
@@ -300,7 +303,8 @@ fn by_shard(location: &TableLocation, keys: &RecordBatch) -> Result<Vec<Option<R
     Ok(keys.clone().partition(&targets, shards))
 }
 
-/// Gives each row as often as its count says, without that, until `each` has had enough: false.
+/// Passes each row to `each` as often as its count specifies, without the count column. Stops when `each`
+/// returns `false`.
 pub(super) fn repeated(
     counted: &RecordBatch,
     each: &mut dyn FnMut(RecordBatch) -> bool,
@@ -318,7 +322,7 @@ pub(super) fn repeated(
         let rows: Vec<u32> = rows.by_ref().take(BATCH_ROWS).collect();
         let bytes = |at: usize| row_bytes(counted.columns(), rows[at] as usize);
         for range in batch_size::ranges(rows.len(), widest, bytes) {
-            // With the counts, since rows without columns have no number.
+            // Include the count column, because a batch without columns has no row count.
             let taken = RecordBatch::try_new(counted.schema(), take_rows(counted.columns(), &rows[range])?)?;
             if !each(taken.project(&columns)?) {
                 return Ok(false);
@@ -332,7 +336,7 @@ pub(super) fn repeated(
 #[derive(Clone)]
 pub(crate) struct MaterializedLookupTable {
     pub(crate) reader: Reader,
-    /// Where the columns of the table's key are among those that the join asks by.
+    /// The position of each of the table's key columns among the join's lookup keys.
     pub(crate) key: Vec<usize>,
 }
 

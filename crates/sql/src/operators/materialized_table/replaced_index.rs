@@ -54,7 +54,8 @@ impl ReplacedRowIndex {
         batches: impl Iterator<Item = &'a RecordBatch>,
         by: &[usize],
     ) -> OperatorResult<()> {
-        let (index, mut ids) = (self.0.entry(epoch).or_default(), Vec::new());
+        let index = self.0.entry(epoch).or_default();
+        let mut ids = Vec::new();
         for batch in batches.skip(index.batches) {
             let keys = key_columns(batch, by)?;
             let mut segment = match index.segments.pop_if(|last| last.keys.len() < SEGMENT_KEYS) {
@@ -83,12 +84,15 @@ impl ReplacedRowIndex {
         keys: &[ArrayRef],
         count: usize,
     ) -> OperatorResult<Vec<Option<(&RecordBatch, usize)>>> {
-        let (mut found, mut missing, mut ids) = (vec![None; count], count, Vec::new());
+        let mut found = vec![None; count];
+        let mut missing = count;
+        let mut ids = Vec::new();
         for segment in self.0.range(epoch + 1..).flat_map(|(_, index)| &index.segments) {
             segment.keys.lookup(keys, count, &mut ids)?;
             for (at, id) in ids.iter().enumerate().filter(|(_, id)| **id != NO_GROUP) {
                 let (batch, row) = segment.rows[*id as usize];
-                let (batch, row) = (&segment.batches[batch as usize], row as usize);
+                let batch = &segment.batches[batch as usize];
+                let row = row as usize;
                 if marks(batch).1.value(row) <= epoch && found[at].replace((batch, row)).is_none() {
                     missing -= 1;
                 }

@@ -26,12 +26,12 @@ const ROWS: &str = "table-rows";
 /// The number of a period between two barriers, starting at 1.
 pub(super) type Epoch = i32;
 
-/// Some columns, and how often each row is there.
+/// Appends the count column, which holds each row's multiplicity.
 pub(super) fn counted(columns: &[Field]) -> Vec<Field> {
     columns.iter().cloned().chain([Field::new("$count", TypeKind::BigInt.into())]).collect()
 }
 
-/// The counts of rows as they are kept, and their epochs: their last two columns.
+/// The last two columns of stored rows: their counts and their epochs.
 pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
     let epochs = rows.num_columns() - 1;
     (rows.column(epochs - 1).as_primitive(), rows.column(epochs).as_primitive())
@@ -39,24 +39,23 @@ pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
 
 /// The replaced rows and the keys that a batch wrote for the first time in this epoch.
 pub(super) struct EpochChanges {
-    /// The rows that they had, as these were kept.
+    /// The previous rows of the keys, in stored form.
     pub(super) replaced: RecordBatch,
-    /// The keys.
     pub(super) keys: RecordBatch,
 }
 
 /// The rows of a table, updated by batches of rows with [counts](counted). A count of 0 means that the row is
 /// absent.
 pub(super) struct TableRows {
-    /// With count and epoch.
+    /// The stored columns, including count and epoch.
     columns: Vec<Field>,
     schema: SchemaRef,
     key: Vec<usize>,
-    /// A count is added to the one that is there, instead of taking its place.
+    /// Whether an incoming count is added to the stored count instead of replacing it.
     adds: bool,
     table: GroupTable,
     store: RowStore,
-    /// By key.
+    /// The row slot of each key.
     slots: Vec<u32>,
     /// 0 while rows are restored.
     pub(super) epoch: Epoch,
@@ -64,7 +63,7 @@ pub(super) struct TableRows {
     pub(super) total: i64,
     /// The growth of the negative counts in this epoch: retractions whose rows have not arrived.
     pub(super) unmatched_retractions: i64,
-    /// By the last batch.
+    /// The changes that the last batch made.
     pub(super) changed: Option<EpochChanges>,
 }
 
@@ -75,7 +74,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Gives these columns of them.
+    /// Reads the given columns of all rows.
     pub(super) fn read(
         self,
         columns: &[usize],
@@ -87,7 +86,7 @@ impl Snapshot {
 }
 
 impl KeyedOperator<TableRows> {
-    /// The rows of these columns that a subtask has.
+    /// Opens a subtask's rows, restoring them from its state.
     pub(super) fn restored(
         columns: &[Field],
         key: Vec<usize>,
@@ -97,7 +96,10 @@ impl KeyedOperator<TableRows> {
         let mut columns = counted(columns);
         columns.push(Field::new("$epoch", TypeKind::Int.into()));
         let schema = to_arrow_schema(&columns);
-        let (table, store, slots, width) = (no_keys(), RowStore::new(&schema), Vec::new(), columns.len() - 2);
+        let table = no_keys();
+        let store = RowStore::new(&schema);
+        let slots = Vec::new();
+        let width = columns.len() - 2;
         let mut rows = Self::of(TableRows {
             columns,
             schema,
@@ -124,21 +126,22 @@ impl KeyedOperator<TableRows> {
         Ok(rows)
     }
 
-    /// A row for each of these keys, as it is kept; NULLs for one that has none.
+    /// Returns the stored row of each key, or NULLs if it has none.
     pub(super) fn find(&mut self, keys: &[ArrayRef], count: usize) -> OperatorResult<RecordBatch> {
         self.tiers.load(keys, count)?;
-        let (rows, mut ids) = (&self.tiers.state, Vec::new());
+        let rows = &self.tiers.state;
+        let mut ids = Vec::new();
         rows.table.lookup(keys, count, &mut ids)?;
         let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.slots[id as usize] };
         rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
     }
 
-    /// All rows, at little cost.
+    /// Takes a cheap snapshot of all rows.
     pub(super) fn snapshot_rows(&self) -> Snapshot {
         Snapshot { in_memory: self.tiers.state.store.capture(None), on_disk: self.tiers.disk_rows() }
     }
 
-    /// What they take, in memory and on disk.
+    /// The size of the rows in memory and on disk.
     pub(super) fn bytes(&self) -> u64 {
         self.tiers.state.bytes(0) as u64 + self.tiers.on_disk().1
     }
@@ -156,13 +159,13 @@ impl TableRows {
         Ok(RecordBatch::try_new(self.schema.clone(), self.store.gather(slots)?)?)
     }
 
-    /// Rows with their counts, as they are kept from now on.
-    fn of_epoch(&self, mut columns: Vec<ArrayRef>) -> OperatorResult<RecordBatch> {
+    /// Converts rows with counts to stored form, by appending the current epoch.
+    fn with_epoch(&self, mut columns: Vec<ArrayRef>) -> OperatorResult<RecordBatch> {
         columns.push(Arc::new(Int32Array::from_value(self.epoch, columns[0].len())));
         Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
     }
 
-    /// Of each key of a batch its id, its last row, and what its count becomes or grows by.
+    /// For each key in a batch: its id, its last row, and its new count or count increment.
     fn last_rows(&self, ids: &[u32], counts: &[i64]) -> Vec<(u32, u32, i64)> {
         let mut places =
             hashbrown::HashMap::with_capacity_and_hasher(ids.len(), foldhash::fast::RandomState::default());
@@ -180,7 +183,8 @@ impl TableRows {
 
 impl KeyedLogic for TableRows {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let (fingerprint, keys) = (fingerprint(&self.columns, &self.key), self.key.clone());
+        let fingerprint = fingerprint(&self.columns, &self.key);
+        let keys = self.key.clone();
         Ok(vec![KeyedStateDescriptor {
             name: ROWS,
             fingerprint,
@@ -229,7 +233,7 @@ impl KeyedLogic for TableRows {
 
     fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
         if self.epoch == 0 {
-            rows = self.of_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
+            rows = self.with_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
         }
         let ids = self.intern(&rows)?;
         ids.into_iter().zip(self.store.add(rows)?).for_each(|(id, slot)| self.slots[id as usize] = slot);
@@ -256,16 +260,21 @@ impl KeyedLogic for TableRows {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let (width, ids) = (self.columns.len() - 2, self.intern(&batch)?);
-        used.touch(0, &ids);
+        let width = self.columns.len() - 2;
+        let ids = self.intern(&batch)?;
+        last_access.touch(0, &ids);
         let keys = self.last_rows(&ids, batch.column(width).as_primitive::<Int64Type>().values());
         let old: Vec<u32> = keys.iter().map(|(id, ..)| self.slots[*id as usize]).collect();
-        let (counts, epochs) = (self.store.column(width, &old)?, self.store.column(width + 1, &old)?);
-        let (counts, epochs) = (counts.as_primitive::<Int64Type>(), epochs.as_primitive::<Int32Type>());
-        let (mut replaced, mut first, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        let counts = self.store.column(width, &old)?;
+        let epochs = self.store.column(width + 1, &old)?;
+        let counts = counts.as_primitive::<Int64Type>();
+        let epochs = epochs.as_primitive::<Int32Type>();
+        let mut replaced = Vec::new();
+        let mut first = Vec::new();
+        let mut new = Vec::new();
         for (at, (id, row, count)) in keys.iter().enumerate() {
             let is_there = old[at] != NO_ROW;
             let before = if is_there { counts.value(at) } else { 0 };
@@ -284,12 +293,12 @@ impl KeyedLogic for TableRows {
             self.store.remove(slot);
             self.slots[*id as usize] = NO_ROW;
         }
-        // Copied also where all rows stay: the batch may be a slice of a much larger one.
+        // Copy even if all rows are retained: the batch may be a slice of a much larger one.
         let taken = UInt32Array::from_iter_values(new.iter().map(|(_, row, _)| *row));
         let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
         let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
         columns.push(Arc::new(Int64Array::from_iter_values(new.iter().map(|(.., count)| *count))));
-        let slots = self.store.add(self.of_epoch(columns)?)?;
+        let slots = self.store.add(self.with_epoch(columns)?)?;
         new.iter().zip(slots).for_each(|((id, ..), slot)| self.slots[*id as usize] = slot);
         keys.iter()
             .filter(|(id, ..)| self.slots[*id as usize] == NO_ROW)

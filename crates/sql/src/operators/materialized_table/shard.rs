@@ -49,11 +49,12 @@ pub(super) struct Shard {
     attempt: u32,
     parallelism: usize,
     max_parallelism: u16,
-    /// Held by whoever waits for `kept`: so a task that has batch after batch lets readers in between, and they the task.
-    turn: Mutex<()>,
+    /// A turnstile that a thread holds while it waits for the state lock, so that a busy writer and the
+    /// readers cannot starve each other.
+    turnstile: Mutex<()>,
     kept: Mutex<OperatorResult<ShardState>>,
     task: Arc<Signal>,
-    /// How many checkpoints have been shown.
+    /// The number of published versions, and the condition on which followers wait for the next.
     shown: (Mutex<u64>, Condvar),
     snapshots: AtomicUsize,
     last_lookup: Mutex<Option<Instant>>,
@@ -74,7 +75,7 @@ impl Shard {
             attempt: context.attempt,
             parallelism: context.parallelism,
             max_parallelism: context.max_parallelism,
-            turn: Mutex::default(),
+            turnstile: Mutex::default(),
             kept: Mutex::new(Ok(kept)),
             task: context.waker.clone(),
             shown: Default::default(),
@@ -84,15 +85,15 @@ impl Shard {
         }
     }
 
-    /// Works with the rows. If that fails, they are gone.
+    /// Runs a closure on the locked state. If it fails, the state is discarded.
     pub(super) fn with<T>(
         &self,
         work: impl FnOnce(&mut ShardState) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
-        let turn = self.turn.lock();
+        let turnstile = self.turnstile.lock();
         let mut kept =
             self.kept.lock().map_err(|_| OperatorError::recoverable("a reader of the table has panicked"))?;
-        drop(turn);
+        drop(turnstile);
         let done = work(kept.as_mut().map_err(|error| error.clone())?);
         if let Err(error) = &done {
             *kept = Err(error.clone());
@@ -107,21 +108,21 @@ impl Shard {
         last_lookup.is_some_and(|at| at.elapsed() < LOOKUP_ACTIVITY_PERIOD)
     }
 
-    /// The subtask ends: its memory is free at once, whoever still has the shard.
+    /// Frees the state when the subtask ends, even if readers still hold the shard.
     pub(super) fn close(&self) {
         let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
         let rows = std::mem::replace(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner), closed);
-        self.tell_followers();
+        self.notify_followers();
         drop(rows);
     }
 
-    /// Something else is shown.
-    pub(super) fn tell_followers(&self) {
+    /// Wakes the followers after the published version has changed.
+    pub(super) fn notify_followers(&self) {
         *self.shown.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
         self.shown.1.notify_all();
     }
 
-    /// Where the columns of an answer are, and behind them count and epoch.
+    /// The positions of the requested columns, followed by those of count and epoch.
     fn positions(&self, wanted: &ExpectedSchema) -> Result<Vec<usize>, ShardError> {
         let ExpectedSchema { columns, key } = &self.columns;
         let other = |what: String| {
@@ -207,7 +208,7 @@ impl Shard {
         };
         let column = |at: &usize| -> OperatorResult<ArrayRef> {
             Ok(match self.key.iter().position(|key| key == at) {
-                // Also of a key without a row.
+                // Key columns come from the request, so that they are also set for a key without a row.
                 Some(key) => keys.column(key).clone(),
                 None if sources.len() == 1 => now.column(*at).clone(),
                 None => interleave(
@@ -216,7 +217,8 @@ impl Shard {
                 )?,
             })
         };
-        let (counted, wanted) = (&columns[..columns.len() - 1], &columns[..columns.len() - 2]);
+        let counted = &columns[..columns.len() - 1];
+        let wanted = &columns[..columns.len() - 2];
         let mut arrays = wanted.iter().map(column).collect::<OperatorResult<Vec<_>>>()?;
         arrays.push(Arc::new(Int64Array::from_iter_values(places.iter().map(count_of))));
         Ok(RecordBatch::try_new(Arc::new(now.schema().project(counted)?), arrays)?)
@@ -242,7 +244,8 @@ impl queryable::Shard for ShardHandle {
         version: Option<&TableVersion>,
     ) -> Result<Box<dyn queryable::ShardResponse>, ShardError> {
         let version = version.filter(|version| version.lineage == self.0.lineage).map(|of| of.version);
-        let (shard, columns) = (&self.0, self.0.positions(request.wanted)?);
+        let shard = &self.0;
+        let columns = self.0.positions(request.wanted)?;
         if matches!(request.question, ShardQuery::All | ShardQuery::Follow)
             && shard.snapshots.load(Ordering::Relaxed) >= MAX_SNAPSHOTS
         {
@@ -258,7 +261,7 @@ impl queryable::Shard for ShardHandle {
                 .seen
                 .is_some_and(|seen| seen.attempt == shard.attempt && kept.history.complete(seen.checkpoint))
             {
-                shard.tell_followers();
+                shard.notify_followers();
             }
             let requested = kept.history.versions().find(|barrier| Some(shard.version(barrier)) == version);
             let Some(shown) = requested.or(kept.history.shown()).cloned() else { return Ok(None) };
@@ -345,7 +348,7 @@ struct Scan {
     shard: Arc<Shard>,
     columns: Vec<usize>,
     barrier: Barrier,
-    /// Those that were kept, and those that had been replaced.
+    /// A snapshot of the current rows, and the replaced rows.
     rows: Option<(Snapshot, Vec<RecordBatch>)>,
     follower: Option<u64>,
 }
@@ -355,7 +358,7 @@ type ChunkConsumer<'a> = &'a mut dyn FnMut(ShardChunk, Option<&Provenance>) -> O
 impl Scan {
     fn read(&mut self, each: ChunkConsumer<'_>) -> OperatorResult<()> {
         let (epoch, counted): (_, Vec<usize>) = (self.barrier.epoch, (0..self.columns.len() - 1).collect());
-        let mut give = |all: RecordBatch| {
+        let mut emit = |all: RecordBatch| {
             for start in (0..all.num_rows()).step_by(BATCH_ROWS) {
                 let rows = all.slice(start, BATCH_ROWS.min(all.num_rows() - start));
                 let (counts, epochs) = marks(&rows);
@@ -373,8 +376,8 @@ impl Scan {
             Ok(())
         };
         if let Some((kept, replaced)) = self.rows.take() {
-            kept.read(&self.columns, &mut give)?;
-            replaced.into_iter().try_for_each(|rows| give(rows.project(&self.columns)?))?;
+            kept.read(&self.columns, &mut emit)?;
+            replaced.into_iter().try_for_each(|rows| emit(rows.project(&self.columns)?))?;
         }
         self.follower.map_or(Ok(()), |follower| self.follow(follower, each))
     }
@@ -432,7 +435,7 @@ impl Drop for Scan {
     fn drop(&mut self) {
         self.shard.snapshots.fetch_sub(1, Ordering::Relaxed);
         if let Some(follower) = self.follower {
-            // Rows that are gone have no followers.
+            // A closed shard has no followers to unregister.
             let _ = self.shard.with(|kept| {
                 kept.history.unfollow(follower);
                 Ok(())

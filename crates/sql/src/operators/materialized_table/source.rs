@@ -43,11 +43,11 @@ const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(10);
 /// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
 pub(crate) enum ReadMode {
-    /// Its rows at one moment.
+    /// A snapshot of all rows.
     All,
-    /// Those of some keys.
+    /// The rows of these keys.
     Keys(Vec<ArrayRef>),
-    /// Its rows with their counts, and then their changes.
+    /// A snapshot of the rows with their counts, followed by their changes.
     Changes {
         schema: SchemaRef,
         /// The record of the job's input versions, and this source's index in it.
@@ -114,27 +114,29 @@ impl BatchSender {
         !self.is_over.load(Ordering::Relaxed)
     }
 
-    /// False: nobody takes any more.
-    fn give(&self, message: Message) -> bool {
+    /// Sends a message to the task. Returns `false` if the task no longer receives.
+    fn send(&self, message: Message) -> bool {
         let is_taken = self.to.send(message).is_ok();
         self.task.0.notify();
         is_taken
     }
 
     fn run(&self, TableSource { reader, reads }: TableSource) {
-        let (goes_on, give) = (|| self.goes_on(), |rows| self.give(Message::Rows(rows)));
+        let goes_on = || self.goes_on();
+        let send = |rows| self.send(Message::Rows(rows));
         let ended = match reads {
-            ReadMode::All => reader.scan(&goes_on, &give),
+            ReadMode::All => reader.scan(&goes_on, &send),
             ReadMode::Keys(keys) => {
-                reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(give))
+                reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(send))
             }
             ReadMode::Changes { schema, .. } => self.follow(&reader, &schema),
         };
-        self.give(Message::End(ended));
+        self.send(Message::End(ended));
     }
 
     fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
-        let (begin, whole) = (mark(schema, SNAPSHOT_BEGIN)?, mark(schema, SNAPSHOT_END)?);
+        let begin = mark(schema, SNAPSHOT_BEGIN)?;
+        let snapshot_end = mark(schema, SNAPSHOT_END)?;
         while self.goes_on() {
             let (location, answers) = match reader.follow(&|| self.goes_on()) {
                 Ok(found) => found,
@@ -150,8 +152,8 @@ impl BatchSender {
                     continue;
                 }
             };
-            self.give(Message::Rows(begin.clone()));
-            if let Err(trouble) = self.read_changes(reader, &location, answers, &whole) {
+            self.send(Message::Rows(begin.clone()));
+            if let Err(trouble) = self.read_changes(reader, &location, answers, &snapshot_end) {
                 tracing::info!("{}; reading it again", reader.failure(&trouble));
             }
         }
@@ -173,14 +175,15 @@ impl BatchSender {
             inputs
         };
         let report = |event| {
-            self.give(match event {
+            self.send(match event {
                 AlignmentEvent::SnapshotEnd => Message::Rows(snapshot_end.clone()),
                 AlignmentEvent::Boundary(reached) => {
                     Message::Boundary(reached.zip(lineage.clone()).map(with_own))
                 }
             });
         };
-        let (aligner, checked_at) = (ShardAligner::new(answers.len()), Mutex::new(Instant::now()));
+        let aligner = ShardAligner::new(answers.len());
+        let checked_at = Mutex::new(Instant::now());
         // A TaskManager that is cut off from its leader would go on answering.
         let has_moved = || -> Result<bool, ShardError> {
             let mut checked_at = checked_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -191,7 +194,7 @@ impl BatchSender {
             Ok(!Arc::ptr_eq(&directory()?.find(reader.name(), false)?, location))
         };
         read_all(answers, &|received| match received.chunk {
-            ShardChunk::Rows(rows) => Ok(self.give(Message::Rows(rows))),
+            ShardChunk::Rows(rows) => Ok(self.send(Message::Rows(rows))),
             ShardChunk::Whole => {
                 let goes_on = || self.goes_on() && !(received.has_ended)();
                 aligner.on_version(received.shard, received.reached, &report, &goes_on);
@@ -202,7 +205,7 @@ impl BatchSender {
 }
 
 struct ActiveRead {
-    /// With a payload once rows of one moment were given.
+    /// The split, whose payload is set once snapshot rows have been emitted.
     split: Split,
     from: Receiver<Message>,
     is_over: Arc<AtomicBool>,
@@ -241,7 +244,8 @@ impl SourceReader<RecordBatch> for TableReader {
         }
         let ((to, from), is_over) = (sync_channel(MAX_QUEUED_BATCHES), Arc::<AtomicBool>::default());
         let feed = BatchSender { to, task: TaskWaker(self.task.clone()), is_over: is_over.clone() };
-        let (source, notices) = (self.source.clone(), Notices::current());
+        let source = self.source.clone();
+        let notices = Notices::current();
         let read = move || {
             notices.enter();
             feed.run(source);

@@ -20,7 +20,7 @@ const KEYS: u16 = 300;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Of each a key, a value, and whether it is added.
+    /// Each change has a key, a value, and whether it is an insert.
     Changes(Vec<(u16, u8, bool)>),
     Checkpoint,
     Complete,
@@ -47,7 +47,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(prop_oneof![changes, prop::sample::select(others.to_vec())], 1..60)
 }
 
-/// How often each row is there.
+/// The multiplicity of each row.
 type Model = BTreeMap<(u16, u8), usize>;
 
 fn lines(model: &Model) -> Vec<String> {
@@ -61,7 +61,7 @@ fn of_lines(fields: &[Field], changelog: bool, lines: &[String]) -> RecordBatch 
     batch(fields, changelog, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
 }
 
-/// Applies the changes that can be, and gives them.
+/// Applies the valid changes to the model, and returns them as input lines.
 fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<String> {
     let mut given = Vec::new();
     for (key, value, adds) in changes.iter().copied() {
@@ -129,9 +129,13 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
         .flat_map(|key| (0..if has_key { 1 } else { 3 }).map(move |value| format!("{key}|v{value}")))
         .collect();
     let every_key = of_lines(&columns, false, &every_key).project(&shape.kept_by()).unwrap();
-    let (mut task, mut follower, mut followed) = (keep(&[]), follow(&[]), Vec::<String>::new());
-    let (mut now, mut pending, mut shown, mut slow) =
-        (Model::new(), None, None::<(Model, Vec<_>)>, Vec::new());
+    let mut task = keep(&[]);
+    let mut follower = follow(&[]);
+    let mut followed = Vec::<String>::new();
+    let mut now = Model::new();
+    let mut pending = None;
+    let mut shown = None::<(Model, Vec<_>)>;
+    let mut slow = Vec::new();
     let mut earlier = BTreeMap::new();
     for step in steps {
         match (step, &shown) {
@@ -192,7 +196,7 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 );
             }
         }
-        // Lookups bring rows back from disk, where some are to stay.
+        // Lookups reload spilled rows, and some rows should stay spilled.
         let some =
             if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
         let asked = |row: &&String| some == every_key.num_rows() || row.find(',') == Some(2);

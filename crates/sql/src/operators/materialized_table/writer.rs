@@ -37,7 +37,7 @@ const ROWS_PER_LOCK: usize = 512;
 /// Operator that maintains and serves one shard of a materialized table.
 pub(crate) struct ShardWriter {
     shape: Shape,
-    /// Of rows with their counts.
+    /// The schema of rows with their counts.
     schema: SchemaRef,
     followed: Arc<FollowedTables>,
     open: Option<OpenShard>,
@@ -48,7 +48,7 @@ pub(crate) struct ShardWriter {
 
 struct OpenShard {
     shard: Arc<Shard>,
-    /// For the history, which cannot go to disk.
+    /// The memory account of the history, which cannot spill.
     memory: MemoryShare,
     _served: ShardRegistration,
 }
@@ -76,7 +76,7 @@ impl ShardWriter {
     fn with<T>(&mut self, work: impl FnOnce(&mut ShardState) -> OperatorResult<T>) -> OperatorResult<T> {
         let open = self.open.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))?;
         let (done, bytes) = open.shard.with(|kept| Ok((work(kept)?, kept.history.bytes())))?;
-        // The rows make room for it.
+        // The table's rows spill to make room for the history.
         open.memory.is_too_large(bytes);
         open.memory.check_growth(0)?;
         Ok(done)
@@ -90,7 +90,8 @@ fn end_epoch(
     inputs: InputVersions,
 ) -> OperatorResult<()> {
     let rows = &mut kept.rows.tiers.state;
-    let (epoch, total) = (rows.epoch, u64::try_from(rows.total).unwrap_or(0));
+    let epoch = rows.epoch;
+    let total = u64::try_from(rows.total).unwrap_or(0);
     rows.epoch += 1;
     kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final, inputs })
 }
@@ -173,7 +174,8 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
             self.with(|kept| Ok(std::mem::take(&mut kept.rows.tiers.state.unmatched_retractions)))?;
         self.unmatched.report(u64::try_from(unmatched).unwrap_or(0));
 
-        let (builds_on, has_ended) = (self.builds_on.take(), self.has_ended);
+        let builds_on = self.builds_on.take();
+        let has_ended = self.has_ended;
         let inputs = self.followed.at(checkpoint);
         self.with(|kept| {
             builds_on.into_iter().for_each(|latest| kept.rows.builds_on(latest));
@@ -184,7 +186,7 @@ impl Operator<RecordBatch, RecordBatch> for ShardWriter {
 
     fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
         if self.with(|kept| Ok(kept.history.complete(checkpoint)))? {
-            self.open.iter().for_each(|open| open.shard.tell_followers());
+            self.open.iter().for_each(|open| open.shard.notify_followers());
         }
         Ok(())
     }
