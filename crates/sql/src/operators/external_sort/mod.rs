@@ -37,10 +37,10 @@ use crate::plan::spec::SortKey;
 /// This many runs of one level are merged into one of the next.
 const MERGE_FAN_IN: usize = 32;
 
-/// What sorting takes for each row beside its key: offsets and positions.
+/// The memory that sorting needs per row for offsets and positions, excluding the key.
 const SORT_BYTES_PER_ROW: usize = 48;
 
-/// What an Arrow array takes beside its values. It dominates where batches have a single row.
+/// The fixed overhead of an Arrow array. It dominates when batches have a single row.
 const ARRAY_OVERHEAD_BYTES: usize = 256;
 
 /// Sorts more rows than fit in memory.
@@ -136,7 +136,7 @@ impl ExternalSort {
         self.share.check_growth(self.buffer.sort_bytes)
     }
 
-    /// Updates the account. True: the sort has to give memory back.
+    /// Updates the memory account, and returns whether the sort must free memory.
     fn charge(&mut self) -> bool {
         self.share.is_too_large(self.buffer.charge() + self.runs.iter().map(Run::bytes).sum::<usize>())
     }
@@ -184,7 +184,8 @@ impl ExternalSort {
             None => sorted.try_for_each(|batch| emit(batch?))?,
             Some(codec) => {
                 self.runs.push(Run::in_memory(sorted, codec.clone()));
-                let (mut writer, mut rows) = (BatchWriter::new(codec, emit), 0);
+                let mut writer = BatchWriter::new(codec, emit);
+                let mut rows = 0;
                 merge(&mut self.runs, |record| {
                     rows += 1;
                     let is_due = rows <= self.limit && record.time <= until;
@@ -222,7 +223,8 @@ impl ExternalSort {
     /// All rows for a checkpoint. Pushing them again in this order gives the same sorted result.
     pub(crate) fn snapshot(&self) -> ChunkReader<RecordBatch> {
         let runs: Vec<RunSnapshot> = self.runs.iter().filter_map(Run::snapshot).collect();
-        let (codec, buffered) = (self.codec.clone(), coalesced(vec![in_memory(self.buffer.batches.clone())]));
+        let codec = self.codec.clone();
+        let buffered = coalesced(vec![in_memory(self.buffer.batches.clone())]);
         Box::new(move |emit| {
             if let Some(codec) = codec {
                 let mut writer = BatchWriter::new(&codec, emit);

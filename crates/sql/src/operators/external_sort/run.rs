@@ -48,7 +48,9 @@ impl Run {
         let mut pages = Box::new(SpilledRows::new(directory, false));
         // Pages are read in order, so they need no memory for a filter.
         pages.add(0, 0, 0, |file| {
-            let (mut page, mut number, mut records) = (Vec::new(), 0, 0);
+            let mut page = Vec::new();
+            let mut number = 0;
+            let mut records = 0;
             merge(runs, |record| {
                 if records == limit {
                     return Ok(false);
@@ -91,7 +93,7 @@ impl Run {
         Record::first(&self.page[self.offset..])
     }
 
-    /// Reads the next page if the current one is consumed. False: the run has ended.
+    /// Reads the next page if the current one is consumed. Returns `false` at the end of the run.
     fn fill(&mut self) -> OperatorResult<bool> {
         if self.offset < self.page.len() {
             return Ok(true);
