@@ -32,7 +32,7 @@ pub struct Harness {
     pub metrics: Arc<TaskMetrics>,
     clock: Arc<ManualClock>,
     next_checkpoint: u64,
-    /// The last one that later ones may build on, and its parts by their names.
+    /// The base checkpoint for the next incremental one. `parts` holds the state segments by object name.
     latest: u64,
     parts: BTreeMap<String, StateSegment>,
 }
@@ -41,7 +41,7 @@ impl Harness {
     /// Opens an operator as the only subtask, without state.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn open(operator: impl Operator<RecordBatch, RecordBatch> + 'static) -> OperatorResult<Self> {
         Self::restore(operator, &[], 0, 1)
     }
@@ -49,7 +49,7 @@ impl Harness {
     /// Opens an operator as `subtask` of `parallelism` with its share of `segments`.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn restore(
         operator: impl Operator<RecordBatch, RecordBatch> + 'static,
         segments: &[StateSegment],
@@ -59,10 +59,10 @@ impl Harness {
         Self::restore_within(StateMemory::of_process(), operator, segments, subtask, parallelism)
     }
 
-    /// The same for an operator whose state has this memory.
+    /// Like [`Harness::restore`], with the given state memory budget.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn restore_within(
         memory: Arc<StateMemory>,
         operator: impl Operator<RecordBatch, RecordBatch> + 'static,
@@ -83,7 +83,7 @@ impl Harness {
     /// Like [`Harness::restore_within`], with a clock that the test controls.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn restore_with_clock(
         clock: Arc<ManualClock>,
         memory: Arc<StateMemory>,
@@ -99,7 +99,8 @@ impl Harness {
             ..context(segments, subtask, parallelism, 0..0)?
         };
         operator.open(&context)?;
-        // What a checkpoint consists of that builds on the one that was restored.
+
+        // An incremental checkpoint can refer to the restored segments.
         let read_from = |segment: &StateSegment| {
             let parts = segment.read_from.as_ref()?;
             parts.entries.first().map(|entry| (entry.object.clone(), segment.clone()))
@@ -118,11 +119,11 @@ impl Harness {
         })
     }
 
-    /// Goes on as `subtask` of `parallelism`: the operator keeps the state of the key groups that it has now and will have then;
-    /// `segments` are the snapshots of all subtasks, taken just now.
+    /// Rescales the running operator to `subtask` of `parallelism`. It retains the key groups that it still
+    /// owns, and loads the others from `segments`, which must be current snapshots of all subtasks.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn reassign(
         &mut self,
         segments: &[StateSegment],
@@ -132,6 +133,7 @@ impl Harness {
         if !self.operator.is_reassignable() {
             return Err(OperatorError::fatal("the operator cannot be reassigned"));
         }
+
         let key_groups = range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM);
         let start = key_groups.start.max(self.key_groups.start);
         let kept = start..key_groups.end.min(self.key_groups.end).max(start);
@@ -145,15 +147,15 @@ impl Harness {
     /// Hands a batch to an input.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn push(&mut self, input: usize, batch: RecordBatch) -> OperatorResult<()> {
         self.operator.on_batch(input, batch, &mut self.output)
     }
 
-    /// Advances event time; the answer is the watermark that is forwarded.
+    /// Advances event time, and returns the forwarded watermark.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn watermark(&mut self, watermark: Timestamp) -> OperatorResult<Timestamp> {
         self.operator.on_watermark(watermark, &mut self.output)
     }
@@ -168,7 +170,7 @@ impl Harness {
         self.operator.wants_input()
     }
 
-    /// When the operator wants to be told of processing time.
+    /// When the operator's next processing-time timer is due.
     pub fn next_processing_time(&self) -> Option<Timestamp> {
         self.operator.next_processing_time()
     }
@@ -179,10 +181,10 @@ impl Harness {
         self.clock.set(now_ms);
     }
 
-    /// Tells the operator of processing time.
+    /// Fires the operator's processing-time timers.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
         self.operator.on_processing_time(now_ms, &mut self.output)
     }
@@ -190,7 +192,7 @@ impl Harness {
     /// Ends the input.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn finish(&mut self) -> OperatorResult<()> {
         self.operator.finish(&mut self.output)
     }
@@ -205,18 +207,18 @@ impl Harness {
         rows(&self.take_batches())
     }
 
-    /// Flushes the operator and takes a checkpoint that stands by itself.
+    /// Flushes the operator and takes a full checkpoint.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn snapshot(&mut self) -> OperatorResult<Vec<StateSegment>> {
         Ok(self.take_snapshot()?.into_segments())
     }
 
-    /// Tells the operator that its last checkpoint is complete.
+    /// Notifies the operator that its last checkpoint is complete.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn complete(&mut self) -> OperatorResult<()> {
         self.operator.on_checkpoint_complete(self.next_checkpoint - 1)
     }
@@ -232,16 +234,17 @@ impl Harness {
         Ok(writer)
     }
 
-    /// Takes a checkpoint that builds on the one before, if the operator can do that. With `completes` the next one builds on this one. The answer is
-    /// all that it consists of.
+    /// Takes an incremental checkpoint if the operator supports it, and returns all its segments, including
+    /// inherited ones. If `completes` is set, it becomes the base of the next one.
     ///
     /// # Errors
-    /// Those of the operator.
+    /// When the operator fails.
     pub fn checkpoint(&mut self, completes: bool) -> OperatorResult<Vec<StateSegment>> {
         self.operator.builds_on(self.latest);
         let checkpoint = self.next_checkpoint;
         let mut writer = self.take_snapshot()?;
         let Some(history) = writer.take_history() else { return Ok(writer.into_segments()) };
+
         let mut own = Vec::new();
         for (at, segment) in writer.into_segments().into_iter().enumerate() {
             let Range { start, end } = self.key_groups;
@@ -254,7 +257,7 @@ impl Harness {
                 key_groups: (start, end - 1),
                 object: object.clone(),
                 offset: 0,
-                // As if there was much, so that it pays to build on it.
+                // Report a large size, so that writing a delta is worthwhile.
                 length: (1 << 60) >> (2 * checkpoint).min(60),
                 crc32: 0,
                 rows: None,
@@ -263,6 +266,7 @@ impl Harness {
             });
             self.parts.insert(object, segment);
         }
+
         if completes {
             self.latest = checkpoint;
         }
@@ -276,7 +280,7 @@ impl Harness {
     }
 }
 
-/// What an operator is told that keeps the state of the key groups `kept`.
+/// The context of an operator that already has the state of the key groups `kept`.
 fn context(
     segments: &[StateSegment],
     subtask: usize,
@@ -284,8 +288,8 @@ fn context(
     kept: Range<u16>,
 ) -> OperatorResult<OperatorContext> {
     let detached = OperatorContext::detached("operator", subtask, parallelism);
-    let mine = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
-    let restored = RestoredState::share(segments, subtask, parallelism, mine)?;
+    let needs_restore = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
+    let restored = RestoredState::share(segments, subtask, parallelism, needs_restore)?;
     let segments = Arc::new(segments.to_vec());
     Ok(OperatorContext { metrics: Arc::new(TaskMetrics::default()), restored, kept, segments, ..detached })
 }
@@ -316,6 +320,7 @@ pub fn batch(fields: &[Field], changelog: bool, lines: &[&str]) -> OperatorResul
     if let Some(line) = lines.iter().find(|line| line.len() != fields.len() + skip) {
         return Err(OperatorError::fatal(format!("{line:?} does not have {} values", fields.len() + skip)));
     }
+
     let column = |(index, field): (usize, &Field)| -> OperatorResult<ArrayRef> {
         let text = lines.iter().map(|line| Some(line[index + skip]).filter(|v| *v != "null"));
         text::read(&text.collect::<Vec<_>>(), &field.data_type.to_arrow())

@@ -13,7 +13,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::expr::parse_decimal;
 
-/// A value; `null` for NULL.
+/// Formats a value, with NULL as `null`.
 pub fn show(column: &dyn Array, row: usize) -> String {
     if column.logical_nulls().is_some_and(|nulls| nulls.is_null(row)) {
         return "null".into();
@@ -57,7 +57,7 @@ fn number(column: &dyn Array, wide: &DataType, show: impl Fn(&ArrayRef) -> Strin
     cast(column, wide).map_or_else(|error| error.to_string(), |values| show(&values))
 }
 
-/// A column of the values that texts say; an error for what is none of its type.
+/// Parses strings into a column of type `to`. Fails on an invalid value.
 pub(super) fn read(texts: &[Option<&str>], to: &DataType) -> OperatorResult<ArrayRef> {
     fn each<T>(
         texts: &[Option<&str>],
