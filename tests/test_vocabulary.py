@@ -57,7 +57,7 @@ COMMENT_ALLOWANCE = {
     "net": 21,
     "node": 21,
     "postgres": 8,
-    "sql": 72,
+    "sql": 51,
     "types": 2,
     "zk-client": 7,
     "zookeeper": 12,

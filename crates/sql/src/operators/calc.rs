@@ -61,6 +61,7 @@ impl Calc {
         let live = spec.live.iter();
         let mut expressions = live.flat_map(|live| live.projection.iter().flatten().chain(&live.filter));
         let reads_watermark = expressions.any(reads_watermark);
+
         Self {
             spec,
             program,
@@ -80,12 +81,12 @@ impl Calc {
         Self { failed_row_match, ..self }
     }
 
-    /// What its batches look like.
+    /// The output schema.
     pub(crate) fn schema(&self) -> SchemaRef {
         Arc::clone(&self.schema)
     }
 
-    /// Makes filter and projection anew, with the configuration and the watermark as constants.
+    /// Recompiles the filter and the projection, with the configuration and the watermark as constants.
     fn bind(&mut self) -> OperatorResult<()> {
         let Some(live) = &self.spec.live else { return Ok(()) };
         let bind = |expr: &ScalarExpr| {
@@ -93,6 +94,7 @@ impl Calc {
         };
         let filter = live.filter.as_ref().map(bind);
         let outputs = live.projection.as_ref().map(|outputs| outputs.iter().map(bind).collect::<Vec<_>>());
+
         self.program = FilteredProjection::compile(filter.as_ref(), outputs.as_deref(), &live.context)
             .map_err(OperatorError::fatal)?;
         Ok(())
@@ -107,9 +109,9 @@ impl Calc {
         *reported = current;
     }
 
-    /// `None`: no row is left.
+    /// Filters and projects a batch. Returns `None` if no row passes.
     fn compute(&self, batch: &RecordBatch) -> OperatorResult<Option<RecordBatch>> {
-        // All columns of a row show one time.
+        // Time functions must return the same time in all columns of a row.
         let _clock = clock::hold();
         let FilteredProjection { before_filter, filter, read_after_filter, outputs, .. } = &self.program;
         let extended = before_filter.append_to(batch.clone()).map_err(failed)?;
@@ -118,20 +120,24 @@ impl Calc {
             Some(Selection::Some(mask)) => Some(mask),
             Some(Selection::All) | None => None,
         };
+
         let Some(outputs) = outputs else {
-            let kept = mask.map_or_else(|| Ok(batch.clone()), |mask| filter_record_batch(batch, &mask))?;
-            return self.output(kept.columns().to_vec(), kept.num_rows()).map(Some);
+            let selected =
+                mask.map_or_else(|| Ok(batch.clone()), |mask| filter_record_batch(batch, &mask))?;
+            return self.output(selected.columns().to_vec(), selected.num_rows()).map(Some);
         };
+
         let kinds =
             self.spec.changelog.then(|| batch.columns().last().ok_or_else(|| missing_row_kind("calc")));
         let kinds = kinds.transpose()?;
         let Some(mask) = mask else { return self.project(outputs, extended, kinds.cloned()).map(Some) };
+
         let predicate = FilterBuilder::new(&mask).optimize().build();
-        let kept = match read_after_filter {
+        let selected = match read_after_filter {
             Some(columns) => select_rows(&extended, columns, predicate.count(), |c| predicate.filter(c))?,
             None => filter_record_batch(&extended, &mask)?,
         };
-        self.project(outputs, kept, kinds.map(|kinds| predicate.filter(kinds)).transpose()?).map(Some)
+        self.project(outputs, selected, kinds.map(|kinds| predicate.filter(kinds)).transpose()?).map(Some)
     }
 
     fn project(
@@ -143,12 +149,14 @@ impl Calc {
         let rows = batch.num_rows();
         let bytes = |columns: &[ArrayRef]| columns.iter().map(array_bytes).sum::<usize>();
         let input_bytes = bytes(batch.columns());
+
         let evaluate = || {
             let batch = self.program.after_filter.append_to(batch)?;
             outputs.iter().map(|expr| expr.eval(&batch)?.into_array(rows)).collect::<Result<Vec<_>, _>>()
         };
         let growth = |values: &Vec<ArrayRef>| bytes(values).saturating_sub(input_bytes);
         let mut columns = charge_growth(evaluate, growth).map_err(failed)?;
+
         columns.extend(kinds);
         self.output(columns, rows)
     }
@@ -202,6 +210,7 @@ impl Operator<RecordBatch, RecordBatch> for Calc {
         if let (Some(matching), Some(errors)) = (&self.failed_row_match, &self.errors) {
             return self.process_deferring(&batch, matching, errors, out);
         }
+
         let emit = |_: &RecordBatch, rows: Option<RecordBatch>| rows.map_or(Ok(()), |rows| out.emit(rows));
         self.slicer.for_each(&batch, |slice| self.compute(slice), emit)
     }
@@ -221,21 +230,23 @@ pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult
     let mask = array.as_any().downcast_ref::<BooleanArray>().ok_or_else(|| {
         OperatorError::fatal(format!("a condition must be BOOLEAN, but it is {}", condition.data_type()))
     })?;
-    let kept = mask.true_count();
+
+    let selected = mask.true_count();
     Ok(match value {
-        _ if kept == 0 => Selection::None,
+        _ if selected == 0 => Selection::None,
         ColumnarValue::Scalar(_) => Selection::All,
-        ColumnarValue::Array(_) if kept == batch.num_rows() => Selection::All,
+        ColumnarValue::Array(_) if selected == batch.num_rows() => Selection::All,
         ColumnarValue::Array(_) => Selection::Some(mask.clone()),
     })
 }
 
-/// The Arrow schema of `fields`, with the row-kind column at the end if asked.
+/// The Arrow schema of `fields`, followed by the row kind column if `changelog` is set.
 pub(crate) fn changelog_schema(fields: &[Field], changelog: bool) -> SchemaRef {
     let schema = to_arrow_schema(fields);
     if !changelog {
         return schema;
     }
+
     let mut fields = schema.fields().to_vec();
     fields.push(Arc::new(ArrowField::new(ROW_KIND, ArrowType::Int8, true)));
     Arc::new(Schema::new(fields))

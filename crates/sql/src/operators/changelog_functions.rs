@@ -22,7 +22,8 @@ pub(crate) struct FromChangelog {
 }
 
 impl FromChangelog {
-    /// Gives rows with the columns `output`, which are those of the input but `column`, and with their kinds if `changelog`.
+    /// Creates the operator. `output` is the input without `column`. Row kinds are appended if `changelog` is
+    /// set.
     pub(crate) fn new(output: &[Field], column: usize, codes: OpMapping, changelog: bool) -> Self {
         Self { schema: changelog_schema(output, changelog), column, codes }
     }
@@ -54,6 +55,7 @@ impl Operator<RecordBatch, RecordBatch> for FromChangelog {
                     self.codes.iter().map(|(code, _)| code.as_str()).collect::<Vec<_>>().join(", ")
                 ))),
             };
+
         let mut columns = batch.columns().to_vec();
         let codes = columns.remove(self.column);
         let kinds = codes.as_string::<i32>().iter().map(kind).collect::<OperatorResult<Vec<i8>>>()?;
@@ -71,7 +73,7 @@ pub(crate) struct ToChangelog {
 }
 
 impl ToChangelog {
-    /// Gives rows with the columns `output`, of which the first is for the code.
+    /// Creates the operator. The first column of `output` holds the operation code.
     pub(crate) fn new(output: &[Field], codes: OpMapping) -> Self {
         Self { schema: changelog_schema(output, false), codes }
     }
@@ -105,6 +107,7 @@ impl Operator<RecordBatch, RecordBatch> for ToChangelog {
         if rows.is_empty() {
             return Ok(());
         }
+
         let batch = take_record_batch(&batch, &UInt32Array::from(rows))?;
         let mut columns: Vec<ArrayRef> = vec![Arc::new(StringArray::from(codes))];
         columns.extend_from_slice(&batch.columns()[..width]);

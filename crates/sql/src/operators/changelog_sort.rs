@@ -39,7 +39,7 @@ pub(super) struct ChangelogSort {
 }
 
 impl ChangelogSort {
-    /// For rows of these columns, of which the first `limit` by `order` are needed.
+    /// Creates a sort of rows with these columns. Only the first `limit` rows by `order` are needed.
     pub(super) fn new(
         share: MemoryShare,
         columns: &[Field],
@@ -122,9 +122,11 @@ impl ChangelogSort {
         emit: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let width = self.width();
-        let (columns, by_content) = (Vec::from_iter(0..width), grouped_by(0..width));
+        let columns = Vec::from_iter(0..width);
+        let by_content = grouped_by(0..width);
         // The content of the last deletion, and how many insertions of it are still to be cancelled.
-        let (mut deleted, mut deletions) = (Vec::new(), 0u64);
+        let mut deleted = Vec::new();
+        let mut deletions = 0u64;
         self.changes.drain(MAX_WATERMARK, &mut |batch| {
             let contents = encode_keys(std::slice::from_ref(&batch), &by_content)?;
             let kinds = batch.column(width).as_primitive::<Int8Type>().values();

@@ -36,13 +36,13 @@ pub struct FirstRowsState {
     metrics: Arc<TaskMetrics>,
     columns: Vec<Field>,
     schema: SchemaRef,
-    by: Vec<usize>,
+    key_indices: Vec<usize>,
     time: usize,
     table: GroupTable,
     rows: RowStore,
-    /// By key.
+    /// The status of each key, indexed by key id.
     first: Vec<FirstRowStatus>,
-    /// The keys whose row waits, by its time.
+    /// The keys with a pending row, ordered by its event time.
     due: BTreeSet<(Timestamp, u32)>,
     watermark: Timestamp,
 }
@@ -50,16 +50,16 @@ pub struct FirstRowsState {
 /// The status of a key's first row.
 #[derive(Debug, Clone, Copy)]
 enum FirstRowStatus {
-    /// There is none.
+    /// The key has no row yet.
     None,
-    /// An earlier one may still come.
+    /// The row is pending, because an earlier one may still arrive.
     Waits { time: Timestamp, slot: u32 },
-    /// It had this time.
+    /// The row was emitted, and had this event time.
     Given(Timestamp),
 }
 
 impl FirstRows {
-    /// Of rows with these columns, by `keys` and the event-time column `time`.
+    /// Creates an operator that deduplicates by `keys`, ordered by the event-time column `time`.
     pub fn new(columns: Vec<Field>, keys: Vec<usize>, time: usize) -> Self {
         let schema = to_arrow_schema(&columns);
         Self::of(FirstRowsState {
@@ -67,7 +67,7 @@ impl FirstRows {
             rows: RowStore::new(&schema),
             columns,
             schema,
-            by: keys,
+            key_indices: keys,
             time,
             table: no_keys(),
             first: Vec::new(),
@@ -87,17 +87,18 @@ impl FirstRows {
 impl FirstRowsState {
     /// Stores each row that is the earliest of its key so far. Returns the number of rows before `watermark`,
     /// which are late.
-    fn take_in(
+    fn buffer_earliest(
         &mut self,
         batch: &RecordBatch,
         watermark: Timestamp,
         keys: &mut Vec<u32>,
     ) -> OperatorResult<u64> {
         let times = millis(batch.column(self.time), "the time attribute of the deduplication")?;
-        self.table.intern(&key_columns(batch, &self.by)?, batch.num_rows(), keys)?;
+        self.table.intern(&key_columns(batch, &self.key_indices)?, batch.num_rows(), keys)?;
         self.first.resize(self.table.capacity().max(self.first.len()), FirstRowStatus::None);
+
         let mut late = 0;
-        let mut best: BTreeMap<u32, (Timestamp, u32)> = BTreeMap::new();
+        let mut earliest: BTreeMap<u32, (Timestamp, u32)> = BTreeMap::new();
         for (row, (time, key)) in (0u32..).zip(times.iter().zip(&*keys)) {
             late += u64::from(*time < watermark);
             let comes_first = match self.first[*key as usize] {
@@ -106,15 +107,16 @@ impl FirstRowsState {
                 FirstRowStatus::Given(_) => false,
             };
             if *time >= watermark && comes_first {
-                let first = best.entry(*key).or_insert((*time, row));
+                let first = earliest.entry(*key).or_insert((*time, row));
                 if *time < first.0 {
                     *first = (*time, row);
                 }
             }
         }
-        let rows = UInt32Array::from_iter_values(best.values().map(|(_, row)| *row));
+
+        let rows = UInt32Array::from_iter_values(earliest.values().map(|(_, row)| *row));
         let slots = self.rows.add(take_record_batch(batch, &rows)?)?;
-        for ((key, (time, _)), slot) in best.into_iter().zip(slots) {
+        for ((key, (time, _)), slot) in earliest.into_iter().zip(slots) {
             let before =
                 std::mem::replace(&mut self.first[key as usize], FirstRowStatus::Waits { time, slot });
             if let FirstRowStatus::Waits { time, slot } = before {
@@ -123,8 +125,9 @@ impl FirstRowsState {
             }
             self.due.insert((time, key));
         }
+
         if late > 0 {
-            // A key of which there are only late rows is not kept.
+            // Remove the keys that had only late rows.
             let mut empty = keys.clone();
             empty.retain(|key| matches!(self.first[*key as usize], FirstRowStatus::None));
             empty.sort_unstable();
@@ -134,13 +137,14 @@ impl FirstRowsState {
         Ok(late)
     }
 
-    /// Takes out rows that are first for good.
+    /// Removes and returns a batch of the pending rows that the watermark has made final.
     fn take_due(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
     ) -> OperatorResult<Option<RecordBatch>> {
-        let (mut slots, mut keys) = (Vec::new(), Vec::new());
+        let mut slots = Vec::new();
+        let mut keys = Vec::new();
         while slots.len() < OUTPUT_ROWS
             && let Some((time, key)) = self.due.first().copied().filter(|(time, _)| *time <= watermark)
         {
@@ -152,18 +156,20 @@ impl FirstRowsState {
                 keys.push(key);
             }
         }
-        used.touch(0, &keys);
+
+        last_access.touch(0, &keys);
         if slots.is_empty() {
             return Ok(None);
         }
+
         let batch = RecordBatch::try_new(Arc::clone(&self.schema), self.rows.gather(&slots)?)?;
         slots.into_iter().for_each(|slot| self.rows.remove(slot));
         Ok(Some(batch))
     }
 
-    /// The schema of the keys whose row was given, each with its time.
-    fn given_schema(&self) -> SchemaRef {
-        let types = key_types(&self.columns, &self.by).into_iter().enumerate();
+    /// The state schema for keys whose row was emitted: the key and the row's event time.
+    fn emitted_schema(&self) -> SchemaRef {
+        let types = key_types(&self.columns, &self.key_indices).into_iter().enumerate();
         let mut fields: Vec<_> = types.map(|(i, t)| ArrowField::new(format!("$key{i}"), t, true)).collect();
         fields.push(ArrowField::new("$time", ArrowType::Int64, true));
         Arc::new(Schema::new(fields))
@@ -172,8 +178,8 @@ impl FirstRowsState {
 
 impl KeyedLogic for FirstRowsState {
     fn states(&self) -> OperatorResult<Vec<KeyedStateDescriptor>> {
-        let fingerprint = fingerprint(&self.columns, &self.by);
-        let declared = |name, keys, schema| KeyedStateDescriptor {
+        let fingerprint = fingerprint(&self.columns, &self.key_indices);
+        let descriptor = |name, keys, schema| KeyedStateDescriptor {
             name,
             fingerprint: fingerprint.clone(),
             keys,
@@ -181,13 +187,13 @@ impl KeyedLogic for FirstRowsState {
             layout: None,
         };
         Ok(vec![
-            declared(EMITTED_STATE, (0..self.by.len()).collect(), self.given_schema()),
-            declared(PENDING_STATE, self.by.clone(), self.schema.clone()),
+            descriptor(EMITTED_STATE, (0..self.key_indices.len()).collect(), self.emitted_schema()),
+            descriptor(PENDING_STATE, self.key_indices.clone(), self.schema.clone()),
         ])
     }
 
     fn clear(&mut self) -> OperatorResult<()> {
-        self.table = GroupTable::new(&key_types(&self.columns, &self.by))?;
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key_indices))?;
         self.rows = RowStore::new(&self.schema);
         self.first = Vec::new();
         self.due.clear();
@@ -203,7 +209,7 @@ impl KeyedLogic for FirstRowsState {
     }
 
     fn key_columns(&self, _input: usize) -> &[usize] {
-        &self.by
+        &self.key_indices
     }
 
     fn bytes(&self, more: usize) -> usize {
@@ -215,7 +221,9 @@ impl KeyedLogic for FirstRowsState {
     }
 
     fn rows(&self, state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
-        let (mut keys, mut times, mut slots) = (Vec::new(), Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut times = Vec::new();
+        let mut slots = Vec::new();
         for (owner, id) in (0u32..).zip(ids) {
             match self.first[*id as usize] {
                 FirstRowStatus::Given(time) if state == 0 => {
@@ -230,6 +238,7 @@ impl KeyedLogic for FirstRowsState {
                 _ => {}
             }
         }
+
         if state == 1 {
             return self.rows.gather(&slots);
         }
@@ -241,10 +250,11 @@ impl KeyedLogic for FirstRowsState {
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let mut keys = Vec::new();
         if state == 1 {
-            return self.take_in(&rows, MIN_WATERMARK, &mut keys).map(drop);
+            return self.buffer_earliest(&rows, MIN_WATERMARK, &mut keys).map(drop);
         }
-        let times = rows.column(self.by.len()).as_primitive::<Int64Type>().values();
-        self.table.intern(&rows.columns()[..self.by.len()], rows.num_rows(), &mut keys)?;
+
+        let times = rows.column(self.key_indices.len()).as_primitive::<Int64Type>().values();
+        self.table.intern(&rows.columns()[..self.key_indices.len()], rows.num_rows(), &mut keys)?;
         self.first.resize(self.table.capacity().max(self.first.len()), FirstRowStatus::None);
         keys.iter()
             .zip(times)
@@ -301,12 +311,12 @@ impl KeyedLogic for FirstRowsState {
         &mut self,
         _input: usize,
         batch: RecordBatch,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut keys = Vec::new();
-        let late = self.take_in(&batch, self.watermark, &mut keys)?;
-        used.touch_without_renewal(&keys);
+        let late = self.buffer_earliest(&batch, self.watermark, &mut keys)?;
+        last_access.touch_without_renewal(&keys);
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }
@@ -316,10 +326,10 @@ impl KeyedLogic for FirstRowsState {
     fn on_watermark(
         &mut self,
         watermark: Timestamp,
-        used: &mut LastAccess,
+        last_access: &mut LastAccess,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        while let Some(rows) = self.take_due(watermark, used)? {
+        while let Some(rows) = self.take_due(watermark, last_access)? {
             out.emit(rows)?;
         }
         self.watermark = self.watermark.max(watermark);

@@ -12,74 +12,75 @@ pub(super) enum GroupChange {
     Updated,
     /// The row was the group's last.
     Deleted,
-    /// A retraction of a group that is not there.
+    /// A retraction for a group that does not exist.
     Ignored,
 }
 
 /// The row count of each group, or only whether it has rows, indexed by the ids of a
 /// [`GroupTable`](super::keys::GroupTable).
 pub(super) enum GroupRows {
-    /// Where no row is ever taken back: whether there are any. Of millions of groups, counts would be a tenth of all memory.
+    /// For insert-only input: whether each group has rows. With millions of groups, counts would take a tenth
+    /// of all memory.
     Any(Vec<bool>),
-    /// Retracted ones are taken off.
+    /// The row count of each group, net of retractions.
     Number(Vec<i64>),
 }
 
 impl GroupRows {
-    /// Of no groups.
+    /// Creates an empty tracker, which counts rows only if `retract` is set.
     pub(super) fn new(retract: bool) -> Self {
         if retract { Self::Number(Vec::new()) } else { Self::Any(Vec::new()) }
     }
 
-    /// Makes room for the groups `0..groups`; new ones have so many rows.
+    /// Resizes to `groups` groups. New groups start with `rows` rows.
     pub(super) fn grow(&mut self, groups: usize, rows: i64) {
         match self {
             Self::Any(any) => any.resize(groups, rows > 0),
-            Self::Number(numbers) => numbers.resize(groups, rows),
+            Self::Number(counts) => counts.resize(groups, rows),
         }
     }
 
-    /// The number of groups that there is room for.
+    /// The number of allocated groups.
     pub(super) fn capacity(&self) -> usize {
         match self {
             Self::Any(any) => any.len(),
-            Self::Number(numbers) => numbers.len(),
+            Self::Number(counts) => counts.len(),
         }
     }
 
-    /// The number, or 1 for any.
+    /// The row count of a group. For insert-only input, it is 0 or 1.
     pub(super) fn get(&self, group: u32) -> i64 {
         match self {
             Self::Any(any) => any[group as usize].into(),
-            Self::Number(numbers) => numbers[group as usize],
+            Self::Number(counts) => counts[group as usize],
         }
     }
 
-    /// How much memory so many groups take.
+    /// The memory usage with `groups` groups.
     pub(super) fn bytes(&self, groups: usize) -> usize {
         match self {
             Self::Any(any) => vector_bytes(any, groups),
-            Self::Number(numbers) => vector_bytes(numbers, groups),
+            Self::Number(counts) => vector_bytes(counts, groups),
         }
     }
 
     pub(super) fn set(&mut self, group: u32, rows: i64) {
         match self {
             Self::Any(any) => any[group as usize] = rows > 0,
-            Self::Number(numbers) => numbers[group as usize] = rows,
+            Self::Number(counts) => counts[group as usize] = rows,
         }
     }
 
     pub(super) fn renumber(&mut self, groups: &Renumbering) {
         match self {
             Self::Any(any) => groups.apply(any),
-            Self::Number(numbers) => groups.apply(numbers),
+            Self::Number(counts) => groups.apply(counts),
         }
     }
 
-    /// Adds a row to each of `groups`, or takes it back, and tells what happens at each.
+    /// Adds or retracts one row for each entry of `groups`, and returns its effect on the group.
     pub(super) fn count(&mut self, groups: &[u32], retract: Option<&[bool]>) -> Vec<GroupChange> {
-        let numbers = match self {
+        let counts = match self {
             Self::Any(any) => {
                 let add = |group: &u32| match std::mem::replace(&mut any[*group as usize], true) {
                     false => GroupChange::Created,
@@ -87,10 +88,11 @@ impl GroupRows {
                 };
                 return groups.iter().map(add).collect();
             }
-            Self::Number(numbers) => numbers,
+            Self::Number(counts) => counts,
         };
+
         let step = |(row, group): (usize, &u32)| {
-            let number = &mut numbers[*group as usize];
+            let number = &mut counts[*group as usize];
             let retracts = retract.is_some_and(|retract| retract[row]);
             let change = match (retracts, *number) {
                 (false, 0) => GroupChange::Created,
@@ -119,6 +121,7 @@ impl GroupRows {
             *slot
         };
         let of_rows = groups.iter().zip(retract).map(slot_of).collect();
+
         let moved = current.into_iter().filter(|(group, (slot, ..))| group != slot);
         let (moved_groups, moved_slots) = moved.map(|(group, (slot, ..))| (group, slot)).unzip();
         GroupSlots { of_rows, spare: first_spare..end, moved_groups, moved_slots }
@@ -140,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_begins_with_its_first_row_and_ends_when_the_last_is_taken_back() {
+    fn group_is_created_by_its_first_row_and_deleted_by_its_last_retraction() {
         use GroupChange::{Created, Deleted, Ignored, Updated};
         let mut rows = GroupRows::new(true);
         rows.grow(2, 0);

@@ -15,7 +15,7 @@ use super::calc::changelog_schema;
 pub(crate) struct InsertsToChangelog(SchemaRef);
 
 impl InsertsToChangelog {
-    /// For rows of these columns.
+    /// Creates the operator for rows with these columns.
     pub(crate) fn new(columns: &[Field]) -> Self {
         Self(changelog_schema(columns, true))
     }

@@ -17,74 +17,76 @@ use super::join::row_store::CapturedChunk;
 
 /// The current rows of a changelog.
 pub struct MaterializedChangelog {
-    held: KeyedRows,
+    store: KeyedRows,
     schema: SchemaRef,
-    /// The place of each row among the others, by its slot.
-    places: Vec<u64>,
+    /// The output position of each row, indexed by slot.
+    positions: Vec<u64>,
     next: u64,
-    /// Places of rows that were updated, until their later versions come.
+    /// The positions that UPDATE_BEFORE rows have vacated for their UPDATE_AFTER rows.
     vacant: VecDeque<u64>,
-    /// Rows that were taken back and are still to come, by their content.
-    owed: HashMap<u128, usize>,
+    /// The number of retractions that arrived before their rows, by content hash.
+    early_retractions: HashMap<u128, usize>,
     rows: usize,
 }
 
 impl MaterializedChangelog {
-    /// No rows yet of these columns.
+    /// Creates an empty table with these columns.
     ///
     /// # Errors
     /// When there are columns whose values cannot be compared.
     pub fn new(columns: &[Field]) -> OperatorResult<Self> {
-        let mut held = KeyedRows::new("only", columns, &[], false, true, false);
-        held.open()?;
-        held.reserve_keys(1);
-        // Whoever looks is shown what is there, also a NULL where the source has promised none.
+        let mut store = KeyedRows::new("only", columns, &[], false, true, false);
+        store.open()?;
+        store.reserve_keys(1);
+
+        // All columns are nullable, so that the client also sees NULLs that violate the source's schema.
         let nullable =
             |column: &Field| Field::new(&column.name, column.data_type.clone().with_nullable(true));
         let schema = to_arrow_schema(&columns.iter().map(nullable).collect::<Vec<_>>());
         Ok(Self {
-            held,
+            store,
             schema,
-            places: Vec::new(),
+            positions: Vec::new(),
             next: 0,
             vacant: VecDeque::new(),
-            owed: HashMap::new(),
+            early_retractions: HashMap::new(),
             rows: 0,
         })
     }
 
-    /// How many rows there are.
+    /// The number of rows.
     pub fn len(&self) -> usize {
         self.rows
     }
 
-    /// Whether there are none.
+    /// Whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.rows == 0
     }
 
     /// About how much memory the rows and their index take.
     pub(crate) fn bytes(&self) -> usize {
-        let positions = (self.places.capacity() + self.vacant.capacity()) * size_of::<u64>();
-        self.held.bytes() + positions + self.owed.capacity() * size_of::<(u128, usize)>()
+        let position_bytes = (self.positions.capacity() + self.vacant.capacity()) * size_of::<u64>();
+        self.store.bytes() + position_bytes + self.early_retractions.capacity() * size_of::<(u128, usize)>()
     }
 
     /// Whether a retraction is waiting for the row that it cancels.
     pub(crate) fn has_early_retractions(&self) -> bool {
-        !self.owed.is_empty()
+        !self.early_retractions.is_empty()
     }
 
-    /// Applies the changes of a batch: all are new rows if there is no row kind behind the columns.
+    /// Applies a changelog batch. Without a row kind column, all rows are inserts.
     ///
     /// # Errors
     /// When there are more rows than can be kept.
     pub fn apply(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         let width = self.schema.fields().len();
         let rows = RecordBatch::try_new(self.schema.clone(), batch.columns()[..width].to_vec())?;
-        let contents = self.held.content(&rows)?;
+        let contents = self.store.content(&rows)?;
         let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let kind = |row: usize| kinds.map_or(0, |kinds| kinds.value(row));
         let is_new = |row: usize| matches!(kind(row), 0 | 2);
+
         let added = match kinds {
             None => rows,
             Some(_) => {
@@ -92,63 +94,66 @@ impl MaterializedChangelog {
                 filter_record_batch(&rows, &added)?
             }
         };
-        let mut slots = self.held.add(added)?.into_iter();
-        self.places.resize(self.held.rows.capacity(), 0);
+        let mut slots = self.store.add(added)?.into_iter();
+        self.positions.resize(self.store.rows.capacity(), 0);
+
         for (row, content) in contents.into_iter().enumerate() {
             if matches!(kind(row), 0 | 3) {
-                // A filter has hidden what came in these places.
+                // A filter has dropped the UPDATE_AFTER rows for these positions.
                 self.vacant.clear();
             }
             if !is_new(row) {
-                match self.held.retract(0, content) {
-                    None => *self.owed.entry(content).or_default() += 1,
+                match self.store.retract(0, content) {
+                    None => *self.early_retractions.entry(content).or_default() += 1,
                     Some(slot) => {
                         self.rows -= 1;
                         if kind(row) == 1 {
-                            self.vacant.push_back(self.places[slot as usize]);
+                            self.vacant.push_back(self.positions[slot as usize]);
                         }
                     }
                 }
                 continue;
             }
+
             let Some(slot) = slots.next() else { break };
-            if let Some(owed) = self.owed.get_mut(&content) {
-                *owed -= 1;
-                if *owed == 0 {
-                    self.owed.remove(&content);
+            if let Some(early_retractions) = self.early_retractions.get_mut(&content) {
+                *early_retractions -= 1;
+                if *early_retractions == 0 {
+                    self.early_retractions.remove(&content);
                 }
-                self.held.rows.remove(slot);
+                self.store.rows.remove(slot);
                 continue;
             }
-            let place = if kind(row) == 2 { self.vacant.pop_front() } else { None };
-            self.places[slot as usize] = place.unwrap_or_else(|| {
+
+            let position = if kind(row) == 2 { self.vacant.pop_front() } else { None };
+            self.positions[slot as usize] = position.unwrap_or_else(|| {
                 self.next += 1;
                 self.next
             });
-            self.held.link(slot, 0, Some(content), 0);
+            self.store.link(slot, 0, Some(content), 0);
             self.rows += 1;
         }
         Ok(())
     }
 
-    /// All rows in order, by the numbers that [`MaterializedChangelog::gather`] takes.
+    /// The slots of all rows in order, for [`MaterializedChangelog::gather`].
     pub fn in_order(&self) -> Vec<u32> {
-        let mut slots: Vec<u32> = self.held.of_key(0).collect();
-        slots.sort_by_key(|slot| self.places[*slot as usize]);
+        let mut slots: Vec<u32> = self.store.of_key(0).collect();
+        slots.sort_by_key(|slot| self.positions[*slot as usize]);
         slots
     }
 
     /// All rows for a checkpoint. Their order is not kept.
     pub(crate) fn capture(&self) -> Vec<CapturedChunk> {
-        self.held.rows.capture(None)
+        self.store.rows.capture(None)
     }
 
-    /// The rows of these numbers.
+    /// The rows in these slots.
     ///
     /// # Errors
-    /// When they take more room than a batch can have.
+    /// When the rows exceed the maximum size of a batch.
     pub fn gather(&self, slots: &[u32]) -> OperatorResult<RecordBatch> {
-        Ok(RecordBatch::try_new(self.schema.clone(), self.held.rows.gather(slots)?)?)
+        Ok(RecordBatch::try_new(self.schema.clone(), self.store.rows.gather(slots)?)?)
     }
 }
 
@@ -168,7 +173,7 @@ mod tests {
     use crate::operators::ROW_KIND;
 
     #[test]
-    fn a_later_version_takes_the_place_of_the_row_before_and_equal_rows_are_counted() {
+    fn updated_row_retains_its_position_and_duplicates_are_counted() {
         let columns = [Field::new("k", DataType::string()), Field::new("n", TypeKind::BigInt.into())];
         let mut rows = MaterializedChangelog::new(&columns).unwrap();
         let mut apply = |changes: &[(i8, &str, i64)]| {
@@ -182,7 +187,7 @@ mod tests {
         apply(&[(0, "a", 1), (0, "b", 1), (0, "a", 1), (0, "c", 1), (1, "a", 1), (2, "a", 2)]);
         // The pair of an update may come in two batches.
         apply(&[(3, "c", 1), (3, "e", 1), (1, "b", 1)]);
-        // Another subtask may tell later of a row that was taken back.
+        // An insert from another subtask may arrive after its retraction.
         apply(&[(2, "b", 5), (0, "e", 1), (0, "d", 7)]);
         let kept = rows.gather(&rows.in_order()).unwrap();
         let keys: Vec<_> = kept.column(0).as_string::<i32>().iter().flatten().collect();

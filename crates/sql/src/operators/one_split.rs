@@ -4,7 +4,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::source::{Assignment, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::MIN_WATERMARK;
 
-/// Hands out one split, unless it had done so by the checkpoint that is `restored`.
+/// Creates an enumerator that assigns one split, unless the `restored` state shows that it already did.
 pub(crate) fn one_split(id: &str, restored: Option<&[u8]>) -> Box<dyn SplitEnumerator> {
     let split = Split { id: id.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
     let splits = if restored.is_some_and(|bytes| bytes == [0]) { vec![] } else { vec![split] };

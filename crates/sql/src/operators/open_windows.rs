@@ -17,9 +17,9 @@ use super::window_rows::{WindowRows, WindowSpillContext};
 /// The open windows, each with its buffered state.
 pub(crate) struct OpenWindows<W> {
     event_time: EventTime,
-    /// By window end, in the windows' local time.
+    /// The windows, keyed by their end in local time.
     windows: BTreeMap<i64, W>,
-    /// The greatest so far.
+    /// The highest watermark so far.
     pub(crate) watermark: Timestamp,
 }
 
@@ -30,22 +30,23 @@ impl<W> Default for OpenWindows<W> {
 }
 
 impl OpenWindows<WindowRows> {
-    /// Has windows put rows away if there is too much in memory: those to which no rows come would keep theirs.
-    pub(crate) fn make_room(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
-        if !room.is_full() {
+    /// Asks all windows to spill under memory pressure. Otherwise, idle windows would never free their
+    /// memory.
+    pub(crate) fn make_room(&mut self, spill_context: &WindowSpillContext) -> OperatorResult<()> {
+        if !spill_context.is_full() {
             return Ok(());
         }
-        self.windows.values_mut().try_for_each(|window| window.make_room(room))
+        self.windows.values_mut().try_for_each(|window| window.make_room(spill_context))
     }
 }
 
 impl<W> OpenWindows<W> {
-    /// No windows, before any watermark, with ends in this IANA zone or, if `None`, in none.
+    /// Creates an empty set. `time_zone` is the IANA time zone of the window ends, if they have one.
     pub(crate) fn new(time_zone: Option<&str>) -> OperatorResult<Self> {
         Ok(Self { event_time: EventTime::new(time_zone)?, ..Self::default() })
     }
 
-    /// Keeps the windows for which `keep` is true, which may take out some of what is held for them.
+    /// Retains the windows for which `keep` returns `true`. It may also modify their state.
     pub(crate) fn retain(
         &mut self,
         mut keep: impl FnMut(&mut W) -> OperatorResult<bool>,
@@ -58,17 +59,18 @@ impl<W> OpenWindows<W> {
         Ok(())
     }
 
-    /// What is held for each open window, in the order of window ends.
+    /// The state of each open window, in order of window end.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &W> + Clone {
         self.windows.values()
     }
 
-    /// Gives the rows of a batch to `add` by window, whose end is in column `window_end`; `new` makes one. The answer is how many rows
-    /// came too late, by the greatest watermark or `known`, that of their input.
+    /// Splits a batch by the column `window_end`, and passes each part to `add`. Missing windows are created
+    /// by `new`. Returns the number of rows that are late by the operator's watermark or by
+    /// `input_watermark`.
     pub(crate) fn add(
         &mut self,
         window_end: usize,
-        known: Timestamp,
+        input_watermark: Timestamp,
         batch: RecordBatch,
         new: impl Fn() -> W,
         mut add: impl FnMut(&mut W, RecordBatch) -> OperatorResult<()>,
@@ -76,20 +78,22 @@ impl<W> OpenWindows<W> {
         let ends = millis(batch.column(window_end), "window_end")?;
         let Some(first) = ends.first() else { return Ok(0) };
         if ends.iter().all(|end| end == first) {
-            return self.add_to(*first, known, batch, &new, &mut add);
+            return self.add_to(*first, input_watermark, batch, &new, &mut add);
         }
+
         let mut distinct: Vec<i64> = Vec::new();
         let mut targets = Vec::with_capacity(ends.len());
         for end in &ends {
-            let known = distinct.iter().rposition(|d| d == end);
-            targets.push(known.unwrap_or(distinct.len()) as u32);
-            if known.is_none() {
+            let index = distinct.iter().rposition(|d| d == end);
+            targets.push(index.unwrap_or(distinct.len()) as u32);
+            if index.is_none() {
                 distinct.push(*end);
             }
         }
+
         let mut late = 0;
         for (end, part) in distinct.iter().zip(batch.partition(&targets, distinct.len())) {
-            late += part.map_or(Ok(0), |part| self.add_to(*end, known, part, &new, &mut add))?;
+            late += part.map_or(Ok(0), |part| self.add_to(*end, input_watermark, part, &new, &mut add))?;
         }
         Ok(late)
     }
@@ -97,24 +101,24 @@ impl<W> OpenWindows<W> {
     fn add_to(
         &mut self,
         end: i64,
-        known: Timestamp,
+        input_watermark: Timestamp,
         batch: RecordBatch,
         new: &impl Fn() -> W,
         add: &mut impl FnMut(&mut W, RecordBatch) -> OperatorResult<()>,
     ) -> OperatorResult<u64> {
-        if self.closes_at(end) <= known.max(self.watermark) {
+        if self.closes_at(end) <= input_watermark.max(self.watermark) {
             return Ok(batch.num_rows() as u64);
         }
         add(self.windows.entry(end).or_insert_with(new), batch)?;
         Ok(0)
     }
 
-    /// Moves the watermark on; [`OpenWindows::next_closed`] has what closes by that.
+    /// Advances the watermark. [`OpenWindows::next_closed`] then returns the windows that have closed.
     pub(crate) fn advance(&mut self, watermark: Timestamp) {
         self.watermark = self.watermark.max(watermark);
     }
 
-    /// Takes out the first window that has closed.
+    /// Removes and returns the earliest closed window.
     pub(crate) fn next_closed(&mut self) -> Option<W> {
         let end = *self.windows.first_key_value()?.0;
         if self.closes_at(end) <= self.watermark { self.windows.remove(&end) } else { None }
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_handed_out_once_at_its_last_millisecond_and_rows_after_that_are_late() {
+    fn window_fires_once_at_its_last_millisecond_and_later_rows_are_late() {
         let mut windows = OpenWindows::<usize>::new(None).unwrap();
         let count = |window: &mut usize, rows: RecordBatch| {
             *window += rows.num_rows();

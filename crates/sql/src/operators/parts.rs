@@ -20,7 +20,8 @@ pub(crate) fn in_memory(batches: Vec<RecordBatch>) -> ChunkReader<RecordBatch> {
 /// The rows of all sources in order, with small batches concatenated.
 pub(crate) fn coalesced(sources: Vec<ChunkReader<RecordBatch>>) -> ChunkReader<RecordBatch> {
     Box::new(move |emit| {
-        let (mut pending, mut bytes) = (Vec::new(), 0);
+        let mut pending = Vec::new();
+        let mut bytes = 0;
         for source in sources {
             source(&mut |batch| {
                 if bytes + batch.num_bytes() > COALESCED_BYTES && !pending.is_empty() {

@@ -31,7 +31,7 @@ const QUEUE_FACTOR: usize = 8;
 /// Specification of a [`Predict`] operator.
 #[derive(Clone)]
 pub(crate) struct PredictSpec {
-    /// Of the model, for messages.
+    /// The model's name, for messages.
     pub(crate) name: String,
     pub(crate) model: Arc<Model>,
     /// The column with the text.
@@ -39,7 +39,7 @@ pub(crate) struct PredictSpec {
     pub(crate) concurrency: usize,
     pub(crate) timeout: Duration,
     pub(crate) output: SchemaRef,
-    /// Tokens that were used. It outlives a task, so that a restart in this process forgets none.
+    /// The number of tokens used. It outlives the task, so that the count survives a restart in this process.
     pub(crate) used: Arc<AtomicU64>,
 }
 
@@ -50,7 +50,7 @@ struct PendingBatch {
 }
 
 enum Request {
-    OnItsWay(#[expect(dead_code, reason = "dropping it cancels the request")] PendingPrediction),
+    InFlight(#[expect(dead_code, reason = "dropping it cancels the request")] PendingPrediction),
     Done(Reply),
 }
 
@@ -69,20 +69,21 @@ impl ResponseQueue {
 
 pub(crate) struct Predict {
     spec: PredictSpec,
-    asker: ModelClient,
+    client: ModelClient,
     context: Option<OperatorContext>,
     waiting: VecDeque<PendingBatch>,
-    /// Of the waiting rows in order, but for the last `unasked`; the first is that of the row with the number `first`.
+    /// One request per waiting row, in order, except for the last `unsent` rows. The first is for row number
+    /// `first`.
     requests: VecDeque<Request>,
     first: u64,
-    unasked: usize,
-    on_their_way: usize,
+    unsent: usize,
+    in_flight: usize,
     arrived: Arc<ResponseQueue>,
     /// When the current minute ends, and the tokens that count for it.
     minute: (Timestamp, u64),
-    /// The last one that has left.
+    /// The last emitted watermark.
     watermark: Timestamp,
-    /// The input is idle, which those behind hear when the rows have left.
+    /// Whether the input is idle. Idleness is forwarded only after the waiting rows have been emitted.
     holds_idle: bool,
     /// Rows whose failures were ignored.
     failed: u64,
@@ -91,14 +92,14 @@ pub(crate) struct Predict {
 impl Predict {
     pub(crate) fn new(spec: PredictSpec) -> Self {
         Self {
-            asker: ModelClient::new(spec.model.clone(), spec.timeout),
+            client: ModelClient::new(spec.model.clone(), spec.timeout),
             spec,
             context: None,
             waiting: VecDeque::new(),
             requests: VecDeque::new(),
             first: 0,
-            unasked: 0,
-            on_their_way: 0,
+            unsent: 0,
+            in_flight: 0,
             arrived: Arc::default(),
             minute: (Timestamp::MIN, 0),
             watermark: MIN_WATERMARK,
@@ -107,56 +108,62 @@ impl Predict {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.on_their_way < self.spec.concurrency
-            && self.requests.len() < QUEUE_FACTOR * self.spec.concurrency
+    fn has_capacity(&self) -> bool {
+        self.in_flight < self.spec.concurrency && self.requests.len() < QUEUE_FACTOR * self.spec.concurrency
     }
 
     fn is_minute_spent(&self) -> bool {
-        self.spec.model.budget.per_minute.is_some_and(|most| self.minute.1 >= most)
+        self.spec.model.budget.per_minute.is_some_and(|limit| self.minute.1 >= limit)
     }
 
-    /// Does all that can be done without waiting.
+    /// Processes responses, emits finished rows and sends new requests, without blocking.
     fn advance(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let context = self.context.as_ref().ok_or_else(|| OperatorError::fatal("ML_PREDICT is not open"))?;
-        let (now_ms, waker) = (context.clock.now_ms(), context.waker.clone());
+        let now_ms = context.clock.now_ms();
+        let waker = context.waker.clone();
         if now_ms >= self.minute.0 {
-            // What was used beyond a minute's tokens is missing in the next.
-            let beyond = self.minute.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
-            self.minute = (now_ms + MINUTE_MS, beyond);
+            // Tokens used beyond one minute's budget count against the next minute.
+            let excess = self.minute.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
+            self.minute = (now_ms + MINUTE_MS, excess);
         }
+
         self.take_replies()?;
         loop {
             self.emit(out)?;
-            if self.unasked == 0 || !self.has_room() || self.is_minute_spent() || !self.has_budget()? {
+            if self.unsent == 0 || !self.has_capacity() || self.is_minute_spent() || !self.has_budget()? {
                 return Ok(());
             }
+
             let Some(PendingBatch { rows, .. }) = self.waiting.back() else { return Ok(()) };
             let texts = rows.column(self.spec.text).as_string::<i32>();
-            while self.unasked > 0 && self.has_room() {
-                let (row, number) = (texts.len() - self.unasked, self.first + self.requests.len() as u64);
-                self.unasked -= 1;
+            while self.unsent > 0 && self.has_capacity() {
+                let row = texts.len() - self.unsent;
+                let number = self.first + self.requests.len() as u64;
+                self.unsent -= 1;
                 if texts.is_null(row) {
                     self.requests.push_back(Request::Done(Reply::nothing()));
                     continue;
                 }
-                let (arrived, waker) = (self.arrived.clone(), waker.clone());
-                let asked = self.asker.ask(texts.value(row), move |reply| {
+
+                let arrived = self.arrived.clone();
+                let waker = waker.clone();
+                let pending = self.client.ask(texts.value(row), move |reply| {
                     arrived.replies().push((number, reply));
                     arrived.more.notify_one();
                     waker.notify();
                 });
-                self.requests.push_back(Request::OnItsWay(asked.map_err(OperatorError::recoverable)?));
-                self.on_their_way += 1;
+                self.requests.push_back(Request::InFlight(pending.map_err(OperatorError::recoverable)?));
+                self.in_flight += 1;
             }
         }
     }
 
-    /// Whether more may be asked. What is paid for leaves before the job fails.
+    /// Whether the token budget allows more requests. Responses that were paid for are emitted before the job
+    /// fails.
     fn has_budget(&self) -> OperatorResult<bool> {
         let used = self.spec.used.load(Ordering::Relaxed);
         match self.spec.model.budget.total.filter(|total| used >= *total) {
-            Some(total) if self.on_their_way == 0 => Err(OperatorError::fatal(format!(
+            Some(total) if self.in_flight == 0 => Err(OperatorError::fatal(format!(
                 "model `{}` has used {used} tokens, and its 'budget.total' is {total}: raise the \
                  budget, and resume from a checkpoint",
                 self.spec.name
@@ -171,6 +178,7 @@ impl Predict {
         let more = |used: u64| Some(used.saturating_add(tokens));
         let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
         self.minute.1 = self.minute.1.saturating_add(tokens);
+
         for (number, reply) in replies {
             if let Err(failure) = &reply.predictions {
                 let message = format!("model `{}`: {}", self.spec.name, failure.reason);
@@ -188,12 +196,12 @@ impl Predict {
                 }
             }
             self.requests[(number - self.first) as usize] = Request::Done(reply);
-            self.on_their_way -= 1;
+            self.in_flight -= 1;
         }
         Ok(())
     }
 
-    /// Lets go of the rows before the first one that has no reply.
+    /// Emits the rows before the first one that has no response yet.
     fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         while let Some(PendingBatch { rows, watermark }) = self.waiting.front_mut() {
             let is_done = |request: &&Request| matches!(request, Request::Done(_));
@@ -201,13 +209,15 @@ impl Predict {
             if done == 0 {
                 break;
             }
+
             let reply = |request| if let Request::Done(reply) = request { Some(reply) } else { None };
             let replies: Vec<Reply> = self.requests.drain(..done).filter_map(reply).collect();
             self.first += done as u64;
-            let (places, predicted) = self.spec.model.rows(&replies);
+            let (input_rows, predicted) = self.spec.model.rows(&replies);
             let columns =
-                [take_record_batch(rows, &UInt32Array::from(places))?.columns(), &predicted].concat();
+                [take_record_batch(rows, &UInt32Array::from(input_rows))?.columns(), &predicted].concat();
             out.emit(RecordBatch::try_new(self.spec.output.clone(), columns)?)?;
+
             *rows = rows.slice(done, rows.num_rows() - done);
             if rows.num_rows() == 0 {
                 if *watermark > self.watermark {
@@ -246,7 +256,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         if rows.num_rows() > 0 {
-            self.unasked = rows.num_rows();
+            self.unsent = rows.num_rows();
             self.waiting.push_back(PendingBatch { rows, watermark: MIN_WATERMARK });
         }
         self.advance(out)
@@ -262,7 +272,7 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
     }
 
     fn wants_input(&self) -> bool {
-        self.unasked == 0 && self.has_room()
+        self.unsent == 0 && self.has_capacity()
     }
 
     fn is_drained(&self) -> bool {
@@ -282,16 +292,17 @@ impl Operator<RecordBatch, RecordBatch> for Predict {
         if !self.arrived.replies().is_empty() || (self.holds_idle && self.is_drained()) {
             return Some(0);
         }
-        (self.unasked > 0 && self.is_minute_spent()).then_some(self.minute.0)
+        (self.unsent > 0 && self.is_minute_spent()).then_some(self.minute.0)
     }
 
     fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.advance(out)
     }
 
-    /// Waits, for no longer than the timeout: a barrier is read only when all rows before it have been asked for.
+    /// Waits for the requests in flight, which takes at most the request timeout: a barrier is read only
+    /// after all earlier requests have been sent.
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        while self.on_their_way > 0 {
+        while self.in_flight > 0 {
             drop(self.arrived.more.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
             self.advance(out)?;
         }

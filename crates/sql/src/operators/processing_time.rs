@@ -24,22 +24,22 @@ type BoxedOperator = Box<dyn SqlOperator>;
 /// Drives an event-time operator with the wall clock.
 pub(crate) struct ProcessingTimeAdapter {
     inner: BoxedOperator,
-    /// For each input the column with its time, if the operator looks at one.
+    /// The time column of each input, if the operator reads one.
     times: Vec<Option<usize>>,
     clock: Arc<dyn Clock>,
-    /// The latest time that the operator knows of.
+    /// The latest time that was passed to the operator.
     now: Timestamp,
-    next: Option<Timestamp>,
+    next_tick: Option<Timestamp>,
 }
 
 impl ProcessingTimeAdapter {
-    /// `inner` by processing time, which it looks for in `times`.
+    /// Wraps `inner`, which reads the time of each input from the column in `times`.
     pub(crate) fn new(inner: BoxedOperator, times: Vec<Option<usize>>) -> Self {
-        Self { inner, times, clock: Arc::new(SystemClock), now: MIN_WATERMARK, next: None }
+        Self { inner, times, clock: Arc::new(SystemClock), now: MIN_WATERMARK, next_tick: None }
     }
 
-    /// A clock that is set back stands still here until it has caught up.
-    fn reach(&mut self, now: Timestamp) -> Timestamp {
+    /// Advances time monotonically: if the clock is set back, time stands still until it has caught up.
+    fn advance_to(&mut self, now: Timestamp) -> Timestamp {
         self.now = self.now.max(now);
         self.now
     }
@@ -54,8 +54,8 @@ impl SqlOperator for ProcessingTimeAdapter {
 impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.clock = Arc::clone(&context.clock);
-        // What was restored may be due.
-        self.next = Some(self.clock.now_ms());
+        // Restored state may already be due.
+        self.next_tick = Some(self.clock.now_ms());
         self.inner.open(context)
     }
 
@@ -65,7 +65,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
 
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.clock = Arc::clone(&context.clock);
-        self.next = Some(self.clock.now_ms());
+        self.next_tick = Some(self.clock.now_ms());
         self.inner.reassign(context)
     }
 
@@ -75,11 +75,12 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let now = self.reach(self.clock.now_ms());
-        self.next.get_or_insert(now + TICK_MS);
+        let now = self.advance_to(self.clock.now_ms());
+        self.next_tick.get_or_insert(now + TICK_MS);
         let Some(time) = self.times.get(input).copied().flatten() else {
             return self.inner.on_batch(input, batch, out);
         };
+
         let mut columns = batch.columns().to_vec();
         let times: ArrayRef = Arc::new(TimestampMillisecondArray::from(vec![now; batch.num_rows()]));
         columns[time] = cast(&times, columns[time].data_type())?;
@@ -87,7 +88,7 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.next
+        self.next_tick
     }
 
     fn on_processing_time(
@@ -95,11 +96,12 @@ impl Operator<RecordBatch, RecordBatch> for ProcessingTimeAdapter {
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let now = self.reach(now);
-        self.next = Some(now + TICK_MS);
+        let now = self.advance_to(now);
+        self.next_tick = Some(now + TICK_MS);
         if self.inner.next_processing_time().is_some_and(|due| due <= now) {
             self.inner.on_processing_time(now, out)?;
         }
+
         // More rows may come in this millisecond.
         self.inner.on_watermark(now - 1, out).map(drop)
     }
@@ -143,7 +145,7 @@ mod tests {
         let input = spec.input.clone();
         let counts = ProcessingTimeAdapter::new(Box::new(WindowAggregate::new(spec)), vec![Some(1)]);
         let mut counts = Harness::open(counts).expect("it opens");
-        // What the rows say of their time does not count.
+        // The rows' own timestamps are ignored.
         let rows = batch(&input, false, &["a|2030-01-01T00:00:00", "b|2020-01-01T00:00:00"]).expect("rows");
         counts.push(0, rows).expect("they are taken");
         counts.watermark(i64::MAX).expect("it goes on");

@@ -34,10 +34,11 @@ pub enum NotNullEnforcer {
 /// or `VARBINARY(n)` is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TypeLengthEnforcer {
-    /// It is written as it is.
+    /// The value is written unchanged.
     #[default]
     Ignore,
-    /// A longer value is cut; a shorter one of a type of fixed length is padded with spaces or zero bytes.
+    /// A longer value is truncated. A shorter value of a fixed-length type is padded with spaces or zero
+    /// bytes.
     TrimPad,
     /// The job fails.
     Error,
@@ -104,6 +105,7 @@ impl NestedEnforcer {
             }
             _ => (Vec::new(), None),
         };
+
         let parts = self.parts(data_type).into_iter().zip(arrays);
         (parts.map(|((name, data_type), array)| (name, data_type, array)).collect(), offsets)
     }
@@ -119,6 +121,7 @@ impl NestedEnforcer {
                 |row| array.is_valid(row) && entries(offsets.as_deref(), row).any(|at| inside.value(at));
             BooleanBuffer::collect_bool(array.len(), has_violation)
         });
+
         let all = check(array, data_type).into_iter().chain(inside).reduce(|a, b| &a | &b);
         all.filter(|all| all.count_set_bits() > 0)
     }
@@ -185,7 +188,7 @@ pub struct ConstraintEnforcer {
 }
 
 impl ConstraintEnforcer {
-    /// For a sink with these columns.
+    /// Creates the enforcer for a sink with these columns.
     pub fn new(columns: Vec<Field>, not_null: NotNullEnforcer, type_length: TypeLengthEnforcer) -> Self {
         Self { columns, not_null, type_length, nested: NestedEnforcer::Ignore, metrics: Arc::default() }
     }
@@ -196,8 +199,8 @@ impl ConstraintEnforcer {
         Self { nested, ..self }
     }
 
-    /// False when a sink with these columns takes every row, so that the operator can be left out. What the query's types promise does not
-    /// count: a source's data can break it.
+    /// Whether a sink with these columns has constraints to enforce. The query's types are ignored, because
+    /// source data can violate them.
     pub fn is_needed(sink: &[Field], type_length: TypeLengthEnforcer) -> bool {
         NestedEnforcer::Ignore.has_constraints(sink, type_length)
     }
@@ -211,8 +214,8 @@ impl ConstraintEnforcer {
         })
     }
 
-    /// The rows without NULL where none may be; `None`: all.
-    fn without_nulls(&self, batch: &RecordBatch) -> OperatorResult<Option<BooleanArray>> {
+    /// Enforces NOT NULL. Returns the mask of the rows that pass, or `None` if all do.
+    fn enforce_not_null(&self, batch: &RecordBatch) -> OperatorResult<Option<BooleanArray>> {
         if self.not_null == NotNullEnforcer::Drop {
             let columns = self.columns.iter().zip(batch.columns());
             let dropped = columns.filter_map(|(field, array)| {
@@ -220,6 +223,7 @@ impl ConstraintEnforcer {
             });
             return Ok(dropped.reduce(|a, b| &a | &b).map(|dropped| BooleanArray::new(!&dropped, None)));
         }
+
         let Some(Violation { path, .. }) = self.first_violation(batch, forbidden_nulls) else {
             return Ok(None);
         };
@@ -230,11 +234,12 @@ impl ConstraintEnforcer {
         )))
     }
 
-    fn fit_lengths(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+    fn enforce_lengths(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
         let Some(Violation { path, data_type, array, row }) = self.first_violation(&batch, wrong_lengths)
         else {
             return Ok(batch);
         };
+
         if self.type_length == TypeLengthEnforcer::Error {
             return Err(OperatorError::fatal(format!(
                 "Column '{path}' is {}, however, a string of length {} is being written into it. You can set \
@@ -299,6 +304,7 @@ impl LengthLimit {
             }
             return Arc::new(fitted.finish());
         }
+
         let mut fitted = StringBuilder::new();
         for value in column.as_string::<i32>() {
             fitted.append_option(value.map(|value| {
@@ -331,19 +337,20 @@ impl Operator<RecordBatch, RecordBatch> for ConstraintEnforcer {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let batch = match self.without_nulls(&batch)? {
+        let batch = match self.enforce_not_null(&batch)? {
             None => batch,
             Some(kept) => {
                 self.metrics.num_records_in_errors.add((kept.len() - kept.true_count()) as u64);
                 filter_record_batch(&batch, &kept)?
             }
         };
+
         if batch.num_rows() == 0 {
             return Ok(());
         }
         if self.type_length == TypeLengthEnforcer::Ignore {
             return out.emit(batch);
         }
-        out.emit(self.fit_lengths(batch)?)
+        out.emit(self.enforce_lengths(batch)?)
     }
 }

@@ -36,13 +36,14 @@ pub struct SortSpec {
     pub input: Vec<Field>,
     /// The input has a row-kind column; the output has none.
     pub changelog: bool,
-    /// By what rows are ordered; nothing: they stay as they come.
+    /// The sort keys. Without any, rows stay in arrival order.
     pub order: Vec<SortKey>,
-    /// Rows that are left out at the beginning.
+    /// The number of leading rows to skip.
     pub offset: u64,
-    /// Rows that are emitted at most.
+    /// The maximum number of rows to emit.
     pub fetch: Option<u64>,
-    /// The first key is the event time: rows are emitted when no earlier ones can come, and those that come later are dropped.
+    /// Whether the first sort key is the event time. If so, rows are emitted as the watermark reaches them,
+    /// and late rows are dropped.
     pub by_time: bool,
 }
 
@@ -61,6 +62,7 @@ impl SortSpec {
     ) -> OperatorResult<()> {
         let first = *passed;
         *passed = first.saturating_add(batch.num_rows() as u64);
+
         let from = self.offset.clamp(first, *passed);
         let to = self.end().unwrap_or(u64::MAX).clamp(from, *passed);
         if from < to {
@@ -73,9 +75,9 @@ impl SortSpec {
 /// The sort operator.
 pub struct Sort {
     spec: SortSpec,
-    /// `None`: rows need not wait for others.
+    /// `None` for an insert-only input without ORDER BY, which needs no buffering.
     buffer: Option<Buffer>,
-    /// Rows that came, where they are not held.
+    /// The number of input rows so far. Counted only if there is no buffer.
     passed: u64,
     watermark: Timestamp,
     share: KeyedShare,
@@ -92,11 +94,13 @@ impl Buffer {
         if spec.order.is_empty() && !spec.changelog {
             return Ok(None);
         }
+
         let share = MemoryShare::new(context.memory.clone());
         if spec.changelog {
             let changes = ChangelogSort::new(share, &spec.input, &spec.order, spec.end())?;
             return Ok(Some(Self::Changes(Box::new(changes))));
         }
+
         let sort = ExternalSort::new(share, spec.order.clone());
         let sort = if spec.by_time { sort.by_event_time() } else { sort.with_limit(spec.end()) };
         Ok(Some(Self::Rows(Box::new(sort))))
@@ -111,7 +115,7 @@ impl Buffer {
 }
 
 impl Sort {
-    /// An operator that does what `spec` says.
+    /// Creates a sort operator.
     pub fn new(spec: SortSpec) -> Self {
         Self {
             spec,
@@ -123,7 +127,7 @@ impl Sort {
         }
     }
 
-    /// Emits all held rows; of a sort by event time, those up to `watermark`.
+    /// Emits all buffered rows or, when sorting by event time, those up to `watermark`.
     fn emit(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         let mut passed = 0;
         let mut emit = |batch: RecordBatch| self.spec.emit_selected(&batch, &mut passed, out);
@@ -141,6 +145,7 @@ impl Sort {
         if is_in_time.false_count() == 0 {
             return Ok(batch);
         }
+
         self.metrics.num_late_records_dropped.add(is_in_time.false_count() as u64);
         Ok(filter_record_batch(&batch, &is_in_time)?)
     }
@@ -156,6 +161,7 @@ impl KeyedStore for Sort {
         if let Some(buffer) = &mut self.buffer {
             batches.try_for_each(|batch| buffer.push(batch?))?;
         }
+
         for frame in restored.keyed(PASSED.0, PASSED.1)? {
             let (_, bytes) = &frame?;
             let bytes = bytes.as_ref().try_into();
@@ -167,12 +173,14 @@ impl KeyedStore for Sort {
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let (fingerprint, passed) = (fingerprint(&self.spec.input, &[]), self.passed);
+        let fingerprint = fingerprint(&self.spec.input, &[]);
+        let passed = self.passed;
         let rows = self.buffer.as_ref().map(|buffer| match buffer {
             Buffer::Rows(rows) => rows.snapshot(),
             Buffer::Changes(changes) => changes.snapshot(),
         });
         let rows = rows.map(|rows| captured_parts(ROWS, fingerprint, HashKeys::new(Vec::new()), rows));
+
         let count: CapturedState = Box::new(move |writer, max_parallelism| {
             if passed > 0 {
                 // Rows without a key have this hash.

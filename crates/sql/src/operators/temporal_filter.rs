@@ -92,7 +92,8 @@ impl TemporalFilter {
             entries: Vec::new(),
             due: BTreeSet::new(),
         });
-        let (offset, clock) = (i64::from(matches!(operator, ">=" | "<")), Arc::new(SystemClock));
+        let offset = i64::from(matches!(operator, ">=" | "<"));
+        let clock = Arc::new(SystemClock);
         Self { rows, bound, offset, clock, timer: None, timer_value: i64::MIN, holds_end: false }
     }
 
@@ -209,7 +210,8 @@ impl UnpassedRows {
 
     /// Emits each of these keys as often as it is stored.
     fn emit_due(&self, ids: &[u32], out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let (keys, kind) = (self.table.key_columns(ids)?, if self.expires { DELETE } else { INSERT });
+        let keys = self.table.key_columns(ids)?;
+        let kind = if self.expires { DELETE } else { INSERT };
         let copies = |(row, id): (u32, &u32)| std::iter::repeat_n(row, self.entries[*id as usize].1 as usize);
         let mut rows = (0..).zip(ids).flat_map(copies).peekable();
         while rows.peek().is_some() {
@@ -266,7 +268,8 @@ impl KeyedLogic for UnpassedRows {
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {
-        let (ids, values) = (self.intern(&rows)?, ordinals(rows.column(self.compared))?);
+        let ids = self.intern(&rows)?;
+        let values = ordinals(rows.column(self.compared))?;
         let counts = rows.column(self.key.len()).as_primitive::<Int64Type>().values();
         for ((id, value), count) in ids.into_iter().zip(values).zip(counts) {
             self.set(id, value, *count);
@@ -298,7 +301,7 @@ impl KeyedLogic for UnpassedRows {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (columns, kinds) = batch.columns().split_at(self.key.len());
-        // The two halves of an update may part here, so both become changes of their own.
+        // The filter may pass only one half of an update, so the halves become a delete and an insert.
         let kinds = match kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>()) {
             Some(kinds) => {
                 kinds.unary(|kind| if matches!(kind, INSERT | UPDATE_AFTER) { INSERT } else { DELETE })
@@ -306,7 +309,8 @@ impl KeyedLogic for UnpassedRows {
             None => Int8Array::from_value(INSERT, batch.num_rows()),
         };
         let changes = self.changes(columns, kinds.clone())?;
-        let (compared, values) = (&columns[self.compared], ordinals(&columns[self.compared])?);
+        let compared = &columns[self.compared];
+        let values = ordinals(&columns[self.compared])?;
         let is_unpassed = |row: &usize| compared.is_valid(*row) && values[*row] > self.threshold;
         let unpassed: Vec<bool> = (0..values.len()).map(|row| is_unpassed(&row)).collect();
         let mut ids = self.intern(&filter_record_batch(&changes, &unpassed.clone().into())?)?;

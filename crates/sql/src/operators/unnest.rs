@@ -56,7 +56,7 @@ struct Collections {
     columns: Vec<ArrayRef>,
     /// Elements that are NULL as a whole, though made of several columns.
     null_elements: Option<NullBuffer>,
-    /// How often each element of a multiset is in it.
+    /// The multiplicity of each multiset element.
     counts: Option<Int32Array>,
 }
 
@@ -64,7 +64,7 @@ struct Collections {
 #[derive(Default)]
 struct PendingUnnestOutput {
     /// An upper bound of the bytes of an output row.
-    widest: usize,
+    max_row_bytes: usize,
     rows: Vec<u32>,
     /// [`NO_ROW`] for the NULL row of an outer UNNEST.
     elements: Vec<u32>,
@@ -148,17 +148,18 @@ impl Unnest {
         collections: &Collections,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let widest = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
-        let mut pending = PendingUnnestOutput { widest, ..PendingUnnestOutput::default() };
+        let max_row_bytes = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
+        let mut pending = PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() };
         for row in 0..batch.num_rows() {
             let elements = if collections.is_null(row) {
                 0..0
             } else {
                 collections.offsets[row]..collections.offsets[row + 1]
             };
+
             let mut position = 0;
             for element in elements {
-                // As in Flink, a row that is NULL is none.
+                // As in Flink, a NULL element of type ROW produces no output.
                 if collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element)) {
                     continue;
                 }
@@ -172,6 +173,7 @@ impl Unnest {
                     }
                 }
             }
+
             if position == 0 && self.spec.outer {
                 pending.rows.push(row as u32);
                 pending.elements.push(NO_ROW);
@@ -188,14 +190,17 @@ impl Unnest {
         pending: &mut PendingUnnestOutput,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let widest = pending.widest;
-        let PendingUnnestOutput { rows, elements, positions, .. } =
-            std::mem::replace(pending, PendingUnnestOutput { widest, ..PendingUnnestOutput::default() });
+        let max_row_bytes = pending.max_row_bytes;
+        let PendingUnnestOutput { rows, elements, positions, .. } = std::mem::replace(
+            pending,
+            PendingUnnestOutput { max_row_bytes, ..PendingUnnestOutput::default() },
+        );
         let (input, kinds) = batch.columns().split_at(self.spec.input.len());
         let bytes = |at: usize| {
             row_bytes(input, rows[at] as usize) + row_bytes(&collections.columns, elements[at] as usize)
         };
-        for range in batch_size::ranges(rows.len(), widest, bytes) {
+
+        for range in batch_size::ranges(rows.len(), max_row_bytes, bytes) {
             let mut columns = take_rows(input, &rows[range.clone()])?;
             columns.extend(take_rows(&collections.columns, &elements[range.clone()])?);
             if self.spec.with_ordinality {
@@ -273,6 +278,7 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
 
         let expand = |slice: &RecordBatch, collections| self.expand(slice, &collections, out);
         self.slicer.for_each(&batch, |slice| self.collections(slice), expand)?;
+
         if let (Some(_), Some(last)) = (&self.finishing, batch.num_rows().checked_sub(1)) {
             self.last_row = Some(match batch.num_columns() {
                 0 => batch.slice(last, 1),

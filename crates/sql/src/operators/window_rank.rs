@@ -36,8 +36,8 @@ pub struct WindowRank {
     time_zone: Option<String>,
     last_of_equals: bool,
     windows: OpenWindows<WindowRows>,
-    /// From when it is opened.
-    room: Option<WindowSpillContext>,
+    /// Set when the operator is opened.
+    spill_context: Option<WindowSpillContext>,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
 }
@@ -51,7 +51,7 @@ impl WindowRank {
             time_zone: None,
             last_of_equals: false,
             windows: OpenWindows::default(),
-            room: None,
+            spill_context: None,
             share: KeyedShare::default(),
             metrics: Arc::default(),
         }
@@ -64,31 +64,31 @@ impl WindowRank {
         self
     }
 
-    /// Of rows that compare equal the last to arrive comes first: what a window deduplication that keeps the last row
-    /// means.
+    /// Sets whether ties rank the latest arrival first, as keep-last window deduplication requires.
     #[must_use]
     pub fn with_last_of_equals(mut self, last_of_equals: bool) -> Self {
         self.last_of_equals = last_of_equals;
         self
     }
 
-    /// Adds rows to their windows. Rows of closed windows are dropped; the answer is their number.
+    /// Adds rows to their windows. Returns the number of late rows, which are dropped.
     fn add(&mut self, batch: RecordBatch) -> OperatorResult<u64> {
-        let (spec, last_of_equals) = (&self.spec, self.last_of_equals);
-        let room = self.room.as_ref().ok_or_else(not_open)?;
+        let spec = &self.spec;
+        let last_of_equals = self.last_of_equals;
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
         self.windows.add(
             spec.window_end,
             MIN_WATERMARK,
             batch,
-            || room.window(),
+            || spill_context.window(),
             |window, batch| {
-                window.add(room, 0, batch)?;
+                window.add(spill_context, 0, batch)?;
                 if rows_of(window.in_memory(0)) > 2 * window.needed + OUTPUT_ROWS {
                     let (rows, order, _) = rank(spec, last_of_equals, window.in_memory(0))?;
                     window.needed = order.len();
                     window.replace(0, take_record_batch(&rows, &arrival_order(order, last_of_equals))?);
                 }
-                window.make_room(room)
+                window.make_room(spill_context)
             },
         )
     }
@@ -97,19 +97,23 @@ impl WindowRank {
         if rows.is_empty() {
             return Ok(());
         }
+
         let (rows, order, ranks) = rank(&self.spec, self.last_of_equals, rows)?;
-        let (mut kept, mut kept_ranks) = (Vec::new(), Vec::new());
+        let mut output_rows = Vec::new();
+        let mut output_ranks = Vec::new();
         for (row, rank) in order.into_iter().zip(ranks) {
             if rank as u64 >= self.spec.rank_start {
-                kept.push(row);
-                kept_ranks.push(rank);
+                output_rows.push(row);
+                output_ranks.push(rank);
             }
         }
-        for (rows_of_chunk, ranks_of_chunk) in kept.chunks(OUTPUT_ROWS).zip(kept_ranks.chunks(OUTPUT_ROWS)) {
-            let chunk = take_record_batch(&rows, &UInt32Array::from(rows_of_chunk.to_vec()))?;
+
+        for (chunk_rows, chunk_ranks) in output_rows.chunks(OUTPUT_ROWS).zip(output_ranks.chunks(OUTPUT_ROWS))
+        {
+            let chunk = take_record_batch(&rows, &UInt32Array::from(chunk_rows.to_vec()))?;
             let mut columns = chunk.columns().to_vec();
             if self.spec.output_rank {
-                columns.push(Arc::new(Int64Array::from(ranks_of_chunk.to_vec())));
+                columns.push(Arc::new(Int64Array::from(chunk_ranks.to_vec())));
             }
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
         }
@@ -125,7 +129,7 @@ impl WindowRank {
     }
 }
 
-/// Rows that are kept go back in an order that preserves the arrival of equal ones.
+/// Orders the rows that survive pruning so that ties remain in arrival order.
 fn arrival_order(mut order: Vec<u32>, last_of_equals: bool) -> UInt32Array {
     if last_of_equals {
         order.sort_unstable();
@@ -146,6 +150,7 @@ fn rank(
     let rows = concat_batches(&schema, batches)?;
     let count = u32::try_from(rows.num_rows())
         .map_err(|_| OperatorError::fatal("a window holds more than 4 billion rows to rank"))?;
+
     let partition = key_columns(&rows, &spec.partition)?;
     let types = partition.iter().map(|c| c.data_type().clone()).collect::<Vec<_>>();
     let mut partitions = Vec::new();
@@ -170,6 +175,7 @@ fn rank(
                 .then(arrival)
         });
     }
+
     let mut ranks = Vec::new();
     let mut previous = None;
     let mut next = 0i64;
@@ -196,15 +202,15 @@ impl KeyedStore for WindowRank {
         restored.rows(STATE, &fingerprint)?.try_for_each(|batch| self.add(batch?).map(drop))
     }
 
-    fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        let room = self.room.as_ref().ok_or_else(not_open)?;
-        self.windows.retain(|window| window.retain(room, kept))
+    fn retain(&mut self, output_rows: &KeptKeyGroups) -> OperatorResult<()> {
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.retain(|window| window.retain(spill_context, output_rows))
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<CapturedState>> {
-        let room = self.room.as_ref().ok_or_else(not_open)?;
-        self.windows.make_room(room)?;
-        Ok(room.captured(self.windows.iter()))
+        let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+        self.windows.make_room(spill_context)?;
+        Ok(spill_context.captured(self.windows.iter()))
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -214,7 +220,7 @@ impl KeyedStore for WindowRank {
 
 impl SqlOperator for WindowRank {
     fn footprint(&self) -> Footprint<'_> {
-        Footprint::managed(self.room.as_ref().map(WindowSpillContext::share))
+        Footprint::managed(self.spill_context.as_ref().map(WindowSpillContext::share))
     }
 }
 
@@ -222,10 +228,13 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
         self.windows = OpenWindows::new(self.time_zone.as_deref())?;
+
         let keys = Self::state_keys(&self.spec);
-        let (fingerprint, schema) = (fingerprint(&self.spec.input, &keys), to_arrow_schema(&self.spec.input));
+        let fingerprint = fingerprint(&self.spec.input, &keys);
+        let schema = to_arrow_schema(&self.spec.input);
         let input = Input { state: STATE, fingerprint, schema, keys };
-        self.room = Some(WindowSpillContext::new(context, vec![input], !self.spec.partition.is_empty())?);
+        self.spill_context =
+            Some(WindowSpillContext::new(context, vec![input], !self.spec.partition.is_empty())?);
         KeyedShare::open(self, context)
     }
 
@@ -248,7 +257,7 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }
-        self.windows.make_room(self.room.as_ref().ok_or_else(not_open)?)
+        self.windows.make_room(self.spill_context.as_ref().ok_or_else(not_open)?)
     }
 
     fn on_watermark(
@@ -258,8 +267,8 @@ impl Operator<RecordBatch, RecordBatch> for WindowRank {
     ) -> OperatorResult<Timestamp> {
         self.windows.advance(watermark);
         while let Some(window) = self.windows.next_closed() {
-            let room = self.room.as_ref().ok_or_else(not_open)?;
-            window.close(room, |rows| self.fire(&rows[0], out))?;
+            let spill_context = self.spill_context.as_ref().ok_or_else(not_open)?;
+            window.close(spill_context, |rows| self.fire(&rows[0], out))?;
         }
         Ok(watermark)
     }

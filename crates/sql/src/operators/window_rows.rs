@@ -55,7 +55,7 @@ pub(crate) struct WindowSpillContext {
     format: Arc<WindowRowFormat>,
     max_parallelism: u16,
     share: MemoryShare,
-    /// False: a window's rows are needed all at once, so they are charged but never spilled.
+    /// Whether a window can be processed key by key. If not, its rows are charged but never spilled.
     by_key: bool,
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct WindowSpillContext {
 struct WindowRowFormat(Vec<(Input, RowConverter)>);
 
 impl WindowSpillContext {
-    /// For rows of these inputs, which are `by_key`, or are those of a window all together.
+    /// Creates the context for these inputs. Rows can spill only if windows are processed `by_key`.
     pub(crate) fn new(context: &OperatorContext, inputs: Vec<Input>, by_key: bool) -> OperatorResult<Self> {
         let with_converter = |input: Input| {
             let fields = input.schema.fields().iter().map(|field| SortField::new(field.data_type().clone()));
@@ -88,11 +88,12 @@ impl WindowSpillContext {
     /// A window without rows.
     pub(crate) fn window(&self) -> WindowRows {
         let spilled = SpilledRows::new(self.share.memory().directory(), false);
-        let disk = SpilledWindowRows { share: self.share.beside(), spilled, next: 0, rests_until: None };
+        let disk =
+            SpilledWindowRows { share: self.share.beside(), spilled, next_sequence: 0, next_spill_at: None };
         WindowRows { batches: self.format.0.iter().map(|_| Vec::new()).collect(), bytes: 0, needed: 0, disk }
     }
 
-    /// Whether the state of the process has more memory than it may.
+    /// Whether the process has exceeded its state memory budget.
     pub(crate) fn is_full(&self) -> bool {
         self.share.memory().used() > self.share.memory().limit()
     }
@@ -104,7 +105,8 @@ impl WindowSpillContext {
     ) -> Vec<CapturedState> {
         let inputs = || self.format.0.iter().map(|(input, _)| input);
         let names: Vec<_> = inputs().map(|input| (input.state, input.fingerprint.clone())).collect();
-        // What is on disk came first.
+
+        // Spilled rows are older, so they are written first.
         let on_disk =
             windows.clone().map(|window| &window.disk.spilled).filter(|spilled| !spilled.is_empty());
         let (small, large): (Vec<_>, Vec<_>) =
@@ -115,9 +117,11 @@ impl WindowSpillContext {
                 captured_spilled(names.clone(), spilled.snapshot(None), WindowRowDecoder(self.format.clone()))
             })
             .collect();
+
         for (at, input) in inputs().enumerate() {
             let spilled = small.iter().map(|spilled| self.format.clone().rows(at, spilled.snapshot(None)));
-            let (keys, spilled) = (HashKeys::new(input.keys.clone()), coalesced(spilled.collect()));
+            let keys = HashKeys::new(input.keys.clone());
+            let spilled = coalesced(spilled.collect());
             all.push(captured_parts(input.state, input.fingerprint.clone(), keys, spilled));
             let rows = windows.clone().flat_map(|window| window.batches[at].iter().cloned());
             all.push(captured(input.state, input.fingerprint.clone(), &input.keys, rows));
@@ -146,7 +150,7 @@ impl WindowRowFormat {
         Box::new(move |emit| {
             let mut rows = RowBytes::default();
             spilled.read(|_, row| {
-                if let Some((_, row)) = row.split_first().filter(|(of, _)| usize::from(**of) == input) {
+                if let Some((_, row)) = row.split_first().filter(|(index, _)| usize::from(**index) == input) {
                     rows.push(row);
                 }
                 Ok(())
@@ -155,25 +159,26 @@ impl WindowRowFormat {
         })
     }
 
-    /// Rows with their numbers, in the order of these.
+    /// Decodes spilled rows, sorted by their sequence numbers.
     fn decode(&self, input: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
-        let (of, converter) = &self.0[input];
+        let (descriptor, converter) = &self.0[input];
         let mut numbered: Vec<(u64, &[u8])> = Vec::with_capacity(rows.len());
         let parts = rows.iter().filter_map(|row| row.split_first_chunk::<8>());
         numbered.extend(parts.map(|(number, row)| (u64::from_le_bytes(*number), row)));
         numbered.sort_unstable_by_key(|(number, _)| *number);
+
         let parser = converter.parser();
         let columns = converter.convert_rows(numbered.iter().map(|(_, row)| parser.parse(row)))?;
-        Ok(RecordBatch::try_new(of.schema.clone(), columns)?)
+        Ok(RecordBatch::try_new(descriptor.schema.clone(), columns)?)
     }
 }
 
 /// The rows of one window.
 pub(crate) struct WindowRows {
-    /// By input, in the order in which they came. Those on disk came before.
+    /// The in-memory rows of each input, in arrival order. All spilled rows are older.
     batches: Vec<Vec<RecordBatch>>,
     bytes: usize,
-    /// For an operator that needs only some of them: how many there were when it last [replaced](Self::replace) them.
+    /// For an operator that prunes rows: how many remained when it last [replaced](Self::replace) them.
     pub(crate) needed: usize,
     disk: SpilledWindowRows,
 }
@@ -181,23 +186,23 @@ pub(crate) struct WindowRows {
 struct SpilledWindowRows {
     share: MemoryShare,
     spilled: SpilledRows,
-    /// Number of the next row.
-    next: u64,
-    rests_until: Option<Instant>,
+    /// The sequence number of the next spilled row.
+    next_sequence: u64,
+    next_spill_at: Option<Instant>,
 }
 
-/// Of an operator that has no [`WindowSpillContext`] yet.
+/// The error for an operator that has no [`WindowSpillContext`] yet.
 pub(crate) fn not_open() -> OperatorError {
     OperatorError::fatal("the operator was not opened")
 }
 
-/// How many rows there are.
+/// The total row count of `batches`.
 pub(crate) fn rows_of(batches: &[RecordBatch]) -> usize {
     batches.iter().map(RecordBatch::num_rows).sum()
 }
 
 impl WindowRows {
-    /// Those of an input that are in memory.
+    /// The in-memory rows of an input.
     pub(crate) fn in_memory(&self, input: usize) -> &[RecordBatch] {
         &self.batches[input]
     }
@@ -205,7 +210,7 @@ impl WindowRows {
     /// Adds rows of an input.
     pub(crate) fn add(
         &mut self,
-        room: &WindowSpillContext,
+        spill_context: &WindowSpillContext,
         input: usize,
         batch: RecordBatch,
     ) -> OperatorResult<()> {
@@ -215,64 +220,72 @@ impl WindowRows {
         if batches.len() > UNMERGED_BATCHES
             && batches.len() > UNMERGED_BATCHES + rows_of(batches) / LARGE_ROWS
         {
-            let merged = concat_batches(&room.format.0[input].0.schema, batches.iter())?;
+            let merged = concat_batches(&spill_context.format.0[input].0.schema, batches.iter())?;
             self.replace(input, merged);
         }
         Ok(())
     }
 
-    /// Puts others into the place of an input's rows in memory.
+    /// Replaces the in-memory rows of an input.
     pub(crate) fn replace(&mut self, input: usize, rows: RecordBatch) {
         self.batches[input] = vec![rows];
         self.bytes = self.batches.iter().flatten().map(Rows::num_bytes).sum();
     }
 
-    /// Puts all rows on disk if there is no room for them.
-    pub(crate) fn make_room(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
+    /// Spills all rows if they exceed the memory budget.
+    pub(crate) fn make_room(&mut self, spill_context: &WindowSpillContext) -> OperatorResult<()> {
         let disk = &mut self.disk;
-        if !room.by_key {
+        if !spill_context.by_key {
             // Closing the window copies its rows.
             disk.share.is_too_large(2 * self.bytes);
             return disk.share.check_growth(self.bytes);
         }
-        let rests = disk.rests_until.is_some_and(|until| Instant::now() < until);
-        if !disk.share.is_too_large(self.bytes) || rests {
+
+        let is_backing_off = disk.next_spill_at.is_some_and(|until| Instant::now() < until);
+        if !disk.share.is_too_large(self.bytes) || is_backing_off {
             return disk.share.check_growth(0);
         }
+
         if disk.spilled.is_empty() {
             warn_about_spilling(disk.share.memory());
         }
-        if let Err(error) = self.put_away(room) {
+        if let Err(error) = self.spill(spill_context) {
             if !error.is_recoverable() {
                 return Err(error);
             }
             notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
-            self.disk.rests_until = Some(Instant::now() + SPILL_RETRY_DELAY);
+            self.disk.next_spill_at = Some(Instant::now() + SPILL_RETRY_DELAY);
         }
         Ok(())
     }
 
-    fn put_away(&mut self, room: &WindowSpillContext) -> OperatorResult<()> {
+    fn spill(&mut self, spill_context: &WindowSpillContext) -> OperatorResult<()> {
         let disk = &mut self.disk;
-        for (input, (of, converter)) in room.format.0.iter().enumerate() {
+        for (input, (descriptor, converter)) in spill_context.format.0.iter().enumerate() {
             while !self.batches[input].is_empty() {
-                let (mut places, mut encoded, mut hashes) = (Vec::new(), Vec::new(), Vec::new());
+                let mut entries = Vec::new();
+                let mut encoded = Vec::new();
+                let mut hashes = Vec::new();
                 let mut bytes = 0;
                 for batch in &self.batches[input] {
                     if bytes >= RUN_BYTES {
                         break;
                     }
                     bytes += batch.num_bytes();
-                    HashKeys::new(of.keys.clone()).hash(batch, &mut hashes)?;
+                    HashKeys::new(descriptor.keys.clone()).hash(batch, &mut hashes)?;
                     let at = encoded.len();
                     let rows = hashes.iter().enumerate();
-                    places.extend(rows.map(|(row, hash)| (place(*hash, room.max_parallelism), at, row)));
+                    entries.extend(
+                        rows.map(|(row, hash)| (place(*hash, spill_context.max_parallelism), at, row)),
+                    );
                     encoded.push(converter.convert_columns(batch.columns())?);
                 }
-                let first = disk.next;
-                let mut numbered: Vec<_> = (first..).zip(places).map(|(number, row)| (row, number)).collect();
+
+                let first = disk.next_sequence;
+                let mut numbered: Vec<_> =
+                    (first..).zip(entries).map(|(number, row)| (row, number)).collect();
                 numbered.sort_unstable();
-                // Nobody looks for a row, so that nothing has to help with that.
+                // Rows are only scanned, never looked up, so the run needs no filter.
                 disk.spilled.add(0, numbered.len() as u64, 0, |out| {
                     let mut bytes = Vec::new();
                     numbered.iter().try_for_each(|((place, batch, row), number)| {
@@ -283,7 +296,8 @@ impl WindowRows {
                         out.push(*place, &bytes)
                     })
                 })?;
-                disk.next += numbered.len() as u64;
+
+                disk.next_sequence += numbered.len() as u64;
                 self.batches[input].drain(..encoded.len());
                 self.bytes = self.bytes.saturating_sub(bytes);
                 disk.share.is_too_large(self.bytes);
@@ -292,53 +306,64 @@ impl WindowRows {
         Ok(())
     }
 
-    /// Gives all rows by input, in parts that have all rows of their keys.
+    /// Passes all rows to `emit`, grouped by input. A key's rows are never split across calls.
     pub(crate) fn close(
         mut self,
-        room: &WindowSpillContext,
-        mut give: impl FnMut(&[Vec<RecordBatch>]) -> OperatorResult<()>,
+        spill_context: &WindowSpillContext,
+        mut emit: impl FnMut(&[Vec<RecordBatch>]) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         if self.disk.spilled.is_empty() {
-            return give(&self.batches);
+            return emit(&self.batches);
         }
-        // If the disk does not take the rest, that goes with the last part, which then has all.
-        let is_parted = match self.put_away(room) {
+
+        // If the remaining rows cannot be spilled, all rows are emitted in a single call.
+        let is_chunked = match self.spill(spill_context) {
             Err(error) if error.is_recoverable() => false,
-            put_away => put_away.map(|()| true)?,
+            result => result.map(|()| true)?,
         };
-        let mut held: Vec<RowBytes> = self.batches.iter().map(|_| RowBytes::default()).collect();
-        let decode = |held: &mut Vec<RowBytes>| {
+
+        let mut buffered: Vec<RowBytes> = self.batches.iter().map(|_| RowBytes::default()).collect();
+        let decode = |buffered: &mut Vec<RowBytes>| {
             let part = |(input, rows): (usize, &mut RowBytes)| {
-                let batches =
-                    if rows.is_empty() { Vec::new() } else { vec![room.format.decode(input, rows)?] };
+                let batches = if rows.is_empty() {
+                    Vec::new()
+                } else {
+                    vec![spill_context.format.decode(input, rows)?]
+                };
                 rows.clear();
                 OperatorResult::Ok(batches)
             };
-            held.iter_mut().enumerate().map(part).collect::<OperatorResult<Vec<_>>>()
+            buffered.iter_mut().enumerate().map(part).collect::<OperatorResult<Vec<_>>>()
         };
+
         let mut last = None;
         self.disk.spilled.snapshot(None).read(|place, row| {
             let is_full = || {
-                held.iter().map(RowBytes::len).sum::<usize>() >= PART_ROWS
-                    || held.iter().map(RowBytes::bytes).sum::<usize>() >= PART_BYTES
+                buffered.iter().map(RowBytes::len).sum::<usize>() >= PART_ROWS
+                    || buffered.iter().map(RowBytes::bytes).sum::<usize>() >= PART_BYTES
             };
-            if is_parted && last != Some(place) && is_full() {
-                give(&decode(&mut held)?)?;
+            if is_chunked && last != Some(place) && is_full() {
+                emit(&decode(&mut buffered)?)?;
             }
             last = Some(place);
             if let Some((input, row)) = row.split_first() {
-                held[usize::from(*input)].push(row);
+                buffered[usize::from(*input)].push(row);
             }
             Ok(())
         })?;
-        let mut part = decode(&mut held)?;
+
+        let mut part = decode(&mut buffered)?;
         part.iter_mut().zip(self.batches).for_each(|(part, rest)| part.extend(rest));
-        give(&part)
+        emit(&part)
     }
 
-    /// Keeps the rows of some key groups; false: there are none.
-    pub(crate) fn retain(&mut self, room: &WindowSpillContext, kept: &KeptKeyGroups) -> OperatorResult<bool> {
-        for (batches, (input, _)) in self.batches.iter_mut().zip(&room.format.0) {
+    /// Retains the rows of the given key groups, and returns whether any remain.
+    pub(crate) fn retain(
+        &mut self,
+        spill_context: &WindowSpillContext,
+        kept: &KeptKeyGroups,
+    ) -> OperatorResult<bool> {
+        for (batches, (input, _)) in self.batches.iter_mut().zip(&spill_context.format.0) {
             retain_rows(batches, &input.keys, kept)?;
         }
         self.bytes = self.batches.iter().flatten().map(Rows::num_bytes).sum();
