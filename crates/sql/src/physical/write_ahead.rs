@@ -20,6 +20,7 @@ use crate::plan::changelog::is_changelog;
 use crate::plan::features::Feature;
 use crate::plan::replay::is_replay_safe;
 use crate::plan::sink::SinkPlan;
+use crate::plan::versions::projected_table;
 
 /// A longer checkpoint interval gets a warning about the sink's latency.
 const MAX_SILENT_INTERVAL: Duration = Duration::from_secs(10);
@@ -152,6 +153,13 @@ impl Builder<'_> {
 
     fn needs_buffer(&self, sink: &SinkPlan, spec: &WriteAheadSpec) -> bool {
         if self.config.write_ahead.mode == WriteAheadMode::Force || self.config.mini_batch {
+            return true;
+        }
+        // The placeholders of a resumed snapshot would violate NOT NULL. With a buffer, they are not emitted.
+        let mut columns = sink.table.physical.iter().enumerate();
+        if projected_table(&sink.plan).is_some_and(|table| table.resumes_without_old_rows())
+            && columns.any(|(at, column)| !column.data_type.nullable && !spec.primary_key.contains(&at))
+        {
             return true;
         }
         if spec.retains_retractions {
