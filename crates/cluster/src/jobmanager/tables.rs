@@ -121,7 +121,8 @@ impl JobManagerHandle {
         jobs.previous.extend(old.jobs().map(|job| (table.clone(), job)));
         let documents = old.jobs().next().map(|job| self.documents(job)).transpose()?.flatten();
         let (job, inputs) = match self.carry_out(&table, old.jobs().next(), documents.as_ref(), &order)? {
-            NextRefreshJob::Stays(job) => (job, None),
+            // Without inputs, the supervisor would add them, in conflict with the client's next statement.
+            NextRefreshJob::Stays(job) => (job, self.spec_of(job)?.map(|spec| self.input_tables(&spec))),
             NextRefreshJob::Begins(spec) => {
                 let job = JobId::random();
                 let inputs = self.input_tables(&spec);
