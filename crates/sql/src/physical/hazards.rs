@@ -195,11 +195,11 @@ impl Builder<'_> {
                     warn(input, "a regular join", &format!("{SET_TTL}, or use an interval or lookup join"));
                 }
             }
-            Node::Aggregate { input, keys, ttl, .. } if has_time_key(&input.schema, keys) => {
-                if never_expires(*ttl) {
-                    let remedy = format!("{SET_TTL}, or group by both window_start and window_end");
-                    warn(&inputs[0], "a GROUP BY on a time", &remedy);
-                }
+            Node::Aggregate { input, keys, ttl, .. }
+                if has_time_key(&input.schema, keys) && never_expires(*ttl) =>
+            {
+                let remedy = format!("{SET_TTL}, or group by both window_start and window_end");
+                warn(&inputs[0], "a GROUP BY on a time", &remedy);
             }
             Node::Aggregate { calls, ttl, .. } if never_expires(*ttl) => {
                 for call in calls.iter().filter(|call| stores_every_value(call)) {
