@@ -263,6 +263,10 @@ fn join_model(kind: JoinKind, states: &mut [State; 2], change: Change) -> Emitte
     right.apply(change, 0);
     let mut emitted = Vec::new();
     for entry in &mut left.entries {
+        // A row without matches never met the expired row that is retracted. An inner join has no counts.
+        if kind != JoinKind::Inner && change.sign < 0 && entry.count == 0 {
+            continue;
+        }
         let is_only_match = entry.count == i64::from(change.sign < 0);
         entry.count += change.sign;
         match kind {
