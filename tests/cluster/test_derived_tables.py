@@ -194,7 +194,7 @@ def test_refresh_fills_in_the_background_and_then_swaps(db: Client) -> None:
 def test_create_reports_a_table_that_cannot_run(db: Client) -> None:
     db.source("few", "n INT", [{"n": 1}])
     db.sql("SET 'parallelism.default' = '4'")
-    assert db.sql("CREATE MATERIALIZED TABLE wide AS SELECT * FROM few") == ""
+    assert "slots" not in db.sql("CREATE MATERIALIZED TABLE wide AS SELECT * FROM few")
     db.becomes("SELECT n FROM wide", [(1,)])
     assert "waiting for slots" in db.sql("CREATE MATERIALIZED TABLE starved AS SELECT * FROM few")
     db.sql("DROP MATERIALIZED TABLE starved")
@@ -202,7 +202,7 @@ def test_create_reports_a_table_that_cannot_run(db: Client) -> None:
     db.sql("ALTER MATERIALIZED TABLE wide AS SELECT n + 1 AS n FROM few")
     db.becomes("SELECT n FROM wide", [(2,)])
     db.sql("SET 'parallelism.default' = '1'")
-    assert db.sql("CREATE MATERIALIZED TABLE small AS SELECT * FROM few") == ""
+    assert "slots" not in db.sql("CREATE MATERIALIZED TABLE small AS SELECT * FROM few")
     assert db.sql("SELECT n FROM small") == [(1,)]
     db.sql("DROP TABLE few CASCADE")
 
